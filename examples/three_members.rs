@@ -11,12 +11,12 @@ const PEERS: [&str; 3] =
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let names = ["a", "b", "c"];
-    let list: Vec<_> = names.iter().zip(PEERS).map(|(n, url)| format!("{n}={url}")).collect();
+    let peers: Vec<_> = names.iter().zip(PEERS).map(|(n, url)| format!("{n}={url}")).collect();
     let starting = names.iter().zip(PEERS).map(|(name, url)| {
-        let members = list.join(",");
+        let initial_cluster = peers.join(",");
         async move {
             let builder = Tripod::builder().name(*name).in_memory();
-            anyhow::Ok(builder.cluster(url.parse()?, members.parse()?).start().await?)
+            anyhow::Ok(builder.cluster(url.parse()?, initial_cluster.parse()?).start().await?)
         }
     });
     // Start the members concurrently, because `start` waits for a quorum.

@@ -168,7 +168,6 @@ impl AuthService {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// Returns the password hasher.
     pub(crate) fn hasher(&self) -> &Hasher {
         &self.hasher
     }
@@ -182,9 +181,9 @@ impl AuthService {
         if let Some(token) = credentials.token {
             return self.token_user(token).await.unwrap_or(Caller::InvalidToken);
         }
-        let trusts_name = self.client_cert_auth && !credentials.from_gateway;
+        let accepts_cn = self.client_cert_auth && !credentials.from_gateway;
         match credentials.certificate_cn {
-            Some(name) if trusts_name && !name.is_empty() => {
+            Some(name) if accepts_cn && !name.is_empty() => {
                 Caller::User { name: name.into(), auth_revision: self.auth_revision() }
             }
             _ => Caller::Anonymous,

@@ -28,6 +28,6 @@ pub mod watch;
 mod wire;
 
 pub use load::{Observer, run};
-pub use plan::{Op, Plan, Protocol, Stop};
+pub use plan::{Op, Plan, Protocol, StopCondition};
 pub use progress::Progress;
 pub use stats::{FailureCount, Latency, Summary};

@@ -24,15 +24,15 @@ pub(super) fn run(
     member_id: u64,
     config: &Config,
     initial_learners: BTreeMap<u64, (String, Peer)>,
-    sites: Arc<SitePolicy>,
+    site_policy: Arc<SitePolicy>,
 ) -> impl Future<Output = ()> + Send + 'static {
     let (center, site) = (config.center.clone(), config.site.clone());
-    let order: Arc<[String]> = config.leader_preference.clone().into();
-    let preference = preference::run(node.clone(), center.clone(), order);
+    let leader_preference: Arc<[String]> = config.leader_preference.clone().into();
+    let preference = preference::run(node.clone(), center.clone(), leader_preference);
     let demotion = demotion::run(node.clone(), config.lost_center_timeout);
     let learners = learners::add(node.clone(), initial_learners);
     let placement = placement::publish(node.clone(), member_id, center, site);
-    let remote = remote::run(node.clone(), sites);
+    let remote = remote::run(node.clone(), site_policy);
     async move {
         tokio::join!(preference, demotion, learners, placement, remote);
     }

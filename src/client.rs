@@ -215,7 +215,6 @@ impl Client {
         self.metrics.read()
     }
 
-    /// Returns the metrics of maintenance operations.
     pub(crate) fn maintenance_metrics(&self) -> &MaintenanceMetrics {
         &self.metrics.maintenance
     }
@@ -249,7 +248,6 @@ impl Client {
         }
     }
 
-    /// Returns the underlying Raft node.
     pub(crate) fn node(&self) -> &RaftNode {
         &self.node
     }

@@ -246,7 +246,8 @@ impl Builder {
     }
 
     /// Edits the full [`Config`], which mirrors the command-line flags. By default the quota is 2
-    /// GiB (`quota_backend_bytes`) and history is never compacted (`auto_compaction_retention`).
+    /// GiB (`quota_backend_bytes`), and history is compacted automatically only if the orchestrator
+    /// is enabled (`auto_compaction_retention`).
     #[must_use]
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
@@ -259,9 +260,9 @@ impl Builder {
     /// Returns [`StartError`] if the configuration is invalid or the member fails to start.
     pub async fn start(mut self) -> Result<Tripod, StartError> {
         #[cfg(feature = "kubernetes")]
-        let kubernetes = self.config.orchestrator.listen.clone();
+        let listen_addr = self.config.orchestrator.listen.clone();
         #[cfg(feature = "kubernetes")]
-        if kubernetes.is_empty() && !self.controllers.is_empty() {
+        if listen_addr.is_empty() && !self.controllers.is_empty() {
             let reason =
                 "controllers require the orchestrator; enable it with Builder::orchestrator";
             return Err(StartError::Unsupported(reason));
@@ -285,10 +286,10 @@ impl Builder {
         };
         let member = Member::start_with(self.config, dependencies).await?;
         #[cfg(feature = "kubernetes")]
-        if !kubernetes.is_empty() && member.kubernetes_addr().is_none() {
+        if !listen_addr.is_empty() && member.kubernetes_addr().is_none() {
             member.shutdown().await;
             let reason = format!(
-                "failed to serve the Kubernetes API on {kubernetes}; the port may be in use"
+                "failed to serve the Kubernetes API on {listen_addr}; the port may be in use"
             );
             return Err(StartError::Failed(reason));
         }

@@ -170,10 +170,10 @@ impl Member {
             dirs::reject_etcd_data(&config, &member_dir)?;
             join::first_start(&config, &*transport).await?
         };
-        let monitor = observe::bind(&config)?;
+        let metrics_frontend = observe::bind(&config)?;
         let io =
             |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
-        let dir = dirs::lock(&member_dir).await.map_err(io)?;
+        let dir_lock = dirs::lock(&member_dir).await.map_err(io)?;
         let task_config = config.clone();
         let opened = tokio::task::spawn_blocking(move || {
             StartingMember::open(
@@ -183,13 +183,13 @@ impl Member {
                 joined,
                 transport,
                 tls.as_ref(),
-                dir,
+                dir_lock,
             )
         });
         let opened = opened.await;
         let opened = opened.map_err(|_| StartError::Stopped)??;
         let mut member = opened.start_services(&config).await?;
-        if let Some(bound) = monitor {
+        if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
             match handle {
                 Ok(handle) => {
@@ -202,11 +202,11 @@ impl Member {
                 }
             }
         }
-        let joined = tokio::select! {
-            joined = member.wait_ready(&config) => joined,
+        let ready = tokio::select! {
+            ready = member.wait_ready(&config) => ready,
             reason = member.failed() => Err(StartError::Failed(reason)),
         };
-        if let Err(error) = joined {
+        if let Err(error) = ready {
             member.shutdown().await;
             return Err(error);
         }
@@ -225,7 +225,7 @@ impl Member {
     ) -> Result<Self, StartError> {
         if !config.orchestrator.listen.is_empty() {
             match Box::pin(orchestrator::start(&self.client, config, controllers)).await {
-                Ok(started) => self.orchestrator = Some(started),
+                Ok(handle) => self.orchestrator = Some(handle),
                 Err(error) => {
                     self.shutdown().await;
                     return Err(error);
@@ -279,7 +279,7 @@ impl Member {
     #[must_use]
     #[cfg(feature = "kubernetes")]
     pub fn registry(&self, client: &Client) -> Option<Registry> {
-        self.orchestrator.as_ref().map(|started| started.registry(client.clone()))
+        self.orchestrator.as_ref().map(|handle| handle.registry(client.clone()))
     }
 
     /// Stops serving requests and shuts down. All acknowledged writes are on disk.
@@ -321,7 +321,7 @@ impl Member {
         let Some(frontend) = frontend else { return Ok(self) };
         let serves_kubernetes = !config.orchestrator.listen.is_empty();
         let base = self.client.with_reserved_keys(serves_kubernetes);
-        let progress = config.watch_progress_notify_interval;
+        let progress_interval = config.watch_progress_notify_interval;
         let request_bytes = config.max_request_bytes as usize;
         let v2 = config.enable_v2.then(|| Arc::clone(&self.v2));
         let (cors, hosts) = (config.cors.clone(), config.host_whitelist.clone());
@@ -331,7 +331,7 @@ impl Member {
         let factory = Arc::new(move || {
             let client = thread_local_client(&base);
             let options = grpc::Options {
-                watch_progress_interval: progress,
+                watch_progress_interval: progress_interval,
                 watch_fragment_bytes: request_bytes + GRPC_OVERHEAD_BYTES,
                 slow_request,
             };
@@ -355,7 +355,7 @@ impl Member {
             let connections = source.connections.clone();
             Handlers { services, http: Rc::new(http), connections }
         });
-        let handle = frontend.with_home(consensus_executor(&self.node)).run(factory)?;
+        let handle = frontend.with_preferred_thread(consensus_executor(&self.node)).run(factory)?;
         self.client_addrs = handle.addresses().to_vec();
         self.frontends.push(handle);
         Ok(self)
@@ -364,7 +364,7 @@ impl Member {
 
 /// Returns an executor that runs client connections on the consensus thread, which saves a single
 /// client a thread handoff.
-fn consensus_executor(node: &RaftNode) -> frontend::HomeExecutor {
+fn consensus_executor(node: &RaftNode) -> frontend::LocalSpawner {
     let node = node.clone();
     Arc::new(move |task: LocalTask| {
         if node.spawn_on_consensus(task).is_err() {

@@ -21,17 +21,17 @@ pub(crate) struct AppliedState {
     encoded: Bytes,
 }
 
-/// A mark that failed to decode.
+/// A [`LastApplied`] record that failed to decode.
 #[derive(Debug, thiserror::Error)]
-#[error("applied mark is corrupt: {0}")]
-pub(crate) struct MalformedMark(String);
+#[error("last-applied record is corrupt: {0}")]
+pub(crate) struct MalformedLastApplied(String);
 
 impl AppliedState {
-    /// Returns the mark of a state to which only `membership` has been applied.
+    /// Returns the [`LastApplied`] of a state to which only `membership` has been applied.
     pub(crate) fn initial(initial: LogId, membership: Membership) -> LastApplied {
         let mut applied = Self::default();
         applied.set_membership(StoredMembership::new(Some(initial), membership));
-        applied.mark(initial)
+        applied.to_last_applied(initial)
     }
 
     /// Returns the state at the log's purge point.
@@ -40,22 +40,25 @@ impl AppliedState {
         Self { log_id, membership, ..Self::default() }
     }
 
-    /// Decodes a mark.
-    pub(crate) fn from_mark(mark: Option<&LastApplied>) -> Result<Self, MalformedMark> {
-        let malformed = |error: &dyn std::fmt::Display| MalformedMark(error.to_string());
-        let Some(mark) = mark else {
+    /// Decodes a stored record. `None` yields the empty state.
+    pub(crate) fn from_last_applied(
+        last_applied: Option<&LastApplied>,
+    ) -> Result<Self, MalformedLastApplied> {
+        let malformed = |error: &dyn std::fmt::Display| MalformedLastApplied(error.to_string());
+        let Some(last_applied) = last_applied else {
             let mut state = Self::default();
             state.encode();
             return Ok(state);
         };
-        let log_id = record::decode_log_id(&mark.payload).map_err(|error| malformed(&error))?;
-        if log_id.index != mark.index {
+        let log_id =
+            record::decode_log_id(&last_applied.payload).map_err(|error| malformed(&error))?;
+        if log_id.index != last_applied.index {
             return Err(malformed(&format_args!(
-                "index {} in the mark of {}",
-                log_id.index, mark.index
+                "log ID has index {}, expected {}",
+                log_id.index, last_applied.index
             )));
         }
-        let encoded = mark.payload.slice(RECORD_HEADER_BYTES..);
+        let encoded = last_applied.payload.slice(RECORD_HEADER_BYTES..);
         let (membership, removed) = codec::decode(&encoded).map_err(|error| malformed(&error))?;
         Ok(Self { log_id: Some(log_id), membership, removed, encoded })
     }
@@ -75,8 +78,8 @@ impl AppliedState {
         self.encode();
     }
 
-    /// Returns the mark for `log_id` and the current membership.
-    pub(crate) fn mark(&self, log_id: LogId) -> LastApplied {
+    /// Encodes `log_id` and the current membership.
+    pub(crate) fn to_last_applied(&self, log_id: LogId) -> LastApplied {
         let header = record::encode(&Entry { log_id, payload: Payload::Blank }).header;
         let mut payload = Vec::with_capacity(header.len() + self.encoded.len());
         payload.extend_from_slice(&header);

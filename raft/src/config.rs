@@ -59,8 +59,8 @@ pub struct Config {
     pub engine_sync_interval_ms: u64,
     /// Number of keys pruned per compaction step. Each step blocks apply.
     pub compact_keys: usize,
-    /// Pause between compaction steps.
-    pub compact_pause: Duration,
+    /// Interval between compaction steps.
+    pub compact_interval: Duration,
     /// Threshold above which an apply is logged and counted as slow.
     pub slow_apply: Duration,
     /// Maximum number of learners. etcd allows 1; a remote center needs more.
@@ -122,7 +122,7 @@ impl Config {
             flush_interval_ms: 1_000,
             engine_sync_interval_ms: 5_000,
             compact_keys: 512,
-            compact_pause: Duration::from_millis(2),
+            compact_interval: Duration::from_millis(2),
             slow_apply: Duration::from_millis(100),
             learners_max: 16,
             strict_reconfiguration: true,
@@ -203,7 +203,7 @@ impl Config {
     /// openraft uses its heartbeat interval as the heartbeat RPC timeout. On a high-latency link
     /// every response would be late and the leader would lose its lease. The interval is therefore
     /// set to its maximum, and the `heartbeats` module triggers additional heartbeats.
-    pub(crate) fn openraft(&self) -> Result<Arc<openraft::Config>, Error> {
+    pub(crate) fn to_openraft(&self) -> Result<Arc<openraft::Config>, Error> {
         let campaign_min = (self.election_timeout_ms * 7 / 20).max(self.heartbeat_interval_ms + 1);
         let config = openraft::Config {
             cluster_name: format!("{:016x}", self.cluster_id),
@@ -251,7 +251,7 @@ mod tests {
             config.election_timeout_ms = election;
             assert_eq!(config.validate().is_ok(), want, "{heartbeat}/{election}");
             if want {
-                config.openraft().expect("openraft accepts what we accept");
+                config.to_openraft().expect("openraft accepts what we accept");
             }
         }
     }

@@ -66,7 +66,7 @@ const STORE_STALL_MAX: Duration = Duration::from_secs(60);
 const JOBS_MAX: usize = 1 << 16;
 
 /// Inputs of the consensus thread.
-struct Parts {
+struct ThreadInputs {
     config: Config,
     bootstrap: Bootstrap,
     progress: Arc<Progress>,
@@ -119,7 +119,7 @@ pub(crate) fn start(
         interval: Duration::from_millis(config.flush_interval_ms),
         sync_interval: Duration::from_millis(config.engine_sync_interval_ms),
         compact_keys: config.compact_keys.max(1),
-        compact_pause: config.compact_pause,
+        compact_interval: config.compact_interval,
         stall_max: STORE_STALL_MAX,
     };
     let platform = &*config.platform;
@@ -150,7 +150,7 @@ pub(crate) fn start(
     let network = Network::new(dialer, append_timeout, log.last_index_handle());
     let (jobs, job_queue) = mpsc::channel(JOBS_MAX);
     let (stop, stopped) = oneshot::channel();
-    let parts = Parts {
+    let inputs = ThreadInputs {
         config: config.clone(),
         bootstrap,
         progress: progress.clone(),
@@ -164,10 +164,11 @@ pub(crate) fn start(
         stop: stopped,
     };
     let (ready, ready_rx) = std::sync::mpsc::channel();
-    let thread = config
-        .platform
-        .spawn("tripod-consensus", Box::new(move || run(parts, &ready)))
-        .map_err(|source| Error::Io { action: "start the consensus thread".into(), source })?;
+    let thread =
+        config
+            .platform
+            .spawn("tripod-consensus", Box::new(move || run(inputs, &ready)))
+            .map_err(|source| Error::Io { action: "start the consensus thread".into(), source })?;
     let running = ready_rx.recv().unwrap_or_else(|_| Err(Error::Stopped("during startup".into())));
     match running {
         Ok(Running { raft, routes, server, members }) => Ok(Started {
@@ -194,7 +195,7 @@ pub(crate) fn start(
 }
 
 /// Entry point of the consensus thread.
-fn run(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
+fn run(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
     // Unlike a `LocalSet`, a local runtime wakes its tasks without a system call.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -208,9 +209,9 @@ fn run(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
             return;
         }
     };
-    let (progress, fatal) = (parts.progress.clone(), parts.fatal.clone());
+    let (progress, fatal) = (inputs.progress.clone(), inputs.fatal.clone());
     let guard = ExitGuard { progress, fatal };
-    runtime.block_on(consensus(parts, ready));
+    runtime.block_on(consensus(inputs, ready));
     // Drops the remaining connections and tasks.
     runtime.shutdown_background();
     drop(guard);
@@ -231,8 +232,8 @@ impl Drop for ExitGuard {
     }
 }
 
-async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
-    let Parts {
+async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
+    let ThreadInputs {
         config,
         bootstrap,
         progress,
@@ -244,8 +245,8 @@ async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running,
         fatal,
         mut jobs,
         mut stop,
-    } = parts;
-    let settings = match config.openraft() {
+    } = inputs;
+    let settings = match config.to_openraft() {
         Ok(settings) => settings,
         Err(error) => {
             let _ = ready.send(Err(error));
@@ -558,12 +559,12 @@ impl StateWatcher {
         self.leader = leader;
         if let Some(leader) = leader {
             self.progress.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
-            let last = self.raft.metrics().borrow_watched().local_committed.index();
+            let committed_index = self.raft.metrics().borrow_watched().local_committed.index();
             tracing::info!(
                 node_id = self.node_id,
                 leader,
                 vote,
-                committed = last,
+                committed = committed_index,
                 "leader elected"
             );
         } else {

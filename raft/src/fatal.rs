@@ -51,13 +51,13 @@ impl Fatal {
     }
 
     /// Returns whether a fatal error has been reported.
-    pub(crate) fn tripped(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.inner.1.load(Ordering::SeqCst)
     }
 }
 
 impl fmt::Debug for Fatal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fatal").field("tripped", &self.tripped()).finish_non_exhaustive()
+        f.debug_struct("Fatal").field("has_failed", &self.has_failed()).finish_non_exhaustive()
     }
 }

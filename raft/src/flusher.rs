@@ -40,8 +40,8 @@ pub(crate) struct FlushSettings {
     pub(crate) sync_interval: Duration,
     /// Keys of compacted history pruned under one write lock.
     pub(crate) compact_keys: usize,
-    /// Pause between two pruning steps, so that readers get the lock.
-    pub(crate) compact_pause: Duration,
+    /// Interval between pruning steps, so that readers get the lock.
+    pub(crate) compact_interval: Duration,
     /// Maximum duration of a flush while proposals wait for it.
     pub(crate) stall_max: Duration,
 }
@@ -61,7 +61,7 @@ struct Shared {
     engine: Arc<dyn Engine>,
     settings: FlushSettings,
     durable: DurableIndex,
-    durable_mark: Mutex<Option<LastApplied>>,
+    last_durable: Mutex<Option<LastApplied>>,
     fatal: Fatal,
     requests: Mutex<Requests>,
     wake: Condvar,
@@ -91,7 +91,8 @@ pub(crate) struct Flusher {
 }
 
 impl Flusher {
-    /// Starts the thread. The current mark was read from the engine, so it counts as durable.
+    /// Starts the thread. The current [`LastApplied`] was read from the engine, so it counts as
+    /// durable.
     pub(crate) fn start(
         state: Arc<RwLock<StateMachine>>,
         engine: Arc<dyn Engine>,
@@ -100,16 +101,16 @@ impl Flusher {
         fatal: Fatal,
         platform: &dyn Platform,
     ) -> Result<Self, Error> {
-        let mark = state.read().last_applied().cloned();
-        if let Some(mark) = &mark {
-            durable.advance(mark.index + 1);
+        let last_applied = state.read().last_applied().cloned();
+        if let Some(last_applied) = &last_applied {
+            durable.advance(last_applied.index + 1);
         }
         let shared = Arc::new(Shared {
             state,
             engine,
             settings,
             durable,
-            durable_mark: Mutex::new(mark),
+            last_durable: Mutex::new(last_applied),
             fatal,
             requests: Mutex::default(),
             wake: Condvar::new(),
@@ -161,7 +162,7 @@ impl Flusher {
             on_progress();
             let flushed = self.shared.flushed.notified();
             if self.shared.pending.load(Ordering::Relaxed) < bytes_max
-                || self.shared.fatal.tripped()
+                || self.shared.fatal.has_failed()
             {
                 return;
             }
@@ -173,7 +174,7 @@ impl Flusher {
         }
     }
 
-    /// Makes everything applied so far durable in the engine and returns the mark it reached;
+    /// Makes everything applied so far durable in the engine and returns the position reached, or
     /// `None` if nothing was ever applied or the thread has stopped.
     pub(crate) async fn sync(&self) -> Option<LastApplied> {
         let (sender, receiver) = oneshot::channel();
@@ -202,23 +203,23 @@ impl Flusher {
         pruned.await;
     }
 
-    /// The last mark known to be durable.
-    pub(crate) fn durable_mark(&self) -> Option<LastApplied> {
-        self.shared.durable_mark.lock().clone()
+    /// Returns the last applied position known to be durable.
+    pub(crate) fn last_durable(&self) -> Option<LastApplied> {
+        self.shared.last_durable.lock().clone()
     }
 
     /// Runs `replace` with exclusive access to the state and engine. It must leave the engine
-    /// synced at the mark it returns.
+    /// synced at the position it returns.
     pub(crate) fn exclusive<E>(
         &self,
         replace: impl FnOnce() -> Result<Option<LastApplied>, E>,
     ) -> Result<(), E> {
         let _busy = self.shared.busy.lock();
-        let mark = replace()?;
-        if let Some(mark) = &mark {
-            self.shared.durable.advance(mark.index + 1);
+        let last_applied = replace()?;
+        if let Some(last_applied) = &last_applied {
+            self.shared.durable.advance(last_applied.index + 1);
         }
-        *self.shared.durable_mark.lock() = mark;
+        *self.shared.last_durable.lock() = last_applied;
         self.shared.pending.store(0, Ordering::Relaxed);
         Ok(())
     }
@@ -268,12 +269,12 @@ impl Shared {
         let mut compacted = self.state.read().compact_revision();
         loop {
             let (syncs, stop) = self.wait(more_to_prune || more_to_remove);
-            if self.fatal.tripped() || self.abandoned.load(Ordering::SeqCst) {
+            if self.fatal.has_failed() || self.abandoned.load(Ordering::SeqCst) {
                 return Ok(());
             }
             let busy = self.busy.lock();
             let started = Instant::now();
-            let (written, mark) = self.flush()?;
+            let (written, last_applied) = self.flush()?;
             unsynced += written;
             let due = last_sync.elapsed() >= self.settings.sync_interval || unsynced >= SYNC_BYTES;
             if stop || !syncs.is_empty() || (due && unsynced > 0) {
@@ -282,13 +283,13 @@ impl Shared {
                 last_sync = Instant::now();
                 self.metrics.sync.observe_time(last_sync - sync_started);
                 unsynced = 0;
-                if let Some(mark) = &mark {
-                    self.durable.advance(mark.index + 1);
+                if let Some(last_applied) = &last_applied {
+                    self.durable.advance(last_applied.index + 1);
                 }
-                (*self.durable_mark.lock()).clone_from(&mark);
+                (*self.last_durable.lock()).clone_from(&last_applied);
                 for sender in syncs {
                     // The receiver may have been dropped.
-                    let _ = sender.send(mark.clone());
+                    let _ = sender.send(last_applied.clone());
                 }
             }
             if written > 0 {
@@ -317,7 +318,7 @@ impl Shared {
     /// Waits for a request or the interval.
     fn wait(&self, has_more: bool) -> (Vec<oneshot::Sender<Option<LastApplied>>>, bool) {
         let settings = &self.settings;
-        let interval = if has_more { settings.compact_pause } else { settings.interval };
+        let interval = if has_more { settings.compact_interval } else { settings.interval };
         let deadline = Instant::now() + interval;
         let mut requests = self.requests.lock();
         while !(requests.flush || requests.stop || !requests.sync.is_empty()) {
@@ -329,9 +330,10 @@ impl Shared {
         (std::mem::take(&mut requests.sync), requests.stop)
     }
 
-    /// Writes pending changes. Returns their approximate size and the mark now in the engine.
+    /// Writes pending changes. Returns their approximate size and the [`LastApplied`] now in the
+    /// engine.
     fn flush(&self) -> Result<(u64, Option<LastApplied>), tripod_storage::Error> {
-        let (flush, mark, bytes) = {
+        let (flush, last_applied, bytes) = {
             let mut state = self.state.write();
             let bytes = state.pending_bytes();
             (state.begin_flush(), state.last_applied().cloned(), bytes)
@@ -340,7 +342,7 @@ impl Shared {
             // A waiter may have stored a stale, higher value.
             self.pending.store(bytes, Ordering::Relaxed);
             self.flushed.notify_waiters();
-            return Ok((0, mark));
+            return Ok((0, last_applied));
         };
         flush.write(&*self.engine)?;
         let pending = {
@@ -350,7 +352,7 @@ impl Shared {
         };
         self.pending.store(pending, Ordering::Relaxed);
         self.flushed.notify_waiters();
-        Ok((bytes.max(1), mark))
+        Ok((bytes.max(1), last_applied))
     }
 }
 
@@ -411,7 +413,7 @@ mod tests {
             interval: Duration::from_secs(3600),
             sync_interval: Duration::from_secs(3600),
             compact_keys: 1,
-            compact_pause: Duration::from_millis(1),
+            compact_interval: Duration::from_millis(1),
             stall_max: Duration::from_millis(50),
         };
         let (durable, platform) = (DurableIndex::default(), &crate::SystemPlatform);
@@ -436,7 +438,7 @@ mod tests {
             fatal.clone(),
         );
         flusher.wait_below(1, || {}).await;
-        assert!(fatal.tripped());
+        assert!(fatal.has_failed());
         drop(unblock);
         flusher.stop();
     }
@@ -449,7 +451,7 @@ mod tests {
             // Pruning is the last step of each iteration.
             flusher.wait_pruned().await;
             assert_eq!(flusher.pending_bytes(), 0);
-            assert_eq!(flusher.durable_mark().is_some(), is_synced, "{value_bytes} bytes");
+            assert_eq!(flusher.last_durable().is_some(), is_synced, "{value_bytes} bytes");
             flusher.stop();
         }
     }

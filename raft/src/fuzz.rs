@@ -41,7 +41,7 @@ pub fn sample_frames() -> Vec<Vec<u8>> {
     };
     let vote_request = VoteRequest::<TypeConfig>::new(vote, Some(log_id(1, 9)));
     let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, 2, Some(log_id(1, 9)));
-    let begin = snapshot::Begin { vote, meta: SnapshotMeta::default() };
+    let begin = snapshot::SnapshotBegin { vote, meta: SnapshotMeta::default() };
     let bodies = [
         (kind::VOTE, codec::encode(&vote_request)),
         (kind::TRANSFER, codec::encode(&transfer)),
@@ -90,7 +90,7 @@ fn decode_body(body: &Bytes) {
     }
     let _ = wire::decode_vote(body);
     let _ = wire::decode_transfer(body);
-    let _ = codec::decode::<snapshot::Begin>(body);
+    let _ = codec::decode::<snapshot::SnapshotBegin>(body);
     let _ = codec::decode::<snapshot::Reply>(body);
     let _ = codec::decode::<ForwardReply>(body);
     let _ = codec::decode::<ReadIndexReply>(body);
@@ -111,7 +111,7 @@ mod tests {
         let body = |index: usize| Bytes::copy_from_slice(&samples[2 + 2 * index]);
         assert!(wire::decode_vote(&body(0)).is_ok());
         assert!(wire::decode_transfer(&body(1)).is_ok());
-        assert!(codec::decode::<snapshot::Begin>(&body(2)).is_ok());
+        assert!(codec::decode::<snapshot::SnapshotBegin>(&body(2)).is_ok());
         assert_eq!(wire::decode_append(body(8)).map(|request| request.entries.len()).ok(), Some(2));
     }
 }

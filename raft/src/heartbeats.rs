@@ -1,4 +1,4 @@
-//! Triggers leader heartbeats at the configured interval. `Config::openraft` explains why
+//! Triggers leader heartbeats at the configured interval. `Config::to_openraft` explains why
 //! openraft's own interval is longer.
 
 use std::time::Duration;

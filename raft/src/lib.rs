@@ -6,7 +6,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `types`, `record`, `applied` | openraft type configuration; entry and mark encoding |
+//! | `types`, `record`, `applied` | openraft type configuration; entry and log ID encoding |
 //! | `log_store`, `state_machine`, `flusher` | openraft's storage traits |
 //! | `snapshot`, `transfers` | snapshot transfer between members |
 //! | `submitter`, `queue`, `responses`, `progress` | request queues and response delivery |
@@ -56,7 +56,7 @@ mod responses;
 mod restored;
 mod route;
 mod server;
-mod slow;
+mod slow_log;
 mod snapshot;
 mod sole_voter;
 mod spin;
@@ -87,7 +87,7 @@ pub use repair::{fetch_snapshot, log_owner};
 pub use responses::ProposeResponse;
 pub use restored::bootstrap_restored;
 pub use server::CallHandler;
-pub use slow::SlowLogLimiter;
+pub use slow_log::SlowLogLimiter;
 pub use status::{MemberStatus, Metrics, Status};
 pub use submitter::Submitter;
 pub use transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};

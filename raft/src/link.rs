@@ -1,8 +1,8 @@
 //! Client side of peer connections: handshake, reconnection with bounded backoff, and deadlines.
 //!
-//! There are two kinds of connection. [`Exclusive`] has one caller, which reads responses itself to
-//! avoid a task switch (log entries, snapshots). [`Shared`] multiplexes concurrent requests (votes,
-//! heartbeats, reads, forwarded proposals).
+//! There are two kinds of connection. [`ExclusiveLink`] has one caller, which reads responses
+//! itself to avoid a task switch (log entries, snapshots). [`SharedLink`] multiplexes concurrent
+//! requests (votes, heartbeats, reads, forwarded proposals).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -203,7 +203,7 @@ impl Backoff {
 
 /// A connection with a single caller. A dropped or failed request closes it, so a response is never
 /// matched to the wrong request.
-pub(crate) struct Exclusive {
+pub(crate) struct ExclusiveLink {
     dialer: Dialer,
     target: NodeId,
     lane: Lane,
@@ -212,7 +212,7 @@ pub(crate) struct Exclusive {
     backoff: Backoff,
 }
 
-impl Exclusive {
+impl ExclusiveLink {
     pub(crate) fn new(dialer: Dialer, target: NodeId, lane: Lane) -> Self {
         let backoff = Backoff::default();
         Self { dialer, target, lane, connection: None, next_id: 0, backoff }
@@ -250,11 +250,11 @@ impl Exclusive {
     }
 }
 
-/// Pipelines requests on an [`Exclusive`] connection and returns the connection whenever none is in
+/// Pipelines requests on an [`ExclusiveLink`] and returns the connection whenever none is in
 /// flight. Dropping the pipeline earlier closes the connection, so a response is never matched to
 /// the wrong request.
 pub(crate) struct Pipeline<'a> {
-    link: &'a mut Exclusive,
+    link: &'a mut ExclusiveLink,
     /// Set while requests are in flight.
     halves: Option<Halves>,
     /// IDs of the requests in flight.
@@ -326,11 +326,11 @@ impl Pipeline<'_> {
 
 /// A connection that multiplexes concurrent requests. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Shared {
-    inner: Arc<SharedInner>,
+pub(crate) struct SharedLink {
+    inner: Arc<SharedLinkInner>,
 }
 
-struct SharedInner {
+struct SharedLinkInner {
     dialer: Dialer,
     target: NodeId,
     lane: Lane,
@@ -367,9 +367,9 @@ impl Requests {
     }
 }
 
-impl Shared {
+impl SharedLink {
     pub(crate) fn new(dialer: Dialer, target: NodeId, lane: Lane) -> Self {
-        let inner = SharedInner {
+        let inner = SharedLinkInner {
             dialer,
             target,
             lane,

@@ -121,8 +121,8 @@ impl LogStore {
             WalOptions { segment_bytes: config.wal_segment_bytes, ..WalOptions::default() };
         let disk = open_disk(&*config.platform, &config.wal_dir())?;
         let wal = Wal::open_in(disk, options)?;
-        let corrupt = |what: &str, detail: String| tripod_storage::Error::Corrupt {
-            subject: what.to_string(),
+        let corrupt = |subject: &str, detail: String| tripod_storage::Error::Corrupt {
+            subject: subject.to_string(),
             detail,
         };
         let vote = match wal.meta(META_VOTE) {
@@ -142,7 +142,7 @@ impl LogStore {
             None => None,
             Some((_, bytes)) => Some(
                 record::decode_log_id(&bytes)
-                    .map_err(|error| corrupt("purge mark", error.to_string()))?,
+                    .map_err(|error| corrupt("purge point", error.to_string()))?,
             ),
         };
         let last = match wal.bounds() {
@@ -443,7 +443,6 @@ impl LogStore {
         Ok(())
     }
 
-    /// Returns the fatal error reporter.
     pub(crate) fn fatal(&self) -> &Fatal {
         &self.shared.fatal
     }
@@ -530,7 +529,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if self.shared.fatal.tripped() {
+        if self.shared.fatal.has_failed() {
             return Err(io::Error::other("member is stopping after a fatal error"));
         }
         let (written, last) = {

@@ -285,7 +285,7 @@ impl Worker {
         let last = metrics.last_log_index.unwrap_or(0);
         let is_voter = |(id, peer): &(&NodeId, &Peer)| peer.promote || voters.contains(id);
         let voter = |(id, _): (&NodeId, &Peer)| {
-            let named =
+            let has_name =
                 state.member_attributes(*id).is_some_and(|attributes| !attributes.name.is_empty());
             let is_self = *id == self.node_id;
             let acked = metrics
@@ -298,7 +298,7 @@ impl Worker {
                 .as_ref()
                 .and_then(|by_member| by_member.get(id).copied().flatten());
             let caught_up = matched.is_some_and(|matched| matched.index + LEARNER_LAG_MAX >= last);
-            let (started, active) = (named || is_self, is_self || responded);
+            let (started, active) = (has_name || is_self, is_self || responded);
             (*id, Voter { started, active, in_sync: is_self || caught_up })
         };
         VoterHealth::new(membership.nodes().filter(is_voter).map(voter).collect())
@@ -387,8 +387,8 @@ impl Worker {
         retain: bool,
     ) -> Result<(), MemberError> {
         let guard = self.sole_voter.begin_change();
-        let changing = self.raft.change_membership(change, retain);
-        let result = tokio::time::timeout(self.limits.timeout, changing).await;
+        let request = self.raft.change_membership(change, retain);
+        let result = tokio::time::timeout(self.limits.timeout, request).await;
         drop(guard);
         match result {
             Ok(Ok(_)) => Ok(()),

@@ -30,8 +30,8 @@ use crate::{
     addresses::Addresses,
     append_stream::{AppendResponses, AppendStream},
     info::ClusterInfo,
-    link::{Dialer, Exclusive, Shared, malformed},
-    snapshot::{Begin, ExportError, Outgoing, Reply},
+    link::{Dialer, ExclusiveLink, SharedLink, malformed},
+    snapshot::{ExportError, Outgoing, Reply, SnapshotBegin},
     state_machine::SnapshotData,
     transport::Lane,
     types::{NodeId, Peer, TypeConfig, Vote},
@@ -42,7 +42,7 @@ use crate::{
 #[derive(Clone)]
 pub(crate) struct Network {
     dialer: Dialer,
-    shared: Arc<Mutex<BTreeMap<(NodeId, Lane), Shared>>>,
+    shared: Arc<Mutex<BTreeMap<(NodeId, Lane), SharedLink>>>,
     /// Timeout for a non-empty AppendEntries request, which includes the follower's fsync.
     append_timeout: Duration,
     /// Index of the last entry in the local log.
@@ -66,7 +66,6 @@ impl Network {
         &self.dialer
     }
 
-    /// Returns the peer address table.
     pub(crate) fn addresses(&self) -> &Arc<Addresses> {
         &self.dialer.addresses
     }
@@ -78,11 +77,11 @@ impl Network {
     }
 
     /// Returns the shared connection to `target` on `lane`.
-    pub(crate) fn shared(&self, target: NodeId, lane: Lane) -> Shared {
+    pub(crate) fn shared(&self, target: NodeId, lane: Lane) -> SharedLink {
         let mut shared = self.shared.lock();
         shared
             .entry((target, lane))
-            .or_insert_with(|| Shared::new(self.dialer.clone(), target, lane))
+            .or_insert_with(|| SharedLink::new(self.dialer.clone(), target, lane))
             .clone()
     }
 
@@ -93,7 +92,7 @@ impl Network {
         };
         // Used only until the membership is published.
         self.dialer.addresses.insert_if_absent(target, peer);
-        let exclusive = Exclusive::new(self.dialer.clone(), target, lane);
+        let exclusive = ExclusiveLink::new(self.dialer.clone(), target, lane);
         Client { network: self.clone(), target, purpose, exclusive, pending_heartbeat: None }
     }
 }
@@ -126,7 +125,7 @@ pub(crate) struct Client {
     network: Network,
     target: NodeId,
     purpose: Purpose,
-    exclusive: Exclusive,
+    exclusive: ExclusiveLink,
     /// The last heartbeat, until its response arrives.
     pending_heartbeat: Option<PendingHeartbeat>,
 }
@@ -161,7 +160,7 @@ impl Client {
     /// Sends a snapshot, waiting for each chunk to be acknowledged.
     async fn send_snapshot(
         &mut self,
-        begin: Begin,
+        begin: SnapshotBegin,
         mut outgoing: Box<Outgoing>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let header = codec::encode(&begin);
@@ -315,7 +314,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             let error = Unreachable::from_string("this snapshot cannot be sent");
             return Err(StreamingError::Unreachable(error));
         };
-        let begin = Begin { vote, meta: snapshot.meta };
+        let begin = SnapshotBegin { vote, meta: snapshot.meta };
         tokio::select! {
             sent = self.send_snapshot(begin, export) => sent,
             closed = cancel => Err(StreamingError::Closed(closed)),

@@ -198,7 +198,7 @@ impl RaftNode {
 
     /// Returns whether a fatal error has occurred, after which nothing is acknowledged.
     pub fn has_failed(&self) -> bool {
-        self.inner.fatal.tripped()
+        self.inner.fatal.has_failed()
     }
 
     /// Returns whether this member believes that it is the leader.
@@ -232,7 +232,7 @@ impl RaftNode {
                 peer: peer.clone(),
                 is_learner: !voters.contains(id),
                 match_index: matched.flatten().index(),
-                acknowledged_ago: acked.map(|acked| acked.elapsed()),
+                since_last_ack: acked.map(|acked| acked.elapsed()),
             };
             (*id, status)
         };

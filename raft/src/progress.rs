@@ -200,7 +200,7 @@ impl Progress {
         let is_skipped = |index: u64| index < applied_next;
         let mut delivery = Delivery::default();
         for pending in self.take_batches(|pending| pending.leader_index.is_some_and(is_skipped)) {
-            self.fail(pending.dests, &ProposeError::Timeout, &mut delivery);
+            self.fail_proposals(pending.dests, &ProposeError::Timeout, &mut delivery);
         }
         delivery.wake();
     }
@@ -275,7 +275,7 @@ impl Progress {
         let mut delivery = Delivery::default();
         for pending in self.take_batches(|pending| pending.deadline <= now) {
             let error = pending.timeout_error();
-            self.fail(pending.dests, &error, &mut delivery);
+            self.fail_proposals(pending.dests, &error, &mut delivery);
         }
         let expired: Vec<_> =
             self.reads.lock().extract_if(.., |pending| pending.deadline <= now).collect();
@@ -285,8 +285,12 @@ impl Progress {
         delivery.wake();
     }
 
-    /// Fails proposals.
-    pub(crate) fn fail(&self, dests: Vec<Dest>, error: &ProposeError, delivery: &mut Delivery) {
+    pub(crate) fn fail_proposals(
+        &self,
+        dests: Vec<Dest>,
+        error: &ProposeError,
+        delivery: &mut Delivery,
+    ) {
         self.counters.proposals_failed.fetch_add(dests.len() as u64, Ordering::Relaxed);
         delivery
             .deliver(dests.into_iter().map(|dest| (dest, Outcome::Proposed(Err(error.clone())))));
@@ -297,12 +301,12 @@ impl Progress {
         let mut delivery = Delivery::default();
         let (chunks, reads) = self.queues.close();
         for chunk in chunks {
-            self.fail(chunk.dests, &ProposeError::Stopped, &mut delivery);
+            self.fail_proposals(chunk.dests, &ProposeError::Stopped, &mut delivery);
         }
         fail_reads(reads, &ReadError::Stopped, &mut delivery);
         let batches = std::mem::take(&mut *self.batches.lock());
         for (_, pending) in batches {
-            self.fail(pending.dests, &ProposeError::Stopped, &mut delivery);
+            self.fail_proposals(pending.dests, &ProposeError::Stopped, &mut delivery);
         }
         let reads = std::mem::take(&mut *self.reads.lock());
         for pending in reads {

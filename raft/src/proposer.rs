@@ -31,7 +31,7 @@ use crate::{
     error::ProposeError,
     fatal::Fatal,
     lifecycle::Raft,
-    link::{LinkError, Shared},
+    link::{LinkError, SharedLink},
     network::Network,
     progress::Progress,
     queue::{Chunk, Forwarded},
@@ -301,7 +301,7 @@ impl Proposer {
     fn fail(&self, sequence: u64, error: &ProposeError) {
         if let Some(dests) = self.progress.remove_batch(sequence) {
             let mut delivery = Delivery::default();
-            self.progress.fail(dests, error, &mut delivery);
+            self.progress.fail_proposals(dests, error, &mut delivery);
             delivery.wake();
         }
     }
@@ -311,14 +311,14 @@ impl Proposer {
         let Some(oldest) = Instant::now().checked_sub(self.timeout) else { return };
         let mut delivery = Delivery::default();
         while let Some(chunk) = self.progress.queues.pop_older_than(oldest) {
-            self.progress.fail(chunk.dests, &ProposeError::NoLeader, &mut delivery);
+            self.progress.fail_proposals(chunk.dests, &ProposeError::NoLeader, &mut delivery);
         }
         delivery.wake();
     }
 
     fn on_raft_stopped(&self, reason: &str) {
         tracing::debug!(reason, "failed to submit proposal to Raft");
-        if self.fatal.tripped() {
+        if self.fatal.has_failed() {
             self.progress.stop();
         }
     }
@@ -330,7 +330,7 @@ fn reject(forwarded: Forwarded) {
 }
 
 /// Sends a batch to the leader.
-async fn forward(link: &Shared, attempt: Attempt) -> AttemptOutcome {
+async fn forward(link: &SharedLink, attempt: Attempt) -> AttemptOutcome {
     let bytes = attempt.batch.bytes().clone();
     let reply =
         link.request(|id| wire::encode_frame(kind::FORWARD, id, &[&bytes]), attempt.deadline).await;

@@ -134,7 +134,6 @@ impl Queues {
         }
     }
 
-    /// Adds a proposal.
     pub(crate) fn propose(&self, command: Command, dest: Dest) -> Result<(), ProposeError> {
         SCRATCH.with_borrow_mut(|scratch| {
             scratch.clear();
@@ -240,7 +239,6 @@ impl Queues {
         proposals.pop()
     }
 
-    /// Adds a read.
     pub(crate) fn read(&self, dest: Dest) -> Result<(), ReadError> {
         let mut reads = self.reads.lock();
         if reads.closed {

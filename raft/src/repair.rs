@@ -147,6 +147,6 @@ impl Fetcher<'_> {
 /// Returns the last log ID that a snapshot covers.
 fn last_applied(header: &Header) -> io::Result<LogId> {
     let applied =
-        AppliedState::from_mark(header.last_applied.as_ref()).map_err(io::Error::other)?;
+        AppliedState::from_last_applied(header.last_applied.as_ref()).map_err(io::Error::other)?;
     applied.log_id.ok_or_else(|| io::Error::other("peer has not applied any entries yet"))
 }

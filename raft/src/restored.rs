@@ -18,8 +18,8 @@ use crate::{
     types::{Membership, log_id},
 };
 
-/// Creates the log of one member of a new cluster whose voters are `members`, and returns the mark
-/// for its restored state. All members must use the same map.
+/// Creates the log of one member of a new cluster whose voters are `members`, and returns the
+/// [`LastApplied`] for its restored state. All members must use the same map.
 ///
 /// # Errors
 /// Fails if a log already exists or cannot be written.
@@ -51,13 +51,13 @@ mod tests {
         let config = Config::new(1, 9, dir.path().to_owned());
         let members =
             BTreeMap::from([(1, Peer::from_url("http://a:1")), (2, Peer::from_url("http://b:1"))]);
-        let mark = bootstrap_restored(&config, members.clone()).unwrap();
-        let applied = AppliedState::from_mark(Some(&mark)).unwrap();
+        let last_applied = bootstrap_restored(&config, members.clone()).unwrap();
+        let applied = AppliedState::from_last_applied(Some(&last_applied)).unwrap();
         assert_eq!(applied.log_id, Some(log_id(0, 0)));
         assert_eq!(applied.membership.voter_ids().collect::<Vec<_>>(), [1, 2]);
-        assert!(bootstrap_restored(&config, members.clone()).is_err(), "a second time");
+        assert!(bootstrap_restored(&config, members.clone()).is_err(), "log already exists");
         let other = Config::new(2, 9, dir.path().to_owned());
-        assert!(bootstrap_restored(&other, members).is_err(), "another member");
+        assert!(bootstrap_restored(&other, members).is_err(), "log belongs to another member");
         let fatal = Fatal::new(Arc::new(|_: &str| {}));
         let log = LogStore::open(&config, DurableIndex::default(), fatal).unwrap();
         assert!(log.has_only_initial_entry(), "counts as a new member until it has an entry");

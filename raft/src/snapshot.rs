@@ -40,7 +40,7 @@ const INSTALL_FILE: &str = "install.snap";
 
 /// First message of a transfer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Begin {
+pub(crate) struct SnapshotBegin {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
 }
@@ -315,7 +315,7 @@ impl Engine for NullEngine {
 
 /// Returns whether the snapshot is at the log position that its sender announced.
 pub(crate) fn matches_meta(header: &Header, meta: &SnapshotMeta) -> bool {
-    let index = header.last_applied.as_ref().map(|mark: &LastApplied| mark.index);
+    let index = header.last_applied.as_ref().map(|last_applied: &LastApplied| last_applied.index);
     index == meta.last_log_id.map(|log_id| log_id.index)
 }
 
@@ -337,8 +337,8 @@ mod tests {
                 value: vec![7; 30_000].into(),
                 ..Put::default()
             };
-            let mark = LastApplied { index, payload: Bytes::from_static(b"mark") };
-            state.apply(mark, vec![Command::Put(put)]).unwrap();
+            let last_applied = LastApplied { index, payload: Bytes::from_static(b"mark") };
+            state.apply(last_applied, vec![Command::Put(put)]).unwrap();
         }
         state
     }

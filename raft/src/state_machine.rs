@@ -1,11 +1,11 @@
 //! openraft's state machine: applies entries to the store and responds to their callers.
 //!
 //! Invariants:
-//! - each entry is applied atomically under the write lock, along with its mark (log ID and
-//!   membership), which is flushed in the same batch as its data;
+//! - each entry is applied atomically under the write lock, along with its [`LastApplied`] (log ID
+//!   and membership), which is flushed in the same batch as its data;
 //! - entries that were reported as flushed early are synced before any of them is applied;
 //! - an entry that fails to decode is fatal;
-//! - openraft sees the last *durable* mark as the snapshot, so it never purges entries that a
+//! - openraft sees the last *durable* state as the snapshot, so it never purges entries that a
 //!   restart needs. Followers are sent the current applied state instead.
 
 use std::{
@@ -29,13 +29,13 @@ use tripod_storage::{
 };
 
 use crate::{
-    applied::{AppliedState, MalformedMark},
+    applied::{AppliedState, MalformedLastApplied},
     fatal::REMOVED,
     flusher::Flusher,
     log_store::LogStore,
     progress::Progress,
     responses::Delivery,
-    slow::SlowLogLimiter,
+    slow_log::SlowLogLimiter,
     snapshot::{ExportError, Outgoing, Received, SnapshotDir},
     transfers::{RETENTION_MAX, Transfers},
     types::{Entry, LogId, MalformedBatch, Payload, SnapshotMeta, StoredMembership, TypeConfig},
@@ -89,8 +89,8 @@ impl StateStore {
         flusher: Flusher,
         flush_bytes_max: u64,
         log: LogStore,
-    ) -> Result<Self, MalformedMark> {
-        let applied = AppliedState::from_mark(state.read().last_applied())?;
+    ) -> Result<Self, MalformedLastApplied> {
+        let applied = AppliedState::from_last_applied(state.read().last_applied())?;
         progress.set_removed(applied.removed.clone());
         if let Some(log_id) = applied.log_id {
             progress.set_applied(log_id.index, &mut Delivery::default());
@@ -168,11 +168,11 @@ impl StateStore {
                 (None, Vec::new())
             }
         };
-        let mark = self.applied.mark(log_id);
+        let last_applied = self.applied.to_last_applied(log_id);
         let (started, count) = (Instant::now(), commands.len());
         let (responses, pending) = {
             let mut state = self.state.write();
-            let responses = state.apply(mark, commands)?;
+            let responses = state.apply(last_applied, commands)?;
             (responses, state.pending_bytes())
         };
         self.record_apply_time(log_id.index, count, started);
@@ -245,7 +245,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         let received = match snapshot {
             SnapshotData::Received(received) => received,
             SnapshotData::Export(outgoing) => {
-                copy(&dir, *outgoing).map_err(|error| self.log.fatal().report(&error))?
+                stage_export(&dir, *outgoing).map_err(|error| self.log.fatal().report(&error))?
             }
             SnapshotData::Durable => {
                 return Err(io::Error::other("snapshot contains no data"));
@@ -259,7 +259,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         let installed = dir.run_blocking(install).await;
         self.progress.set_installing(false);
         installed?.map_err(|error| self.log.fatal().report(&error))?;
-        self.applied = AppliedState::from_mark(self.state.read().last_applied())
+        self.applied = AppliedState::from_last_applied(self.state.read().last_applied())
             .map_err(|error| self.log.fatal().report(&error))?;
         if self.applied.log_id != meta.last_log_id {
             self.log
@@ -296,15 +296,15 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             return Ok(Some(Snapshot { meta: self.applied.meta(), snapshot }));
         }
         // At startup, openraft uses the snapshot to decide how far to purge the log.
-        let Some(mark) = self.flusher.durable_mark() else { return Ok(None) };
-        let durable = AppliedState::from_mark(Some(&mark))
+        let Some(last_applied) = self.flusher.last_durable() else { return Ok(None) };
+        let durable = AppliedState::from_last_applied(Some(&last_applied))
             .map_err(|error| self.log.fatal().report(&error))?;
         Ok(Some(Snapshot { meta: durable.meta(), snapshot: SnapshotData::Durable }))
     }
 }
 
 /// Stages a snapshot that was exported in this process.
-fn copy(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, ExportError> {
+fn stage_export(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, ExportError> {
     let mut incoming = dir.receive()?;
     while let Some(chunk) = outgoing.next_chunk()? {
         incoming.write_chunk(&chunk)?;
@@ -312,7 +312,7 @@ fn copy(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, ExportErr
     Ok(incoming.complete()?.0)
 }
 
-/// Replaces the engine and state with a received snapshot and returns the new durable mark.
+/// Replaces the engine and state with a received snapshot and returns its [`LastApplied`].
 ///
 /// The old state serves reads until the new one is ready, so readers block only for the swap.
 fn install(
@@ -321,18 +321,18 @@ fn install(
     engine: &Arc<dyn Engine>,
 ) -> Result<Option<LastApplied>, tripod_storage::Error> {
     let dir = received.commit()?;
-    let mut next = engine.stage_replacement()?;
-    let new_engine = next.engine();
+    let mut replacement = engine.stage_replacement()?;
+    let new_engine = replacement.engine();
     let header = dir.import(&new_engine)?;
     let options = state.read().options().clone();
     let new = StateMachine::open(new_engine, options)?;
     let mut state = state.write();
-    next.commit()?;
+    replacement.commit()?;
     let old = state.replace(new, engine.clone());
     drop(state);
     // These drops are slow, so do them outside the lock.
     drop(old);
-    drop(next);
+    drop(replacement);
     dir.finish()?;
     Ok(header.last_applied)
 }
@@ -354,13 +354,13 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         while started.elapsed() < RETENTION_MAX && self.transfers.need_log(Instant::now()) {
             tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
         }
-        let mark = self.flusher.sync().await;
+        let last_applied = self.flusher.sync().await;
         let fatal = self.log.fatal();
-        let durable =
-            AppliedState::from_mark(mark.as_ref()).map_err(|error| fatal.report(&error))?;
-        // Save the membership before the purge. Without a mark the flusher has stopped, so keep the
-        // saved one.
-        if mark.is_some() {
+        let durable = AppliedState::from_last_applied(last_applied.as_ref())
+            .map_err(|error| fatal.report(&error))?;
+        // Save the membership before the purge. `None` means that the flusher has stopped, so keep
+        // the saved one.
+        if last_applied.is_some() {
             let saved = self.log.save_membership(durable.membership.membership());
             saved.map_err(|error| fatal.report(&error))?;
         }

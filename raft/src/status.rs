@@ -38,7 +38,7 @@ pub struct MemberStatus {
     /// Last index that the member has persisted. Set only on the leader.
     pub match_index: Option<u64>,
     /// Time since the member's last acknowledgment. Set only on the leader.
-    pub acknowledged_ago: Option<Duration>,
+    pub since_last_ack: Option<Duration>,
 }
 
 /// Counters since the member started.

@@ -63,7 +63,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, Guard> for Builder {
             interval: hour,
             sync_interval: hour,
             compact_keys: 512,
-            compact_pause: std::time::Duration::from_millis(2),
+            compact_interval: std::time::Duration::from_millis(2),
             stall_max: hour,
         };
         let flusher = Flusher::start(

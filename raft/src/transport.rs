@@ -1,4 +1,4 @@
-//! The peer transport interface, which the root crate implements.
+//! The peer transport interface, which the `tripod` crate implements.
 
 use std::{fmt::Debug, io, sync::Arc};
 

@@ -172,7 +172,7 @@ fn write_checksum(out: &mut [u8]) {
     out[end..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Checks magic and checksum; returns what is between them.
+/// Verifies the magic and checksum, and returns the bytes between them.
 fn verify_handshake(bytes: &[u8]) -> Result<&[u8], Malformed> {
     let (body, mut crc) = bytes.split_at(bytes.len() - 4);
     if !body.starts_with(&MAGIC) {
@@ -378,7 +378,7 @@ pub(crate) fn check_bounds(
     let mut numbers = log_ids.into_iter().flatten().flat_map(|id| [id.leader_id.term, id.index]);
     let term = vote.map_or(0, |vote| vote.leader_id.term);
     if term > TERM_OR_INDEX_MAX || numbers.any(|number| number > TERM_OR_INDEX_MAX) {
-        return Err(Malformed("a term or index out of range"));
+        return Err(Malformed("term or index out of range"));
     }
     Ok(())
 }

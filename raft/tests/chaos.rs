@@ -111,13 +111,13 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
 
     let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);
     let mut counts = [0; 5];
-    let mut leaders = 0;
+    let mut leader_changes = 0;
     while tokio::time::Instant::now() < deadline {
         let victim = random.below(3) + 1;
         let others: Vec<u64> = (1..=3).filter(|id| *id != victim).collect();
         let kind = random.below(5);
         counts[usize::try_from(kind).unwrap()] += 1;
-        let pause = Duration::from_millis(200 + random.below(2_500));
+        let fault_duration = Duration::from_millis(200 + random.below(2_500));
         match kind {
             0 => cluster.network.partition(&[victim], &others),
             1 => cluster.network.partition_one_way(victim, others[0]),
@@ -128,7 +128,7 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
                 cluster.kill(victim).await;
             }
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(fault_duration).await;
         cluster.network.heal();
         cluster.network.set_delay(Duration::ZERO, Duration::ZERO);
         cluster.network.set_reset_rate(0);
@@ -136,7 +136,7 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
             cluster.start(victim);
             nodes.lock().unwrap().insert(victim, cluster.node(victim));
         }
-        leaders = leaders.max(cluster.node(victim).metrics().leader_changes);
+        leader_changes = leader_changes.max(cluster.node(victim).metrics().leader_changes);
         tokio::time::sleep(Duration::from_millis(random.below(800))).await;
     }
     stop.store(true, Ordering::SeqCst);
@@ -162,10 +162,10 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
         hashes.all(|other| other == first).then_some(())
     })
     .await;
-    let terms = node.status().term;
+    let term = node.status().term;
     eprintln!(
         "seed {seed}: partitions {}, one-way {}, delays {}, resets {}, crashes {}; term \
-         {terms}, {} reads checked, {acknowledged} writes acknowledged of {attempted}",
+         {term}, {} reads checked, {acknowledged} writes acknowledged of {attempted}",
         counts[0],
         counts[1],
         counts[2],

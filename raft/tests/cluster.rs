@@ -349,7 +349,7 @@ async fn leader_with_stalled_store_steps_down() {
     other.propose(put("a", "1")).await.unwrap();
     store.resume();
     other.propose(put("a", "2")).await.unwrap();
-    eventually("the same state", || {
+    eventually("members converge", || {
         cluster.nodes().all(|(_, node)| get(node, "a") == Some("2".into())).then_some(())
     })
     .await;

@@ -232,13 +232,13 @@ async fn demoted_voters_are_promoted_when_they_return() {
     node.demote_voters(others[..2].iter().copied().collect()).await.unwrap();
     let voters =
         |node: &RaftNode| members(node).values().filter(|(role, _)| *role == Role::Voter).count();
-    assert_eq!((members(&node).len(), voters(&node)), (5, 3), "they stay as learners");
+    assert_eq!((members(&node).len(), voters(&node)), (5, 3), "demoted voters remain as learners");
     cluster.kill(others[2]).await;
     node.propose(put("during", "2")).await.unwrap();
     for id in &others[..3] {
         cluster.start_as(*id, Bootstrap::Existing);
     }
-    eventually("all vote again", || (voters(&node) == 5).then_some(())).await;
+    eventually("all members are voters again", || (voters(&node) == 5).then_some(())).await;
     cluster.shutdown().await;
 }
 
@@ -277,7 +277,7 @@ async fn demotion_survives_leader_failure() {
     for id in &others[..2] {
         cluster.start_as(*id, Bootstrap::Existing);
     }
-    eventually("all vote again", || {
+    eventually("all members are voters again", || {
         members(&successor).values().all(|(role, _)| is_voter(role)).then_some(())
     })
     .await;

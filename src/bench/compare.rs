@@ -26,7 +26,7 @@ use std::{
 
 use super::{
     load::{self, LoadError, Observer},
-    plan::{Op, Plan, PlanError, Stop, TlsConnectors},
+    plan::{Op, Plan, PlanError, StopCondition, TlsConnectors},
     process::{self, Memory},
     progress::Progress,
     verify::{self, RpcError},
@@ -42,7 +42,7 @@ use server::{Cluster, Supervisor};
 pub use server::{Side, StartError};
 
 /// Number of clients that preload keys for read workloads, regardless of the row.
-const FILL_CLIENTS: usize = 64;
+const PRELOAD_CLIENTS: usize = 64;
 /// Number of writing clients in the memory benchmark.
 const MEMORY_CLIENTS: usize = 256;
 /// Number of keys in the memory benchmark.
@@ -68,7 +68,7 @@ pub struct Comparison {
     /// Selects the rows to run.
     pub filter: Filter,
     /// Measurement duration of each load row.
-    pub seconds: Duration,
+    pub duration: Duration,
     /// Warm-up time before measurement starts.
     pub warmup: Duration,
     /// Number of keys in load rows.
@@ -134,7 +134,8 @@ pub struct Sample {
     /// CPU time of the load generator per request, in microseconds.
     pub client_cpu_us: Option<f64>,
     /// Additional metrics by name.
-    pub more: Vec<(&'static str, f64)>,
+    #[serde(rename = "more")]
+    pub extra_metrics: Vec<(&'static str, f64)>,
     /// Problems that make this sample unreliable.
     pub faults: Vec<String>,
 }
@@ -226,18 +227,18 @@ impl Bench<'_> {
         }
     }
 
-    fn encryption(&self) -> Option<TlsConnectors> {
-        self.certificates.map(|certificates| certificates.encryption.clone())
+    fn tls_connectors(&self) -> Option<TlsConnectors> {
+        self.certificates.map(|certificates| certificates.connectors.clone())
     }
 
     fn plan(&self, cluster: &Cluster, row: &Row, op: Op) -> Plan {
         Plan {
             endpoints: cluster.endpoints().to_vec(),
-            tls: self.encryption(),
+            tls: self.tls_connectors(),
             clients: row.clients,
             threads: self.comparison.threads,
             warmup: self.comparison.warmup,
-            stop: Stop::After(self.comparison.seconds),
+            stop: StopCondition::After(self.comparison.duration),
             op,
             protocol: row.protocol,
             key_space: self.comparison.key_space,
@@ -256,15 +257,15 @@ impl Bench<'_> {
         let mut faults = vec![];
         if group.rows.iter().any(|row| row.op.load_op().is_some_and(Op::reads)) {
             let plan = Plan {
-                clients: FILL_CLIENTS,
+                clients: PRELOAD_CLIENTS,
                 endpoints: cluster.endpoints().to_vec(),
-                tls: self.encryption(),
+                tls: self.tls_connectors(),
                 key_space: self.comparison.key_space,
                 value_bytes: self.comparison.value_bytes,
                 seed: self.comparison.seed,
                 ..Plan::default()
             };
-            faults = load::fill(&plan, &mut ())?.summary.faults();
+            faults = load::preload(&plan, &mut ())?.summary.faults();
         }
         for row in &group.rows {
             let Some(op) = row.op.load_op() else { continue };
@@ -277,10 +278,10 @@ impl Bench<'_> {
 
     fn run_load(&self, cluster: &Cluster, plan: &Plan) -> Result<Sample, CompareError> {
         let mut meter = CpuMeter { pids: cluster.pids(), cpu_at_start: None, cpu_at_end: None };
-        let finished = load::run(plan, &mut meter)?;
-        let mut summary = finished.summary;
+        let result = load::run(plan, &mut meter)?;
+        let mut summary = result.summary;
         if plan.op.writes() {
-            summary.verification = Some(verify::run(plan, &finished.acked_writes)?);
+            summary.verification = Some(verify::run(plan, &result.acked_writes)?);
         }
         #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
         let requests = summary.requests as f64;
@@ -291,7 +292,7 @@ impl Bench<'_> {
             p99_us: Some(summary.latency_us.p99),
             server_cpu_us: meter.cpu_time().map(|used| used.as_secs_f64() * 1e6 / requests),
             client_cpu_us: summary.client_cpu_us_per_request,
-            more: vec![],
+            extra_metrics: vec![],
             faults: summary.faults(),
         })
     }
@@ -305,7 +306,7 @@ impl Bench<'_> {
         let plan = Plan {
             clients: MEMORY_CLIENTS,
             warmup: Duration::ZERO,
-            stop: Stop::Total(self.comparison.memory_puts),
+            stop: StopCondition::Total(self.comparison.memory_puts),
             key_space: MEMORY_KEYS,
             value_bytes: MEMORY_VALUE_BYTES,
             sequential: true,
@@ -320,7 +321,7 @@ impl Bench<'_> {
         if memory.is_empty() {
             sample.faults.push("failed to read memory usage".into());
         }
-        sample.more = vec![
+        sample.extra_metrics = vec![
             ("puts_per_second", sample.value),
             ("anonymous_bytes", total(|m| m.anonymous_bytes)),
             ("peak_bytes", total(|m| m.peak_bytes)),
@@ -337,7 +338,7 @@ impl Bench<'_> {
         let Some(row) = group.rows.first() else { return Ok(vec![]) };
         let plan = WatchPlan {
             endpoints: cluster.endpoints().to_vec(),
-            tls: self.encryption(),
+            tls: self.tls_connectors(),
             ..self.comparison.watch.clone()
         };
         let pids = cluster.pids();
@@ -349,7 +350,7 @@ impl Bench<'_> {
             p99_us: Some(summary.latency_us.p99),
             server_cpu_us: None,
             client_cpu_us: None,
-            more: summary.metrics(),
+            extra_metrics: summary.metrics(),
             faults: summary.faults(),
         };
         Ok(vec![(row.clone(), sample)])

@@ -25,7 +25,7 @@ use std::{
 };
 
 use super::{
-    plan::{Plan, PlanError, Stop},
+    plan::{Plan, PlanError, StopCondition},
     stats::{Summary, ThreadStats},
     verify::AckedWrites,
 };
@@ -198,12 +198,12 @@ fn combine(plan: &Plan, results: Vec<ThreadResult>) -> RunResult {
 ///
 /// # Errors
 /// Fails under the same conditions as [`run`]. Failed writes are reported in the summary.
-pub fn fill(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadError> {
+pub fn preload(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadError> {
     let plan = Plan {
         op: super::Op::Put,
         sequential: true,
         warmup: Duration::ZERO,
-        stop: Stop::Total(plan.key_space),
+        stop: StopCondition::Total(plan.key_space),
         rate: None,
         ..plan.clone()
     };

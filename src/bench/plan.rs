@@ -57,7 +57,7 @@ pub enum Protocol {
 /// The stop condition of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Stop {
+pub enum StopCondition {
     /// After this many measured requests.
     Total(u64),
     /// After measuring for this long.
@@ -147,7 +147,7 @@ pub struct Plan {
     /// Warm-up time before measurement starts.
     pub warmup: Duration,
     /// Stop condition.
-    pub stop: Stop,
+    pub stop: StopCondition,
     /// Operation to benchmark.
     pub op: Op,
     /// Share of reads in [`Op::Mixed`], in percent.
@@ -175,7 +175,7 @@ impl Default for Plan {
             connections: None,
             threads: 1,
             warmup: Duration::from_secs(1),
-            stop: Stop::After(Duration::from_secs(10)),
+            stop: StopCondition::After(Duration::from_secs(10)),
             op: Op::Put,
             read_percent: 50,
             protocol: Protocol::Grpc,
@@ -240,8 +240,10 @@ impl Plan {
         check_range("value-size", self.value_bytes as u128, 0, VALUE_BYTES_MAX as u128)?;
         check_range("read-percent", self.read_percent.into(), 0, 100)?;
         match self.stop {
-            Stop::Total(total) => check_range("total", total.into(), 1, u64::MAX.into())?,
-            Stop::After(time) => check_range("duration in ms", time.as_millis(), 100, 86_400_000)?,
+            StopCondition::Total(total) => check_range("total", total.into(), 1, u64::MAX.into())?,
+            StopCondition::After(time) => {
+                check_range("duration in ms", time.as_millis(), 100, 86_400_000)?
+            }
         }
         if let Some(rate) = self.rate
             && !(rate >= 1.0 && rate.is_finite())

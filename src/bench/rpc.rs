@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     render::encode_field,
-    wire::{Event, Failure, Grpc, MESSAGE_PREFIX_BYTES, Method, Stream, WireError},
+    wire::{Event, Failure, GrpcCodec, MESSAGE_PREFIX_BYTES, Method, Stream, WireError},
 };
 use crate::{
     etcd::proto::etcdserverpb::{RangeResponse, StatusResponse},
@@ -49,7 +49,7 @@ pub(crate) type Tls<'a> = Option<&'a Arc<Connector>>;
 pub(crate) struct Session {
     endpoint: String,
     stream: Stream,
-    pub(crate) codec: Grpc,
+    pub(crate) codec: GrpcCodec,
     written: usize,
     input: Vec<u8>,
 }
@@ -68,7 +68,7 @@ impl Session {
     ) -> Result<Self, RpcError> {
         let io = |source| RpcError::Io { endpoint: endpoint.to_owned(), source };
         let stream = Stream::connect(endpoint, tls).await.map_err(io)?;
-        let codec = Grpc::new(endpoint).with_capture(slots);
+        let codec = GrpcCodec::new(endpoint).with_capture(slots);
         let endpoint = endpoint.to_owned();
         Ok(Self { endpoint, stream, codec, written: 0, input: vec![0; READ_BYTES] })
     }

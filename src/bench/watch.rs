@@ -107,9 +107,11 @@ pub struct WatchSummary {
     /// Events that arrived.
     pub delivered: u64,
     /// Events that were out of order, duplicated or for the wrong key.
-    pub wrong: u64,
+    #[serde(rename = "wrong")]
+    pub invalid: u64,
     /// Watchers or streams canceled by the server.
-    pub ended: u64,
+    #[serde(rename = "ended")]
+    pub canceled: u64,
     /// Puts that failed.
     pub failed_puts: u64,
     /// Duration of the phase with watchers, in seconds.
@@ -149,8 +151,8 @@ impl WatchSummary {
         let missing = self.expected.saturating_sub(self.delivered);
         [
             (missing, "events missing"),
-            (self.wrong, "events out of order, duplicated or for the wrong key"),
-            (self.ended, "streams or watchers canceled by the server"),
+            (self.invalid, "events out of order, duplicated or for the wrong key"),
+            (self.canceled, "streams or watchers canceled by the server"),
             (self.failed_puts, "puts failed"),
         ]
         .into_iter()
@@ -440,8 +442,8 @@ fn summary(
         keys: plan.keys,
         expected,
         delivered,
-        wrong: shared.invalid.get(),
-        ended: shared.canceled.get(),
+        invalid: shared.invalid.get(),
+        canceled: shared.canceled.get(),
         failed_puts: baseline.failed_puts + with_watchers.failed_puts,
         seconds: with_watchers.seconds,
         latency_us: shared.latency.borrow().latencies(),

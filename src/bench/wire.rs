@@ -16,8 +16,8 @@ mod h2;
 mod http1;
 mod stream;
 
-pub(crate) use h2::{Grpc, MESSAGE_PREFIX_BYTES};
-pub(crate) use http1::Json;
+pub(crate) use h2::{GrpcCodec, MESSAGE_PREFIX_BYTES};
+pub(crate) use http1::JsonCodec;
 pub(crate) use stream::Stream;
 
 /// The reason a request failed.
@@ -132,9 +132,9 @@ impl Method {
 #[derive(Debug)]
 pub(crate) enum Codec {
     /// gRPC over HTTP/2.
-    Grpc(Box<Grpc>),
+    Grpc(Box<GrpcCodec>),
     /// JSON over HTTP/1.1.
-    Json(Box<Json>),
+    Json(Box<JsonCodec>),
 }
 
 impl Codec {

@@ -41,8 +41,8 @@ pub(super) async fn run(node: RaftNode, timeout: Duration) {
         }
         let ids: Vec<String> = lost.iter().map(|id| format!("{id:x}")).collect();
         if is_reachable_indirectly(&node, &voters, &lost).await {
-            // Only the leader's link to it is down. If the leader's center fails next, the others
-            // need those votes.
+            // Only the leader's link to that center is down. If the leader's center fails next, the
+            // remaining members need those voters for quorum.
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(
                     members = ids.join(" "),
@@ -106,7 +106,7 @@ impl OutageTracker {
     fn observe(&mut self, status: &Status, election_timeout: Duration, now: Instant) -> Vec<Voter> {
         let voters = status.members.iter().filter(|(_, member)| !member.is_learner);
         let voter = |(id, member): (&u64, &tripod_raft::MemberStatus)| {
-            let is_responsive = member.acknowledged_ago.is_some_and(|ago| ago < election_timeout);
+            let is_responsive = member.since_last_ack.is_some_and(|ago| ago < election_timeout);
             if is_responsive || *id == status.node_id {
                 self.0.remove(id);
             } else {

@@ -23,9 +23,10 @@ pub(super) async fn add(node: RaftNode, mut pending: BTreeMap<u64, (String, Peer
         let is_member = |name: &str, learner: &Peer| {
             let state = node.state().read();
             members.iter().any(|(id, member)| {
-                let named =
+                let has_same_name =
                     state.member_attributes(*id).is_some_and(|attributes| attributes.name == name);
-                named || member.peer.peer_urls.iter().any(|url| learner.peer_urls.contains(url))
+                has_same_name
+                    || member.peer.peer_urls.iter().any(|url| learner.peer_urls.contains(url))
             })
         };
         pending.retain(|id, (name, peer)| {

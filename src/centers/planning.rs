@@ -8,7 +8,7 @@
 //! | [`manifest`] | the manifest format and its validation |
 //! | [`plan`] | RTO and RPO for each failure, as a table or an HTML page |
 //! | [`deploy`] | per-machine configuration and systemd units |
-//! | [`durability`] | write durability levels |
+//! | [`durability`] | the members that acknowledge site-durable writes |
 //! | [`preference`] | leader preference |
 //! | [`demotion`] | demotion of the voters of a failed center |
 //!

@@ -59,8 +59,7 @@ impl StabilityTracker {
         let is_healthy = |id: &u64| {
             let member = status.members.get(id);
             member.is_some_and(|member| {
-                let is_responsive =
-                    member.acknowledged_ago.is_some_and(|ago| ago < election_timeout);
+                let is_responsive = member.since_last_ack.is_some_and(|ago| ago < election_timeout);
                 let is_caught_up = member
                     .match_index
                     .is_some_and(|index| index + LAG_MAX >= status.last_log_index);
@@ -90,7 +89,7 @@ mod tests {
         let member = |match_index, ago_ms| MemberStatus {
             peer: Peer { center: "home".to_owned(), ..Peer::default() },
             match_index: Some(match_index),
-            acknowledged_ago: Some(Duration::from_millis(ago_ms)),
+            since_last_ack: Some(Duration::from_millis(ago_ms)),
             ..MemberStatus::default()
         };
         let (mut tracker, start) = (StabilityTracker::default(), Instant::now());

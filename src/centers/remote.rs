@@ -26,9 +26,9 @@ use crate::centers::{
 const CLUSTER_WIDE: u64 = 0;
 
 /// Runs until the member stops. Nearly free in a single-site cluster.
-pub(super) async fn run(node: RaftNode, sites: Arc<SitePolicy>) {
+pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
     let mut tracker = RemoteTracker::default();
-    while !sites.leader_preference.is_empty() && !node.is_stopped() {
+    while !site_policy.leader_preference.is_empty() && !node.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let status = node.status();
         if status.leader != Some(status.node_id) {
@@ -40,7 +40,7 @@ pub(super) async fn run(node: RaftNode, sites: Arc<SitePolicy>) {
             let is_raised = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
             (state.remote_members().to_vec(), is_raised)
         };
-        let remote = remote_member_ids(&status, &sites.leader_preference);
+        let remote = remote_member_ids(&status, &site_policy.leader_preference);
         let (before, current) =
             (tracker.last_index.replace(status.last_log_index), status.last_log_index);
         let added = node.replication_lag(before.unwrap_or(current), current).writes;
@@ -62,7 +62,7 @@ pub(super) async fn run(node: RaftNode, sites: Arc<SitePolicy>) {
         let is_lost = if is_raised {
             !is_available
         } else {
-            has_timed_out && sites.is_requested.load(Ordering::Relaxed)
+            has_timed_out && site_policy.is_requested.load(Ordering::Relaxed)
         };
         if is_lost == is_raised {
             continue;
@@ -152,7 +152,7 @@ impl RemoteTracker {
 /// responsive.
 fn is_available(ack_set: &[u64], status: &Status, election_timeout: Duration) -> bool {
     let is_responsive = |id: u64| {
-        let ago = status.members.get(&id).and_then(|member| member.acknowledged_ago);
+        let ago = status.members.get(&id).and_then(|member| member.since_last_ack);
         id == status.node_id || ago.is_some_and(|ago| ago < election_timeout)
     };
     let responsive = ack_set.iter().filter(|id| is_responsive(**id)).count();
@@ -175,7 +175,14 @@ mod tests {
                 let site = if id == 4 { "home" } else { "away" }.to_owned();
                 let peer = Peer { site, ..Peer::default() };
                 let acknowledged_ago = age.map(Duration::from_secs);
-                (id, MemberStatus { peer, acknowledged_ago, ..MemberStatus::default() })
+                (
+                    id,
+                    MemberStatus {
+                        peer,
+                        since_last_ack: acknowledged_ago,
+                        ..MemberStatus::default()
+                    },
+                )
             };
             let members = (1..).zip(ack_age_s).map(member).collect();
             Status { node_id, members, ..Status::default() }

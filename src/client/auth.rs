@@ -223,7 +223,7 @@ impl Client {
         for _ in 0..LOGIN_ATTEMPTS_MAX {
             let (auth_revision, hash) = {
                 let state = self.node.state().read();
-                (state.auth_revision(), state.password(&name)?)
+                (state.auth_revision(), state.password_hash(&name)?)
             };
             if !self.auth.hasher().verify(password.clone(), hash).await? {
                 return Err(Rejected::AuthFailed.into());

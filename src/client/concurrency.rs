@@ -49,7 +49,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 const EQUAL: i32 = 0;
 const ASCEND: i32 = 1;
 const DESCEND: i32 = 2;
-const BY_CREATION: i32 = 2;
+const BY_CREATE_REVISION: i32 = 2;
 
 /// A contender's key in a queue.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ fn queue_head(prefix: &Bytes) -> Range {
         range_end: prefix_end(prefix),
         limit: 1,
         sort_order: ASCEND,
-        sort_target: BY_CREATION,
+        sort_target: BY_CREATE_REVISION,
         ..Range::default()
     }
 }

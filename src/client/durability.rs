@@ -31,7 +31,6 @@ impl Client {
         Self { durability: None, ..self.clone() }
     }
 
-    /// Sets the durability policy.
     pub(crate) fn with_site_policy(self, site_policy: Arc<SitePolicy>) -> Self {
         Self { site_policy, ..self }
     }

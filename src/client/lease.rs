@@ -147,7 +147,7 @@ impl LeaseService {
         let voters = || status.members.iter().filter(|(_, member)| !member.is_learner);
         let is_active = |(id, member): &(&u64, &MemberStatus)| {
             **id == self.node.config().node_id
-                || member.acknowledged_ago.is_some_and(|ago| ago < self.peer_timeout)
+                || member.since_last_ack.is_some_and(|ago| ago < self.peer_timeout)
         };
         let has_quorum = 2 * voters().filter(is_active).count() > voters().count();
         if !has_quorum {

@@ -122,7 +122,7 @@ fn local_overview(node: &RaftNode) -> Overview {
             site: member.peer.site.clone(),
             is_learner: member.is_learner,
             lag_entries: if is_self { 0 } else { lag_entries },
-            last_contact_ms: if is_self { 0 } else { member.acknowledged_ago.map_or(u64::MAX, ms) },
+            last_contact_ms: if is_self { 0 } else { member.since_last_ack.map_or(u64::MAX, ms) },
         }
     };
     Overview {

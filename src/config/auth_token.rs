@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_kinds_and_options() {
+    fn parses_token_types_and_options() {
         let jwt = "jwt,pub-key=a.pub,priv-key=a.pem,sign-method=RS256,ttl=10m";
         let AuthToken::Jwt(options) = jwt.parse().unwrap() else { panic!("not a JWT") };
         assert_eq!(options.priv_key, "a.pem");

@@ -20,7 +20,7 @@ use std::{
 
 use futures::future::join_all;
 
-use self::dns::{Dns, Place};
+use self::dns::{DnsClient, SrvTarget};
 use crate::config::{ClusterError, Config, InitialCluster, Urls};
 
 /// Maximum number of records used per service, well above any realistic cluster size.
@@ -32,7 +32,7 @@ const RECORDS_MAX: usize = 64;
 pub enum Error {
     /// The system's DNS settings cannot be read.
     #[error("failed to read the system DNS configuration ({0}); specify a DNS server explicitly")]
-    Settings(std::io::Error),
+    SystemConfig(std::io::Error),
     /// Neither the TLS nor the plaintext service has records.
     #[error("dns lookup errors: {secure} and {cleartext}; check that the SRV records exist")]
     NoRecords {
@@ -87,7 +87,7 @@ impl fmt::Display for Record {
 /// # Errors
 /// Fails if the lookups fail or no record matches the local member.
 pub async fn initial_cluster(config: &Config) -> Result<InitialCluster, Error> {
-    let dns = Dns::new(config.dns_resolver).map_err(Error::Settings)?;
+    let dns = DnsClient::new(config.dns_resolver).map_err(Error::SystemConfig)?;
     let (domain, suffix) = (&config.discovery_srv, &config.discovery_srv_name);
     let records = lookup_records(&dns, "etcd-server", domain, suffix).await?;
     let advertised = &config.initial_advertise_peer_urls;
@@ -106,7 +106,7 @@ pub async fn client_endpoints(
     service_name: &str,
     resolver: Option<SocketAddr>,
 ) -> Result<Vec<String>, Error> {
-    let dns = Dns::new(resolver).map_err(Error::Settings)?;
+    let dns = DnsClient::new(resolver).map_err(Error::SystemConfig)?;
     let records = lookup_records(&dns, "etcd-client", domain, service_name).await?;
     Ok(records.iter().map(ToString::to_string).collect())
 }
@@ -155,7 +155,7 @@ fn build_cluster(
 
 /// Looks up the TLS and plaintext records of a service, each sorted by priority.
 async fn lookup_records(
-    dns: &Dns,
+    dns: &DnsClient,
     service: &str,
     domain: &str,
     suffix: &str,
@@ -173,9 +173,9 @@ async fn lookup_records(
     }
 }
 
-async fn lookup_service(dns: &Dns, name: &str, secure: bool) -> Result<Vec<Record>, String> {
-    let targets = dns.service(name).await.map_err(|error| format!("lookup {name}: {error}"))?;
-    let record = |Place { priority, host, port }| Record { priority, host, port, secure };
+async fn lookup_service(dns: &DnsClient, name: &str, secure: bool) -> Result<Vec<Record>, String> {
+    let targets = dns.lookup_srv(name).await.map_err(|error| format!("lookup {name}: {error}"))?;
+    let record = |SrvTarget { priority, host, port }| Record { priority, host, port, secure };
     let mut records: Vec<Record> = targets.into_iter().take(RECORDS_MAX).map(record).collect();
     records.sort();
     if records.is_empty() {
@@ -185,7 +185,10 @@ async fn lookup_service(dns: &Dns, name: &str, secure: bool) -> Result<Vec<Recor
 }
 
 /// Resolves each host to one address, preferring IPv4 like etcd. Unresolvable hosts are omitted.
-async fn resolve_hosts(dns: &Dns, hosts: impl Iterator<Item = &str>) -> BTreeMap<String, IpAddr> {
+async fn resolve_hosts(
+    dns: &DnsClient,
+    hosts: impl Iterator<Item = &str>,
+) -> BTreeMap<String, IpAddr> {
     let mut hosts: Vec<&str> = hosts.collect();
     hosts.sort_unstable();
     hosts.dedup();
@@ -193,7 +196,7 @@ async fn resolve_hosts(dns: &Dns, hosts: impl Iterator<Item = &str>) -> BTreeMap
         if let Ok(address) = host.parse() {
             return Some((host.to_owned(), address));
         }
-        let result = dns.addresses(host).await;
+        let result = dns.lookup_ips(host).await;
         let result =
             result.inspect_err(|error| tracing::warn!(host, %error, "failed to resolve host"));
         Some((host.to_owned(), result.ok()?.into_iter().min()?))

@@ -1,9 +1,9 @@
-//! Member and cluster ids, derived as etcd derives them.
+//! Derives member and cluster IDs the same way as etcd.
 //!
-//! A member's id is the first eight bytes (big endian) of SHA-1 over its sorted peer URLs joined
-//! without separator, then for an initial member the cluster token, for a member added to a
-//! running cluster the Unix time of the addition in seconds as decimal digits (and no token). The
-//! cluster's id is the same over the sorted ids of its first members, eight bytes big endian each.
+//! An ID is the first eight bytes (big-endian) of a SHA-1 hash. A member ID hashes the
+//! concatenation of the sorted peer URLs and a suffix: the cluster token for an initial member, or
+//! the decimal Unix time in seconds for a member added later. The cluster ID hashes the sorted IDs
+//! of the initial members, each as eight big-endian bytes.
 //!
 //! The derivation is deterministic, so members that start from the same `--initial-cluster` agree
 //! without coordination.
@@ -102,7 +102,7 @@ mod tests {
         }
     }
 
-    /// `member add` on etcd 3.5.1 in a cluster with token `add`, run at that second.
+    /// The expected ID comes from `member add` on etcd 3.5.1 with cluster token `add`.
     #[test]
     fn added_member_id_depends_on_time_not_url_order() {
         let urls = ["http://127.0.0.1:24380", "http://127.0.0.1:14380"];

@@ -1,4 +1,4 @@
-//! Settings of the orchestrator.
+//! Settings of the Kubernetes API and control plane.
 
 use std::{net::ToSocketAddrs as _, time::Duration};
 
@@ -74,7 +74,6 @@ impl Orchestrator {
         (!self.listen.is_empty()).then_some(AutoCompaction::Periodic(DEFAULT_RETENTION))
     }
 
-    /// Validates the settings.
     pub(super) fn validate(&self) -> Result<(), String> {
         self.networks()?;
         if !self.listen.is_empty() && self.listen.to_socket_addrs().is_err() {

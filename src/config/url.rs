@@ -32,7 +32,7 @@ pub enum UrlError {
     TooMany(usize),
     /// The host of a listen URL is not an IP address.
     #[error("expected IP in URL for binding ({0})")]
-    NotAnAddress(Url),
+    NotAnIp(Url),
     /// An advertised URL has no host.
     #[error("unexpected empty host ({0})")]
     EmptyHost(Url),
@@ -128,7 +128,7 @@ impl Url {
         if is_address && !self.host.is_empty() {
             Ok(())
         } else {
-            Err(UrlError::NotAnAddress(self.clone()))
+            Err(UrlError::NotAnIp(self.clone()))
         }
     }
 

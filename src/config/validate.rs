@@ -245,9 +245,9 @@ impl Config {
         }
         let client_urls =
             [&self.listen_client_urls, &self.listen_client_http_urls, &self.listen_metrics_urls];
-        validate_port("client", "", &self.client_transport_security, &client_urls)?;
+        validate_tls_files("client", "", &self.client_transport_security, &client_urls)?;
         let peer_urls = [&self.listen_peer_urls];
-        validate_port("peer", "peer-", &self.peer_transport_security, &peer_urls)
+        validate_tls_files("peer", "peer-", &self.peer_transport_security, &peer_urls)
     }
 }
 
@@ -261,7 +261,7 @@ fn is_valid_location(name: &str) -> bool {
 }
 
 /// Validates the client or peer TLS settings.
-fn validate_port(
+fn validate_tls_files(
     port: &'static str,
     prefix: &'static str,
     files: &TlsFiles,

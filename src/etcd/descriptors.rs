@@ -60,7 +60,7 @@ impl Descriptors {
             let full_name = self.add_symbol(package, service.name());
             for method in &service.method {
                 self.add_symbol(&full_name, method.name());
-                let flow = match (method.client_streaming(), method.server_streaming()) {
+                let rpc_type = match (method.client_streaming(), method.server_streaming()) {
                     (false, false) => RpcType::Unary,
                     (true, false) => RpcType::ClientStream,
                     (false, true) => RpcType::ServerStream,
@@ -70,7 +70,7 @@ impl Descriptors {
                     path: format!("/{full_name}/{}", method.name()),
                     service: full_name.clone(),
                     name: method.name().to_owned(),
-                    rpc_type: flow,
+                    rpc_type,
                 });
             }
             self.services.push(full_name);
@@ -188,10 +188,10 @@ mod tests {
     #[test]
     fn streaming_modes_match_descriptors() {
         let descriptors = Descriptors::compiled();
-        let flow =
+        let rpc_type =
             |path: &str| descriptors.methods().iter().find(|m| m.path == path).unwrap().rpc_type;
-        assert_eq!(flow("/etcdserverpb.KV/Put"), RpcType::Unary);
-        assert_eq!(flow("/etcdserverpb.Watch/Watch"), RpcType::BidiStream);
-        assert_eq!(flow("/etcdserverpb.Maintenance/Snapshot"), RpcType::ServerStream);
+        assert_eq!(rpc_type("/etcdserverpb.KV/Put"), RpcType::Unary);
+        assert_eq!(rpc_type("/etcdserverpb.Watch/Watch"), RpcType::BidiStream);
+        assert_eq!(rpc_type("/etcdserverpb.Maintenance/Snapshot"), RpcType::ServerStream);
     }
 }

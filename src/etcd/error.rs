@@ -95,12 +95,12 @@ pub fn json_body(status: &Status) -> Vec<u8> {
 pub fn json_stream_body(status: &Status) -> Vec<u8> {
     let http = http_status(status.code);
     let mut body = Vec::with_capacity(status.message.len() + 96);
-    let numbers = format!(
+    let prefix = format!(
         "{{\"error\":{{\"grpc_code\":{},\"http_code\":{}",
         status.code as u8,
         http.as_u16()
     );
-    body.extend_from_slice(numbers.as_bytes());
+    body.extend_from_slice(prefix.as_bytes());
     body.extend_from_slice(b",\"message\":");
     put_string(&mut body, status.message.as_bytes());
     body.extend_from_slice(b",\"http_status\":");

@@ -41,7 +41,7 @@ use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode, header};
 
 pub(crate) use self::access::reject_cross_origin;
-pub use self::{health::HealthSource, monitor::Monitor, observe::Observer};
+pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
 use self::{
     path::Target,
     routes::{Route, Routes},

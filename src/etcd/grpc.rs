@@ -110,7 +110,7 @@ impl Services for Rpc {
         }
     }
 
-    fn traffic(&self, path: &str) -> Option<SharedMessageCounter> {
+    fn message_counter(&self, path: &str) -> Option<SharedMessageCounter> {
         self.shared.calls.traffic(path)
     }
 
@@ -127,7 +127,7 @@ impl Services for Rpc {
         };
         let (rpc, serve) = (self.shared.clone(), *serve);
         Box::pin(async move {
-            let (require_leader, client) = (context.require_leader, context.client_version);
+            let (require_leader, client_version) = (context.require_leader, context.client_version);
             let in_flight = rpc.start_call(method, &context, Instant::now());
             let call = async {
                 rpc.admit(method, &context)?;
@@ -141,7 +141,7 @@ impl Services for Rpc {
             } else {
                 call.await
             };
-            let result = result.map_err(|status| adapt_for_client(status, client));
+            let result = result.map_err(|status| adapt_for_client(status, client_version));
             in_flight.finish_stream(&result);
             result
         })

@@ -508,7 +508,7 @@ impl MetricsSource {
         let labels: Vec<[(&str, &str); 3]> = totals
             .iter()
             .map(|(method, _)| {
-                let flow = match method.rpc_type {
+                let grpc_type = match method.rpc_type {
                     RpcType::Unary => "unary",
                     RpcType::ClientStream => "client_stream",
                     RpcType::ServerStream => "server_stream",
@@ -517,7 +517,7 @@ impl MetricsSource {
                 [
                     ("grpc_method", &*method.name),
                     ("grpc_service", &*method.service),
-                    ("grpc_type", flow),
+                    ("grpc_type", grpc_type),
                 ]
             })
             .collect();
@@ -544,9 +544,9 @@ impl MetricsSource {
         per_method().for_each(|(labels, totals)| family.sample(labels, totals.messages_sent));
         let mut family =
             text.family("grpc_server_handled_total", "counter", "Calls completed, by status code.");
-        for ([method, service, flow], totals) in per_method() {
+        for ([method, service, grpc_type], totals) in per_method() {
             for (code, count) in CODES.iter().zip(totals.handled) {
-                family.sample(&[("grpc_code", code), *method, *service, *flow], count);
+                family.sample(&[("grpc_code", code), *method, *service, *grpc_type], count);
             }
         }
         if !self.calls.is_timed() {

@@ -71,10 +71,10 @@ impl MetricsSource {
                 let process = Process::read();
                 line("resident_bytes", &process.resident_bytes.unwrap_or(0));
                 line("virtual_bytes", &process.virtual_bytes.unwrap_or(0));
-                let machine = self.client.node().state().read();
-                line("store_cached_bytes", &machine.cached_bytes());
-                line("store_keys", &machine.keys_count());
-                line("store_pending_bytes", &machine.pending_bytes());
+                let state = self.client.node().state().read();
+                line("store_cached_bytes", &state.cached_bytes());
+                line("store_keys", &state.keys_count());
+                line("store_pending_bytes", &state.pending_bytes());
             }
             _ => return None,
         }

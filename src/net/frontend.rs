@@ -3,7 +3,7 @@
 //! Each worker is a thread with its own runtime and service instances, and a connection stays on
 //! one worker for its lifetime. There are two ways to assign connections ([`Distribution`]): every
 //! worker accepts on its own `SO_REUSEPORT` socket, or a single acceptor dispatches them. The
-//! acceptor sends the first few to a caller-provided thread, the home thread.
+//! acceptor sends the first few to a preferred thread that the caller provides.
 //!
 //! Invariants:
 //! - At most `connections_max` connections are served, including half-open ones. Each listener
@@ -12,8 +12,8 @@
 //!   other clients. Further connections are closed immediately.
 //! - Binding a port that another process listens on fails unless `reuse_port` is set, even though
 //!   our own sockets share the port.
-//! - TLS handshakes run on worker threads, never on the home thread, and have their own deadline
-//!   and concurrency limit ([`tls::Acceptor`]).
+//! - TLS handshakes run on worker threads, never on the preferred thread, and have their own
+//!   deadline and concurrency limit ([`tls::Acceptor`]).
 //! - Once shutdown starts, no connection is accepted and all connections close within the drain
 //!   timeout.
 
@@ -66,8 +66,8 @@ pub const CONNECTIONS_MAX_DEFAULT: usize = 65_536;
 pub const FILES_RESERVED: usize = 512;
 /// Default fraction of the connection limit that a single source address may use.
 const PER_SOURCE_FRACTION: (usize, usize) = (3, 4);
-/// Default connection limit of the home thread. Kept low so its primary work is not delayed.
-pub const HOME_CONNECTIONS_MAX_DEFAULT: usize = 4;
+/// Default connection limit of the preferred thread. Kept low so its own work is not delayed.
+pub const PREFERRED_CONNECTIONS_MAX_DEFAULT: usize = 4;
 /// Capacity of the queue from the acceptor to each worker.
 const HANDOFF_QUEUE_MAX: usize = 256;
 
@@ -88,7 +88,7 @@ pub type HandlersFactory = Arc<dyn Fn() -> Handlers + Send + Sync>;
 pub type LocalTask = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
 /// Runs tasks on another thread, inside a `LocalSet` with I/O and time enabled.
-pub type HomeExecutor = Arc<dyn Fn(LocalTask) + Send + Sync>;
+pub type LocalSpawner = Arc<dyn Fn(LocalTask) + Send + Sync>;
 
 /// How connections are assigned to threads.
 #[derive(Clone, Default)]
@@ -100,9 +100,9 @@ pub enum Distribution {
     Acceptor {
         /// Thread that serves the first connections, typically the one that owns the data. This
         /// saves a single client the cost of a thread switch.
-        home: Option<HomeExecutor>,
-        /// Maximum number of concurrent connections on the home thread.
-        home_connections_max: usize,
+        preferred: Option<LocalSpawner>,
+        /// Maximum number of concurrent connections on the preferred thread.
+        preferred_connections_max: usize,
     },
 }
 
@@ -246,19 +246,19 @@ impl Frontend {
             Distribution::Shared => workers,
             Distribution::Acceptor { .. } => 1,
         };
-        let (mut addresses, mut files) = (Vec::new(), Vec::new());
+        let (mut addresses, mut socket_guards) = (Vec::new(), Vec::new());
         // One list of listeners per accepting thread.
         let mut listeners: Vec<Vec<Listener>> = (0..sockets).map(|_| Vec::new()).collect();
         for listen in &self.listen {
             let bound = listener::bind(&listen.address, sockets, self.reuse_port)?;
             addresses.extend(bound.address);
-            files.extend(bound.file);
+            socket_guards.extend(bound.guard);
             let options = ListenerOptions { tls: listen.tls.clone(), protocols: listen.protocols };
             for (list, socket) in listeners.iter_mut().zip(bound.listeners) {
                 list.push(Listener { socket, options: options.clone() });
             }
         }
-        Ok(BoundFrontend { config: self, workers, addresses, files, listeners })
+        Ok(BoundFrontend { config: self, workers, addresses, socket_guards, listeners })
     }
 }
 
@@ -267,7 +267,7 @@ pub struct BoundFrontend {
     config: Frontend,
     workers: usize,
     addresses: Vec<SocketAddr>,
-    files: Vec<UnixSocketGuard>,
+    socket_guards: Vec<UnixSocketGuard>,
     listeners: Vec<Vec<Listener>>,
 }
 
@@ -281,14 +281,14 @@ impl BoundFrontend {
     /// Sets the thread that serves the first connections. Only applies to
     /// [`Distribution::Acceptor`].
     #[must_use]
-    pub fn with_home(mut self, executor: HomeExecutor) -> Self {
-        if let Distribution::Acceptor { home, .. } = &mut self.config.distribution {
-            *home = Some(executor);
+    pub fn with_preferred_thread(mut self, spawner: LocalSpawner) -> Self {
+        if let Distribution::Acceptor { preferred, .. } = &mut self.config.distribution {
+            *preferred = Some(spawner);
         }
         self
     }
 
-    /// Starts the threads. `factory` runs once on each, the home thread included.
+    /// Starts the threads. `factory` runs once on each, including the preferred thread.
     ///
     /// # Errors
     /// [`Error::Start`]; threads already started are stopped.
@@ -305,9 +305,9 @@ impl BoundFrontend {
         let mut handle = FrontendHandle {
             shutdown,
             threads: Vec::new(),
-            home: None,
+            preferred_done: None,
             addresses: self.addresses,
-            _files: self.files,
+            _socket_guards: self.socket_guards,
         };
         let drain_timeout = self.config.limits.drain_timeout;
         let worker = |source, active| Worker {
@@ -320,7 +320,9 @@ impl BoundFrontend {
             shutdown: shutdown_rx.clone(),
         };
         let mut listeners = self.listeners.into_iter();
-        let Distribution::Acceptor { home, home_connections_max } = self.config.distribution else {
+        let Distribution::Acceptor { preferred, preferred_connections_max } =
+            self.config.distribution
+        else {
             for (index, listeners) in listeners.enumerate() {
                 let worker = worker(Source::Listeners(listeners), Arc::default());
                 handle.spawn(index, move || Box::pin(worker.run()))?;
@@ -328,34 +330,34 @@ impl BoundFrontend {
             return Ok(handle);
         };
         let mut targets = Vec::new();
-        let mut sources = Vec::new();
-        for _ in 0..self.workers + usize::from(home.is_some()) {
+        let mut workers = Vec::new();
+        for _ in 0..self.workers + usize::from(preferred.is_some()) {
             let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_MAX);
             let active = Arc::new(AtomicUsize::new(0));
             targets.push(Target { sender, active: Arc::clone(&active) });
-            sources.push(worker(Source::Handoff(receiver), active));
+            workers.push(worker(Source::Handoff(receiver), active));
         }
         let mut acceptor = Some(Acceptor {
             listeners: listeners.next().unwrap_or_default(),
-            home: home.as_ref().and_then(|_| targets.pop()),
-            home_connections_max,
+            preferred: preferred.as_ref().and_then(|_| targets.pop()),
+            preferred_connections_max,
             targets,
             admission: Arc::clone(&admission),
             shutdown: shutdown_rx.clone(),
         });
-        if let Some(home) = home
-            && let Some(worker) = sources.pop()
+        if let Some(preferred) = preferred
+            && let Some(worker) = workers.pop()
         {
-            let (done, home_done) = std::sync::mpsc::sync_channel(1);
-            handle.home = Some((home_done, drain_timeout + worker::DRAIN_GRACE));
-            home(Box::new(move || {
+            let (done, done_rx) = std::sync::mpsc::sync_channel(1);
+            handle.preferred_done = Some((done_rx, drain_timeout + worker::DRAIN_GRACE));
+            preferred(Box::new(move || {
                 Box::pin(async move {
                     worker.run().await;
                     let _ = done.try_send(());
                 })
             }));
         }
-        for (index, worker) in sources.into_iter().enumerate() {
+        for (index, worker) in workers.into_iter().enumerate() {
             // Accepts are infrequent, so the acceptor shares the first worker's thread.
             let acceptor = acceptor.take();
             handle.spawn(index, move || {
@@ -375,11 +377,11 @@ impl BoundFrontend {
 pub struct FrontendHandle {
     shutdown: watch::Sender<bool>,
     threads: Vec<(String, thread::JoinHandle<()>)>,
-    /// Signaled when the home thread has drained its connections, and the timeout for that.
-    home: Option<(std::sync::mpsc::Receiver<()>, Duration)>,
+    /// Signaled when the preferred thread has drained its connections, and the timeout for that.
+    preferred_done: Option<(std::sync::mpsc::Receiver<()>, Duration)>,
     addresses: Vec<SocketAddr>,
     /// Unlinked on drop.
-    _files: Vec<UnixSocketGuard>,
+    _socket_guards: Vec<UnixSocketGuard>,
 }
 
 impl FrontendHandle {
@@ -394,8 +396,8 @@ impl FrontendHandle {
         self.shutdown.send_replace(true);
     }
 
-    /// Shuts down and waits for the workers, at most about the drain timeout. Blocks: do not
-    /// call it on the home thread.
+    /// Shuts down and blocks until the workers exit, which takes at most about the drain timeout.
+    /// Must not be called on the preferred thread.
     ///
     /// # Errors
     /// [`Error::Panicked`] for the first worker that panicked.
@@ -407,7 +409,7 @@ impl FrontendHandle {
                 result = Err(Error::Panicked { name });
             }
         }
-        if let Some((done, timeout)) = self.home.take() {
+        if let Some((done, timeout)) = self.preferred_done.take() {
             // An error means the thread has exited or the drain timed out.
             let _ = done.recv_timeout(timeout);
         }

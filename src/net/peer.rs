@@ -124,10 +124,10 @@ impl PeerSecurity for PeerTls {
     }
 
     fn accept(&self, stream: TcpStream) -> BoxFuture<'static, io::Result<Accepted>> {
-        let (acceptor, checks) = (Arc::clone(&self.acceptor), self.checks_membership);
+        let (acceptor, checks_membership) = (Arc::clone(&self.acceptor), self.checks_membership);
         Box::pin(async move {
             let session = acceptor.accept(stream).await.map_err(io::Error::other)?;
-            let certificate = session.client.filter(|_| checks);
+            let certificate = session.client.filter(|_| checks_membership);
             let certificate =
                 certificate.map(|info| Arc::new(Certificate(info)) as Arc<dyn PeerCertificate>);
             Ok((Box::new(session.stream) as Box<dyn PeerStream>, certificate))
@@ -141,7 +141,7 @@ struct Certificate(CertInfo);
 
 impl PeerCertificate for Certificate {
     fn is_valid_for(&self, host: &str) -> bool {
-        self.0.has_host(host)
+        self.0.matches_host(host)
     }
 }
 
@@ -273,9 +273,9 @@ pub fn serve(node: &RaftNode, listener: PeerListener, timeouts: PeerTimeouts) ->
     let task_node = node.clone();
     let (listener, security) = match listener {
         PeerListener::Tcp(listener, security) => (listener, security),
-        PeerListener::Unix(listener, path, file) => {
+        PeerListener::Unix(listener, path, guard) => {
             return node.spawn_on_consensus(move || {
-                Box::pin(unix::accept(task_node, listener, path, file))
+                Box::pin(unix::accept(task_node, listener, path, guard))
             });
         }
     };

@@ -128,7 +128,7 @@ pub enum Error {
 impl Error {
     /// Formats the error with its source, for logging.
     #[must_use]
-    pub fn with_causes(&self) -> String {
+    pub fn display_chain(&self) -> String {
         match std::error::Error::source(self) {
             Some(cause) => format!("{self}: {cause}"),
             None => self.to_string(),

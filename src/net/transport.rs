@@ -1,8 +1,8 @@
 //! API-independent transport for HTTP/1.1, HTTP/2, gRPC and WebSocket connections.
 //!
 //! An API implements [`HttpHandler`](service::HttpHandler), [`Services`](service::Services) for
-//! gRPC, or both, and registers them with a front end through `Handlers`. Nothing in this module is
-//! specific to etcd.
+//! gRPC, or both, and registers them with a frontend through `Handlers`. This module recognizes
+//! etcd's call metadata but does not depend on its message types.
 
 pub mod body;
 pub mod connection;
@@ -10,7 +10,7 @@ pub mod h2;
 mod http1;
 pub mod linger;
 pub mod outbox;
-mod pace;
+mod read_rate;
 pub mod service;
 mod uri_escape;
 pub mod websocket;

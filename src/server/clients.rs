@@ -26,13 +26,12 @@ fn client_listeners(
 ) -> Result<Vec<ListenerConfig>, StartError> {
     let is_split = !config.listen_client_http_urls.is_empty();
     let grpc = if is_split { Protocols::Grpc } else { Protocols::Both };
-    let all = config.listen_client_urls.iter().map(|url| (url, grpc));
-    let http = config.listen_client_http_urls.iter().map(|url| (url, Protocols::Http));
+    let client_urls = config.listen_client_urls.iter().map(|url| (url, grpc));
+    let http_urls = config.listen_client_http_urls.iter().map(|url| (url, Protocols::Http));
     let mut listen = Vec::new();
-    for (url, serves) in all.chain(http) {
+    for (url, protocols) in client_urls.chain(http_urls) {
         let tls = tls.filter(|_| url.scheme().is_secure()).cloned();
-        ListenerConfig { address: resolve_listen_url(url)?, tls, protocols: serves }
-            .add_to(&mut listen);
+        ListenerConfig { address: resolve_listen_url(url)?, tls, protocols }.add_to(&mut listen);
     }
     Ok(listen)
 }
@@ -71,8 +70,8 @@ pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFron
         return Ok(None);
     }
     let distribution = Distribution::Acceptor {
-        home: None,
-        home_connections_max: frontend::HOME_CONNECTIONS_MAX_DEFAULT,
+        preferred: None,
+        preferred_connections_max: frontend::PREFERRED_CONNECTIONS_MAX_DEFAULT,
     };
     let limits = h2_limits(config);
     let reuse_port = config.socket_options.reuse_port;

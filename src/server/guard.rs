@@ -31,7 +31,7 @@ impl Drop for RaftGuard {
             // Finish in the background. If the spawn fails, the node still stops, but the lock is
             // released early.
             let finish = move || futures::executor::block_on(shutdown);
-            let _ = std::thread::Builder::new().name("tripod-end".to_owned()).spawn(finish);
+            let _ = std::thread::Builder::new().name("tripod-shutdown".to_owned()).spawn(finish);
         }
     }
 }

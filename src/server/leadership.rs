@@ -40,7 +40,7 @@ impl Member {
 /// Returns the responsive voters, ordered by leader preference and then by replication progress.
 fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> Vec<u64> {
     let others = status.members.iter().filter(|(id, member)| {
-        let is_responsive = member.acknowledged_ago.is_some_and(|ago| ago < election_timeout);
+        let is_responsive = member.since_last_ack.is_some_and(|ago| ago < election_timeout);
         **id != status.node_id && !member.is_learner && is_responsive
     });
     let mut others: Vec<_> = others

@@ -10,7 +10,7 @@ use crate::{
     config::{Config, MetricsLevel},
     etcd::{
         descriptors::Descriptors,
-        gateway::{Monitor, Observer},
+        gateway::{MetricsHandler, Observer},
     },
     metrics::{HealthCounts, MetricsSource, calls::CallMetrics},
     net::{
@@ -116,7 +116,7 @@ pub(super) fn serve(
         let observer = Rc::new(diagnostics.clone());
         Handlers {
             services: Rc::new(NoServices("this port serves metrics and health only")),
-            http: Rc::new(Monitor::new(Rc::new(health), observer)),
+            http: Rc::new(MetricsHandler::new(Rc::new(health), observer)),
             // Not counted as client connections.
             connections: Arc::default(),
         }

@@ -74,7 +74,7 @@ const DEMO_NODES: [(&str, &str, &str); 3] = [
 pub(super) struct OrchestratorHandle {
     /// `None` if the port was in use.
     handle: Option<FrontendHandle>,
-    parts: Parts,
+    shared_state: SharedState,
 }
 
 impl OrchestratorHandle {
@@ -84,7 +84,7 @@ impl OrchestratorHandle {
 
     /// Returns in-process access to Kubernetes objects.
     pub(super) fn registry(&self, client: Client) -> Registry {
-        self.parts.registry(client)
+        self.shared_state.registry(client)
     }
 
     /// Returns the API front end for the caller to stop. The other threads exit with the store.
@@ -187,16 +187,17 @@ pub(super) async fn start(
         tunnels: Arc::new(Tunnels::default()),
         version: concat!("tripod.", env!("CARGO_PKG_VERSION")).to_owned(),
     });
-    let census_cache = Arc::clone(&cache);
+    let stats_cache = Arc::clone(&cache);
     client.set_workload_counter(Box::new(move || {
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
-        center_stats(&census_cache).into_iter().map(workload).collect()
+        center_stats(&stats_cache).into_iter().map(workload).collect()
     }));
-    let parts = Parts { cache, env, settings, ca_cert: ca.certificate.as_str().into() };
+    let shared_state =
+        SharedState { cache, env, settings, ca_cert: ca.certificate.as_str().into() };
     let signing_ca = ca.clone();
-    let (base, thread_parts) = (client.clone(), parts.clone());
+    let (base, thread_state) = (client.clone(), shared_state.clone());
     let factory = Arc::new(move || {
-        let registry = thread_parts.registry(thread_local_client(&base));
+        let registry = thread_state.registry(thread_local_client(&base));
         Handlers {
             services: Rc::new(NoServices("the Kubernetes API does not support gRPC")),
             http: Rc::new(ApiHandler(ApiServer::new(registry, Arc::clone(&shared)))),
@@ -204,13 +205,15 @@ pub(super) async fn start(
         }
     });
     let handle = bound.map(|bound| bound.run(factory)).transpose()?;
-    let started = OrchestratorHandle { handle, parts: parts.clone() };
+    let started = OrchestratorHandle { handle, shared_state: shared_state.clone() };
     let api_address = started.address().map(|address| {
         tracing::info!(address = %address, "serving the Kubernetes API");
         SocketAddr::new(advertise_address(address.ip()), address.port())
     });
-    let bootstrap =
-        BootstrapController { settings: (*parts.settings).clone(), local_address: api_address };
+    let bootstrap = BootstrapController {
+        settings: (*shared_state.settings).clone(),
+        local_address: api_address,
+    };
     let simulated = simulated_nodes(&config.orchestrator);
     let (client, name) = (client.clone(), config.name.clone());
     let node = client.node().clone();
@@ -222,10 +225,10 @@ pub(super) async fn start(
         all
     };
     let started_at = Instant::now();
-    let (cache_client, cache) = (client.clone(), Arc::clone(&parts.cache));
-    spawn("tripod-hub", move || feed_cache(&cache_client, &cache, started_at))?;
+    let (cache_client, cache) = (client.clone(), Arc::clone(&shared_state.cache));
+    spawn("tripod-cache", move || feed_cache(&cache_client, &cache, started_at))?;
     spawn("tripod-kube", move || {
-        run(client, &name, api_address, &parts, &controllers, started_at)
+        run(client, &name, api_address, &shared_state, &controllers, started_at)
     })?;
     Ok(started)
 }
@@ -247,31 +250,31 @@ fn advertise_address(listen_ip: IpAddr) -> IpAddr {
 }
 
 fn simulated_nodes(config: &Orchestrator) -> NodeSimulator {
-    let location = |(name, site, center): (&str, &str, &str)| SimulatedNode {
+    let to_node = |(name, site, center): (&str, &str, &str)| SimulatedNode {
         name: name.to_owned(),
         site: site.to_owned(),
         center: center.to_owned(),
     };
     if config.sim_nodes == 0 {
         let all = DEMO_NODES.into_iter().filter(|_| config.is_demo);
-        return NodeSimulator { nodes: all.map(location).collect(), is_explicit: false };
+        return NodeSimulator { nodes: all.map(to_node).collect(), is_explicit: false };
     }
     let all = (0..config.sim_nodes).zip(DEMO_NODES.into_iter().cycle());
     let numbered = all
-        .map(|(number, (_, site, center))| location((&format!("{:04}", number + 1), site, center)));
+        .map(|(number, (_, site, center))| to_node((&format!("{:04}", number + 1), site, center)));
     NodeSimulator { nodes: numbered.collect(), is_explicit: true }
 }
 
 /// State shared by all orchestrator threads.
 #[derive(Clone)]
-struct Parts {
+struct SharedState {
     cache: Arc<WatchCache>,
     env: Arc<dyn Environment>,
     settings: Arc<Settings>,
     ca_cert: Arc<str>,
 }
 
-impl Parts {
+impl SharedState {
     /// Creates a registry on top of `client`, which should be local to the calling thread.
     fn registry(&self, client: Client) -> Registry {
         let (store, cache) = (Arc::new(StoreClient::new(client)), Arc::clone(&self.cache));
@@ -316,13 +319,13 @@ fn run(
     client: Client,
     name: &str,
     api_address: Option<SocketAddr>,
-    parts: &Parts,
+    shared_state: &SharedState,
     controllers: &dyn Fn(&Settings) -> Vec<Box<dyn Controller>>,
     started: Instant,
 ) {
     block_on(async {
         let client = thread_local_client(&client);
-        let registry = parts.registry(client.clone());
+        let registry = shared_state.registry(client.clone());
         let lead = async {
             let mut leadership = client.leadership();
             let mut state = leadership.next().await;
@@ -332,7 +335,7 @@ fn run(
                     continue;
                 };
                 let registry = registry.fenced(term);
-                let controllers = controllers(&parts.settings);
+                let controllers = controllers(&shared_state.settings);
                 tokio::select! {
                     () = run_controllers(registry, name, controllers, started) => return,
                     next = leadership.next() => state = next,
@@ -388,8 +391,7 @@ fn builtin_controllers(
 fn is_center_lost(status: &Status, center: &str) -> bool {
     let mut members = status.members.iter().filter(|(_, member)| member.peer.center == center);
     let is_unreachable = |(id, member): (&u64, &MemberStatus)| {
-        *id != status.node_id
-            && member.acknowledged_ago.is_none_or(|ago| ago >= UNREACHABLE_TIMEOUT)
+        *id != status.node_id && member.since_last_ack.is_none_or(|ago| ago >= UNREACHABLE_TIMEOUT)
     };
     members.clone().next().is_some() && members.all(is_unreachable)
 }
@@ -430,8 +432,8 @@ impl HttpHandler for ApiHandler {
             return Box::pin(std::future::ready(rejection));
         }
         let api = Rc::clone(&self.0);
-        let certificate = context.certificate.as_ref().and_then(|owner| {
-            let (name, groups) = (owner.common_name.clone()?, owner.organizations.clone());
+        let certificate = context.certificate.as_ref().and_then(|subject| {
+            let (name, groups) = (subject.common_name.clone()?, subject.organizations.clone());
             Some(Certificate { name, groups })
         });
         let upgrade = context.upgrade.map(|upgrade| {
@@ -480,7 +482,7 @@ mod tests {
     fn center_is_lost_only_if_all_members_are_unreachable() {
         let member = |center: &str, ack_age_s: Option<u64>| MemberStatus {
             peer: Peer { center: center.to_owned(), ..Peer::default() },
-            acknowledged_ago: ack_age_s.map(Duration::from_secs),
+            since_last_ack: ack_age_s.map(Duration::from_secs),
             ..MemberStatus::default()
         };
         let members = [

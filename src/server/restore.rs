@@ -170,11 +170,11 @@ fn populate(
     let identity = DirDisk::open(temp_dir)
         .and_then(|disk| identity::write_restored(config, &disk, cluster_id))
         .map_err(io_error("write", temp_dir))?;
-    let mark =
+    let last_applied =
         tripod_raft::bootstrap_restored(&raft_config(config, &identity, temp_dir.into()), members)?;
     let engine = DiskEngine::open(&temp_dir.join(store::DIR))?;
     let engine: Arc<dyn Engine> = Arc::new(engine);
-    let imported = etcd::import(reader, &engine, &mark, restore.bump)?;
+    let imported = etcd::import(reader, &engine, &last_applied, restore.bump)?;
     Ok(imported)
 }
 

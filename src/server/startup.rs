@@ -1,4 +1,4 @@
-//! The middle of startup: replays the log and starts Raft and the background services.
+//! Replays the log, then starts Raft and the background services.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -76,8 +76,8 @@ impl StartingMember {
             Bootstrap::New { members: initial_peers(config) }
         };
         let initial_members = initial_peers(config);
-        let start = store::RaftStarter { raft, bootstrap, initial_members, transport, fatal };
-        let (node, engine) = start.run(kind)?;
+        let starter = store::RaftStarter { raft, bootstrap, initial_members, transport, fatal };
+        let (node, engine) = starter.run(kind)?;
         let node = RaftGuard { node, dir_lock: Some(dir_lock) };
         for listener in listeners {
             peer::serve(&node, listener, peers::timeouts(config))?;
@@ -119,17 +119,22 @@ impl StartingMember {
             engine,
             auth.clone(),
         );
-        let sites = Arc::new(durability::SitePolicy::from_config(config));
-        let client = client.with_site_policy(Arc::clone(&sites));
+        let site_policy = Arc::new(durability::SitePolicy::from_config(config));
+        let client = client.with_site_policy(Arc::clone(&site_policy));
         let compaction = config.effective_auto_compaction();
         corruption::register_handler(&node);
         let checks = corruption::Checks::from_config(config);
         let learners = named_peers(config, &config.initial_learners);
-        let centers =
-            centers::run(&node, client.identity().member_id, config, learners, Arc::clone(&sites));
+        let centers = centers::run(
+            &node,
+            client.identity().member_id,
+            config,
+            learners,
+            Arc::clone(&site_policy),
+        );
         let task_client = client.clone();
-        watermark::register_handler(&node, Arc::clone(&sites));
-        durability::register_handler(&node, sites);
+        watermark::register_handler(&node, Arc::clone(&site_policy));
+        durability::register_handler(&node, site_policy);
         overview::register_handler(&node);
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {
@@ -180,7 +185,7 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.snapshot_count = config.snapshot_count;
     raft.snapshot_catchup_entries = config.snapshot_catch_up_entries;
     raft.compact_keys = config.compaction_batch_limit as usize;
-    raft.compact_pause = config.compaction_sleep_interval;
+    raft.compact_interval = config.compaction_sleep_interval;
     raft.slow_apply = config.warning_apply_duration;
     raft.learners_max = config.initial_learners.len().max(config.max_learners as usize);
     raft.strict_reconfiguration = config.strict_reconfig_check;
@@ -213,7 +218,7 @@ mod tests {
         let identity = Identity { cluster_id: 1, member_id: 2, name: "a".to_owned() };
         let raft = raft_config(&config, &identity, PathBuf::new());
         assert_eq!((raft.heartbeat_interval_ms, raft.election_timeout_ms), (20, 300));
-        assert_eq!((raft.compact_keys, raft.compact_pause), (3, Duration::from_secs(4)));
+        assert_eq!((raft.compact_keys, raft.compact_interval), (3, Duration::from_secs(4)));
         assert_eq!((raft.slow_apply, raft.learners_max), (Duration::from_secs(5), 6));
         let timeouts = peers::timeouts(&config);
         assert_eq!((timeouts.read.as_secs(), timeouts.write.as_secs()), (7, 8));

@@ -1,4 +1,4 @@
-//! What a member has stored: opened, or had from another member.
+//! Opens a member's store, and recovers a corrupt one from a peer's snapshot.
 
 use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 

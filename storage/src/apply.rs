@@ -195,10 +195,10 @@ impl StateMachine {
                 }
                 Ok(result.map(|()| Response::Done))
             }
-            Command::LeaseGrant { id, ttl_s } => Ok(self.grant(id, ttl_s)),
-            Command::LeaseRevoke { id } => self.revoke(id),
+            Command::LeaseGrant { id, ttl_s } => Ok(self.grant_lease(id, ttl_s)),
+            Command::LeaseRevoke { id } => self.revoke_lease(id),
             Command::LeaseExpire { id, .. } => {
-                let result = self.revoke(id)?;
+                let result = self.revoke_lease(id)?;
                 self.store.counters.leases_expired += u64::from(result.is_ok());
                 Ok(result)
             }
@@ -212,7 +212,7 @@ impl StateMachine {
                 Ok(Ok(Response::Done))
             }
             Command::Alarm { action, member_id, alarm } => {
-                Ok(Ok(Response::Alarm(self.change_alarm(action, member_id, alarm))))
+                Ok(Ok(Response::Alarm(self.apply_alarm(action, member_id, alarm))))
             }
             Command::MemberAttributes { member_id, name, client_urls } => {
                 self.tables.set_member(member_id, MemberAttributes { name, client_urls });
@@ -223,7 +223,7 @@ impl StateMachine {
                 Ok(Ok(Response::Done))
             }
             Command::Noop => Ok(Ok(Response::Done)),
-            Command::Auth(change) => Ok(self.change_auth(change, index)),
+            Command::Auth(change) => Ok(self.apply_auth(change, index)),
             // `authorize_and_apply` has unwrapped the outer `As` and rejected a nested one.
             Command::As { .. } => Ok(Err(Rejected::PermissionDenied)),
             Command::InTerm { .. } => Ok(Err(Rejected::StaleTerm)),
@@ -255,16 +255,16 @@ impl StateMachine {
                 | Command::LeaseExpire { .. }
                 | Command::V2(_)
         );
-        if is_data && self.tables.is_raised(AlarmKind::Corrupt) {
+        if is_data && self.tables.has_alarm(AlarmKind::Corrupt) {
             return Err(Rejected::Corrupt);
         }
-        if self.tables.is_raised(AlarmKind::NoSpace) && validate::quota_cost_bytes(command) > 0 {
+        if self.tables.has_alarm(AlarmKind::NoSpace) && validate::quota_cost_bytes(command) > 0 {
             return Err(Rejected::NoSpace);
         }
         Ok(())
     }
 
-    fn grant(&mut self, id: LeaseId, ttl_s: i64) -> Result<Response, Rejected> {
+    fn grant_lease(&mut self, id: LeaseId, ttl_s: i64) -> Result<Response, Rejected> {
         // The leader replaces ID 0 before proposing. Handle it anyway so that apply is total.
         if id == 0 {
             return Err(Rejected::LeaseNotFound);
@@ -278,7 +278,7 @@ impl StateMachine {
         Ok(Response::LeaseGrant { id, ttl_s })
     }
 
-    fn revoke(&mut self, id: LeaseId) -> Outcome<Response> {
+    fn revoke_lease(&mut self, id: LeaseId) -> Outcome<Response> {
         if !self.store.leases.contains(id) {
             return Ok(Err(Rejected::LeaseNotFound));
         }
@@ -296,8 +296,8 @@ impl StateMachine {
         Ok(Ok(Response::Done))
     }
 
-    fn change_auth(&mut self, change: AuthChange, index: u64) -> Result<Response, Rejected> {
-        let effect = self.auth.change(change, index)?;
+    fn apply_auth(&mut self, change: AuthChange, index: u64) -> Result<Response, Rejected> {
+        let effect = self.auth.apply(change, index)?;
         for (key, row) in effect.rows {
             self.tables.set(key, row);
         }
@@ -308,7 +308,7 @@ impl StateMachine {
         Ok(Response::Done)
     }
 
-    fn change_alarm(
+    fn apply_alarm(
         &mut self,
         action: AlarmAction,
         member_id: u64,
@@ -316,10 +316,10 @@ impl StateMachine {
     ) -> Vec<(u64, AlarmKind)> {
         let is_affected = match action {
             AlarmAction::Activate => {
-                self.tables.raise(member_id, alarm);
+                self.tables.raise_alarm(member_id, alarm);
                 true
             }
-            AlarmAction::Deactivate => self.tables.clear(member_id, alarm),
+            AlarmAction::Deactivate => self.tables.clear_alarm(member_id, alarm),
         };
         if is_affected { vec![(member_id, alarm)] } else { Vec::new() }
     }

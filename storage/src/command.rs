@@ -69,7 +69,7 @@ pub enum Command {
         /// The alarm type.
         alarm: AlarmKind,
     },
-    /// A member publishes its name and client URLs, as etcd does when it starts.
+    /// Publish a member's name and client URLs, as etcd does at startup.
     MemberAttributes {
         /// Raft node ID.
         member_id: u64,
@@ -100,7 +100,7 @@ pub enum Command {
         /// The wrapped command, which must not be another `InTerm`.
         command: Box<Command>,
     },
-    /// Set the members outside the home site that acknowledge its writes.
+    /// Set the members outside the primary site that acknowledge its writes.
     RemoteMembers {
         /// Raft node IDs.
         ids: Vec<u64>,
@@ -220,7 +220,7 @@ pub enum CompareTarget {
     Value(Bytes),
     /// Lease ID.
     Lease(LeaseId),
-    /// A target number etcd does not know: compares 0 with 0.
+    /// An unrecognized target. As in etcd, it compares 0 with 0.
     Unknown,
 }
 

@@ -60,7 +60,7 @@ pub enum Rejected {
     /// No such role.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
-    /// A role needs a name.
+    /// The role name is empty.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
     /// Unknown user or wrong password.

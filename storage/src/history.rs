@@ -23,7 +23,7 @@ use bytes::Bytes;
 
 pub(crate) use self::{
     block::{Block, Builder as BlockBuilder, ChangeRef},
-    dead::{ALL_DROPPED, DeadSet},
+    dead::{ALL_DEAD, DeadSet},
 };
 use crate::{
     Error, KeyValue,

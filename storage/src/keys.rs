@@ -39,7 +39,7 @@ pub(crate) const COMPACT_ROW: &[u8] = b"mcompact";
 pub(crate) const AUTH_ROW: &[u8] = b"mauth";
 pub(crate) const IMPORTING_ROW: &[u8] = b"mimporting";
 pub(crate) const V2_ROW: &[u8] = b"mv2";
-pub(crate) const REMOTE_ROW: &[u8] = b"mremote";
+pub(crate) const REMOTE_MEMBERS_ROW: &[u8] = b"mremote";
 
 /// Returns the key of a row that belongs to one revision.
 pub(crate) fn rev_key(table: u8, rev: Rev) -> Vec<u8> {
@@ -52,12 +52,12 @@ pub(crate) fn rev_key(table: u8, rev: Rev) -> Vec<u8> {
 
 /// Decodes a key built by [`rev_key`].
 pub(crate) fn decode_rev_key(key: &[u8]) -> Result<Rev, Error> {
-    let bad = || corrupt("engine key", "malformed revision key");
-    let body = key.get(1..).ok_or_else(bad)?;
-    let (main, sub) = body.split_at_checked(8).ok_or_else(bad)?;
+    let malformed = || corrupt("engine key", "malformed revision key");
+    let body = key.get(1..).ok_or_else(malformed)?;
+    let (main, sub) = body.split_at_checked(8).ok_or_else(malformed)?;
     Ok(Rev {
-        main: u64::from_be_bytes(main.try_into().map_err(|_| bad())?).cast_signed(),
-        sub: u32::from_be_bytes(sub.try_into().map_err(|_| bad())?),
+        main: u64::from_be_bytes(main.try_into().map_err(|_| malformed())?).cast_signed(),
+        sub: u32::from_be_bytes(sub.try_into().map_err(|_| malformed())?),
     })
 }
 
@@ -92,12 +92,10 @@ pub(crate) fn alarm_key(member_id: u64, alarm: u8) -> Vec<u8> {
     key
 }
 
-/// Returns the key of a user.
 pub(crate) fn user_key(name: &str) -> Vec<u8> {
     [&[USER], name.as_bytes()].concat()
 }
 
-/// Returns the key of a role.
 pub(crate) fn role_key(name: &str) -> Vec<u8> {
     [&[ROLE], name.as_bytes()].concat()
 }
@@ -107,7 +105,6 @@ pub(crate) fn v2_node_key(path: &[u8]) -> Vec<u8> {
     [&[V2_NODE][..], path].concat()
 }
 
-/// Returns the key of an event of the v2 tree.
 pub(crate) fn v2_event_key(index: u64) -> Vec<u8> {
     [&[V2_EVENT][..], &index.to_be_bytes()].concat()
 }

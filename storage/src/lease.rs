@@ -24,7 +24,6 @@ use crate::{
     keys::{corrupt, decode_lease_key},
 };
 
-/// One lease.
 #[derive(Debug, Default)]
 struct Lease {
     ttl_s: i64,

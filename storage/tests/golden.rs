@@ -28,34 +28,34 @@ use tripod_storage::{
 /// Maximum number of operations per transaction in scripts.
 const TXN_OPS_MAX: usize = 16;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
-struct Machine {
+struct ScriptRunner {
     engine: Arc<dyn Engine>,
     state: StateMachine,
     index: u64,
 }
 
-impl Machine {
+impl ScriptRunner {
     fn new() -> Self {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let state = open(&engine);
         Self { engine, state, index: 0 }
     }
 
-    fn apply(&mut self, command: Command) -> Outcome<String> {
+    fn apply(&mut self, command: Command) -> ScriptResult<String> {
         self.index += 1;
         let last_applied =
             LastApplied { index: self.index, payload: Bytes::from(self.index.to_string()) };
         let applied = self.state.apply(last_applied, vec![command])?.remove(0);
         let output = match applied.outcome {
-            Ok(response) => response_text(&response),
+            Ok(response) => format_response(&response),
             Err(rejected) => format!("rejected: {rejected}\n"),
         };
         Ok(format!("{output}revision={}\n", applied.revision))
     }
 
-    fn reopen(&mut self) -> Outcome<()> {
+    fn reopen(&mut self) -> ScriptResult<()> {
         while let Some(flush) = self.state.begin_flush() {
             flush.write(&*self.engine)?;
             self.state.end_flush(flush);
@@ -88,7 +88,7 @@ impl Machine {
         let mut text = String::new();
         for event in events {
             let kind = if event.kind == EventKind::Put { "put" } else { "delete" };
-            let _ = writeln!(text, "{kind} {}", pair_text(&event.kv));
+            let _ = writeln!(text, "{kind} {}", format_kv(&event.kv));
         }
         text
     }
@@ -101,10 +101,10 @@ fn open(engine: &Arc<dyn Engine>) -> StateMachine {
     state
 }
 
-impl Runner for Machine {
+impl Runner for ScriptRunner {
     type Command = Line;
 
-    fn run(&mut self, line: &Line, _context: &Context) -> Outcome<String> {
+    fn run(&mut self, line: &Line, _context: &Context) -> ScriptResult<String> {
         let mut args = line.consume_args();
         let output = match line.name.as_str() {
             "put" => self.put(&mut args)?,
@@ -117,26 +117,26 @@ impl Runner for Machine {
                 self.apply(Command::DeleteRange(delete(&words, prev_kv)))?
             }
             "compact" => {
-                let revision = number(&mut args)?;
+                let revision = next_int(&mut args)?;
                 self.apply(Command::Compact(Compact { revision }))?
             }
             "grant" => {
-                let (id, ttl_s) = (number(&mut args)?, number(&mut args)?);
+                let (id, ttl_s) = (next_int(&mut args)?, next_int(&mut args)?);
                 self.apply(Command::LeaseGrant { id, ttl_s })?
             }
             "revoke" => {
-                let id = number(&mut args)?;
+                let id = next_int(&mut args)?;
                 self.apply(Command::LeaseRevoke { id })?
             }
             "checkpoint" => {
-                let remaining_s = vec![(number(&mut args)?, number(&mut args)?)];
+                let remaining_s = vec![(next_int(&mut args)?, next_int(&mut args)?)];
                 self.apply(Command::LeaseCheckpoint { remaining_s, term: 1 })?
             }
             "raise" => self.alarm(AlarmAction::Activate, &mut args)?,
             "clear" => self.alarm(AlarmAction::Deactivate, &mut args)?,
             "leases" => self.leases(),
             "events" => {
-                let from = number(&mut args)?;
+                let from = next_int(&mut args)?;
                 self.events(from)
             }
             "reopen" => {
@@ -150,9 +150,9 @@ impl Runner for Machine {
     }
 }
 
-impl Machine {
-    fn put(&mut self, args: &mut Args<'_>) -> Outcome<String> {
-        let lease = key_number(args, "lease")?;
+impl ScriptRunner {
+    fn put(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
+        let lease = named_int(args, "lease")?;
         let mut words = positional_args(args).into_iter();
         let mut put = Put {
             key: Bytes::from(words.next().unwrap_or_default()),
@@ -170,16 +170,16 @@ impl Machine {
         }
         match validate::put(&put) {
             Ok(()) => self.apply(Command::Put(put)),
-            Err(invalid) => Ok(format!("invalid: {invalid}\n")),
+            Err(error) => Ok(format!("invalid: {error}\n")),
         }
     }
 
-    fn get(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn get(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut range = Range {
-            revision: key_number(args, "rev")?,
-            limit: key_number(args, "limit")?,
-            sort_order: i32::try_from(key_number(args, "order")?)?,
-            sort_target: i32::try_from(key_number(args, "target")?)?,
+            revision: named_int(args, "rev")?,
+            limit: named_int(args, "limit")?,
+            sort_order: i32::try_from(named_int(args, "order")?)?,
+            sort_target: i32::try_from(named_int(args, "target")?)?,
             ..Range::default()
         };
         let mut words = positional_args(args);
@@ -188,25 +188,25 @@ impl Machine {
         words.retain(|word| word != "keys_only" && word != "count_only");
         (range.key, range.range_end) = key_and_end(&words);
         Ok(match self.state.range(&range)? {
-            Ok(response) => range_text(&response),
+            Ok(response) => format_range(&response),
             Err(rejected) => format!("rejected: {rejected}\n"),
         })
     }
 
-    fn txn(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn txn(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut text = |name: &str| args.take_key(name).unwrap_or_default();
         let txn = Txn {
-            compare: parts(text("if")).map(compare).collect::<Result<_, _>>()?,
-            success: parts(text("then")).map(op).collect::<Result<_, _>>()?,
-            failure: parts(text("else")).map(op).collect::<Result<_, _>>()?,
+            compare: split_statements(text("if")).map(parse_compare).collect::<Result<_, _>>()?,
+            success: split_statements(text("then")).map(parse_op).collect::<Result<_, _>>()?,
+            failure: split_statements(text("else")).map(parse_op).collect::<Result<_, _>>()?,
         };
         match validate::txn(&txn, TXN_OPS_MAX) {
             Ok(()) => self.apply(Command::Txn(txn)),
-            Err(invalid) => Ok(format!("invalid: {invalid}\n")),
+            Err(error) => Ok(format!("invalid: {error}\n")),
         }
     }
 
-    fn alarm(&mut self, action: AlarmAction, args: &mut Args<'_>) -> Outcome<String> {
+    fn alarm(&mut self, action: AlarmAction, args: &mut Args<'_>) -> ScriptResult<String> {
         let alarm = match args.next_pos() {
             Some("nospace") => AlarmKind::NoSpace,
             Some("corrupt") => AlarmKind::Corrupt,
@@ -220,12 +220,12 @@ fn positional_args(args: &mut Args<'_>) -> Vec<String> {
     std::iter::from_fn(|| args.next_pos()).map(str::to_owned).collect()
 }
 
-fn number(args: &mut Args<'_>) -> Outcome<i64> {
+fn next_int(args: &mut Args<'_>) -> ScriptResult<i64> {
     Ok(args.next_pos().ok_or("a number is missing")?.parse()?)
 }
 
 /// Parses the argument `name=N`, which defaults to 0.
-fn key_number(args: &mut Args<'_>, name: &str) -> Outcome<i64> {
+fn named_int(args: &mut Args<'_>, name: &str) -> ScriptResult<i64> {
     Ok(args.take_key(name).map_or(Ok(0), str::parse)?)
 }
 
@@ -240,7 +240,7 @@ fn delete(words: &[String], prev_kv: bool) -> DeleteRange {
     DeleteRange { key, range_end, prev_kv }
 }
 
-fn parts(text: &str) -> impl Iterator<Item = Vec<String>> {
+fn split_statements(text: &str) -> impl Iterator<Item = Vec<String>> {
     text.split(';')
         .map(|part| part.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
         .filter(|part| !part.is_empty())
@@ -248,7 +248,7 @@ fn parts(text: &str) -> impl Iterator<Item = Vec<String>> {
         .into_iter()
 }
 
-fn compare(words: Vec<String>) -> Outcome<Compare> {
+fn parse_compare(words: Vec<String>) -> ScriptResult<Compare> {
     let [target, key, operator, operand] = words.as_slice() else {
         return Err("expected TARGET KEY OPERATOR OPERAND".into());
     };
@@ -270,7 +270,7 @@ fn compare(words: Vec<String>) -> Outcome<Compare> {
     Ok(Compare { result, target, key: Bytes::from(key.clone()), range_end: Bytes::new() })
 }
 
-fn op(mut words: Vec<String>) -> Outcome<TxnOp> {
+fn parse_op(mut words: Vec<String>) -> ScriptResult<TxnOp> {
     let name = words.remove(0);
     let (key, range_end) = key_and_end(&words);
     Ok(match name.as_str() {
@@ -282,7 +282,7 @@ fn op(mut words: Vec<String>) -> Outcome<TxnOp> {
     })
 }
 
-fn pair_text(kv: &KeyValue) -> String {
+fn format_kv(kv: &KeyValue) -> String {
     format!(
         "{}={} create={} mod={} version={} lease={}",
         String::from_utf8_lossy(&kv.key),
@@ -294,19 +294,19 @@ fn pair_text(kv: &KeyValue) -> String {
     )
 }
 
-fn range_text(response: &RangeResponse) -> String {
+fn format_range(response: &RangeResponse) -> String {
     let mut text = String::new();
     for kv in &response.kvs {
-        let _ = writeln!(text, "{}", pair_text(kv));
+        let _ = writeln!(text, "{}", format_kv(kv));
     }
     let _ =
         writeln!(text, "count={} more={} at={}", response.count, response.more, response.revision);
     text
 }
 
-fn op_text(response: &TxnOpResponse) -> String {
+fn format_op(response: &TxnOpResponse) -> String {
     match response {
-        TxnOpResponse::Range(range) => format!("get: {}", range_text(range)),
+        TxnOpResponse::Range(range) => format!("get: {}", format_range(range)),
         TxnOpResponse::Put(put) => format!("put: at={}\n", put.revision),
         TxnOpResponse::DeleteRange(delete) => {
             format!("del: deleted={} at={}\n", delete.deleted, delete.revision)
@@ -315,23 +315,23 @@ fn op_text(response: &TxnOpResponse) -> String {
     }
 }
 
-fn response_text(response: &Response) -> String {
+fn format_response(response: &Response) -> String {
     match response {
         Response::Put(put) => put
             .prev_kv
             .as_ref()
-            .map_or_else(String::new, |prev| format!("prev {}\n", pair_text(prev))),
+            .map_or_else(String::new, |prev| format!("prev {}\n", format_kv(prev))),
         Response::DeleteRange(delete) => {
             let mut text = format!("deleted={}\n", delete.deleted);
             for prev in &delete.prev_kvs {
-                let _ = writeln!(text, "prev {}", pair_text(prev));
+                let _ = writeln!(text, "prev {}", format_kv(prev));
             }
             text
         }
         Response::Txn(txn) => {
             let mut text = format!("succeeded={}\n", txn.succeeded);
             for op_response in &txn.responses {
-                text.push_str(&op_text(op_response));
+                text.push_str(&format_op(op_response));
             }
             text
         }
@@ -350,7 +350,7 @@ fn run(dir: &str) {
     scripts.sort();
     assert!(!scripts.is_empty(), "no scripts in {dir}");
     for script in scripts {
-        if let Err(error) = goldenscript::run(&mut Machine::new(), &script) {
+        if let Err(error) = goldenscript::run(&mut ScriptRunner::new(), &script) {
             panic!("{}: {error}", script.display());
         }
     }

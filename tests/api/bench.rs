@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tripod::bench::{Op, Plan, Protocol, Stop, load};
+use tripod::bench::{Op, Plan, Protocol, StopCondition, load};
 use tripod_test_support::port::Port;
 
 /// A small orchestrator benchmark must pass with generous thresholds and fail when one is exceeded.
@@ -16,10 +16,10 @@ use tripod_test_support::port::Port;
 fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let run = |extra: &[&str]| {
-        let small =
+        let base_args =
             ["bench", "orchestrator", "--nodes=20", "--pods=200", "--templates=10", "--dir"];
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
-        command.args(small).arg(dir.path()).args(extra).output()
+        command.args(base_args).arg(dir.path()).args(extra).output()
     };
     let good = run(&["--deadline=120", "--p99-max=60000"])?;
     let (stdout, stderr) = (String::from_utf8(good.stdout)?, String::from_utf8(good.stderr)?);
@@ -51,7 +51,7 @@ fn compares_against_another_build() -> anyhow::Result<()> {
 }
 
 /// Runs `serve` on a new thread for each connection. Returns `host:port`.
-fn server(serve: fn(TcpStream)) -> String {
+fn spawn_server(serve: fn(TcpStream)) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address").to_string();
     thread::spawn(move || {
@@ -62,7 +62,7 @@ fn server(serve: fn(TcpStream)) -> String {
     address
 }
 
-fn json_plan(endpoint: String, stop: Stop) -> Plan {
+fn json_plan(endpoint: String, stop: StopCondition) -> Plan {
     Plan {
         endpoints: vec![endpoint],
         clients: 4,
@@ -76,7 +76,7 @@ fn json_plan(endpoint: String, stop: Stop) -> Plan {
 
 #[test]
 fn failed_requests_count_toward_total() {
-    let address = server(|mut stream| {
+    let address = spawn_server(|mut stream| {
         let mut request = [0; 4096];
         while stream.read(&mut request).is_ok_and(|count| count > 0) {
             let response = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 4\r\n\r\nbusy";
@@ -85,7 +85,8 @@ fn failed_requests_count_toward_total() {
             }
         }
     });
-    let summary = load::run(&json_plan(address, Stop::Total(40)), &mut ()).unwrap().summary;
+    let summary =
+        load::run(&json_plan(address, StopCondition::Total(40)), &mut ()).unwrap().summary;
     assert_eq!(summary.requests, 0);
     // The total, plus the requests in flight when it was reached.
     assert!((40..=44).contains(&summary.failed), "{summary:?}");
@@ -95,10 +96,10 @@ fn failed_requests_count_toward_total() {
 
 #[test]
 fn counts_lost_connections_and_reconnects() {
-    let address = server(|mut stream| {
+    let address = spawn_server(|mut stream| {
         let _ = stream.read(&mut [0; 4096]);
     });
-    let plan = json_plan(address, Stop::After(Duration::from_millis(400)));
+    let plan = json_plan(address, StopCondition::After(Duration::from_millis(400)));
     let summary = load::run(&plan, &mut ()).unwrap().summary;
     assert!(summary.connections_lost > 4, "clients should reconnect: {summary:?}");
     assert_eq!(summary.failed, summary.connections_lost);
@@ -108,6 +109,6 @@ fn counts_lost_connections_and_reconnects() {
 fn fails_on_unreachable_endpoint() {
     let port = Port::claim().unwrap();
     let unused_address = format!("127.0.0.1:{}", port.number);
-    let plan = json_plan(unused_address, Stop::Total(1));
+    let plan = json_plan(unused_address, StopCondition::Total(1));
     assert!(matches!(load::run(&plan, &mut ()), Err(load::LoadError::Connect { .. })));
 }

@@ -292,13 +292,13 @@ fn completed(revision: i64, observed: Observed) -> Outcome {
 fn unknown_write_may_or_may_not_take_effect() {
     let mut history = small_history();
     history.operations[1].outcome = Outcome::Unknown;
-    let happened = check(&history, INITIAL_REVISION).expect("the write took effect");
-    assert_eq!((happened.resolved, happened.unresolved), (1, 0));
+    let applied = check(&history, INITIAL_REVISION).expect("the write took effect");
+    assert_eq!((applied.resolved, applied.unresolved), (1, 0));
 
     history.operations.truncate(2);
     history.changes.truncate(1);
-    let never = check(&history, INITIAL_REVISION).expect("the write did not take effect");
-    assert_eq!((never.resolved, never.unresolved), (0, 1));
+    let not_applied = check(&history, INITIAL_REVISION).expect("the write did not take effect");
+    assert_eq!((not_applied.resolved, not_applied.unresolved), (0, 1));
 }
 
 #[test]

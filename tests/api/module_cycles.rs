@@ -54,12 +54,12 @@ fn find_cycle(module: &str, uses: &BTreeMap<String, BTreeSet<String>>) -> Option
     let (mut seen, mut stack) = (BTreeSet::new(), vec![vec![module.to_owned()]]);
     while let Some(path) = stack.pop() {
         for next in path.last().and_then(|last| uses.get(last)).into_iter().flatten() {
-            let longer = [path.clone(), vec![next.clone()]].concat();
+            let next_path = [path.clone(), vec![next.clone()]].concat();
             if next == module {
-                return Some(longer);
+                return Some(next_path);
             }
             if seen.insert(next.clone()) {
-                stack.push(longer);
+                stack.push(next_path);
             }
         }
     }
@@ -100,9 +100,9 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
 #[test]
 fn detects_cycles_in_any_import_style() {
     let text = "use crate::{\n    a::{B, c::{D, E}},\n    f, Gone,\n};\nfn x() { crate::h::i() }";
-    let all: Vec<_> =
+    let modules: Vec<_> =
         referenced_modules(text).into_iter().filter(|name| !name.is_empty()).collect();
-    assert_eq!(all, ["Gone", "a", "f", "h"]);
+    assert_eq!(modules, ["Gone", "a", "f", "h"]);
     let nested = referenced_modules("use crate::{a, net::{peer, tls::{B, C}}};");
     assert_eq!(Vec::from_iter(nested), ["a", "net::peer", "net::tls"]);
     let uses = |pairs: &[(&str, &str)]| {

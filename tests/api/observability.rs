@@ -44,8 +44,7 @@ fn value(families: &Families, name: &str, labels: &[(&str, &str)]) -> Result<f64
     Ok(found[0].value)
 }
 
-/// The WAL is synced before each response, and the store far less often. Syncing sled with every
-/// batch took thirty times as many syncs.
+/// The WAL is synced before each response, and the store far less often.
 #[tokio::test(flavor = "multi_thread")]
 async fn syncs_wal_per_write_and_store_rarely() -> Result<()> {
     const WRITES: u32 = 1_000;
@@ -54,18 +53,18 @@ async fn syncs_wal_per_write_and_store_rarely() -> Result<()> {
     let member = &cluster.members[0];
     let syncs = || -> Result<[f64; 2]> {
         let metrics = scrape(member.client_port())?;
-        let log = value(&metrics, "etcd_disk_wal_fsync_duration_seconds_count", &[])?;
-        Ok([log, value(&metrics, "etcd_disk_backend_commit_duration_seconds_count", &[])?])
+        let wal = value(&metrics, "etcd_disk_wal_fsync_duration_seconds_count", &[])?;
+        Ok([wal, value(&metrics, "etcd_disk_backend_commit_duration_seconds_count", &[])?])
     };
     let before = syncs()?;
     let client = member.client();
     for number in 0..WRITES {
         client.put(format!("key/{number}"), vec![b'x'; 256]).await?;
     }
-    let [log, store] = syncs()?;
-    let (log, store) = (log - before[0], store - before[1]);
-    eprintln!("{WRITES} sequential writes: {log} WAL syncs, {store} store syncs");
-    ensure!((f64::from(WRITES)..f64::from(WRITES + STORE_SYNCS_MAX)).contains(&log), "{log}");
+    let [wal, store] = syncs()?;
+    let (wal, store) = (wal - before[0], store - before[1]);
+    eprintln!("{WRITES} sequential writes: {wal} WAL syncs, {store} store syncs");
+    ensure!((f64::from(WRITES)..f64::from(WRITES + STORE_SYNCS_MAX)).contains(&wal), "{wal}");
     ensure!(store <= f64::from(STORE_SYNCS_MAX), "{store}");
     cluster.close()
 }
@@ -165,8 +164,8 @@ async fn maintenance_is_timed() -> Result<()> {
         let response = http.post(&format!("/v3/maintenance/{path}"), &empty)?;
         ensure!(response.status == 200, "{path}: {}", response.text());
     }
-    let future = http.post("/v3/maintenance/hashkv", &serde_json::json!({"revision": 99}))?;
-    ensure!(future.status == 400, "{}", future.text());
+    let response = http.post("/v3/maintenance/hashkv", &serde_json::json!({"revision": 99}))?;
+    ensure!(response.status == 400, "{}", response.text());
     let families = scrape(member.client_port())?;
     for (name, count) in [
         ("etcd_mvcc_hash_duration_seconds_count", 1.0),
@@ -212,11 +211,11 @@ async fn metrics_listener_serves_without_quorum() -> Result<()> {
     assert!(value(&families, "etcd_server_health_failures", &[])? >= 1.0);
     let check = [("type", "livez"), ("name", "serializable_read"), ("status", "success")];
     assert!(value(&families, "etcd_server_healthchecks_total", &check)? >= 1.0);
-    let mut client_port = cluster.members[0].http().timeout(Duration::from_millis(500));
-    assert!(client_port.get("/version").is_err(), "clients are served without a quorum");
+    let mut client_http = cluster.members[0].http().timeout(Duration::from_millis(500));
+    assert!(client_http.get("/version").is_err(), "clients are served without a quorum");
     cluster.start_stopped().await?;
     assert_eq!(http.get("/health")?.status, 200);
-    assert_eq!(client_port.get("/version")?.status, 200);
+    assert_eq!(client_http.get("/version")?.status, 200);
     assert_eq!(http.get("/readyz")?.text(), "ok\n");
     let single = http.get("/readyz/non_learner?exclude=non_learner&verbose")?;
     assert_eq!(single.text(), "[+]non_learner ok\nok\n", "not excluded under its own path");

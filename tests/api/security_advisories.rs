@@ -90,9 +90,9 @@ fn test_comments(source: &str, name: &str) -> Result<String, String> {
     if above.iter().any(|line| line.starts_with("#[ignore") || line.starts_with("#[cfg")) {
         return Err("is not always run".to_owned());
     }
-    let head = lines.iter().take_while(|line| line.starts_with("//!"));
+    let module_docs = lines.iter().take_while(|line| line.starts_with("//!"));
     let comments = above.iter().rev().filter(|line| line.starts_with("//"));
-    let text = head.chain(comments).map(|line| line.trim_start_matches(['/', '!']).trim());
+    let text = module_docs.chain(comments).map(|line| line.trim_start_matches(['/', '!']).trim());
     Ok(text.collect::<Vec<_>>().join(" "))
 }
 
@@ -131,7 +131,7 @@ fn every_advisory_has_a_test() -> Result<()> {
     let document = fs::read_to_string(repository().join(DOCUMENT)).context(DOCUMENT)?;
     let rows = rows(&document);
     let read = |path: &str| fs::read_to_string(repository().join(path)).ok();
-    let mut found: Vec<_> = rows.iter().flat_map(|row| check_row(row, &read)).collect();
+    let mut problems: Vec<_> = rows.iter().flat_map(|row| check_row(row, &read)).collect();
     let mut row_counts = BTreeMap::new();
     for id in rows.iter().flat_map(|row| &row.advisories) {
         *row_counts.entry(id.as_str()).or_insert(0) += 1;
@@ -139,11 +139,11 @@ fn every_advisory_has_a_test() -> Result<()> {
     for (id, _) in ADVISORIES {
         match row_counts.get(id) {
             Some(1) => {}
-            None => found.push(format!("{id} has no row")),
-            Some(rows) => found.push(format!("{id} has {rows} rows")),
+            None => problems.push(format!("{id} has no row")),
+            Some(rows) => problems.push(format!("{id} has {rows} rows")),
         }
     }
-    assert!(found.is_empty(), "{DOCUMENT}:\n  {}", found.join("\n  "));
+    assert!(problems.is_empty(), "{DOCUMENT}:\n  {}", problems.join("\n  "));
     Ok(())
 }
 
@@ -167,13 +167,13 @@ fn detects_rows_without_valid_test() {
     for (ids, tests, want) in cases {
         let line = format!("| {} | there | here | {tests} |", ids.join(", "));
         let row = rows(&line).remove(0);
-        let found = check_row(&row, &read);
+        let problems = check_row(&row, &read);
         let matches = if want.is_empty() {
-            found.is_empty()
+            problems.is_empty()
         } else {
-            found.iter().any(|problem| problem.contains(want))
+            problems.iter().any(|problem| problem.contains(want))
         };
-        assert!(matches, "{line}: {found:?} instead of {want:?}");
+        assert!(matches, "{line}: {problems:?} instead of {want:?}");
     }
     let unknown = rows("| CVE-1999-1 | there | here | `a.rs::real` |");
     assert!(check_row(&unknown[0], &read)[0].contains("not in the list"));

@@ -232,17 +232,17 @@ async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
     let warnings = log.lines().filter(|line| line.contains("weak password"));
     let warnings: Vec<_> = warnings.collect();
     ensure!(warnings.len() == 1 && warnings[0].contains("careless"), "{warnings:?}");
-    let mut texts = vec![("server log".to_owned(), log.into_bytes())];
+    let mut files = vec![("server log".to_owned(), log.into_bytes())];
     while let Some(path) = stack.pop() {
         if path.is_dir() {
             for entry in std::fs::read_dir(&path)? {
                 stack.push(entry?.path());
             }
         } else {
-            texts.push((path.display().to_string(), std::fs::read(&path)?));
+            files.push((path.display().to_string(), std::fs::read(&path)?));
         }
     }
-    for (path, bytes) in &texts {
+    for (path, bytes) in &files {
         for secret in &secrets {
             ensure!(!contains(bytes, secret.as_bytes()), "{path} contains {secret}");
         }
@@ -255,9 +255,11 @@ async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
 
 fn contains(bytes: &[u8], needle: &[u8]) -> bool {
     // Skip the preallocated zeros that make up most of a WAL segment.
-    const BLANK: [u8; 4096] = [0; 4096];
-    let blank = bytes.rchunks(BLANK.len()).take_while(|page| *page == BLANK).count();
-    bytes[..bytes.len() - blank * BLANK.len()].windows(needle.len()).any(|window| window == needle)
+    const ZERO_PAGE: [u8; 4096] = [0; 4096];
+    let zero_pages = bytes.rchunks(ZERO_PAGE.len()).take_while(|page| *page == ZERO_PAGE).count();
+    bytes[..bytes.len() - zero_pages * ZERO_PAGE.len()]
+        .windows(needle.len())
+        .any(|window| window == needle)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

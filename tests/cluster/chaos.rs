@@ -47,9 +47,9 @@ async fn chaos(seed: u64, rounds: u64) -> Result<Report> {
     let options = Options::candidate(3)?.flag("--snapshot-count=500");
     let mut cluster = Cluster::start(options).await?;
     let urls: Vec<String> = cluster.members.iter().map(Member::client_url).collect();
-    let first = cluster.members[0].client().revision().await?;
+    let first_revision = cluster.members[0].client().revision().await?;
     let load = Load::start(urls.clone(), CLIENTS, &mut random);
-    let watcher = Watcher::start(urls, first + 1);
+    let watcher = Watcher::start(urls, first_revision + 1);
     let mut report = Report::default();
     let mut changes = Vec::new();
     for round in 1..=rounds {
@@ -61,7 +61,7 @@ async fn chaos(seed: u64, rounds: u64) -> Result<Report> {
         report.slowest_recovery = report.slowest_recovery.max(start.elapsed());
 
         let guard = load.quiesce().await;
-        let checked = verify(&cluster, first, &mut changes, &load, &mut random).await;
+        let checked = verify(&cluster, first_revision, &mut changes, &load, &mut random).await;
         report.summary = checked.with_context(|| format!("round {round}"))?;
         watcher.check(&changes).await.with_context(|| format!("round {round}"))?;
         if random.chance(30) {

@@ -243,10 +243,11 @@ async fn ctl_lock_and_elect() -> Result<()> {
         ])
     })
     .await??;
-    let [failed, done, no_name, no_value, remaining] = outputs.try_into().expect("five outputs");
+    let [failed, succeeded, no_name, no_value, remaining] =
+        outputs.try_into().expect("five outputs");
     assert_eq!(failed.0, 7, "{failed:?}");
     assert!(failed.1.starts_with("L/") && failed.1.ends_with(" 2\n"), "{failed:?}");
-    assert_eq!((done.0, done.1.as_str()), (0, ""), "{done:?}");
+    assert_eq!((succeeded.0, succeeded.1.as_str()), (0, ""), "{succeeded:?}");
     assert_eq!(
         (no_name.0, no_name.2.as_str()),
         (128, "Error: lock takes a lock name argument and an optional command to execute\n")

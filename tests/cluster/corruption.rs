@@ -153,10 +153,9 @@ async fn corrupt_acknowledged_write_is_not_treated_as_torn_tail() -> Result<()> 
     Ok(())
 }
 
-/// Returns the last segment of a log.
-fn newest_log(dir: &Path) -> Result<PathBuf> {
-    let is_log = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "wal");
-    files(dir)?.into_iter().rfind(is_log).context("log has no segments")
+fn last_segment(dir: &Path) -> Result<PathBuf> {
+    let is_segment = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "wal");
+    files(dir)?.into_iter().rfind(is_segment).context("log has no segments")
 }
 
 /// Reads a preallocated file without its trailing zeros.
@@ -192,7 +191,7 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
             other.put("meanwhile", round.to_string()).await.map_err(anyhow::Error::from)
         })
         .await?;
-        let raft_log = newest_log(&cluster.members[victim].data_dir.join("member/wal"))?;
+        let raft_log = last_segment(&cluster.members[victim].data_dir.join("member/wal"))?;
         let persisted = read_written_bytes(&raft_log)?;
         let before = cluster.members[victim].log().len();
         cluster.start_stopped().await.with_context(|| format!("round {round}"))?;

@@ -134,8 +134,8 @@ async fn member_without_quorum_reports_no_leader() -> Result<()> {
     .await?;
     eprintln!("failover: no leader in the status after {:?}", killed.elapsed());
     let result = tokio::time::timeout(START_TIMEOUT, watch.message()).await?;
-    let result = result.expect_err("watch requires a leader");
-    assert_eq!((result.code(), result.message()), (Code::Unavailable, "etcdserver: no leader"));
+    let status = result.expect_err("watch requires a leader");
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     eprintln!("failover: the watch ended after {:?}", killed.elapsed());
     ensure!(cluster.members[survivor].log().contains("peer is unreachable"));
     cluster.start_stopped().await?;

@@ -236,17 +236,18 @@ async fn selectors_may_match_everything() -> Result<()> {
     kube.call(port.number, "POST", path, &deployment).await?;
     wait::eventually("all pods run, half of them on each node", START_TIMEOUT, || async {
         let pods = kube.call(port.number, "GET", PODS, &Value::Null).await?;
-        let all = pods["items"].as_array().context("missing items")?;
-        let running = all.iter().filter(|pod| pod["status"]["phase"] == "Running");
-        let first = running.clone().filter(|pod| pod["spec"]["nodeName"] == "simulated-0001");
-        let counts = (running.count(), first.count());
+        let items = pods["items"].as_array().context("missing items")?;
+        let running = items.iter().filter(|pod| pod["status"]["phase"] == "Running");
+        let on_first_node =
+            running.clone().filter(|pod| pod["spec"]["nodeName"] == "simulated-0001");
+        let counts = (running.count(), on_first_node.count());
         ensure!(counts == (40, 20), "{counts:?}");
         Ok(())
     })
     .await?;
-    let status = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/all/status";
+    let status_path = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/all/status";
     wait::eventually("disruption budget counts the pods", START_TIMEOUT, || async {
-        let budget = kube.call(port.number, "GET", status, &Value::Null).await?;
+        let budget = kube.call(port.number, "GET", status_path, &Value::Null).await?;
         ensure!(budget["status"]["currentHealthy"] == 40, "{budget}");
         ensure!(budget["status"]["disruptionsAllowed"] == 0, "{budget}");
         Ok(())
@@ -274,7 +275,7 @@ async fn api_port_conflict_does_not_stop_store() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_serves_api_and_forwards_writes() -> Result<()> {
-    let (mut cluster, first, kube) = start().await?;
+    let (mut cluster, voter_port, kube) = start().await?;
     let new_member = cluster.prepare_member()?;
     let url = cluster.members[new_member].peer_url();
     let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
@@ -293,7 +294,7 @@ async fn learner_serves_api_and_forwards_writes() -> Result<()> {
     ensure!(cluster.members[new_member].client().status().await?.is_learner);
     kube.call(port.number, "POST", CONFIG_MAPS, &config_map("passed-on", json!({ "a": "b" })))
         .await?;
-    for port in [&first, &port] {
+    for port in [&voter_port, &port] {
         let read = kube
             .call(port.number, "GET", &format!("{CONFIG_MAPS}/passed-on"), &Value::Null)
             .await?;

@@ -104,8 +104,8 @@ async fn invalid_join_exits_with_error() -> Result<()> {
     let url = cluster.members[index].peer_url();
     let added = add_with_retry(&cluster.members[0], url, false).await?;
     let (m0, m1) = (cluster.members[0].peer_url(), cluster.members[index].peer_url());
-    let longer = format!("--initial-cluster=m0={m0},m1={m1},m2=http://127.0.0.1:1");
-    cluster.members[index].add_flag(longer);
+    let initial_cluster = format!("--initial-cluster=m0={m0},m1={m1},m2=http://127.0.0.1:1");
+    cluster.members[index].add_flag(initial_cluster);
     let log = start_expecting_exit(&mut cluster.members[index])?;
     ensure!(log.contains("member count is unequal"), "{log}");
     // No peer is reachable.
@@ -126,7 +126,7 @@ async fn invalid_join_exits_with_error() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_or_removed_member_cannot_rejoin() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
-    let lost = member_id(&cluster.members[0], "m2").await?;
+    let wiped_id = member_id(&cluster.members[0], "m2").await?;
     cluster.members[2].kill()?;
     cluster.members[2].wipe()?;
     for state in ["new", "existing"] {
@@ -134,25 +134,25 @@ async fn wiped_or_removed_member_cannot_rejoin() -> Result<()> {
         let log = start_expecting_exit(&mut cluster.members[2])?;
         ensure!(log.contains("has already been bootstrapped"), "{state}: {log}");
     }
-    remove(&cluster.members[0], lost).await?;
+    remove(&cluster.members[0], wiped_id).await?;
     // Add a new member with the same peer URL.
     let url = cluster.members[2].peer_url();
     let added = add_with_retry(&cluster.members[0], url, true).await?;
-    assert_ne!(added.id, lost);
+    assert_ne!(added.id, wiped_id);
     cluster.members[2].start()?;
     wait::eventually("the learner serves its own data", START_TIMEOUT, || async {
         ensure!(cluster.members[2].client().status().await?.is_learner);
         Ok(())
     })
     .await?;
-    let learner = cluster.members[2].client().put("a", "b").await.expect_err("a learner");
+    let error = cluster.members[2].client().put("a", "b").await.expect_err("a learner");
     let unsupported = "etcdserver: rpc not supported for learner";
-    assert_status(&learner, Code::Unavailable, unsupported);
+    assert_status(&error, Code::Unavailable, unsupported);
     for (version, code) in [("3.5", Code::Unavailable), ("3.6", Code::FailedPrecondition)] {
         let mut put = tonic::Request::new(PutRequest { key: "a".into(), ..Default::default() });
         put.metadata_mut().insert("client-api-version", version.parse()?);
-        let learner = cluster.members[2].client().kv().put(put).await.expect_err("a learner");
-        assert_status(&learner, code, unsupported);
+        let error = cluster.members[2].client().kv().put(put).await.expect_err("a learner");
+        assert_status(&error, code, unsupported);
     }
     let list_error =
         list(&cluster.members[2]).await.expect_err("a learner").downcast::<Status>()?;
@@ -171,8 +171,8 @@ async fn wiped_or_removed_member_cannot_rejoin() -> Result<()> {
     let log = start_expecting_exit(&mut cluster.members[2])?;
     ensure!(log.contains("permanently removed from the cluster"), "{log}");
     // Remove a running member.
-    let running = member_id(&cluster.members[0], "m1").await?;
-    remove(&cluster.members[0], running).await?;
+    let running_id = member_id(&cluster.members[0], "m1").await?;
+    remove(&cluster.members[0], running_id).await?;
     let status = cluster.members[1].wait_exit(EXIT_TIMEOUT)?;
     assert_eq!(status.code(), Some(0), "a removed member exits with 0, as in etcd");
     ensure!(cluster.members[1].log().contains("permanently removed from the cluster"));
@@ -346,16 +346,16 @@ async fn rejects_unsafe_membership_changes() -> Result<()> {
     for (rejection, text) in rejections {
         assert_status(&rejection.expect_err(text), Code::FailedPrecondition, text);
     }
-    let bad = add(via, "127.0.0.1:7".to_owned(), false).await.expect_err("no scheme");
-    assert_status(&bad, Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+    let error = add(via, "127.0.0.1:7".to_owned(), false).await.expect_err("no scheme");
+    assert_status(&error, Code::InvalidArgument, "etcdserver: given member URLs are invalid");
     let promote = MemberPromoteRequest { id: learner.id };
     let not_in_sync = service.member_promote(promote).await.expect_err("it never started");
     let text = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_status(&not_in_sync, Code::FailedPrecondition, text);
     let leader_id = member_id(via, &via.name).await?;
-    let voter = service.member_promote(MemberPromoteRequest { id: leader_id }).await;
+    let result = service.member_promote(MemberPromoteRequest { id: leader_id }).await;
     let text = "etcdserver: can only promote a learner member";
-    assert_status(&voter.expect_err("a voter"), Code::FailedPrecondition, text);
+    assert_status(&result.expect_err("a voter"), Code::FailedPrecondition, text);
     assert_status(
         &remove(via, 77).await.expect_err("unknown"),
         Code::NotFound,
@@ -405,7 +405,7 @@ async fn peers_connect_over_unix_sockets() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
     let dir = tempfile::tempdir()?;
     let url = |name: &str| format!("unix://{}/{name}.sock", dir.path().display());
-    let all: Vec<String> = cluster
+    let initial_cluster: Vec<String> = cluster
         .members
         .iter()
         .map(|member| format!("{0}={1}", member.name, url(&member.name)))
@@ -414,7 +414,7 @@ async fn peers_connect_over_unix_sockets() -> Result<()> {
         let peer_url = url(&member.name);
         member.add_flag(format!("--listen-peer-urls={peer_url}"));
         member.add_flag(format!("--initial-advertise-peer-urls={peer_url}"));
-        member.add_flag(format!("--initial-cluster={}", all.join(",")));
+        member.add_flag(format!("--initial-cluster={}", initial_cluster.join(",")));
         member.start()?;
     }
     cluster.wait_healthy().await?;

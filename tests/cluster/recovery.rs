@@ -49,8 +49,8 @@ async fn lagging_member_catches_up_by_snapshot() -> Result<()> {
     cluster.start_stopped().await?;
     let revision = cluster.members[lagging].client().revision().await?;
     cluster.wait_consistent(revision).await?;
-    let caught_up = start.elapsed();
-    eprintln!("catch-up: reached revision {revision} {caught_up:?} after the restart");
+    let catch_up_time = start.elapsed();
+    eprintln!("catch-up: reached revision {revision} {catch_up_time:?} after the restart");
     let log = cluster.members[lagging].log()[before..].to_lowercase();
     assert!(
         ["applied snapshot", "installed snapshot"].iter().any(|phrase| log.contains(phrase)),
@@ -128,18 +128,18 @@ async fn full_restart_preserves_state() -> Result<()> {
         let by_signal = std::os::unix::process::ExitStatusExt::signal(&status) == Some(15);
         ensure!(status.success() || by_signal, "{}: {status}", member.name);
     }
-    let stopped = start.elapsed();
+    let stop_time = start.elapsed();
     let start = Instant::now();
     cluster.start_stopped().await?;
-    eprintln!("restart: all stopped in {stopped:?}, healthy again in {:?}", start.elapsed());
+    eprintln!("restart: all stopped in {stop_time:?}, healthy again in {:?}", start.elapsed());
 
     for member in &cluster.members {
         let client = member.client();
         ensure!(client.revision().await? == revision, "{}: revision changed", member.name);
         ensure!(client.range_all(0).await?.kvs == pairs, "{}: contents changed", member.name);
-        let old =
+        let error =
             client.range_all(99).await.err().context("compacted revision is readable again")?;
-        ensure!(old.message().contains("compacted"), "{old}");
+        ensure!(error.message().contains("compacted"), "{error}");
         let events = client.events(101, revision).await?;
         ensure!(events.len() == usize::try_from(revision - 100)?, "{} events", events.len());
     }

@@ -71,11 +71,11 @@ impl Fixture {
     async fn wait_for(&self, member: usize, expected: usize) -> Result<()> {
         wait::eventually("pods of the new template", ROLLOUT_TIMEOUT, || async {
             let path = format!("{DEPLOYMENTS}/web");
-            let found =
+            let object =
                 self.kube.call(self.ports[member].number, "GET", &path, &Value::Null).await?;
-            let status = &found["status"];
+            let status = &object["status"];
             ensure!(
-                status["observedGeneration"] == found["metadata"]["generation"],
+                status["observedGeneration"] == object["metadata"]["generation"],
                 "generation not observed yet"
             );
             let number = |field: &str| {
@@ -186,7 +186,7 @@ async fn replay(client: &Client, first: i64) -> Result<()> {
     Ok(())
 }
 
-async fn survives(fault: Fault) -> Result<()> {
+async fn run_rollout_with_fault(fault: Fault) -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture.call(0, "GET", "/api/v1/namespaces/default", &Value::Null).await?;
     fixture.call(0, "POST", DEPLOYMENTS, &deployment()).await?;
@@ -229,10 +229,10 @@ async fn survives(fault: Fault) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollout_survives_leader_kill() -> Result<()> {
-    survives(Fault::Killed).await
+    run_rollout_with_fault(Fault::Killed).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollout_survives_leader_pause_and_resume() -> Result<()> {
-    survives(Fault::Paused).await
+    run_rollout_with_fault(Fault::Paused).await
 }

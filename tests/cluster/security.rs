@@ -359,7 +359,7 @@ fn redirect(mut stream: TcpStream, url: &str) -> std::io::Result<()> {
 fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
     let url = format!("http://{authority}/fetch");
     let encoded = BASE64_STANDARD.encode(&url);
-    let header = [
+    let headers = [
         ("Authorization", token),
         ("Content-Type", "application/json"),
         ("Referer", &url),
@@ -389,9 +389,9 @@ fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
     let mut http = Http::new(port);
     for (path, body) in &bodies {
         let body = body.to_string();
-        let response = http.request("POST", path, &header, body.as_bytes())?;
-        let is_cluster = path.contains("member");
-        ensure!(!is_cluster || response.status >= 400, "{path}: {}", response.text());
+        let response = http.request("POST", path, &headers, body.as_bytes())?;
+        let is_member_api = path.contains("member");
+        ensure!(!is_member_api || response.status >= 400, "{path}: {}", response.text());
     }
     // Proxy requests, and paths that contain an address.
     for (method, path) in [
@@ -407,7 +407,7 @@ fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
         ("GET", format!("/debug/vars?url={url}")),
     ] {
         // Some requests close the connection without a response.
-        drop(Http::new(port).request(method, &path, &header, b""));
+        drop(Http::new(port).request(method, &path, &headers, b""));
     }
     Ok(())
 }
@@ -507,7 +507,7 @@ fn put_via(
 ) -> Result<HttpResponse> {
     let path = path.replace("{key}", key).replace("{hex}", &format!("%6b{}", &key[1..]));
     let body = json!({"key": BASE64_STANDARD.encode(key), "value": "eA=="}).to_string();
-    let mut header = vec![
+    let mut headers = vec![
         ("Content-Type", "application/json"),
         // Headers that override the method or path on other servers.
         ("X-HTTP-Method-Override", "GET"),
@@ -515,16 +515,17 @@ fn put_via(
         ("X-Rewrite-URL", "/health"),
     ];
     if !token.is_empty() {
-        header.push(("Authorization", token));
+        headers.push(("Authorization", token));
     }
-    Http::new(port).request(method, &path, &header, body.as_bytes())
+    Http::new(port).request(method, &path, &headers, body.as_bytes())
 }
 
 fn check_path_variants(port: u16, token: &str) -> Result<()> {
     let revision = || -> Result<Value> {
         let body = json!({"key": "aw=="}).to_string();
-        let header = [("Authorization", token)];
-        let response = Http::new(port).request("POST", "/v3/kv/range", &header, body.as_bytes())?;
+        let headers = [("Authorization", token)];
+        let response =
+            Http::new(port).request("POST", "/v3/kv/range", &headers, body.as_bytes())?;
         Ok(response.json()?["header"]["revision"].clone())
     };
     let mut accepted = Vec::new();

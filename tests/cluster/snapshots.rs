@@ -51,18 +51,21 @@ async fn restored_cluster_rejects_unrestored_member() -> Result<()> {
     for index in [0, 1] {
         cluster.members[index].wait_healthy(START_TIMEOUT).await?;
     }
-    let revision = cluster.members[0].client().put("more", "x").await?.header;
-    ensure!(revision.is_some_and(|header| header.revision == want.revision + 1));
+    let header = cluster.members[0].client().put("more", "x").await?.header;
+    ensure!(header.is_some_and(|header| header.revision == want.revision + 1));
     let status = cluster.members[0].client().status().await?;
     ensure!(status.leader != 0);
-    let outsider = cluster.members[2].client();
+    let unrestored_client = cluster.members[2].client();
     wait::eventually("cluster mismatch is logged", START_TIMEOUT, || async {
         let log = cluster.members[2].log() + &cluster.members[0].log();
         ensure!(log.contains("WrongCluster"), "not yet");
         Ok(())
     })
     .await?;
-    ensure!(outsider.put("mine", "x").await.is_err(), "unrestored member accepted a write");
+    ensure!(
+        unrestored_client.put("mine", "x").await.is_err(),
+        "unrestored member accepted a write"
+    );
     cluster.suppress_logs();
     Ok(())
 }
@@ -124,14 +127,15 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
         ensure!(text.contains(want), "{name} {extra:?} printed {text:?}, missing {want:?}");
         ensure!(!target.join("member").exists(), "{name} left a member behind");
     }
-    let full = format!("--data-dir={}", path("full").display());
-    let output = run_err(&tripod(), &["snapshot", "restore", path_str(&file), &full])?;
+    let non_empty_dir_flag = format!("--data-dir={}", path("full").display());
+    let output =
+        run_err(&tripod(), &["snapshot", "restore", path_str(&file), &non_empty_dir_flag])?;
     ensure!(output.contains("not empty"), "{output}");
-    let bare = format!("--data-dir={}", path("target").display());
-    let log = format!("--wal-dir={}", path("log").display());
+    let data_dir_flag = format!("--data-dir={}", path("target").display());
+    let wal_dir_flag = format!("--wal-dir={}", path("log").display());
     let restore = |name: &str| {
         let file = path(name);
-        let flags = ["--skip-hash-check", &bare, &log];
+        let flags = ["--skip-hash-check", &data_dir_flag, &wal_dir_flag];
         try_run(&tripod(), &[&["snapshot", "restore", path_str(&file)][..], &flags].concat())
     };
     // A restore that fails midway must not block the next one.

@@ -30,9 +30,13 @@ async fn assert_fixture_contents(member: &Member) -> Result<()> {
     assert_eq!(client.get("deleted").await?.count, 0);
 
     assert_eq!(client.get("history").await?.kvs[0].value, "three");
-    let at = |revision| pb::RangeRequest { key: "history".into(), revision, ..Default::default() };
-    assert_eq!(client.kv().range(at(COMPACT_REVISION)).await?.into_inner().kvs[0].value, "two");
-    let compacted = client.kv().range(at(COMPACT_REVISION - 1)).await;
+    let range_at =
+        |revision| pb::RangeRequest { key: "history".into(), revision, ..Default::default() };
+    assert_eq!(
+        client.kv().range(range_at(COMPACT_REVISION)).await?.into_inner().kvs[0].value,
+        "two"
+    );
+    let compacted = client.kv().range(range_at(COMPACT_REVISION - 1)).await;
     ensure!(compacted.is_err_and(|status| status.message().contains("compacted")));
 
     let request = pb::LeaseTimeToLiveRequest { id: LEASE_ID, keys: true };

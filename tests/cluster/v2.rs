@@ -15,8 +15,8 @@ fn deadline() -> Instant {
 
 /// Returns a member's v2 index and all its keys.
 fn contents(port: u16) -> Result<(String, String)> {
-    let all = Http::new(port).form("GET", "/v2/keys/?recursive=true", "")?;
-    Ok((all.header("x-etcd-index").unwrap_or_default().to_owned(), all.text()))
+    let response = Http::new(port).form("GET", "/v2/keys/?recursive=true", "")?;
+    Ok((response.header("x-etcd-index").unwrap_or_default().to_owned(), response.text()))
 }
 
 fn check_cross_member_watch(ports: &[u16], leader: usize) -> Result<()> {
@@ -33,8 +33,8 @@ fn check_cross_member_watch(ports: &[u16], leader: usize) -> Result<()> {
         let count = read.json()?["node"]["nodes"].as_array().map(Vec::len);
         assert_eq!(count, Some(index + 1), "a quorum read sees an acknowledged write");
     }
-    let short = http.form("PUT", "/v2/keys/q/short", "value=1&ttl=1")?;
-    ensure!(short.status == 201);
+    let response = http.form("PUT", "/v2/keys/q/short", "value=1&ttl=1")?;
+    ensure!(response.status == 201);
     for want in ["set", "expire", "expire"] {
         let event = lines.next(deadline())?.context("missing event")?;
         assert_eq!(event["action"], want);

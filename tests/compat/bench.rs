@@ -14,7 +14,7 @@ fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
         baseline: None,
         rounds: 1,
         filter: only.parse().expect("valid filter"),
-        seconds: Duration::from_millis(300),
+        duration: Duration::from_millis(300),
         warmup: Duration::from_millis(100),
         key_space: 300,
         value_bytes: 256,

@@ -7,7 +7,7 @@ use tripod_test_support::{
     binary::{repository, tool, tool_path},
     cluster::{Cluster, Options},
     process::run,
-    tls::{Certificates, NAMELESS, client_flags},
+    tls::{Certificates, NO_COMMON_NAME, client_flags},
 };
 
 const PASSWORD: &str = "correct horse";
@@ -21,7 +21,7 @@ fn etcdctl(cluster: &Cluster, flags: &[String], arguments: &[&str]) -> Result<St
 
 /// Enables auth with two users: root, with a password, and eve, with only a certificate and read
 /// access to `p/`.
-fn enable(cluster: &Cluster, root: &[String]) -> Result<()> {
+fn enable_auth(cluster: &Cluster, root: &[String]) -> Result<()> {
     let add_root = format!("root:{PASSWORD}");
     for arguments in [
         &["user", "add", &add_root][..],
@@ -97,7 +97,8 @@ fn check_libraries(cluster: &Cluster, certificates: &Certificates) -> Result<()>
     run_with("root", Command::new(rust).arg(cluster.endpoints()))?;
     let python = tool_path("python/bin/python")?;
     // As in etcd, the gateway rejects a certificate with a common name when auth is enabled.
-    for (script, certificate) in [("etcd3gw_smoke.py", NAMELESS), ("etcd3_smoke.py", "root")] {
+    for (script, certificate) in [("etcd3gw_smoke.py", NO_COMMON_NAME), ("etcd3_smoke.py", "root")]
+    {
         let port = cluster.members[1].client_port().to_string();
         let mut command = Command::new(&python);
         run_with(certificate, command.arg(scripts.join(script)).args(["127.0.0.1", &port]))?;
@@ -121,7 +122,7 @@ async fn clients_work_with_tls_and_auth() -> Result<()> {
     let cluster = Cluster::start(options).await?;
     let cluster = tokio::task::spawn_blocking(move || -> Result<Cluster> {
         let (root, eve) = (client_flags(&certificates, "root"), client_flags(&certificates, "eve"));
-        enable(&cluster, &root)?;
+        enable_auth(&cluster, &root)?;
         check_certificate_auth(&cluster, &root, &eve)?;
         check_libraries(&cluster, &certificates)?;
         Ok(cluster)

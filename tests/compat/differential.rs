@@ -73,9 +73,9 @@ fn run(trace: &[Step]) -> Result<Option<Failure>> {
     for (index, step) in trace.iter().enumerate() {
         let step = step.resolve(revisions);
         let (want, got) = std::thread::scope(|scope| {
-            let other = scope.spawn(|| candidate.execute(&step, revisions));
+            let candidate_thread = scope.spawn(|| candidate.execute(&step, revisions));
             let want = reference.execute(&step, revisions);
-            (want, other.join().expect("candidate thread panicked"))
+            (want, candidate_thread.join().expect("candidate thread panicked"))
         });
         // An error from the reference aborts the test. An error from the candidate counts as a
         // difference.
@@ -98,20 +98,22 @@ type Mutation = (&'static str, fn(&mut Value));
 #[test]
 fn detects_corrupted_responses() -> Result<()> {
     let mutations: [Mutation; 14] = [
-        ("a revision too low", |response| on_number(response, "revision", -1)),
-        ("a create revision too high", |response| on_number(response, "create_revision", 1)),
-        ("a mod revision too low", |response| on_number(response, "mod_revision", -1)),
-        ("a version too high", |response| on_number(response, "version", 1)),
-        ("a count too low", |response| on_number(response, "count", -1)),
-        ("one more deleted", |response| on_number(response, "deleted", 1)),
+        ("a revision too low", |response| add_to_field(response, "revision", -1)),
+        ("a create revision too high", |response| add_to_field(response, "create_revision", 1)),
+        ("a mod revision too low", |response| add_to_field(response, "mod_revision", -1)),
+        ("a version too high", |response| add_to_field(response, "version", 1)),
+        ("a count too low", |response| add_to_field(response, "count", -1)),
+        ("one more deleted", |response| add_to_field(response, "deleted", 1)),
         ("missing `more` flag", |response| remove_field(response, "more")),
         ("no previous pair", |response| remove_field(response, "prev_kv")),
         ("no lease on a pair", |response| remove_field(response, "lease")),
         ("a delete event as a put", |response| remove_field(response, "type")),
         ("a compare that fails", |response| remove_field(response, "succeeded")),
-        ("another error code", |response| on_number(response, "code", 1)),
-        ("pairs in reverse", |response| on_list(response, "kvs", |list| list.reverse())),
-        ("the last event lost", |response| on_list(response, "events", |list| drop(list.pop()))),
+        ("another error code", |response| add_to_field(response, "code", 1)),
+        ("pairs in reverse", |response| mutate_list(response, "kvs", |list| list.reverse())),
+        ("the last event lost", |response| {
+            mutate_list(response, "events", |list| drop(list.pop()))
+        }),
     ];
     let mut server = Runner::start(Options::reference()?.flag("--unsafe-no-fsync"))?;
     let mut revisions = Revisions::default();
@@ -139,31 +141,31 @@ fn detects_corrupted_responses() -> Result<()> {
 }
 
 /// Calls `change` on every value named `name` inside `value`.
-fn on_each(value: &mut Value, name: &str, change: &mut impl FnMut(&mut Value)) {
+fn visit_fields(value: &mut Value, name: &str, change: &mut impl FnMut(&mut Value)) {
     match value {
         Value::Object(fields) => {
             for (key, inner) in fields.iter_mut() {
                 if key == name {
                     change(inner);
                 }
-                on_each(inner, name, change);
+                visit_fields(inner, name, change);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| on_each(item, name, change)),
+        Value::Array(items) => items.iter_mut().for_each(|item| visit_fields(item, name, change)),
         _ => {}
     }
 }
 
-fn on_number(value: &mut Value, name: &str, delta: i64) {
-    on_each(value, name, &mut |inner| {
+fn add_to_field(value: &mut Value, name: &str, delta: i64) {
+    visit_fields(value, name, &mut |inner| {
         if let Some(number) = step::integer(inner) {
             *inner = Value::String((number + delta).to_string());
         }
     });
 }
 
-fn on_list(value: &mut Value, name: &str, change: fn(&mut Vec<Value>)) {
-    on_each(value, name, &mut |inner| {
+fn mutate_list(value: &mut Value, name: &str, change: fn(&mut Vec<Value>)) {
+    visit_fields(value, name, &mut |inner| {
         if let Value::Array(items) = inner {
             change(items);
         }

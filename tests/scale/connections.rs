@@ -111,8 +111,8 @@ fn receive(stream: &mut TcpStream) -> Result<ReceivedFrame> {
     let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload)?;
-    let number = u32::from_be_bytes(head[5..9].try_into()?);
-    Ok(ReceivedFrame { kind: head[3], flags: head[4], stream: number, payload })
+    let stream_id = u32::from_be_bytes(head[5..9].try_into()?);
+    Ok(ReceivedFrame { kind: head[3], flags: head[4], stream: stream_id, payload })
 }
 
 /// MAX_CONCURRENT_STREAMS (3) in a SETTINGS payload.
@@ -122,7 +122,7 @@ fn advertised_max_streams(payload: &[u8]) -> Option<u32> {
     })
 }
 
-/// `--max-concurrent-streams` of the second case.
+/// The `--max-concurrent-streams` value that the test configures.
 const STREAMS_MAX: u32 = 50;
 /// The default limit of the HTTP/2 server.
 const STREAMS_MAX_DEFAULT: u32 = 65_536;

@@ -33,10 +33,10 @@ const CONCURRENCY: usize = 256;
 /// change. Every second lease has a key, which must be deleted with it.
 #[test]
 fn mass_lease_expiry_keeps_cluster_stable() -> Result<()> {
-    with_stable_leader(many_leases_expire)
+    with_stable_leader(run_mass_expiry)
 }
 
-fn many_leases_expire() -> Result<bool> {
+fn run_mass_expiry() -> Result<bool> {
     let target = Target::start(Options::candidate(3)?)?;
     let (count, ttl) = (size(LEASES.0, LEASES.1), size(TTL_S.0, TTL_S.1));
     let pids: Vec<u32> =
@@ -68,16 +68,16 @@ fn many_leases_expire() -> Result<bool> {
         });
         futures::stream::iter(grants).buffer_unordered(CONCURRENCY).try_collect::<Vec<()>>().await
     })?;
-    let granted = start.elapsed();
-    let expiring = Duration::from_secs((ttl + count / EXPIRED_PER_S) as u64);
-    target.run(wait::eventually("all leases are gone", expiring + GRACE, || async {
+    let grant_time = start.elapsed();
+    let expiry_time = Duration::from_secs((ttl + count / EXPIRED_PER_S) as u64);
+    target.run(wait::eventually("all leases are gone", expiry_time + GRACE, || async {
         let response = target.client().lease().lease_leases(LeaseLeasesRequest {}).await?;
         let remaining = response.into_inner().leases.len();
         ensure!(remaining == 0, "{remaining} left");
         Ok(())
     }))?;
     eprintln!(
-        "{count} leases granted in {granted:.1?}, gone {:.1?} after the first",
+        "{count} leases granted in {grant_time:.1?}, gone {:.1?} after the first",
         start.elapsed()
     );
     ensure!(target.count("leased")? == 0, "keys outlived their leases");

@@ -29,7 +29,7 @@ const IDLE_PERIOD: Duration = Duration::from_secs(4);
 /// Timeout for the cluster to become idle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Peer connection lane IDs.
-const CONTROL: u8 = 1;
+const CONTROL_LANE: u8 = 1;
 const FORWARD_LANE: u8 = 2;
 /// Frame types of a forwarded batch and of a reply.
 const FORWARD: u8 = 5;
@@ -63,7 +63,7 @@ fn handshake(port: u16, lane: u8, cluster: u64, member: u64) -> Result<TcpStream
     Ok(stream)
 }
 
-fn frame_header(length: u32, kind: u8, id: u64, body: &[u8]) -> Vec<u8> {
+fn encode_frame(length: u32, kind: u8, id: u64, body: &[u8]) -> Vec<u8> {
     let mut checksummed = vec![kind];
     checksummed.extend(id.to_le_bytes());
     checksummed.extend(body);
@@ -73,7 +73,7 @@ fn frame_header(length: u32, kind: u8, id: u64, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn identity(target: &Target, index: usize) -> Result<(u64, u64)> {
+fn cluster_and_member_id(target: &Target, index: usize) -> Result<(u64, u64)> {
     let client = target.client_for(index, HANDSHAKE_TIMEOUT);
     let header = target.run(async { client.status().await?.header.context("header") })?;
     Ok((header.cluster_id, header.member_id))
@@ -126,10 +126,10 @@ fn huge_peer_frames_use_bounded_memory() -> Result<()> {
     let target = Target::single(&[])?;
     let probe = target.start_probe();
     let port = target.cluster.members[0].peer_port();
-    let (cluster, member) = identity(&target, 0)?;
+    let (cluster, member) = cluster_and_member_id(&target, 0)?;
     for length in [u32::MAX, u32::MAX / 2] {
-        let mut stream = handshake(port, CONTROL, cluster, member)?;
-        stream.write_all(&frame_header(length, FORWARD, 1, b""))?;
+        let mut stream = handshake(port, CONTROL_LANE, cluster, member)?;
+        stream.write_all(&encode_frame(length, FORWARD, 1, b""))?;
         let closed = match stream.read(&mut [0; 16]) {
             Ok(read) => read == 0,
             Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
@@ -139,8 +139,8 @@ fn huge_peer_frames_use_bounded_memory() -> Result<()> {
     let before = target.resident()?;
     let mut open = Vec::new();
     for _ in 0..HUGE_FRAME_PEERS {
-        let mut stream = handshake(port, CONTROL, cluster, member)?;
-        stream.write_all(&frame_header(DECLARED_BYTES, FORWARD, 1, &[0; 1_000]))?;
+        let mut stream = handshake(port, CONTROL_LANE, cluster, member)?;
+        stream.write_all(&encode_frame(DECLARED_BYTES, FORWARD, 1, &[0; 1_000]))?;
         open.push(stream);
     }
     let client = target.client();
@@ -164,10 +164,10 @@ fn batches_are_forwarded_at_most_once() -> Result<()> {
     let leader = target.run(target.cluster.leader())?;
     let before = target.revision()?;
     for index in (0..3).filter(|index| *index != leader) {
-        let (cluster, member) = identity(&target, index)?;
+        let (cluster, member) = cluster_and_member_id(&target, index)?;
         let port = target.cluster.members[index].peer_port();
         let mut stream = handshake(port, FORWARD_LANE, cluster, member)?;
-        stream.write_all(&frame_header(3, FORWARD, 9, b"any"))?;
+        stream.write_all(&encode_frame(3, FORWARD, 9, b"any"))?;
         let mut head = [0; 17];
         stream.read_exact(&mut head).context("no reply")?;
         ensure!(head[8] == REPLY && head[9] == 9, "{head:?}");

@@ -127,7 +127,7 @@ async fn read_all(client: Client, keys: usize) -> Result<()> {
 const LARGE_VALUES: usize = 64;
 const LARGE_BYTES: usize = 64 << 10;
 /// Number of values that fit in one request.
-const GROUP: usize = 16;
+const VALUES_PER_REQUEST: usize = 16;
 /// Full reads per transaction: 128 MiB.
 const READS: usize = 32;
 /// Number of concurrent clients: 1.5 GiB of responses, each briefly held twice.
@@ -141,8 +141,8 @@ const READS_TOO_MANY: usize = 128;
 #[test]
 fn txn_response_size_is_bounded() -> Result<()> {
     let target = Target::single(&[])?;
-    for group in 0..LARGE_VALUES / GROUP {
-        target.fill(&format!("large/{group}"), GROUP, &[b'v'; LARGE_BYTES], 0)?;
+    for group in 0..LARGE_VALUES / VALUES_PER_REQUEST {
+        target.fill(&format!("large/{group}"), VALUES_PER_REQUEST, &[b'v'; LARGE_BYTES], 0)?;
     }
     let reads = |count: usize, extra_ops: Vec<RequestOp>| {
         let range =
@@ -210,8 +210,13 @@ const DELETED_VALUES: usize = 256;
 fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
     let target = Target::single(&[])?;
     for group in 0..DELETED_GROUPS {
-        for part in 0..DELETED_VALUES / GROUP {
-            target.fill(&format!("old/{group:02}/{part:02}"), GROUP, &[b'v'; LARGE_BYTES], 0)?;
+        for part in 0..DELETED_VALUES / VALUES_PER_REQUEST {
+            target.fill(
+                &format!("old/{group:02}/{part:02}"),
+                VALUES_PER_REQUEST,
+                &[b'v'; LARGE_BYTES],
+                0,
+            )?;
         }
     }
     let delete = |prefix: String| DeleteRangeRequest {

@@ -22,7 +22,7 @@ const REQUEST_BYTES_MAX: usize = 1_572_864;
 /// Message size limit of the gRPC layer.
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
 /// Generous allowance for a put's key, tags and lengths.
-const ENVELOPE: usize = 128;
+const OVERHEAD_BYTES: usize = 128;
 /// Maximum operations per branch, including nested ones.
 const TXN_OPS_MAX: usize = 128;
 /// Maximum transaction nesting depth.
@@ -36,7 +36,7 @@ const TOO_MANY_OPS: &str = "etcdserver: too many operations in txn request";
 fn oversized_requests_are_rejected_without_side_effects() -> Result<()> {
     let target = Target::single(&[])?;
     let cases = [
-        ("just below the limit", REQUEST_BYTES_MAX - ENVELOPE, Code::Ok, ""),
+        ("just below the limit", REQUEST_BYTES_MAX - OVERHEAD_BYTES, Code::Ok, ""),
         (
             "just above",
             REQUEST_BYTES_MAX,
@@ -45,7 +45,7 @@ fn oversized_requests_are_rejected_without_side_effects() -> Result<()> {
         ),
         (
             "just below the gRPC limit",
-            MESSAGE_BYTES_MAX - ENVELOPE,
+            MESSAGE_BYTES_MAX - OVERHEAD_BYTES,
             Code::InvalidArgument,
             "etcdserver: request is too large",
         ),
@@ -157,7 +157,7 @@ fn enforces_txn_op_depth_and_duplicate_limits() -> Result<()> {
 fn rejects_deep_nesting() -> Result<()> {
     let target = Target::single(&[])?;
     let probe = target.start_probe();
-    let before = Instant::now();
+    let started = Instant::now();
     for depth in [TXN_DEPTH_MAX + 1, 60, 100, EXTREME_DEPTH] {
         let bytes = Bytes::from(nested_txn(depth));
         let client = target.client();
@@ -196,7 +196,7 @@ fn rejects_deep_nesting() -> Result<()> {
         let is_txn = ["33 levels", "148 levels"].contains(&name);
         ensure!(!is_txn || error["message"] == TOO_MANY_OPS, "{name}: {error}");
     }
-    eprintln!("depths: all rejected in {:.1?}", before.elapsed());
+    eprintln!("depths: all rejected in {:.1?}", started.elapsed());
     target.check_probe(probe, "deep nesting")?;
     target.finish()
 }

@@ -45,26 +45,26 @@ const RECEIVE_BYTES: usize = 8 << 10;
 /// Timeout for any single wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn create(key: &str, start_revision: i64) -> WatchRequest {
+fn create_request(key: &str, start_revision: i64) -> WatchRequest {
     let create =
         pb::WatchCreateRequest { key: key.to_owned().into(), start_revision, ..Default::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
 /// Opens a connection that creates watchers, reads the confirmations and then stops reading.
-fn stalled(port: u16, watchers: usize) -> Result<TcpStream> {
+fn open_stalled_connection(port: u16, watchers: usize) -> Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_recv_buffer_size(RECEIVE_BYTES)?;
     socket.connect(&std::net::SocketAddr::from(([127, 0, 0, 1], port)).into())?;
     let mut stream = TcpStream::from(socket);
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let request = create("hot", 0).encode_to_vec();
+    let request = create_request("hot", 0).encode_to_vec();
     let request = message(0, u32::try_from(request.len())?, &request);
     let frames: Vec<_> = (0..STREAMS)
         .flat_map(|index| {
-            let number = 2 * index + 1;
-            let open = frame(HEADERS, END_HEADERS, number, &call(WATCH));
-            [open, frame(DATA, 0, number, &request.repeat(watchers))]
+            let stream_id = 2 * index + 1;
+            let open = frame(HEADERS, END_HEADERS, stream_id, &call(WATCH));
+            [open, frame(DATA, 0, stream_id, &request.repeat(watchers))]
         })
         .collect();
     stream.write_all(&connection(&frames))?;
@@ -145,8 +145,9 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
     let connections = size(STALLED_CONNECTIONS.0, STALLED_CONNECTIONS.1);
     let watchers = size(WATCHERS.0, WATCHERS.1);
     let started = Instant::now();
-    let stalled: Vec<_> =
-        (0..connections).map(|_| stalled(target.port(), watchers)).collect::<Result<_>>()?;
+    let stalled: Vec<_> = (0..connections)
+        .map(|_| open_stalled_connection(target.port(), watchers))
+        .collect::<Result<_>>()?;
     let total = connections * STREAMS as usize * watchers;
     eprintln!("{total} watchers created in {:.1?}", started.elapsed());
     let before = target.resident()?;
@@ -156,7 +157,7 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
     target.run(async {
         let mut readers = Vec::new();
         for _ in 0..READERS {
-            let mut stream = open(&target.client(), create("hot", 0)).await?;
+            let mut stream = open(&target.client(), create_request("hot", 0)).await?;
             readers.push(tokio::spawn(async move { expect_events(&mut stream, 0, events).await }));
         }
         let client = target.client();
@@ -193,7 +194,7 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
     let probe = target.start_probe();
     let client = target.client();
     target.run(async {
-        let mut slow = open(&target.client(), create("slow", 0)).await?;
+        let mut slow = open(&target.client(), create_request("slow", 0)).await?;
         for number in 0..BACKLOG {
             client.put("slow", value(number)).await?;
         }
@@ -204,7 +205,7 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
         client.put("slow", value(BACKLOG)).await?;
         expect_events(&mut slow, BACKLOG, 1).await?;
 
-        let mut late = open(&target.client(), create("late", 0)).await?;
+        let mut late = open(&target.client(), create_request("late", 0)).await?;
         for number in 0..BACKLOG {
             client.put("late", value(number)).await?;
         }
@@ -261,7 +262,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
             let watch_id = i64::try_from(number).unwrap_or_default();
             let cancel = pb::WatchCancelRequest { watch_id };
             let cancel = WatchRequest { request_union: Some(RequestUnion::CancelRequest(cancel)) };
-            [create("churn", 0), cancel]
+            [create_request("churn", 0), cancel]
         });
         let requests = futures::stream::iter(requests);
         let requests = futures::StreamExt::chain(requests, futures::stream::pending());
@@ -280,7 +281,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
         for _ in 0..streams {
             // Dropping the response stream resets it only if the request stream has ended too.
             let (requests, mut receiver) = tokio::sync::mpsc::channel(1);
-            requests.send(create("churn", 0)).await?;
+            requests.send(create_request("churn", 0)).await?;
             let receiver = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
             let mut stream = client.watch_service().watch(receiver).await?.into_inner();
             let message = stream.message().await?.context("created")?;

@@ -18,7 +18,7 @@ use tripod_test_support::{
     consistency::{compact, verify},
     lab,
     lab::{NetNs, PacketLoss},
-    power::PowerDisk,
+    power::LoopDisk,
     random::{Random, env_number, seed},
     slow_disk::SlowDisk,
     workload::{Load, Watcher},
@@ -61,9 +61,9 @@ fn sleep(bounds: (i64, i64), end: Instant, random: &mut Random) -> bool {
 
 /// Injects process and disk faults into a member until `end`. The member may not be serving
 /// afterwards.
-fn process_faults(
+fn inject_process_faults(
     member: &mut Member,
-    disk: &PowerDisk,
+    disk: &LoopDisk,
     end: Instant,
     mut random: Random,
 ) -> Result<FaultCounts> {
@@ -108,7 +108,7 @@ fn process_faults(
 }
 
 /// Injects packet loss between a member and its peers until `end`.
-fn network_faults(netns: &NetNs, end: Instant, mut random: Random) -> Result<FaultCounts> {
+fn inject_network_faults(netns: &NetNs, end: Instant, mut random: Random) -> Result<FaultCounts> {
     let mut counts = FaultCounts::new();
     while sleep(IDLE_MS, end, &mut random) {
         let loss = *random.pick(&LOSSES);
@@ -132,10 +132,10 @@ fn run_round(
         for (member, disk) in fixture.cluster.members.iter_mut().zip(&fixture.disks) {
             let (process, network) = (random.fork(), random.fork());
             let netns = member.netns()?.clone();
-            injectors.push(scope.spawn(move || network_faults(&netns, end, network)));
+            injectors.push(scope.spawn(move || inject_network_faults(&netns, end, network)));
             injectors.push(scope.spawn(move || {
                 let name = member.name.clone();
-                process_faults(member, disk, end, process).context(name)
+                inject_process_faults(member, disk, end, process).context(name)
             }));
         }
         for injector in injectors {

@@ -14,7 +14,7 @@ use tripod_test_support::{
     consistency::{compact, sleep_between, verify},
     lab,
     lab::NetNs,
-    power::PowerDisk,
+    power::LoopDisk,
     random::{Random, env_number, seed},
     wait,
     workload::Load,
@@ -63,7 +63,7 @@ const IMPORTED: InstallStep = InstallStep { syscalls: "unlink,unlinkat", file: "
 pub(crate) struct DiskCluster {
     pub(crate) cluster: Cluster,
     /// One disk per member, in member order.
-    pub(crate) disks: Vec<PowerDisk>,
+    pub(crate) disks: Vec<LoopDisk>,
     // Dropped last, because the disks are mounted under it.
     _root: tempfile::TempDir,
 }
@@ -86,7 +86,7 @@ impl DiskCluster {
         let mut cluster = Cluster::prepare(options)?;
         let mut disks = Vec::new();
         for member in &mut cluster.members {
-            let disk = PowerDisk::create(kind, &member.data_dir)?;
+            let disk = LoopDisk::create(kind, &member.data_dir)?;
             member.data_dir = disk.path().join("data");
             disks.push(disk);
         }
@@ -170,7 +170,7 @@ impl DiskCluster {
     }
 }
 
-async fn survives(kind: &str, size: usize) -> Result<()> {
+async fn run_power_loss_test(kind: &str, size: usize) -> Result<()> {
     if !lab::enter()? {
         return Ok(());
     }
@@ -214,7 +214,7 @@ async fn survives(kind: &str, size: usize) -> Result<()> {
     fixture.cluster.close()
 }
 
-macro_rules! power_cuts {
+macro_rules! power_loss_tests {
     ($($name:ident: $kind:literal, $size:literal;)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $name() -> Result<()> {
@@ -223,7 +223,7 @@ macro_rules! power_cuts {
     )*};
 }
 
-power_cuts! {
+power_loss_tests! {
     single_member_survives_power_loss_xfs: "xfs", 1;
     single_member_survives_power_loss_ext4: "ext4", 1;
     three_members_survive_power_loss_xfs: "xfs", 3;

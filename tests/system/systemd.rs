@@ -38,11 +38,11 @@ test -e /var/lib/tripod/tripod.yaml && test -e /etc/systemd/system/tripod.servic
 #[test]
 fn rendered_files_install() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let run = |program: &str, args: &[&str]| -> Result<String> {
-        let output = Command::new(program).args(args).current_dir(dir.path()).output()?;
+    let run = |binary: &str, args: &[&str]| -> Result<String> {
+        let output = Command::new(binary).args(args).current_dir(dir.path()).output()?;
         let printed = [output.stdout, output.stderr].concat();
         let printed = String::from_utf8_lossy(&printed).into_owned();
-        ensure!(output.status.success(), "{program} {args:?}: {printed}");
+        ensure!(output.status.success(), "{binary} {args:?}: {printed}");
         Ok(printed)
     };
     let manifest = fs::read_to_string(repository().join("examples/three-center/city.yaml"))?;

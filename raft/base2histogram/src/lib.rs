@@ -126,8 +126,8 @@ impl fmt::Display for PercentileStats {
         let Self { samples, p0_1, p1, p5, p10, p50, p90, p99, p99_9 } = self;
         write!(
             f,
-            "{samples} values: 0.1 % below {p0_1}, 1 % {p1}, 5 % {p5}, 10 % {p10}, 50 % {p50}, \
-             90 % {p90}, 99 % {p99}, 99.9 % {p99_9}"
+            "{samples} values: p0.1={p0_1} p1={p1} p5={p5} p10={p10} p50={p50} p90={p90} \
+             p99={p99} p99.9={p99_9}"
         )
     }
 }

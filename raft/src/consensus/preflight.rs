@@ -12,10 +12,10 @@ pub(super) fn check(
     config: &Config,
     bootstrap: &Bootstrap,
     log: &LogStore,
-    mark: Option<&LastApplied>,
+    last_applied: Option<&LastApplied>,
 ) -> Result<(), Error> {
-    let applied =
-        AppliedState::from_mark(mark).map_err(|error| Error::Bootstrap(error.to_string()))?;
+    let applied = AppliedState::from_last_applied(last_applied)
+        .map_err(|error| Error::Bootstrap(error.to_string()))?;
     if applied.removed.contains(&config.node_id) {
         return Err(Error::Bootstrap(REMOVED.into()));
     }

@@ -136,7 +136,7 @@ impl LogRecords {
     pub(super) fn purge(&mut self, log_id: LogId, durable_next: u64) -> Result<(), LogReadError> {
         let mut up_to = log_id;
         if up_to.index >= durable_next {
-            // Unexpected: openraft normally purges only up to a durable mark.
+            // Unexpected: openraft normally purges only entries that are durable in the engine.
             let Some(index) = durable_next.checked_sub(1) else { return Ok(()) };
             let Some(entry) = self.entries(index, index + 1, 1)?.pop() else { return Ok(()) };
             tracing::warn!(requested = %log_id, kept_from = durable_next, "purging fewer log entries than requested");

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     applied::AppliedState,
-    snapshot::{self, Begin, Incoming, Outgoing, Received, Reply, SnapshotDir},
+    snapshot::{self, Incoming, Outgoing, Received, Reply, SnapshotBegin, SnapshotDir},
     state_machine::SnapshotData,
     transport::Lane,
     types::{NodeId, SnapshotMeta},
@@ -95,7 +95,7 @@ impl PeerServer {
             if frame.kind != kind::SNAPSHOT_BEGIN {
                 return Err(unexpected(frame.kind));
             }
-            let begin: Begin = decode(&frame.body)?;
+            let begin: SnapshotBegin = decode(&frame.body)?;
             wire::check_bounds(Some(&begin.vote), [begin.meta.last_log_id])?;
             let Ok(_permit) = self.incoming.try_acquire() else {
                 let busy = Reply::Rejected("another snapshot is being received".into());
@@ -109,7 +109,7 @@ impl PeerServer {
 
     /// If the leader is in another center, fetches the snapshot from a member in this center
     /// instead. Returns `None` if none of them is as recent as the leader's snapshot.
-    async fn fetch_nearby(&self, begin: &Begin) -> Option<(Received, SnapshotMeta)> {
+    async fn fetch_nearby(&self, begin: &SnapshotBegin) -> Option<(Received, SnapshotMeta)> {
         let members = begin.meta.last_membership.membership();
         let center = &members.get_node(&self.node_id)?.center;
         let leader = members.get_node(&begin.vote.leader_id.voted_for)?;
@@ -124,7 +124,7 @@ impl PeerServer {
             let download = async {
                 let mut frames = self.network.dialer().open_stream(id, Lane::FetchSnapshot).await?;
                 let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
-                let applied = AppliedState::from_mark(header.last_applied.as_ref());
+                let applied = AppliedState::from_last_applied(header.last_applied.as_ref());
                 let meta = applied.map_err(io::Error::other)?.meta();
                 if meta.last_log_id < begin.meta.last_log_id {
                     return Err(io::Error::other("peer is behind the leader's snapshot"));
@@ -155,7 +155,7 @@ impl PeerServer {
     /// closes the connection.
     async fn receive_snapshot(
         &self,
-        begin: Begin,
+        begin: SnapshotBegin,
         first_id: u64,
         reader: &mut Reader,
         writer: &mut Writer,

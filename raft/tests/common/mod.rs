@@ -151,7 +151,7 @@ impl Cluster {
 
     /// Waits until all running members agree on a leader, and returns it.
     pub async fn leader(&self) -> NodeId {
-        eventually("a leader that all agree on", || {
+        eventually("all members agree on a leader", || {
             let mut leaders = self.nodes.values().map(RaftNode::leader);
             let first = leaders.next()??;
             (self.nodes.contains_key(&first) && leaders.all(|other| other == Some(first)))

@@ -17,7 +17,7 @@ const VALIDITY_SECS: i64 = 7 * 24 * 3600;
 pub(crate) struct Certificates {
     dir: temp_dir::Dir,
     /// TLS connectors for the load generator.
-    pub(super) encryption: TlsConnectors,
+    pub(super) connectors: TlsConnectors,
 }
 
 impl Certificates {
@@ -41,8 +41,8 @@ impl Certificates {
         issuer.key_pair().write(&ca, &ca_key)?;
         issuer.issue(&subject)?.write(&cert, &key)?;
         let files = TlsFiles { cacert: ca, cert, key, skip_verify: false };
-        let encryption = TlsConnectors::new(&files)?;
-        Ok(Self { dir, encryption })
+        let connectors = TlsConnectors::new(&files)?;
+        Ok(Self { dir, connectors })
     }
 
     /// Returns the etcd flags that enable client and peer TLS.

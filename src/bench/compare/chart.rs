@@ -85,7 +85,7 @@ mod tests {
         let svg = bars(&[&RowResult {
             row: Row { members: 3, clients: 1, protocol: Protocol::Grpc, op: RowOp::Put },
             unit: "per second",
-            more_is_better: true,
+            higher_is_better: true,
             sides: [side(200.0, 1), side(800.0, 0)],
             ratio: Some([4.0; 3]),
             server_cpu_ratio: None,

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::bench::{output, output::format_thousands, stats::median};
 
-/// Index of etcd's samples in [`RowResult::sides`].
-const ETCD: usize = 0;
+/// Index of the baseline's samples in [`RowResult::sides`].
+const BASELINE: usize = 0;
 /// Index of the candidate's samples.
 const CANDIDATE: usize = 1;
 
@@ -37,10 +37,11 @@ pub struct RowResult {
     /// Unit of the values.
     pub unit: &'static str,
     /// Whether a larger value is better.
-    pub more_is_better: bool,
-    /// Statistics for etcd and the candidate, in that order.
+    #[serde(rename = "more_is_better")]
+    pub higher_is_better: bool,
+    /// Statistics for the baseline and the candidate, in that order.
     pub sides: [SideStats; 2],
-    /// Median, minimum and maximum of the per-round candidate / etcd ratios.
+    /// Median, minimum and maximum of the per-round candidate / baseline ratios.
     pub ratio: Option<[f64; 3]>,
     /// The same ratios for server CPU time per request. On a shared machine this is more reliable
     /// than throughput, because it excludes other processes.
@@ -61,7 +62,8 @@ pub struct SideStats {
     /// Median load generator CPU time per request, in microseconds.
     pub client_cpu_us: Option<f64>,
     /// Medians of the additional metrics, by name.
-    pub more: Vec<(&'static str, f64)>,
+    #[serde(rename = "more")]
+    pub extra_metrics: Vec<(&'static str, f64)>,
     /// Number of samples with faults.
     pub faulty: usize,
     /// All samples.
@@ -79,10 +81,14 @@ impl SideStats {
         self.p99_us = median_by(&|s| s.p99_us);
         self.server_cpu_us = median_by(&|s| s.server_cpu_us);
         self.client_cpu_us = median_by(&|s| s.client_cpu_us);
-        let names: Vec<&'static str> =
-            self.samples.first().map(|s| s.more.iter().map(|m| m.0).collect()).unwrap_or_default();
-        let find_metric = |s: &Sample, name| s.more.iter().find(|m| m.0 == name).map(|m| m.1);
-        self.more = names
+        let names: Vec<&'static str> = self
+            .samples
+            .first()
+            .map(|s| s.extra_metrics.iter().map(|m| m.0).collect())
+            .unwrap_or_default();
+        let find_metric =
+            |s: &Sample, name| s.extra_metrics.iter().find(|m| m.0 == name).map(|m| m.1);
+        self.extra_metrics = names
             .into_iter()
             .filter_map(|name| Some((name, median_by(&|s| find_metric(s, name))?)))
             .collect();
@@ -97,12 +103,12 @@ impl Report {
         reference: &'static str,
         groups: &[Group],
     ) -> Self {
-        let line = |row: &Row| {
-            let (unit, more_is_better) = row.op.unit();
+        let empty_result = |row: &Row| {
+            let (unit, higher_is_better) = row.op.unit();
             RowResult {
                 row: row.clone(),
                 unit,
-                more_is_better,
+                higher_is_better,
                 sides: Default::default(),
                 ratio: None,
                 server_cpu_ratio: None,
@@ -112,29 +118,33 @@ impl Report {
             environment,
             reference,
             rounds: comparison.rounds,
-            seconds: comparison.seconds.as_secs_f64(),
-            rows: groups.iter().flat_map(|group| &group.rows).map(line).collect(),
+            seconds: comparison.duration.as_secs_f64(),
+            rows: groups.iter().flat_map(|group| &group.rows).map(empty_result).collect(),
         }
     }
 
     pub(super) fn add(&mut self, row: &Row, side: usize, sample: Sample) {
-        let Some(line) = self.rows.iter_mut().find(|line| line.row == *row) else { return };
-        line.sides[side].add(sample);
-        let [etcd, candidate] = &line.sides;
+        let Some(result) = self.rows.iter_mut().find(|result| result.row == *row) else { return };
+        result.sides[side].add(sample);
+        let [baseline, candidate] = &result.sides;
         let per_round =
-            |metric: fn(&Sample) -> f64| ratio(&etcd.samples, &candidate.samples, metric);
-        (line.ratio, line.server_cpu_ratio) =
+            |metric: fn(&Sample) -> f64| ratio(&baseline.samples, &candidate.samples, metric);
+        (result.ratio, result.server_cpu_ratio) =
             (per_round(|s| s.value), per_round(|s| s.server_cpu_us.unwrap_or(f64::NAN)));
     }
 
     /// Returns the faults of all samples, one per line.
     pub fn faults(&self) -> Vec<String> {
         let mut faults = vec![];
-        for line in &self.rows {
-            for (side, name) in line.sides.iter().zip([self.reference, "candidate"]) {
+        for result in &self.rows {
+            for (side, name) in result.sides.iter().zip([self.reference, "candidate"]) {
                 for sample in &side.samples {
                     faults.extend(sample.faults.iter().map(|fault| {
-                        format!("{}: {name}, round {}: {fault}", title(&line.row), sample.round + 1)
+                        format!(
+                            "{}: {name}, round {}: {fault}",
+                            title(&result.row),
+                            sample.round + 1
+                        )
                     }));
                 }
             }
@@ -187,11 +197,11 @@ impl Report {
     }
 
     fn filter_rows(&self, filter: impl Fn(RowOp) -> bool) -> Vec<&RowResult> {
-        self.rows.iter().filter(|line| filter(line.row.op)).collect()
+        self.rows.iter().filter(|result| filter(result.row.op)).collect()
     }
 
     fn load_table(&self) -> Option<String> {
-        let lines = self.filter_rows(|op| op.load_op().is_some());
+        let results = self.filter_rows(|op| op.load_op().is_some());
         let reference_header = |label: &str| format!("{label}{}", self.reference);
         let [p50, p99, server, client] =
             ["p50 ms ", "p99 ms ", "server us ", "client us "].map(reference_header);
@@ -216,49 +226,49 @@ impl Report {
             "cand.",
             "faults",
         ];
-        let row = |line: &&RowResult| {
-            let [etcd, candidate] = &line.sides;
+        let row = |result: &&RowResult| {
+            let [baseline, candidate] = &result.sides;
             let ms = |us: Option<f64>| format_number(us.map(|us| us / 1e3), 2);
             vec![
-                line.row.members.to_string(),
-                line.row.clients.to_string(),
-                value_name(line.row.protocol),
-                value_name(line.row.op),
-                etcd.median.map_or("-".into(), format_thousands),
+                result.row.members.to_string(),
+                result.row.clients.to_string(),
+                value_name(result.row.protocol),
+                value_name(result.row.op),
+                baseline.median.map_or("-".into(), format_thousands),
                 candidate.median.map_or("-".into(), format_thousands),
-                format_number(line.ratio.map(|r| r[0]), 2),
-                format_range(line.ratio),
-                ms(etcd.p50_us),
+                format_number(result.ratio.map(|r| r[0]), 2),
+                format_range(result.ratio),
+                ms(baseline.p50_us),
                 ms(candidate.p50_us),
-                ms(etcd.p99_us),
+                ms(baseline.p99_us),
                 ms(candidate.p99_us),
-                format_number(etcd.server_cpu_us, 1),
+                format_number(baseline.server_cpu_us, 1),
                 format_number(candidate.server_cpu_us, 1),
-                format_number(line.server_cpu_ratio.map(|r| r[0]), 2),
-                format_number(etcd.client_cpu_us, 1),
+                format_number(result.server_cpu_ratio.map(|r| r[0]), 2),
+                format_number(baseline.client_cpu_us, 1),
                 format_number(candidate.client_cpu_us, 1),
-                (etcd.faulty + candidate.faulty).to_string(),
+                (baseline.faulty + candidate.faulty).to_string(),
             ]
         };
-        (!lines.is_empty())
-            .then(|| output::table(&header, &lines.iter().map(row).collect::<Vec<_>>()))
+        (!results.is_empty())
+            .then(|| output::table(&header, &results.iter().map(row).collect::<Vec<_>>()))
     }
 
     fn memory_table(&self) -> Option<String> {
-        let lines = self.filter_rows(|op| op == RowOp::Memory);
+        let results = self.filter_rows(|op| op == RowOp::Memory);
         let header = ["memory after writes", self.reference, "candidate", "ratio", ""];
         let mb = |bytes: Option<f64>| format_number(bytes.map(|b| b / 1e6), 1);
         let mut rows = vec![];
-        for line in &lines {
+        for result in &results {
             rows.push(vec![
                 "resident MB".into(),
-                mb(line.sides[ETCD].median),
-                mb(line.sides[CANDIDATE].median),
-                format_number(line.ratio.map(|r| r[0]), 2),
-                format_range(line.ratio),
+                mb(result.sides[BASELINE].median),
+                mb(result.sides[CANDIDATE].median),
+                format_number(result.ratio.map(|r| r[0]), 2),
+                format_range(result.ratio),
             ]);
             rows.extend(extra_rows(
-                line,
+                result,
                 &[
                     ("anonymous_bytes", "anonymous MB", 1e6, 1),
                     ("peak_bytes", "peak MB", 1e6, 1),
@@ -266,23 +276,23 @@ impl Report {
                 ],
             ));
         }
-        (!lines.is_empty()).then(|| output::table(&header, &rows))
+        (!results.is_empty()).then(|| output::table(&header, &rows))
     }
 
     fn watch_table(&self) -> Option<String> {
-        let lines = self.filter_rows(|op| op == RowOp::Watch);
+        let results = self.filter_rows(|op| op == RowOp::Watch);
         let header = ["watch fan-out", self.reference, "candidate", "ratio", ""];
         let mut rows = vec![];
-        for line in &lines {
+        for result in &results {
             rows.push(vec![
                 "delivery CPU us per event".into(),
-                format_number(line.sides[ETCD].median, 2),
-                format_number(line.sides[CANDIDATE].median, 2),
-                format_number(line.ratio.map(|r| r[0]), 2),
-                format_range(line.ratio),
+                format_number(result.sides[BASELINE].median, 2),
+                format_number(result.sides[CANDIDATE].median, 2),
+                format_number(result.ratio.map(|r| r[0]), 2),
+                format_range(result.ratio),
             ]);
             rows.extend(extra_rows(
-                line,
+                result,
                 &[
                     ("watchers", "watchers", 1.0, 0),
                     ("streams", "streams", 1.0, 0),
@@ -302,23 +312,23 @@ impl Report {
                 ("delivery p50 ms", (|s| s.p50_us) as fn(&SideStats) -> Option<f64>),
                 ("delivery p99 ms", |s| s.p99_us),
             ] {
-                let [etcd, candidate] = &line.sides;
+                let [baseline, candidate] = &result.sides;
                 rows.push(vec![
                     name.into(),
-                    ms(metric(etcd)),
+                    ms(metric(baseline)),
                     ms(metric(candidate)),
                     String::new(),
                     String::new(),
                 ]);
             }
         }
-        (!lines.is_empty()).then(|| output::table(&header, &rows))
+        (!results.is_empty()).then(|| output::table(&header, &rows))
     }
 }
 
-fn extra_rows(line: &RowResult, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<String>> {
+fn extra_rows(result: &RowResult, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<String>> {
     let metric = |side: usize, name: &str| {
-        line.sides[side].more.iter().find(|more| more.0 == name).map(|more| more.1)
+        result.sides[side].extra_metrics.iter().find(|entry| entry.0 == name).map(|entry| entry.1)
     };
     names
         .iter()
@@ -327,7 +337,7 @@ fn extra_rows(line: &RowResult, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<S
                 |side| format_number(metric(side, name).map(|value| value / scale), digits);
             vec![
                 title.into(),
-                format_side(ETCD),
+                format_side(BASELINE),
                 format_side(CANDIDATE),
                 String::new(),
                 String::new(),
@@ -337,8 +347,12 @@ fn extra_rows(line: &RowResult, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<S
 }
 
 /// Returns the median, minimum and maximum of the per-round ratios.
-fn ratio(etcd: &[Sample], candidate: &[Sample], metric: fn(&Sample) -> f64) -> Option<[f64; 3]> {
-    let ratios: Vec<f64> = etcd
+fn ratio(
+    baseline: &[Sample],
+    candidate: &[Sample],
+    metric: fn(&Sample) -> f64,
+) -> Option<[f64; 3]> {
+    let ratios: Vec<f64> = baseline
         .iter()
         .filter_map(|e| {
             candidate.iter().find(|c| c.round == e.round).map(|c| metric(c) / metric(e))
@@ -394,10 +408,10 @@ mod tests {
 
     #[test]
     fn ratio_pairs_samples_by_round() {
-        let etcd = [sample(0, 100.0), sample(1, 50.0), sample(2, 10.0)];
+        let baseline = [sample(0, 100.0), sample(1, 50.0), sample(2, 10.0)];
         let candidate = [sample(2, 40.0), sample(0, 200.0), sample(1, 150.0)];
-        assert_eq!(ratio(&etcd, &candidate, |s| s.value), Some([3.0, 2.0, 4.0]));
-        assert_eq!(ratio(&etcd, &[], |s| s.value), None);
+        assert_eq!(ratio(&baseline, &candidate, |s| s.value), Some([3.0, 2.0, 4.0]));
+        assert_eq!(ratio(&baseline, &[], |s| s.value), None);
         assert_eq!(ratio(&[sample(0, 0.0)], &[sample(0, 1.0)], |s| s.value), None);
     }
 
@@ -405,11 +419,16 @@ mod tests {
     fn add_updates_medians_and_fault_count() {
         let mut stats = SideStats::default();
         for (round, value) in [30.0, 10.0, 20.0].into_iter().enumerate() {
-            let more = vec![("peak_bytes", value * 2.0)];
+            let extra_metrics = vec![("peak_bytes", value * 2.0)];
             let faults = if round == 1 { vec!["x".to_owned()] } else { vec![] };
-            stats.add(Sample { p50_us: Some(value), more, faults, ..sample(round, value) });
+            stats.add(Sample {
+                p50_us: Some(value),
+                extra_metrics,
+                faults,
+                ..sample(round, value)
+            });
         }
         assert_eq!((stats.median, stats.p50_us, stats.p99_us), (Some(20.0), Some(20.0), None));
-        assert_eq!((stats.more, stats.faulty), (vec![("peak_bytes", 40.0)], 1));
+        assert_eq!((stats.extra_metrics, stats.faulty), (vec![("peak_bytes", 40.0)], 1));
     }
 }

@@ -220,7 +220,7 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     pids: Vec<u32>,
     endpoints: Vec<String>,
-    encryption: Option<TlsConnectors>,
+    connectors: Option<TlsConnectors>,
 }
 
 impl Cluster {
@@ -244,7 +244,7 @@ impl Cluster {
             supervisor: supervisor.clone(),
             dir,
             pids: vec![],
-            encryption: certificates.map(|certificates| certificates.encryption.clone()),
+            connectors: certificates.map(|certificates| certificates.connectors.clone()),
             endpoints: client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
         };
         for member in 0..members {
@@ -273,7 +273,7 @@ impl Cluster {
     fn wait_healthy(&self, side: &Side, timeout: Duration) -> Result<(), StartError> {
         let deadline = Instant::now() + timeout;
         for (member, endpoint) in self.endpoints.iter().enumerate() {
-            while !is_healthy(endpoint, self.encryption.as_ref()) {
+            while !is_healthy(endpoint, self.connectors.as_ref()) {
                 let exit_status = self.supervisor.exit_status(self.pids[member]);
                 if exit_status.is_none() && Instant::now() < deadline {
                     thread::sleep(POLL_INTERVAL);
@@ -367,9 +367,9 @@ pub(crate) fn free_ports(count: usize) -> io::Result<Vec<u16>> {
 }
 
 /// Returns whether `/health` reports the member as healthy.
-fn is_healthy(endpoint: &str, encryption: Option<&TlsConnectors>) -> bool {
+fn is_healthy(endpoint: &str, connectors: Option<&TlsConnectors>) -> bool {
     let probe = async {
-        let mut stream = Stream::connect(endpoint, encryption.map(|tls| &tls.http)).await?;
+        let mut stream = Stream::connect(endpoint, connectors.map(|tls| &tls.http)).await?;
         let request =
             format!("GET /health HTTP/1.1\r\nhost: {endpoint}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
@@ -428,9 +428,9 @@ mod tests {
         let script = dir.path().join("server.sh");
         fs::write(&script, "echo cannot bind\nexec sleep 600\n").unwrap();
         let side = candidate(&format!("sh {}", script.display())).unwrap();
-        let started =
+        let result =
             Cluster::start(&supervisor, &side, 2, None, dir.path(), Duration::from_millis(300));
-        let Err(StartError::Unhealthy { log, .. }) = started else { panic!("{started:?}") };
+        let Err(StartError::Unhealthy { log, .. }) = result else { panic!("{result:?}") };
         assert_eq!(log, "cannot bind");
         assert!(supervisor.resources.lock().children.is_empty(), "no process is left");
         assert!(supervisor.resources.lock().dirs.is_empty(), "no data is left");
@@ -442,10 +442,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let supervisor = Supervisor { resources: Arc::default() };
         let side = candidate("false").unwrap();
-        let started =
+        let result =
             Cluster::start(&supervisor, &side, 1, None, dir.path(), Duration::from_secs(60));
         assert!(
-            matches!(started, Err(StartError::Unhealthy { reason, .. }) if reason.contains("exited"))
+            matches!(result, Err(StartError::Unhealthy { reason, .. }) if reason.contains("exited"))
         );
     }
 }

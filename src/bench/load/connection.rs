@@ -13,13 +13,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     LoadError,
-    worker::{Group, Shared},
+    worker::{ClientGroup, Shared},
 };
 use crate::bench::{
     plan::{Plan, Protocol},
     render::{Action, Rng, Stamp},
     verify::AckedWrites,
-    wire::{Codec, Event, Grpc, Json, Stream, WireError},
+    wire::{Codec, Event, GrpcCodec, JsonCodec, Stream, WireError},
 };
 
 /// Timeout for connecting, including the handshake.
@@ -94,8 +94,8 @@ impl Connection {
         let tls = plan.tls.as_ref().map(|tls| tls.for_protocol(plan.protocol));
         let stream = Stream::connect(endpoint, tls).await?;
         let codec = match plan.protocol {
-            Protocol::Grpc => Codec::Grpc(Box::new(Grpc::new(endpoint))),
-            Protocol::Http => Codec::Json(Box::new(Json::new(endpoint))),
+            Protocol::Grpc => Codec::Grpc(Box::new(GrpcCodec::new(endpoint))),
+            Protocol::Http => Codec::Json(Box::new(JsonCodec::new(endpoint))),
         };
         let mut conn = Self { stream, codec, written: 0, endpoint: endpoint.to_owned() };
         let mut input = vec![0; 4096];
@@ -166,8 +166,8 @@ impl Pacer {
 }
 
 /// Drives a connection until the run ends, reconnecting on failure.
-pub(super) async fn run(shared: Rc<Shared>, conn: Connection, group: Group) -> Vec<Client> {
-    let Group { connection, mut clients } = group;
+pub(super) async fn run(shared: Rc<Shared>, conn: Connection, group: ClientGroup) -> Vec<Client> {
+    let ClientGroup { connection, mut clients } = group;
     let mut pacer = Pacer::new(&shared.plan, Instant::now(), connection);
     let mut conn = Some(conn);
     loop {
@@ -310,12 +310,13 @@ fn record_completions(
         let Some(request) = client.in_flight.take() else { continue };
         let ok = outcome.is_ok();
         // The response to a missed read contains only a header, which is shorter than any value.
-        let short = ok && !request.action.writes() && received < shared.plan.value_bytes.max(1);
+        let short_read =
+            ok && !request.action.writes() && received < shared.plan.value_bytes.max(1);
         if ok && request.action.writes() {
             client.acked.record(request.stamp);
         }
         let latency = now.saturating_duration_since(request.started);
-        shared.complete(now, latency, &outcome, short);
+        shared.complete(now, latency, &outcome, short_read);
         idle.push(slot);
         count += 1;
     }

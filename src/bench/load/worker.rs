@@ -19,7 +19,7 @@ use super::{
     connection::{self, Client, Connection},
 };
 use crate::bench::{
-    plan::{Plan, Stop},
+    plan::{Plan, StopCondition},
     process,
     render::Renderer,
     stats::ThreadStats,
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     pub(super) renderer: Renderer,
     open_at: Instant,
     stop_at: Option<Instant>,
-    /// Measured requests still to complete; only with [`Stop::Total`].
+    /// Measured requests still to complete; only with [`StopCondition::Total`].
     remaining: Cell<u64>,
     opened: Cell<Option<(Instant, Option<Duration>)>>,
     closed: Cell<Option<(Instant, Option<Duration>)>>,
@@ -90,11 +90,17 @@ impl Shared {
     }
 
     /// Records a completed request.
-    pub(super) fn complete(&self, now: Instant, latency: Duration, outcome: &Outcome, short: bool) {
+    pub(super) fn complete(
+        &self,
+        now: Instant,
+        latency: Duration,
+        outcome: &Outcome,
+        short_read: bool,
+    ) {
         self.in_flight.set(self.in_flight.get() - 1);
         let mut stats = self.stats.borrow_mut();
         stats.record_outcome(outcome);
-        stats.short_reads += u64::from(short);
+        stats.short_reads += u64::from(short_read);
         let measured = self.opened.get().is_some_and(|(opened, _)| now >= opened)
             && self.closed.get().is_none();
         if !measured {
@@ -209,9 +215,9 @@ fn new_shared(
     let open_at = start + plan.warmup;
     let threads = u64::try_from(plan.thread_count()).unwrap_or(1);
     let (stop_at, remaining) = match plan.stop {
-        Stop::After(time) => (Some(open_at + time), u64::MAX),
+        StopCondition::After(time) => (Some(open_at + time), u64::MAX),
         // The first thread takes the remainder.
-        Stop::Total(total) => {
+        StopCondition::Total(total) => {
             (None, total / threads + if index == 0 { total % threads } else { 0 })
         }
     };
@@ -234,7 +240,7 @@ fn new_shared(
 }
 
 /// The clients of one connection.
-pub(super) struct Group {
+pub(super) struct ClientGroup {
     /// Index of the connection within the run.
     pub(super) connection: usize,
     /// The clients, indexed by slot.
@@ -242,11 +248,11 @@ pub(super) struct Group {
 }
 
 /// Returns one thread's connections and their clients. Both are assigned round-robin.
-fn assign_clients(plan: &Plan, thread: usize) -> Vec<Group> {
+fn assign_clients(plan: &Plan, thread: usize) -> Vec<ClientGroup> {
     let connections = plan.connection_count();
     (thread..connections)
         .step_by(plan.thread_count())
-        .map(|connection| Group {
+        .map(|connection| ClientGroup {
             connection,
             clients: (connection..plan.clients)
                 .step_by(connections)

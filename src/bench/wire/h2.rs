@@ -53,10 +53,10 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
-const SETTING_TABLE_SIZE: u16 = 1;
-const SETTING_PUSH: u16 = 2;
-const SETTING_STREAMS: u16 = 3;
-const SETTING_WINDOW: u16 = 4;
+const SETTINGS_HEADER_TABLE_SIZE: u16 = 1;
+const SETTINGS_ENABLE_PUSH: u16 = 2;
+const SETTINGS_MAX_CONCURRENT_STREAMS: u16 = 3;
+const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
 
 /// An open stream.
 #[derive(Debug, Default)]
@@ -75,19 +75,19 @@ struct Stream {
 struct PendingData {
     id: u32,
     data: Vec<u8>,
-    end: bool,
+    end_stream: bool,
 }
 
 /// Protocol state of one gRPC connection.
 #[derive(Debug)]
-pub(crate) struct Grpc {
+pub(crate) struct GrpcCodec {
     /// Bytes to be written to the server.
     pub(crate) output: Vec<u8>,
     /// Buffered bytes of an incomplete frame.
     partial: Vec<u8>,
     encoder: RequestEncoder,
     authority: String,
-    blocks: [Option<Vec<u8>>; METHOD_COUNT],
+    header_blocks: [Option<Vec<u8>>; METHOD_COUNT],
     header_reader: Reader,
     /// A header block awaiting CONTINUATION frames: stream ID, flags and bytes.
     partial_block: Option<(u32, u8, Vec<u8>)>,
@@ -106,12 +106,14 @@ pub(crate) struct Grpc {
     captured: Option<Vec<Vec<u8>>>,
 }
 
-impl Grpc {
+impl GrpcCodec {
     /// Creates a connection to `authority` (`host:port`) and queues the client preface.
     pub(crate) fn new(authority: &str) -> Self {
         let mut output = PREFACE.to_vec();
         let mut settings = vec![];
-        for (name, value) in [(SETTING_PUSH, 0), (SETTING_WINDOW, STREAM_WINDOW_BYTES)] {
+        for (name, value) in
+            [(SETTINGS_ENABLE_PUSH, 0), (SETTINGS_INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES)]
+        {
             settings.extend_from_slice(&u16::to_be_bytes(name));
             settings.extend_from_slice(&u32::to_be_bytes(value));
         }
@@ -122,7 +124,7 @@ impl Grpc {
             partial: vec![],
             encoder: RequestEncoder::new(authority, TABLE_BYTES),
             authority: authority.to_owned(),
-            blocks: Default::default(),
+            header_blocks: Default::default(),
             header_reader: Reader::new(),
             partial_block: None,
             streams: VecDeque::new(),
@@ -159,9 +161,15 @@ impl Grpc {
         self.streams_max
     }
 
-    /// Opens a stream and sends one message, half-closing the stream if `end` is set. Returns the
-    /// stream ID for [`Grpc::send`].
-    pub(crate) fn open(&mut self, slot: u32, method: Method, message: &[u8], end: bool) -> u32 {
+    /// Opens a stream and sends one message, half-closing the stream if `end_stream` is set.
+    /// Returns the stream ID for [`GrpcCodec::send`].
+    pub(crate) fn open(
+        &mut self,
+        slot: u32,
+        method: Method,
+        message: &[u8],
+        end_stream: bool,
+    ) -> u32 {
         let id = self.next_id;
         self.next_id += 2;
         if self.streams.is_empty() {
@@ -173,32 +181,38 @@ impl Grpc {
             ..Stream::default()
         }));
         self.send_headers(id, method);
-        self.send(id, message, end);
+        self.send(id, message, end_stream);
         id
     }
 
     fn send_headers(&mut self, id: u32, method: Method) {
-        if let Some(block) = &self.blocks[method.index()] {
+        if let Some(block) = &self.header_blocks[method.index()] {
             frame(&mut self.output, HEADERS, END_HEADERS, id, block);
             return;
         }
         let (block, changes_table) = self.encoder.block(method.grpc_path());
         frame(&mut self.output, HEADERS, END_HEADERS, id, &block);
         if changes_table {
-            self.blocks = Default::default();
+            self.header_blocks = Default::default();
         } else {
-            self.blocks[method.index()] = Some(block);
+            self.header_blocks[method.index()] = Some(block);
         }
     }
 
     /// Sends one more message on a stream.
-    pub(crate) fn send(&mut self, id: u32, message: &[u8], end: bool) {
+    pub(crate) fn send(&mut self, id: u32, message: &[u8], end_stream: bool) {
         let total = message.len() + MESSAGE_PREFIX_BYTES;
         let window = self.stream(id).map_or(0, |stream| stream.send_window).min(self.send_window);
         let mut prefix = [0; MESSAGE_PREFIX_BYTES];
         prefix[1..].copy_from_slice(&to_u32(message.len()).to_be_bytes());
         if self.pending.is_empty() && total <= FRAME_BYTES_MAX && to_i64(total) <= window {
-            frame_header(&mut self.output, total, DATA, if end { END_STREAM } else { 0 }, id);
+            frame_header(
+                &mut self.output,
+                total,
+                DATA,
+                if end_stream { END_STREAM } else { 0 },
+                id,
+            );
             self.output.extend_from_slice(&prefix);
             self.output.extend_from_slice(message);
             self.consume_window(id, total);
@@ -206,7 +220,7 @@ impl Grpc {
         }
         let mut data = prefix.to_vec();
         data.extend_from_slice(message);
-        self.pending.push_back(PendingData { id, data, end });
+        self.pending.push_back(PendingData { id, data, end_stream });
         self.send_pending();
     }
 
@@ -223,7 +237,7 @@ impl Grpc {
                     break;
                 }
                 let last = length == item.data.len();
-                let flags = if last && item.end { END_STREAM } else { 0 };
+                let flags = if last && item.end_stream { END_STREAM } else { 0 };
                 frame(&mut self.output, DATA, flags, item.id, &item.data[..length]);
                 self.consume_window(item.id, length);
                 item.data.drain(..length);
@@ -436,15 +450,15 @@ impl Grpc {
             match u16::from_be_bytes([setting[0], setting[1]]) {
                 // Honored only before the first request. Shrinking a table that is in use would
                 // require a dynamic table size update.
-                SETTING_TABLE_SIZE if self.next_id == 1 => {
+                SETTINGS_HEADER_TABLE_SIZE if self.next_id == 1 => {
                     let size = usize::try_from(value).unwrap_or(usize::MAX);
                     self.encoder = RequestEncoder::new(&self.authority, size);
                 }
-                SETTING_STREAMS => {
+                SETTINGS_MAX_CONCURRENT_STREAMS => {
                     self.streams_max =
                         usize::try_from(value).map_or(STREAMS_MAX, |v| v.min(STREAMS_MAX));
                 }
-                SETTING_WINDOW => {
+                SETTINGS_INITIAL_WINDOW_SIZE => {
                     let delta = i64::from(value) - self.stream_window;
                     self.stream_window += delta;
                     for stream in self.streams.iter_mut().flatten() {

@@ -33,7 +33,7 @@ enum State {
 
 /// Protocol state of one HTTP/1.1 connection.
 #[derive(Debug)]
-pub(crate) struct Json {
+pub(crate) struct JsonCodec {
     /// Bytes to be written to the server.
     pub(super) output: Vec<u8>,
     /// Buffered bytes of an incomplete head or line.
@@ -48,7 +48,7 @@ pub(crate) struct Json {
     close: bool,
 }
 
-impl Json {
+impl JsonCodec {
     /// Creates a connection to `authority` (`host:port`).
     pub(crate) fn new(authority: &str) -> Self {
         let head = |method: Method| {
@@ -271,7 +271,7 @@ mod tests {
             for chunks in
                 [vec![&response[..offset], &response[offset..]], response.chunks(1).collect()]
             {
-                let mut codec = Json::new("h:1");
+                let mut codec = JsonCodec::new("h:1");
                 codec.request(5, Method::Put, b"{}");
                 let mut events = vec![];
                 let mut result = Ok(());
@@ -324,7 +324,7 @@ mod tests {
             b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\nmore",
         ];
         for bytes in cases {
-            let mut codec = Json::new("h:1");
+            let mut codec = JsonCodec::new("h:1");
             codec.request(0, Method::Put, b"{}");
             assert!(codec.feed(bytes, &mut vec![]).is_err(), "{}", String::from_utf8_lossy(bytes));
         }
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn request_has_content_length() {
-        let mut codec = Json::new("h:1");
+        let mut codec = JsonCodec::new("h:1");
         codec.request(0, Method::Range, b"{\"key\":\"YQ==\"}");
         let text = String::from_utf8(codec.output.clone()).unwrap();
         assert!(text.starts_with("POST /v3/kv/range HTTP/1.1\r\nhost: h:1\r\n"), "{text}");

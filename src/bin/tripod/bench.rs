@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use tripod::bench::{
-    Observer, Op, Plan, Progress, Protocol, Stop, Summary, compare,
+    Observer, Op, Plan, Progress, Protocol, StopCondition, Summary, compare,
     compare::{Comparison, Filter},
     load, orchestrator, output,
     output::format_thousands,
@@ -65,7 +65,7 @@ fn run_orchestrator(args: &OrchestratorArgs) -> anyhow::Result<()> {
         pods: usize::try_from(args.pods)?,
         templates: args.templates.into(),
         dir: args.dir.clone(),
-        timeout: seconds("deadline", args.deadline)?,
+        timeout: duration_from_flag("deadline", args.deadline)?,
     };
     let mut progress = Progress::new(u64::from(args.pods));
     let report = orchestrator::run(&plan, &std::env::current_exe()?, &mut progress)?;
@@ -185,8 +185,8 @@ impl CompareArgs {
             candidate,
             rounds: self.rounds,
             filter: self.only.join(",").parse::<Filter>()?,
-            seconds: seconds("duration", self.duration)?,
-            warmup: seconds("warmup", self.warmup)?,
+            duration: duration_from_flag("duration", self.duration)?,
+            warmup: duration_from_flag("warmup", self.warmup)?,
             key_space: self.key_space,
             value_bytes: self.value_size,
             seed: self.seed,
@@ -201,7 +201,7 @@ impl CompareArgs {
                 ..WatchPlan::default()
             },
             dir: self.dir.clone(),
-            start_timeout: seconds("start-deadline", self.start_deadline)?,
+            start_timeout: duration_from_flag("start-deadline", self.start_deadline)?,
             tls: self.tls,
         })
     }
@@ -251,11 +251,11 @@ pub(crate) struct TlsArgs {
 impl TlsArgs {
     /// Returns TLS connectors if `endpoints` use HTTPS.
     fn connectors(&self, endpoints: &[String]) -> anyhow::Result<Option<TlsConnectors>> {
-        let secure = endpoints.iter().filter(|url| url.starts_with("https://")).count();
-        if secure == 0 {
+        let https_count = endpoints.iter().filter(|url| url.starts_with("https://")).count();
+        if https_count == 0 {
             return Ok(None);
         }
-        if secure != endpoints.len() {
+        if https_count != endpoints.len() {
             bail!("--endpoints: cannot mix https:// and plaintext endpoints");
         }
         let files = TlsFiles {
@@ -347,10 +347,10 @@ impl LoadArgs {
             clients: self.clients,
             connections: self.conns,
             threads: self.threads,
-            warmup: seconds("warmup", self.warmup)?,
+            warmup: duration_from_flag("warmup", self.warmup)?,
             stop: match self.total {
-                Some(total) => Stop::Total(total),
-                None => Stop::After(seconds("duration", self.duration)?),
+                Some(total) => StopCondition::Total(total),
+                None => StopCondition::After(duration_from_flag("duration", self.duration)?),
             },
             op: self.op,
             read_percent: self.read_percent,
@@ -366,7 +366,7 @@ impl LoadArgs {
     }
 }
 
-fn seconds(name: &str, value: f64) -> anyhow::Result<Duration> {
+fn duration_from_flag(name: &str, value: f64) -> anyhow::Result<Duration> {
     Duration::try_from_secs_f64(value).with_context(|| format!("--{name} {value}"))
 }
 
@@ -390,19 +390,19 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
     }
     if plan.op.reads() && !args.no_fill {
         let mut observer =
-            ProgressObserver::new(&plan, Stop::Total(plan.key_space), "preloading keys");
-        let filled = load::fill(&plan, &mut observer)?.summary;
+            ProgressObserver::new(&plan, StopCondition::Total(plan.key_space), "preloading keys");
+        let preload_summary = load::preload(&plan, &mut observer)?.summary;
         observer.progress.finish();
-        if !filled.is_clean() {
-            bail!("failed to preload keys: {}", filled.faults().join("; "));
+        if !preload_summary.is_clean() {
+            bail!("failed to preload keys: {}", preload_summary.faults().join("; "));
         }
     }
     let mut observer = ProgressObserver::new(&plan, plan.stop, "requests");
-    let finished = tripod::bench::run(&plan, &mut observer)?;
+    let result = tripod::bench::run(&plan, &mut observer)?;
     observer.progress.finish();
-    let mut summary = finished.summary;
+    let mut summary = result.summary;
     if plan.op.writes() && !args.no_verify {
-        summary.verification = Some(verify::run(&plan, &finished.acked_writes)?);
+        summary.verification = Some(verify::run(&plan, &result.acked_writes)?);
     }
     if args.json {
         output::print_line(&serde_json::to_string_pretty(&summary)?);
@@ -419,13 +419,13 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
 /// Reports the progress of a run on stderr.
 struct ProgressObserver {
     progress: Progress,
-    stop: Stop,
+    stop: StopCondition,
     warmup: Duration,
     label: &'static str,
 }
 
 impl ProgressObserver {
-    fn new(plan: &Plan, stop: Stop, label: &'static str) -> Self {
+    fn new(plan: &Plan, stop: StopCondition, label: &'static str) -> Self {
         let progress = Progress::new(1);
         progress.println(&format!(
             "{label}: {} clients, {} connections, {}",
@@ -440,8 +440,8 @@ impl ProgressObserver {
 impl Observer for ProgressObserver {
     fn on_progress(&mut self, completed: u64, elapsed: Duration) {
         let (position, length) = match self.stop {
-            Stop::Total(total) => (completed.min(total), total),
-            Stop::After(time) => {
+            StopCondition::Total(total) => (completed.min(total), total),
+            StopCondition::After(time) => {
                 let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
                 (ms(elapsed), ms(self.warmup + time))
             }
@@ -528,7 +528,7 @@ mod tests {
         .unwrap();
         assert_eq!(plan.endpoints, ["127.0.0.1:1", "127.0.0.1:2"]);
         assert_eq!((plan.clients, plan.connection_count()), (1000, 1000));
-        assert_eq!((plan.op, plan.stop), (Op::Serializable, Stop::Total(5)));
+        assert_eq!((plan.op, plan.stop), (Op::Serializable, StopCondition::Total(5)));
         assert_eq!((plan.key_space, plan.value_bytes, plan.seed), (7, 100, 9));
         assert_eq!(plan.rate, Some(50.0));
     }

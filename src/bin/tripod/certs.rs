@@ -123,11 +123,11 @@ struct CertRequest {
 
 /// Returns the certificates to issue. Names are validated because they become file names.
 fn cert_requests(args: &CreateArgs, now: i64) -> anyhow::Result<Vec<CertRequest>> {
-    let subject = |name: &str, hosts: Vec<String>, for_servers| Subject {
+    let subject = |name: &str, hosts: Vec<String>, server_auth| Subject {
         common_name: name.to_owned(),
         organization: String::new(),
         hosts,
-        server_auth: for_servers,
+        server_auth,
         client_auth: true,
         not_before: now - BACKDATE_SECS,
         not_after: now + args.days * DAY_SECS,

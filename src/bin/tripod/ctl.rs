@@ -29,7 +29,7 @@ use std::{ffi::OsString, io::Write as _, process::ExitCode};
 
 use clap::{ValueEnum as _, error::ErrorKind};
 
-pub(super) use self::remote::Remote;
+pub(super) use self::remote::RemoteClient;
 use self::{
     args::{Command, Ctl, Format, SnapshotCommand},
     client::Client,
@@ -45,9 +45,9 @@ struct Session {
 }
 
 impl Session {
-    /// Prints a response.
-    fn print(&self, response: &Output<'_>) -> Result<(), Exit> {
-        write(&self.style.print(response)?)
+    /// Prints a command result in the selected format.
+    fn print(&self, output: &Output<'_>) -> Result<(), Exit> {
+        write(&self.style.print(output)?)
     }
 }
 

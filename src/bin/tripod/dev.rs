@@ -115,9 +115,9 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         () = hint => return Ok(()),
         _ = signals.wait() => return Ok(()),
     };
-    let kubernetes = running.iter().any(|member| member.kubernetes_addr().is_some());
+    let serves_kubernetes = running.iter().any(|member| member.kubernetes_addr().is_some());
     let kubeconfig = args.data_dir.join(KUBECONFIG);
-    if kubernetes {
+    if serves_kubernetes {
         let first =
             running.iter().position(|member| member.kubernetes_addr().is_some()).unwrap_or(0);
         let target = kubeconfig_path(&args.data_dir.join(format!("tripod{}", first + 1)));
@@ -125,16 +125,16 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         ensure_symlink(&kubeconfig, target)
             .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
     }
-    print(&banner(args, kubernetes.then_some(&kubeconfig)));
+    print(&banner(args, serves_kubernetes.then_some(&kubeconfig)));
     let failures = running.iter().map(|member| Box::pin(member.failed()));
-    let failed = tokio::select! {
+    let failure = tokio::select! {
         _ = signals.wait() => None,
         (error, ..) = futures::future::select_all(failures) => Some(anyhow::Error::msg(error)),
     };
     print("stopping\n");
-    let all = futures::future::join_all(running.into_iter().map(Member::shutdown));
-    signals.abortable(async { drop(all.await) }).await;
-    match failed {
+    let shutdowns = futures::future::join_all(running.into_iter().map(Member::shutdown));
+    signals.abortable(async { drop(shutdowns.await) }).await;
+    match failure {
         Some(error) => bail!(error.context("a member failed")),
         None => Ok(()),
     }
@@ -207,7 +207,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
     let cluster = cluster.join(",").parse()?;
     members()
         .zip(KUBERNETES_PORTS)
-        .map(|((n, offset), kubernetes)| {
+        .map(|((n, offset), api_port)| {
             let mut config = Config {
                 name: format!("tripod{n}"),
                 data_dir: args.data_dir.join(format!("tripod{n}")),
@@ -218,7 +218,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 initial_cluster: std::clone::Clone::clone(&cluster),
                 initial_cluster_token: "tripod-dev".to_owned(),
                 orchestrator: Orchestrator {
-                    listen: format!("127.0.0.1:{}", kubernetes_port(args.base_port, kubernetes)),
+                    listen: format!("127.0.0.1:{}", kubernetes_port(args.base_port, api_port)),
                     is_demo: true,
                     ..Orchestrator::default()
                 },
@@ -234,11 +234,11 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
 /// Returns the startup message with endpoints and example commands.
 fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
     let urls: Vec<String> = PORT_OFFSETS.iter().map(|offset| client_url(args, *offset)).collect();
-    let (first, all) = (&urls[0], urls.join(","));
+    let (first, endpoints) = (&urls[0], urls.join(","));
     let data = args.data_dir.display();
     let list = urls.join("\n  ");
     // Zm9v is foo, YmFy is bar: keys and values are base64 in etcd's JSON.
-    let kubernetes = match kubeconfig {
+    let kubernetes_help = match kubeconfig {
         Some(path) => format!(
             "Kubernetes API with simulated nodes (run 'tripod node' to add this machine):\n  \
              export KUBECONFIG={}\n  kubectl get nodes\n  \
@@ -252,7 +252,7 @@ fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
         "Three members are ready, data in {data}:\n  {list}\n\nTry:\n  \
          curl {first}/v3/kv/put -d '{{\"key\":\"Zm9v\",\"value\":\"YmFy\"}}'\n  \
          curl {first}/v3/kv/range -d '{{\"key\":\"Zm9v\"}}'\n  \
-         etcdctl --endpoints={all} get foo\n\n{kubernetes}Press Ctrl-C to stop. Data is kept.\n"
+         etcdctl --endpoints={endpoints} get foo\n\n{kubernetes_help}Press Ctrl-C to stop. Data is kept.\n"
     )
 }
 
@@ -284,8 +284,8 @@ mod tests {
 
     #[test]
     fn port_conflict_error_suggests_base_port() {
-        let holder = TcpListener::bind(("127.0.0.1", 0)).unwrap();
-        let port = holder.local_addr().unwrap().port();
+        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
         // Skip the test if no valid base port maps to the bound port.
         let Some(base_port) = [0, 20_000, 30_000]
             .into_iter()

@@ -6,7 +6,6 @@
 use std::net::{IpAddr, SocketAddr};
 
 const ENV_VAR: &str = "TRIPOD_DNS_RESOLVER";
-/// Default port.
 const DNS_PORT: u16 = 53;
 
 /// Returns the DNS server set in the environment, if any.

@@ -1,6 +1,6 @@
 //! Logging in etcd's zap format, for compatibility with tools that parse etcd logs.
 //!
-//! `{"level":"info","ts":"2026-01-02T03:04:05.678Z","caller":"cli/serve.rs:42","msg":"...",...}`
+//! `{"level":"info","ts":"2026-01-02T03:04:05.678Z","caller":"tripod/serve.rs:42","msg":"...",...}`
 //! is the JSON format. The console format has the same fields in tab-separated columns. Times are
 //! UTC.
 

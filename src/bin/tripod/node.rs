@@ -15,7 +15,7 @@ use tripod_control_plane::ca;
 use super::{EXIT_FAILURE, logging, signals::StopSignals};
 
 /// Number of worker threads. Two, because one may block on disk I/O.
-const THREADS: usize = 2;
+const WORKER_THREADS: usize = 2;
 /// Name prefix reserved for simulated nodes.
 const SIMULATED_PREFIX: &str = "simulated-";
 
@@ -85,12 +85,14 @@ fn start(args: NodeArgs) -> anyhow::Result<()> {
     logging::init(LogLevel::Info, LogFormat::Console, &LogOutputs::default())
         .context("cannot open the log")?;
     let options = options(args)?;
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(WORKER_THREADS)
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let mut signals = StopSignals::new()?;
         tokio::select! {
-            result = tripod_agent::run(options, Arc::new(TlsSecurity)) => result.map_err(Into::into),
+            result = tripod_agent::run(options, Arc::new(AgentTls)) => result.map_err(Into::into),
             signal = signals.wait() => {
                 tracing::info!(signal, "stopping agent; pods keep running");
                 Ok(())
@@ -106,7 +108,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
     if name.starts_with(SIMULATED_PREFIX) {
         bail!("--name {name}: the prefix {SIMULATED_PREFIX} is reserved for simulated nodes");
     }
-    let access = if args.server.is_empty() {
+    let client_config = if args.server.is_empty() {
         let dev_kubeconfig = || std::path::Path::new("tripod-data").join("kubeconfig");
         let file = args.kubeconfig.unwrap_or_else(dev_kubeconfig);
         if !file.exists() {
@@ -136,29 +138,29 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         labels: args.labels,
         image_gc_threshold_percent: args.image_gc_high_threshold,
         image_gc_min_age: args.minimum_image_ttl_duration,
-        client_config: access,
+        client_config,
     })
 }
 
 /// Provides the agent's key generation and TLS dialing, using the store's TLS stack.
 #[derive(Debug)]
-struct TlsSecurity;
+struct AgentTls;
 
-impl TlsProvider for TlsSecurity {
+impl TlsProvider for AgentTls {
     fn dial(
         &self,
         server: &str,
-        access: &ClientConfig,
+        client_config: &ClientConfig,
         http2: bool,
     ) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let (cert, key) = access.certificate.clone().unwrap_or_default();
+        let (cert, key) = client_config.certificate.clone().unwrap_or_default();
         let settings = Settings {
             client_cert_file: cert,
             client_key_file: key,
             protocols: if http2 { &[b"h2"] } else { &[b"http/1.1"] },
             ..Settings::default()
         };
-        Box::pin(dial(server.to_owned(), settings, Trust::File(access.ca_file.clone())))
+        Box::pin(dial(server.to_owned(), settings, Trust::File(client_config.ca_file.clone())))
     }
 
     fn dial_insecure(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
@@ -167,8 +169,8 @@ impl TlsProvider for TlsSecurity {
     }
 
     fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest> {
-        let issued = ca::generate_csr(user, &[group.to_owned()]).map_err(io::Error::other)?;
-        Ok(CertificateRequest { csr: issued.certificate, key: issued.key })
+        let generated = ca::generate_csr(user, &[group.to_owned()]).map_err(io::Error::other)?;
+        Ok(CertificateRequest { csr: generated.certificate, key: generated.key })
     }
 }
 

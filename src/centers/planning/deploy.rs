@@ -291,7 +291,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::centers::planning::manifest::tests::CITY;
+    use crate::centers::planning::manifest::tests::EXAMPLE;
 
     fn file(machine: &Machine, name: &str) -> String {
         machine.files.iter().find(|(file, _)| *file == name).unwrap().1.clone()
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn renders_member_location_and_peers() {
-        let machines = machines(&Manifest::parse(CITY).unwrap(), &["d2".to_owned()]);
+        let machines = machines(&Manifest::parse(EXAMPLE).unwrap(), &["d2".to_owned()]);
         assert_eq!(machines.len(), 7);
         let state = "initial-cluster-state: existing\n";
         assert!(file(&machines[3], CONFIG_FILE).ends_with(state));
@@ -321,7 +321,7 @@ mod tests {
         assert!(config.contains("default-durability: quorum\nwhen-site-lost: fail\n"), "{config}");
         let extra = "durability: site\nwhen-site-lost: fall-back\nkubernetes: true\n";
         let machine =
-            &super::machines(&Manifest::parse(&format!("{CITY}{extra}")).unwrap(), &[])[2];
+            &super::machines(&Manifest::parse(&format!("{EXAMPLE}{extra}")).unwrap(), &[])[2];
         let config = file(machine, CONFIG_FILE);
         assert!(
             config.contains("default-durability: site\nwhen-site-lost: fall-back\n"),
@@ -331,7 +331,7 @@ mod tests {
         let zone = "--label topology.kubernetes.io/zone=recovery\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(zone));
         assert!(file(machine, INSTALL_FILE).contains("enable tripod tripod-node\n"));
-        let plain = Manifest::parse(&format!("{CITY}\ntls: false\n")).unwrap();
+        let plain = Manifest::parse(&format!("{EXAMPLE}\ntls: false\n")).unwrap();
         let machine = &super::machines(&plain, &[])[0];
         assert!(
             !file(machine, CONFIG_FILE).contains("https")
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn timeouts_scale_with_inter_site_latency() {
         let timeouts_for = |ms: &str| {
-            let text = CITY.replace("between-sites: 30", &format!("between-sites: {ms}"));
+            let text = EXAMPLE.replace("between-sites: 30", &format!("between-sites: {ms}"));
             let manifest = Manifest::parse(&text).unwrap();
             (heartbeat_ms(&manifest), election_timeout_ms(&manifest))
         };
@@ -352,15 +352,15 @@ mod tests {
 
     #[test]
     fn endpoints_follow_leader_preference() {
-        let endpoints = endpoints(&Manifest::parse(CITY).unwrap());
+        let endpoints = endpoints(&Manifest::parse(EXAMPLE).unwrap());
         assert_eq!(endpoints[0], "https://10.81.1.1:2379");
         assert_eq!(endpoints.len(), 7);
     }
 
     #[test]
-    fn vote_suspension_is_opt_in() {
+    fn voter_demotion_is_opt_in() {
         for (option, timeout) in [("", "0s"), ("lost-center-seconds: 300\n", "300s")] {
-            let manifest = Manifest::parse(&format!("{CITY}{option}")).unwrap();
+            let manifest = Manifest::parse(&format!("{EXAMPLE}{option}")).unwrap();
             let config = file(&machines(&manifest, &[])[0], CONFIG_FILE);
             assert!(config.contains(&format!("lost-center-timeout: {timeout}\n")), "{config}");
         }

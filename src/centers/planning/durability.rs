@@ -1,9 +1,9 @@
-//! Write durability levels, and the members that must persist a write to satisfy them.
+//! Selects the remote members that must persist a site-durable write.
 //!
 //! Raft acknowledges a write once a majority of the voters has persisted it. If that majority is in
-//! one site, losing the site can lose the latest acknowledged writes. A [`Durability::Site`] write
-//! also waits for a majority of the remote members, so any remote majority that takes over has it.
-//! It is always persisted in two sites, wherever the leader is.
+//! one site, losing the site can lose the latest acknowledged writes. A site-durable write also
+//! waits for a majority of the remote members, so any remote majority that takes over has it. It is
+//! always persisted in two sites, wherever the leader is.
 //!
 //! The set of remote members that acknowledge writes (the ack set) is stored in the log. It changes
 //! by one member at a time, and only once a majority of the new set has all previously committed

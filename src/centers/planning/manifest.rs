@@ -366,11 +366,11 @@ pub(crate) mod tests {
     use super::*;
 
     /// The example manifest from the documentation.
-    pub(crate) const CITY: &str = include_str!("../../../examples/three-center/city.yaml");
+    pub(crate) const EXAMPLE: &str = include_str!("../../../examples/three-center/city.yaml");
 
     #[test]
     fn parses_example_manifest() {
-        let manifest = Manifest::parse(CITY).unwrap();
+        let manifest = Manifest::parse(EXAMPLE).unwrap();
         let voters = |center: &Center| center.members.iter().filter(|m| !m.value.learner).count();
         assert_eq!(manifest.centers().map(voters).collect::<Vec<_>>(), [2, 2, 1]);
         assert_eq!(manifest.members().count(), 7);
@@ -380,7 +380,7 @@ pub(crate) mod tests {
 
     #[test]
     fn site_durability_requires_remote_majority() {
-        let manifest = Manifest::parse(CITY).unwrap();
+        let manifest = Manifest::parse(EXAMPLE).unwrap();
         let without = |lost: &[&str]| {
             manifest.has_remote_quorum_without(|center, member| {
                 lost.contains(&center.name.as_str()) || lost.contains(&member.name.as_str())
@@ -392,7 +392,8 @@ pub(crate) mod tests {
 
     #[test]
     fn rejects_invalid_manifest_with_line_number() {
-        let line_of = |text: &str| CITY.lines().position(|line| line.contains(text)).unwrap() + 1;
+        let line_of =
+            |text: &str| EXAMPLE.lines().position(|line| line.contains(text)).unwrap() + 1;
         let cases: [(&str, &str, &str, &str); 14] = [
             (
                 "cluster: city",
@@ -420,12 +421,12 @@ pub(crate) mod tests {
             ("cluster: city", "clustre: city", "cluster: city", "clustre"),
         ];
         for (old, new, anchor, want) in cases {
-            let error = Manifest::parse(&CITY.replacen(old, new, 1)).unwrap_err();
+            let error = Manifest::parse(&EXAMPLE.replacen(old, new, 1)).unwrap_err();
             assert!(error.message.contains(want), "{new}: {error}");
             let distance = error.line.abs_diff(line_of(anchor) as u64);
             assert!(distance <= 1, "{new}: {error}, not at {}", line_of(anchor));
         }
-        let one_site = CITY.replace("beijing", "shanghai") + "\ndurability: site\n";
+        let one_site = EXAMPLE.replace("beijing", "shanghai") + "\ndurability: site\n";
         let error = Manifest::parse(&one_site).unwrap_err();
         assert_eq!(error.line, one_site.lines().count() as u64, "{error}");
         assert!(Manifest::parse("").is_err());

@@ -69,11 +69,14 @@ pub struct Outcome {
     /// RTO: the minimum and maximum write downtime in milliseconds, which is zero if the leader is
     /// unchanged. `None` if writes stop until the fault is repaired, because quorum or a required
     /// remote site is lost.
-    pub pause_ms: Option<(f64, f64)>,
+    #[serde(rename = "pauseMs")]
+    pub rto_ms: Option<(f64, f64)>,
     /// RPO: the acknowledged writes that may be lost.
-    pub lost: DataLoss,
+    #[serde(rename = "lost")]
+    pub data_loss: DataLoss,
     /// Number of additional member failures that the cluster is guaranteed to tolerate.
-    pub tolerates: usize,
+    #[serde(rename = "tolerates")]
+    pub fault_tolerance: usize,
 }
 
 /// The leader and its write latency.
@@ -198,13 +201,13 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     let Some(index) = leader else {
         return Outcome {
             leader: None,
-            pause_ms: None,
-            lost: data_loss(before, degraded),
-            tolerates: 0,
+            rto_ms: None,
+            data_loss: data_loss(before, degraded),
+            fault_tolerance: 0,
         };
     };
     let write_ms = degraded.write_ms(index).unwrap_or_default();
-    let pause_ms = if leader == baseline {
+    let rto_ms = if leader == baseline {
         (0.0, 0.0)
     } else {
         let timeout = deploy::election_timeout_ms(manifest) as f64;
@@ -218,17 +221,24 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     let (member, center) = (member.name.clone(), center.name.clone());
     let outcome = Outcome {
         leader: Some(Leader { member, center, write_ms }),
-        pause_ms: Some(pause_ms),
-        lost: DataLoss::Nothing,
-        tolerates: degraded.fault_tolerance(),
+        rto_ms: Some(rto_ms),
+        data_loss: DataLoss::Nothing,
+        fault_tolerance: degraded.fault_tolerance(),
     };
     if !manifest.requires_remote_quorum() {
         return outcome;
     }
     match manifest.remote_fault_tolerance(|_, member| !degraded.reaches(index, &member.name)) {
-        Some(tolerance) => Outcome { tolerates: outcome.tolerates.min(tolerance), ..outcome },
+        Some(tolerance) => {
+            Outcome { fault_tolerance: outcome.fault_tolerance.min(tolerance), ..outcome }
+        }
         // A quorum still commits writes, but they are never acknowledged.
-        None => Outcome { pause_ms: None, lost: DataLoss::Unavailable, tolerates: 0, ..outcome },
+        None => Outcome {
+            rto_ms: None,
+            data_loss: DataLoss::Unavailable,
+            fault_tolerance: 0,
+            ..outcome
+        },
     }
 }
 
@@ -249,10 +259,10 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::centers::planning::manifest::tests::CITY;
+    use crate::centers::planning::manifest::tests::EXAMPLE;
 
-    fn city() -> Manifest {
-        Manifest::parse(CITY).unwrap()
+    fn example() -> Manifest {
+        Manifest::parse(EXAMPLE).unwrap()
     }
 
     fn center(name: &str) -> Fault {
@@ -294,8 +304,9 @@ mod tests {
         ];
         for (voters, want) in cases {
             let plan = Plan::new(&layout(voters));
-            let cost =
-                |outcome: &Outcome| Some((outcome.leader.as_ref()?.write_ms, outcome.tolerates));
+            let cost = |outcome: &Outcome| {
+                Some((outcome.leader.as_ref()?.write_ms, outcome.fault_tolerance))
+            };
             assert_eq!(cost(&plan.baseline), want[0], "{voters:?}");
             for (role, want) in
                 ["production", "local-recovery", "remote-recovery"].iter().zip(&want[1..])
@@ -312,13 +323,13 @@ mod tests {
 
     #[test]
     fn only_leader_failure_causes_downtime() {
-        let plan = Plan::new(&city());
+        let plan = Plan::new(&example());
         let member =
             |name: &str| plan.row(&[Fault::Lost(FailureDomain::Member(name.to_owned()))]).unwrap();
         assert_eq!(plan.baseline.leader.as_ref().unwrap().member, "p1");
-        assert_eq!(member("d1").outcome.pause_ms, Some((0.0, 0.0)));
+        assert_eq!(member("d1").outcome.rto_ms, Some((0.0, 0.0)));
         assert_eq!(member("p1").outcome.leader.as_ref().unwrap().member, "p2");
-        let (min, max) = member("p1").outcome.pause_ms.unwrap();
+        let (min, max) = member("p1").outcome.rto_ms.unwrap();
         assert!(min >= 1_000.0 && max < 2_000.0, "{min} to {max}");
         assert_eq!(
             plan.row(&[center("production")]).unwrap().outcome.leader.as_ref().unwrap().center,
@@ -330,33 +341,37 @@ mod tests {
     fn losing_half_the_voters_loses_no_data() {
         let plan = Plan::new(&layout([2, 2, 0]));
         let outcome = &plan.row(&[center("production")]).unwrap().outcome;
-        assert_eq!((&outcome.leader, outcome.lost), (&None, DataLoss::Unavailable));
+        assert_eq!((&outcome.leader, outcome.data_loss), (&None, DataLoss::Unavailable));
     }
 
     #[test]
     fn site_durable_writes_stop_without_remote_quorum() {
-        let small = CITY.replace("      - { name: r3, address: 10.81.3.3, learner: true }\n", "");
-        assert_ne!(small, CITY);
-        let pause = |extra: &str, fault: &Fault| {
+        let small =
+            EXAMPLE.replace("      - { name: r3, address: 10.81.3.3, learner: true }\n", "");
+        assert_ne!(small, EXAMPLE);
+        let rto = |extra: &str, fault: &Fault| {
             let plan = Plan::new(&Manifest::parse(&format!("{small}{extra}")).unwrap());
-            plan.row(std::slice::from_ref(fault)).unwrap().outcome.pause_ms
+            plan.row(std::slice::from_ref(fault)).unwrap().outcome.rto_ms
         };
         let r1 = Fault::Lost(FailureDomain::Member("r1".to_owned()));
-        assert_eq!(pause("durability: site\n", &r1), None, "both remote members must acknowledge");
-        assert_eq!(pause("durability: site\nwhen-site-lost: fall-back\n", &r1), Some((0.0, 0.0)));
-        assert_eq!(pause("", &r1), Some((0.0, 0.0)));
-        let full = Plan::new(&Manifest::parse(&format!("{CITY}durability: site\n")).unwrap());
-        assert_eq!(full.baseline.tolerates, 1, "two of three remote members must acknowledge");
+        assert_eq!(rto("durability: site\n", &r1), None, "both remote members must acknowledge");
+        assert_eq!(rto("durability: site\nwhen-site-lost: fall-back\n", &r1), Some((0.0, 0.0)));
+        assert_eq!(rto("", &r1), Some((0.0, 0.0)));
+        let full = Plan::new(&Manifest::parse(&format!("{EXAMPLE}durability: site\n")).unwrap());
+        assert_eq!(
+            full.baseline.fault_tolerance, 1,
+            "two of three remote members must acknowledge"
+        );
     }
 
     #[test]
     fn reports_rpo_of_site_failure() {
-        let plan = Plan::new(&city());
+        let plan = Plan::new(&example());
         let site = |name: &str| Fault::Lost(FailureDomain::Site(name.to_owned()));
         let first = &plan.row(&[site("shanghai")]).unwrap().outcome;
-        assert_eq!((&first.leader, first.pause_ms), (&None, None));
-        assert_eq!(first.lost, DataLoss::LastMs(15.0), "half a round trip");
-        assert_eq!(plan.row(&[site("beijing")]).unwrap().outcome.lost, DataLoss::Nothing);
+        assert_eq!((&first.leader, first.rto_ms), (&None, None));
+        assert_eq!(first.data_loss, DataLoss::LastMs(15.0), "half a round trip");
+        assert_eq!(plan.row(&[site("beijing")]).unwrap().outcome.data_loss, DataLoss::Nothing);
         let partition = Fault::partition("production", "recovery");
         let both = plan.row(&[partition, Fault::partition("production", "remote")]).unwrap();
         assert_eq!(both.outcome.leader.as_ref().unwrap().center, "recovery", "fails over");

@@ -162,8 +162,8 @@ impl Dispatcher {
         options: WatchOptions,
     ) -> Result<WatcherKey, Revision> {
         let (newest, listener) = {
-            let machine = self.node.state().read();
-            (machine.revision(), machine.listen())
+            let state_machine = self.node.state().read();
+            (state_machine.revision(), state_machine.listen())
         };
         let mut state = self.state.lock();
         if state.registered.is_empty() {
@@ -217,8 +217,8 @@ impl Dispatcher {
     fn dispatch(&self) -> bool {
         let from = self.state.lock().cursor;
         let (events, newest) = {
-            let machine = self.node.state().read();
-            (machine.recent_events(from, DISPATCH_EVENTS_MAX), machine.revision())
+            let state_machine = self.node.state().read();
+            (state_machine.recent_events(from, DISPATCH_EVENTS_MAX), state_machine.revision())
         };
         let mut state = self.state.lock();
         let Some(events) = events else {

@@ -25,30 +25,30 @@ const DNS_PORT: u16 = 53;
 /// Timeout of one query to one server.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A service record's place: where a service runs.
+/// The target of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct SrvTarget {
     pub priority: u16,
-    /// Host without the dot at its end.
+    /// Host name, without the trailing dot.
     pub host: String,
     pub port: u16,
 }
 
-/// Asks DNS servers.
+/// A DNS client that fails over between name servers.
 #[derive(Debug)]
-pub(super) struct Dns {
+pub(super) struct DnsClient {
     servers: Vec<SocketAddr>,
-    /// Whether hosts are looked up as the system does it.
-    hosts_by_system: bool,
+    /// Whether host names go directly to the system resolver.
+    use_system_resolver: bool,
 }
 
-impl Dns {
-    /// Asks `server`, or those of the system.
+impl DnsClient {
+    /// Creates a client for `server`, or for the system's name servers if it is `None`.
     ///
     /// # Errors
-    /// The system's settings cannot be read or name no server.
+    /// Fails if the system DNS configuration is unreadable or lists no server.
     pub(super) fn new(server: Option<SocketAddr>) -> io::Result<Self> {
-        let hosts_by_system = server.is_none();
+        let use_system_resolver = server.is_none();
         let servers = match server {
             Some(server) => vec![server],
             None => {
@@ -57,45 +57,45 @@ impl Dns {
                 servers.map(|server| SocketAddr::new(server.ip, DNS_PORT)).collect()
             }
         };
-        Ok(Self { servers, hosts_by_system })
+        Ok(Self { servers, use_system_resolver })
     }
 
-    /// Places of a service, in the order of the answer; none if there is no such name.
-    pub(super) async fn service(&self, name: &str) -> io::Result<Vec<Place>> {
-        let place = |data: &RData| match data {
+    /// Returns the SRV targets in response order, or an empty list if the name does not exist.
+    pub(super) async fn lookup_srv(&self, name: &str) -> io::Result<Vec<SrvTarget>> {
+        let to_target = |data: &RData| match data {
             RData::SRV(srv) => {
                 let host = srv.target.to_ascii().trim_end_matches('.').to_owned();
-                Some(Place { priority: srv.priority, host, port: srv.port })
+                Some(SrvTarget { priority: srv.priority, host, port: srv.port })
             }
             _ => None,
         };
-        self.ask(name, RecordType::SRV, place).await
+        self.query(name, RecordType::SRV, to_target).await
     }
 
-    /// Addresses of a host.
+    /// Resolves a host name.
     ///
     /// # Errors
-    /// It has none, or nobody answers.
-    pub(super) async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        if !self.hosts_by_system {
-            let mut found = self.ask(host, RecordType::A, RData::ip_addr).await?;
-            if found.is_empty() {
-                found = self.ask(host, RecordType::AAAA, RData::ip_addr).await?;
+    /// Fails if the host has no address or no server responds.
+    pub(super) async fn lookup_ips(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+        if !self.use_system_resolver {
+            let mut ips = self.query(host, RecordType::A, RData::ip_addr).await?;
+            if ips.is_empty() {
+                ips = self.query(host, RecordType::AAAA, RData::ip_addr).await?;
             }
-            if !found.is_empty() {
-                return Ok(found);
+            if !ips.is_empty() {
+                return Ok(ips);
             }
-            // The system knows names that no DNS server has, `localhost` first of all.
+            // Fall back to the system resolver for local names such as `localhost`.
         }
         Ok(lookup_host((host, 0)).await?.map(|address| address.ip()).collect())
     }
 
-    /// What `pick` takes from the answer of the first server that has one.
-    async fn ask<T>(
+    /// Returns the records from the first server that answers, converted with `extract`.
+    async fn query<T>(
         &self,
         name: &str,
-        kind: RecordType,
-        pick: impl Fn(&RData) -> Option<T>,
+        record_type: RecordType,
+        extract: impl Fn(&RData) -> Option<T>,
     ) -> io::Result<Vec<T>> {
         let mut name = Name::from_ascii(name).map_err(io::Error::other)?;
         name.set_fqdn(true);
@@ -105,10 +105,10 @@ impl Dns {
         for transport in [NameServerConfig::udp_and_tcp, NameServerConfig::tcp] {
             for server in &self.servers {
                 let resolver = resolver(transport(server.ip()), server.port())?;
-                match resolver.lookup(name.clone(), kind).await {
+                match resolver.lookup(name.clone(), record_type).await {
                     Ok(lookup) => {
                         let records = lookup.answers().iter();
-                        return Ok(records.filter_map(|record| pick(&record.data)).collect());
+                        return Ok(records.filter_map(|record| extract(&record.data)).collect());
                     }
                     Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
                     Err(error) => last_error = io::Error::other(format!("{server}: {error}")),

@@ -25,11 +25,11 @@ pub(in crate::etcd) fn from_headers(
     headers: &HeaderMap,
     connection: CallContext,
 ) -> Result<CallContext, Status> {
-    let text = |name: &HeaderName| headers.get(name).map(|value| value.as_bytes());
-    let token = text(&TOKEN)
-        .or_else(|| text(&header::AUTHORIZATION))
-        .or_else(|| text(&METADATA_AUTHORIZATION));
-    let timeout = match text(&TIMEOUT) {
+    let header_value = |name: &HeaderName| headers.get(name).map(|value| value.as_bytes());
+    let token = header_value(&TOKEN)
+        .or_else(|| header_value(&header::AUTHORIZATION))
+        .or_else(|| header_value(&METADATA_AUTHORIZATION));
+    let timeout = match header_value(&TIMEOUT) {
         None | Some(b"") => None,
         Some(value) => Some(parse_timeout(value).ok_or_else(|| {
             invalid(format!("invalid grpc-timeout: {}", String::from_utf8_lossy(value)))
@@ -37,8 +37,8 @@ pub(in crate::etcd) fn from_headers(
     };
     Ok(CallContext {
         token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
-        require_leader: text(&HAS_LEADER) == Some(b"true"),
-        durability: text(&DURABILITY).map(Durability::parse),
+        require_leader: header_value(&HAS_LEADER) == Some(b"true"),
+        durability: header_value(&DURABILITY).map(Durability::parse),
         timeout,
         from_gateway: true,
         ..connection

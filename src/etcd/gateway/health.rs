@@ -115,15 +115,15 @@ impl Check {
     }
 
     async fn run(self, member: &dyn HealthSource) -> Result<(), String> {
-        let text = |status: Status| status.message;
+        let message = |status: Status| status.message;
         match self {
             Self::DataCorruption if member.alarms().contains(&AlarmType::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
             Self::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Self::DataCorruption | Self::NonLearner => Ok(()),
-            Self::SerializableRead => member.serializable_read().await.map_err(text),
-            Self::LinearizableRead => member.linearizable_read().await.map_err(text),
+            Self::SerializableRead => member.serializable_read().await.map_err(message),
+            Self::LinearizableRead => member.linearizable_read().await.map_err(message),
         }
     }
 }

@@ -10,12 +10,12 @@ use crate::net::transport::service::{CallContext, HttpBody, HttpHandler};
 
 /// Serves only metrics and health. As in etcd, responses have no CORS headers.
 #[derive(Clone)]
-pub struct Monitor {
+pub struct MetricsHandler {
     health: Rc<dyn HealthSource>,
     observer: Rc<dyn Observer>,
 }
 
-impl Monitor {
+impl MetricsHandler {
     /// Creates a handler from a member's health and metrics sources.
     pub fn new(health: Rc<dyn HealthSource>, observer: Rc<dyn Observer>) -> Self {
         Self { health, observer }
@@ -42,7 +42,7 @@ impl Monitor {
     }
 }
 
-impl HttpHandler for Monitor {
+impl HttpHandler for MetricsHandler {
     fn handle(
         &self,
         request: Request<HttpBody>,

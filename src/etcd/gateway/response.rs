@@ -87,8 +87,8 @@ pub(in crate::etcd) fn stream(status: StatusCode, body: HttpBody) -> Response<Ht
     with_header(with_body(status, body), header::CONTENT_TYPE, JSON)
 }
 
-/// Marks a response as a long-lived stream.
-pub(in crate::etcd) fn long_lived(mut response: Response<HttpBody>) -> Response<HttpBody> {
+/// Marks a response as [`LongRunning`].
+pub(in crate::etcd) fn long_running(mut response: Response<HttpBody>) -> Response<HttpBody> {
     response.extensions_mut().insert(LongRunning);
     response
 }

@@ -42,9 +42,9 @@ impl Gateway {
         context: CallContext,
     ) -> Response<HttpBody> {
         let opened = if route.method.client_streaming {
-            self.open_requests(route, body, &context).await
+            self.read_first_request(route, body, &context).await
         } else {
-            self.open_request(route, body, &context).await
+            self.read_single_request(route, body, &context).await
         };
         let (first, rest) = match opened {
             Ok(opened) => opened,
@@ -55,10 +55,10 @@ impl Gateway {
             Next::Message(wire) => {
                 let lines = Lines { messages, first: Some(wire) };
                 let response = response::stream(StatusCode::OK, lines.boxed_unsync());
-                let is_long_lived =
+                let is_long_running =
                     self.services.method(route.method_path) == Some(MethodKind::Streaming);
-                response::with_metadata(if is_long_lived {
-                    response::long_lived(response)
+                response::with_metadata(if is_long_running {
+                    response::long_running(response)
                 } else {
                     response
                 })
@@ -75,7 +75,7 @@ impl Gateway {
     }
 
     /// Reads the request of a call without client streaming.
-    async fn open_request(
+    async fn read_single_request(
         &self,
         route: &Route,
         mut body: HttpBody,
@@ -87,7 +87,7 @@ impl Gateway {
 
     /// Reads the first request of a client-streaming call before starting it. As in etcd 3.5, a
     /// malformed request fails with code 2 (`Unknown`). An empty body also starts the call.
-    async fn open_requests(
+    async fn read_first_request(
         &self,
         route: &Route,
         body: HttpBody,
@@ -133,8 +133,8 @@ impl Gateway {
         let (result_tx, end) = oneshot::channel();
         let call = Call { gateway: self.clone(), route, context };
         tokio::task::spawn_local(call.run(first, rest, responses, result_tx));
-        let traffic = self.services.traffic(route.method_path);
-        Messages { received, end: Completion::Pending(end), output: route.method.output, traffic }
+        let counter = self.services.message_counter(route.method_path);
+        Messages { received, end: Completion::Pending(end), output: route.method.output, counter }
     }
 }
 
@@ -197,14 +197,14 @@ impl Call {
         mut rest: Option<Requests<HttpBody>>,
         requests: mpsc::Sender<Bytes>,
     ) -> Status {
-        let traffic = self.gateway.services.traffic(self.route.method_path);
+        let counter = self.gateway.services.message_counter(self.route.method_path);
         let mut next = first;
         while let Some(request) = next {
             if let Err(status) = self.gateway.check_size(&request) {
                 return status;
             }
-            if let Some(traffic) = &traffic {
-                traffic.received(request.len());
+            if let Some(counter) = &counter {
+                counter.received(request.len());
             }
             if requests.send(request).await.is_err() {
                 break;
@@ -231,7 +231,7 @@ struct Messages {
     received: mpsc::Receiver<Bytes>,
     end: Completion,
     output: MessageId,
-    traffic: Option<SharedMessageCounter>,
+    counter: Option<SharedMessageCounter>,
 }
 
 enum Completion {
@@ -247,8 +247,8 @@ enum Next {
 
 impl Messages {
     fn record_sent(&self, wire: &Bytes) {
-        if let Some(traffic) = &self.traffic {
-            traffic.sent(wire.len());
+        if let Some(counter) = &self.counter {
+            counter.sent(wire.len());
         }
     }
 

@@ -7,7 +7,7 @@ use super::{super::proto::authpb, header, pb};
 use crate::{client::Client, net::transport::service::Status};
 
 /// Defines handlers whose response contains only a header.
-macro_rules! changes {
+macro_rules! header_only_handlers {
     ($($(#[$doc:meta])* $name:ident($request:ident: $Request:ident) -> $Response:ident = |$client:ident| $call:expr;)*) => {
         $($(#[$doc])*
         pub(super) async fn $name(
@@ -22,7 +22,7 @@ macro_rules! changes {
     };
 }
 
-changes! {
+header_only_handlers! {
     enable(_request: AuthEnableRequest) -> AuthEnableResponse = |client| client.auth_enable();
     disable(_request: AuthDisableRequest) -> AuthDisableResponse = |client| client.auth_disable();
     /// As in etcd 3.5, a client-supplied hash is ignored and the server hashes the password.

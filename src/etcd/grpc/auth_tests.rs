@@ -356,7 +356,7 @@ fn all_rpc_paths() -> BTreeSet<String> {
     paths
 }
 
-async fn store() -> Tripod {
+async fn start_store() -> Tripod {
     let store = Tripod::builder()
         .in_memory()
         .configure(|config| {
@@ -480,7 +480,7 @@ fn watch_error(path: &str, first: Bytes) -> Option<Status> {
 /// CVE-2026-33413: `MemberList`, `Alarm`, `Compact` and the lease RPCs required no authentication.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authorizes_every_rpc_for_every_identity() {
-    let store = store().await;
+    let store = start_store().await;
     let rpc = new_rpc(&store);
     let cases = cases();
     let covered: BTreeSet<String> = cases.iter().map(|case| case.0.to_owned()).collect();
@@ -532,7 +532,7 @@ async fn authorizes_every_rpc_for_every_identity() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ignores_tokens_when_auth_is_disabled() {
-    let store = store().await;
+    let store = start_store().await;
     let rpc = new_rpc(&store);
     store.client().auth_disable().await.unwrap();
     let range = pb::RangeRequest { key: key(), ..Default::default() }.encode_to_vec();
@@ -546,7 +546,7 @@ async fn ignores_tokens_when_auth_is_disabled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authorizes_each_new_watcher_and_keeps_existing_ones() {
-    let store = store().await;
+    let store = start_store().await;
     let rpc = new_rpc(&store);
     let system = store.client();
     let create = pb::WatchRequest {

@@ -85,11 +85,11 @@ fn workload(Workload { center, nodes, pods }: Workload) -> pb::Workload {
 }
 
 fn site_loss(loss: SiteLoss) -> pb::SiteLoss {
-    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     pb::SiteLoss {
         site: loss.site,
-        writes: number(loss.lag.writes),
-        bytes: number(loss.lag.bytes),
+        writes: to_i64(loss.lag.writes),
+        bytes: to_i64(loss.lag.bytes),
         milliseconds: i64::try_from(loss.lag.age.as_millis()).unwrap_or(i64::MAX),
     }
 }

@@ -50,9 +50,11 @@ pub(super) async fn run(
 ) -> Result<(), Status> {
     let interval = rpc.options.watch_progress_interval;
     let mut session = rpc.client.watch_session(interval);
-    if let Some(tap) = context.direct_writer.clone() {
-        session
-            .set_direct_sender(Box::new(TapSender { tap, headers: rpc.client.header_factory() }));
+    if let Some(writer) = context.direct_writer.clone() {
+        session.set_direct_sender(Box::new(OutboxSender {
+            writer,
+            headers: rpc.client.header_factory(),
+        }));
     }
     let mut open = true;
     // Created outside the loop and reused for every delivery.
@@ -203,18 +205,18 @@ fn encode_fragments(
 /// Fast path that writes small events directly to the connection, bypassing the stream. Watchers of
 /// the same key share the encoding, except for the watch ID.
 #[derive(Debug)]
-struct TapSender {
-    tap: Arc<OutboxWriter>,
+struct OutboxSender {
+    writer: Arc<OutboxWriter>,
     headers: HeaderFactory,
 }
 
-impl DirectSender for TapSender {
+impl DirectSender for OutboxSender {
     fn send(&self, watch_id: i64, batch: &EventBatch<'_>) -> bool {
         let (prefix, suffix) = batch.wire.get_or_init(|| {
             encode_shared_parts(header(self.headers.at_revision(batch.revision)), batch.events)
         });
         suffix.len() <= LARGE_RESPONSE_BYTES
-            && self.tap.try_send(|out| put_response(watch_id, prefix, suffix, out))
+            && self.writer.try_send(|out| put_response(watch_id, prefix, suffix, out))
     }
 }
 

@@ -17,27 +17,28 @@ use crate::{
     net::transport::outbox::{Outbox, OutboxWriter},
 };
 
-/// A watch stream with a fake transport that follows the `outlet` contract.
+/// A watch stream with a fake transport that follows the [`Outbox`] contract.
 struct Stream {
     requests: mpsc::Sender<Bytes>,
     responses: mpsc::Receiver<Bytes>,
     call: LocalBoxFuture<'static, Result<(), Status>>,
-    outlet: Arc<Outbox>,
-    tap: Option<Arc<OutboxWriter>>,
+    outbox: Arc<Outbox>,
+    direct_writer: Option<Arc<OutboxWriter>>,
     seen: Vec<pb::WatchResponse>,
     /// Number of responses that took the fast path.
     direct_count: usize,
 }
 
 impl Stream {
-    fn open(rpc: &Rpc, is_tapped: bool) -> Self {
+    fn open(rpc: &Rpc, use_fast_path: bool) -> Self {
         let (requests, from_client) = mpsc::channel(64);
         let (to_client, responses) = mpsc::channel(4);
-        let outlet = Arc::<Outbox>::default();
-        let tap = is_tapped.then(|| OutboxWriter::new(Arc::clone(&outlet), 1, None));
-        let context = CallContext { direct_writer: tap.clone(), ..CallContext::default() };
+        let outbox = Arc::<Outbox>::default();
+        let direct_writer = use_fast_path.then(|| OutboxWriter::new(Arc::clone(&outbox), 1, None));
+        let context =
+            CallContext { direct_writer: direct_writer.clone(), ..CallContext::default() };
         let call = rpc.streaming("/etcdserverpb.Watch/Watch", from_client, to_client, context);
-        Self { requests, responses, call, outlet, tap, seen: vec![], direct_count: 0 }
+        Self { requests, responses, call, outbox, direct_writer, seen: vec![], direct_count: 0 }
     }
 
     fn request(&self, union: RequestUnion) {
@@ -46,10 +47,10 @@ impl Stream {
     }
 
     /// Polls the stream until the received responses satisfy the predicate.
-    async fn run_until(&mut self, seen: impl Fn(&[pb::WatchResponse]) -> bool) {
+    async fn run_until(&mut self, is_done: impl Fn(&[pb::WatchResponse]) -> bool) {
         let run = poll_fn(|context| {
-            self.outlet.register(context.waker());
-            if let Some(queued) = self.outlet.take() {
+            self.outbox.register(context.waker());
+            if let Some(queued) = self.outbox.take() {
                 for (_, message) in queued.iter() {
                     self.seen.push(pb::WatchResponse::decode(message).unwrap());
                     self.direct_count += 1;
@@ -59,10 +60,10 @@ impl Stream {
             while let Poll::Ready(Some(response)) = self.responses.poll_recv(context) {
                 self.seen.push(pb::WatchResponse::decode(response).unwrap());
             }
-            if let Some(tap) = &self.tap {
-                tap.set_open(true);
+            if let Some(direct_writer) = &self.direct_writer {
+                direct_writer.set_open(true);
             }
-            if seen(&self.seen) { Poll::Ready(()) } else { Poll::Pending }
+            if is_done(&self.seen) { Poll::Ready(()) } else { Poll::Pending }
         });
         tokio::time::timeout(Duration::from_secs(20), run)
             .await
@@ -185,12 +186,16 @@ async fn check(store: &Tripod) {
         watch_fragment_bytes: 1 << 20,
     };
     let rpc = Rpc::new(client.clone(), options);
-    let mut streams = [true, false].map(|is_tapped| Stream::open(&rpc, is_tapped));
+    let mut streams = [true, false].map(|use_fast_path| Stream::open(&rpc, use_fast_path));
     for round in 0..6 {
         for stream in &mut streams {
             create_requests().into_iter().for_each(|create| stream.request(create));
             let created = (round + 1) * create_requests().len();
-            stream.run_until(|seen| seen.iter().filter(|a| a.created).count() == created).await;
+            stream
+                .run_until(|seen| {
+                    seen.iter().filter(|response| response.created).count() == created
+                })
+                .await;
         }
         for _ in 0..rng.below(40) {
             random_write(store.client(), &mut rng).await;
@@ -212,7 +217,11 @@ async fn check(store: &Tripod) {
                 stream.request(RequestUnion::CancelRequest(cancel));
             }
             let canceled = (round + 1) * 7;
-            stream.run_until(|seen| seen.iter().filter(|a| a.canceled).count() == canceled).await;
+            stream
+                .run_until(|seen| {
+                    seen.iter().filter(|response| response.canceled).count() == canceled
+                })
+                .await;
         }
         assert_eq!(streams[0].by_watcher(), streams[1].by_watcher(), "seed {seed}");
     }

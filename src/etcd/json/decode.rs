@@ -202,8 +202,8 @@ impl Decoder<'_, '_> {
             }
             self.reader.skip_space();
         }
-        if let Some(mark) = packed {
-            wire::close(&mut self.out, &mark, &mut self.move_budget);
+        if let Some(slot) = packed {
+            wire::close(&mut self.out, &slot, &mut self.move_budget);
         }
         Ok(())
     }
@@ -213,9 +213,9 @@ impl Decoder<'_, '_> {
         let start = self.out.len();
         match field.kind {
             Kind::Message(id) => {
-                let mark = wire::open(&mut self.out, &field.tag, self.reader.remaining());
+                let slot = wire::open(&mut self.out, &field.tag, self.reader.remaining());
                 self.object(self.schema.table(id), depth + 1)?;
-                wire::close(&mut self.out, &mark, &mut self.move_budget);
+                wire::close(&mut self.out, &slot, &mut self.move_budget);
                 return Ok(());
             }
             Kind::Bytes => {
@@ -227,7 +227,7 @@ impl Decoder<'_, '_> {
                 if self.reader.peek()? != b'"' {
                     return self.wrong_type(field, "a string");
                 }
-                let text = self.reader.string()?.resolve();
+                let text = self.reader.string()?.unescaped();
                 put_text(&mut self.out, &text, &mut self.move_budget);
             }
             _ => {
@@ -249,7 +249,7 @@ impl Decoder<'_, '_> {
         let offset = self.reader.offset;
         match self.reader.peek()? {
             b'"' => {
-                let text = self.reader.string()?.resolve();
+                let text = self.reader.string()?.unescaped();
                 if base64::decode_delimited(&text, &mut self.out) {
                     Ok(())
                 } else {
@@ -263,7 +263,7 @@ impl Decoder<'_, '_> {
 
     fn byte_list(&mut self, field: &Field) -> Result<(), JsonError> {
         self.reader.offset += 1;
-        let mark = wire::open(&mut self.out, &[], self.reader.remaining());
+        let slot = wire::open(&mut self.out, &[], self.reader.remaining());
         self.reader.skip_space();
         let mut more = !self.reader.consume(b']');
         while more {
@@ -285,7 +285,7 @@ impl Decoder<'_, '_> {
                 return self.reader.unexpected("',' or ']'");
             }
         }
-        wire::close(&mut self.out, &mark, &mut self.move_budget);
+        wire::close(&mut self.out, &slot, &mut self.move_budget);
         Ok(())
     }
 
@@ -338,7 +338,7 @@ impl Decoder<'_, '_> {
         let integer = match self.reader.peek()? {
             b'-' | b'0'..=b'9' => Integer::parse(self.reader.number()?),
             b'"' => {
-                let text = self.reader.string()?.resolve();
+                let text = self.reader.string()?.unescaped();
                 quoted_integer(&text)
             }
             _ => return self.wrong_type(field, expected),
@@ -350,7 +350,7 @@ impl Decoder<'_, '_> {
         const EXPECTED: &str = "an enum name or number";
         match self.reader.peek()? {
             b'"' => {
-                let text = self.reader.string()?.resolve();
+                let text = self.reader.string()?.unescaped();
                 let values = &self.schema.enumeration(index).values;
                 let known = values.iter().find(|(name, _)| name.as_bytes() == &*text);
                 let number = known.map(|&(_, number)| i64::from(number).cast_unsigned());
@@ -422,7 +422,7 @@ impl Members {
 
 /// Looks up a field by its lowerCamelCase or proto name.
 fn find(message: &MessageTable, key: RawString<'_>) -> Option<(usize, NameStyle)> {
-    let key = key.resolve();
+    let key = key.unescaped();
     message.fields.iter().enumerate().find_map(|(position, field)| {
         if *field.camel == *key {
             Some((position, NameStyle::Camel))
@@ -449,7 +449,7 @@ fn quoted_integer(text: &[u8]) -> Option<Integer> {
 
 /// Writes a length-prefixed string, replacing each invalid UTF-8 byte with U+FFFD.
 fn put_text(out: &mut Vec<u8>, text: &[u8], move_budget: &mut usize) {
-    let mark = wire::open(out, &[], text.len());
+    let slot = wire::open(out, &[], text.len());
     let mut rest = text;
     loop {
         match std::str::from_utf8(rest) {
@@ -462,7 +462,7 @@ fn put_text(out: &mut Vec<u8>, text: &[u8], move_budget: &mut usize) {
             }
         }
     }
-    wire::close(out, &mark, move_budget);
+    wire::close(out, &slot, move_budget);
 }
 
 fn field_name(field: &Field) -> String {

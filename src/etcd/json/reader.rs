@@ -290,7 +290,7 @@ const ENDS_PLAIN_RUN: [bool; 256] = {
 
 impl<'a> RawString<'a> {
     /// Unescapes the string. An unpaired surrogate becomes U+FFFD.
-    pub(super) fn resolve(self) -> Cow<'a, [u8]> {
+    pub(super) fn unescaped(self) -> Cow<'a, [u8]> {
         if self.escaped { Cow::Owned(unescape(self.raw)) } else { Cow::Borrowed(self.raw) }
     }
 }

@@ -225,7 +225,7 @@ fn duplicate_lists_and_messages_are_replaced() {
 
 #[test]
 fn converts_strings_to_utf8_like_go() {
-    let name = |json: &[u8]| {
+    let decode_name = |json: &[u8]| {
         let decoded = Schema::etcd().decode(id("etcdserverpb.AuthUserGetRequest"), json).unwrap();
         pb::AuthUserGetRequest::decode(&*decoded.wire).unwrap().name
     };
@@ -238,7 +238,7 @@ fn converts_strings_to_utf8_like_go() {
         (b"{\"name\":\"a\xe2\x82z\"}", "a\u{fffd}\u{fffd}z"),
     ];
     for (json, want) in cases {
-        assert_eq!(name(json), want, "{}", json.escape_ascii());
+        assert_eq!(decode_name(json), want, "{}", json.escape_ascii());
     }
 }
 

@@ -26,29 +26,29 @@ pub(super) fn varint_len(value: usize) -> usize {
     (usize::BITS - (value | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-/// Opens a length-delimited record, reserving a prefix for an estimated length of `hint`.
-/// Returns a mark for [`close`].
-pub(super) fn open(out: &mut Vec<u8>, tag: &[u8], hint: usize) -> Mark {
+/// Opens a length-delimited record, reserving a prefix for an estimated length of `hint`. Pass the
+/// returned slot to [`close`].
+pub(super) fn open(out: &mut Vec<u8>, tag: &[u8], hint: usize) -> LengthSlot {
     out.extend_from_slice(tag);
     let offset = out.len();
     let reserved = varint_len(hint);
     out.resize(offset + reserved, 0);
-    Mark { offset, reserved }
+    LengthSlot { offset, reserved }
 }
 
 /// The location of an open record's length prefix.
-pub(super) struct Mark {
+pub(super) struct LengthSlot {
     offset: usize,
     reserved: usize,
 }
 
-/// Writes the length of the record at `mark`, moving its content if the reserved prefix has the
-/// wrong size.
+/// Writes the record's length into `slot`, moving its content if the reserved prefix has the wrong
+/// size.
 ///
 /// Once `move_budget` bytes have been moved, a short prefix is padded instead, which all decoders
 /// accept. Otherwise every level of a deep message would move its content.
-pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, move_budget: &mut usize) {
-    let content = mark.offset + mark.reserved;
+pub(super) fn close(out: &mut Vec<u8>, slot: &LengthSlot, move_budget: &mut usize) {
+    let content = slot.offset + slot.reserved;
     let length = out.len() - content;
     let mut prefix = [0; VARINT_BYTES_MAX];
     let mut used = 0;
@@ -60,16 +60,16 @@ pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, move_budget: &mut usize) {
     }
     prefix[used] = low_byte(rest as u64);
     used += 1;
-    if used == mark.reserved {
-        out[mark.offset..content].copy_from_slice(&prefix[..used]);
-    } else if length > *move_budget && used < mark.reserved && mark.reserved <= VARINT_BYTES_MAX {
+    if used == slot.reserved {
+        out[slot.offset..content].copy_from_slice(&prefix[..used]);
+    } else if length > *move_budget && used < slot.reserved && slot.reserved <= VARINT_BYTES_MAX {
         prefix[used - 1] |= 0x80;
-        prefix[used..mark.reserved - 1].fill(0x80);
-        prefix[mark.reserved - 1] = 0;
-        out[mark.offset..content].copy_from_slice(&prefix[..mark.reserved]);
+        prefix[used..slot.reserved - 1].fill(0x80);
+        prefix[slot.reserved - 1] = 0;
+        out[slot.offset..content].copy_from_slice(&prefix[..slot.reserved]);
     } else {
         *move_budget = move_budget.saturating_sub(length);
-        out.splice(mark.offset..content, prefix[..used].iter().copied());
+        out.splice(slot.offset..content, prefix[..used].iter().copied());
     }
 }
 

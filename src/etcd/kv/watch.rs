@@ -92,7 +92,7 @@ impl Gateway {
             keep_alive,
         };
         let response = response::with_body(StatusCode::OK, events.boxed_unsync());
-        let mut response = response::long_lived(response);
+        let mut response = response::long_running(response);
         set_header(&mut response, "x-revision", revision);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
@@ -183,9 +183,9 @@ impl Body for Events {
                 }
                 Poll::Ready(None) => {
                     self.is_done = true;
-                    let status_rx =
+                    let status =
                         self.status_rx.take().and_then(|mut status_rx| status_rx.try_recv().ok());
-                    let text = status_rx.map_or_else(
+                    let text = status.map_or_else(
                         || "the server is shutting down".to_owned(),
                         |status| status.message,
                     );

@@ -79,8 +79,9 @@ impl V2 {
         let mut form = Form::default();
         let is_read = head.method == Method::GET || head.method == Method::HEAD;
         let may_be_form = head.method == Method::PUT || head.method == Method::POST;
-        let kind = head.headers.get(header::CONTENT_TYPE).filter(|_| may_be_form);
-        let result = match is_form(kind.map_or(b"", |kind| kind.as_bytes())) {
+        let content_type = head.headers.get(header::CONTENT_TYPE).filter(|_| may_be_form);
+        let result = match is_form(content_type.map_or(b"", |content_type| content_type.as_bytes()))
+        {
             Ok(true) => self.body_fields(&mut form, body).await,
             Ok(false) if is_read => Ok(()),
             Ok(false) => {

@@ -138,8 +138,8 @@ fn member_json(member: &MemberInfo) -> Vec<u8> {
 
 /// Parses a hexadecimal member ID.
 fn member_id(text: &str) -> Option<u64> {
-    let digits = !text.starts_with(['+', '-']);
-    u64::from_str_radix(text, 16).ok().filter(|_| digits)
+    let is_unsigned = !text.starts_with(['+', '-']);
+    u64::from_str_radix(text, 16).ok().filter(|_| is_unsigned)
 }
 
 fn no_such_member(name: &str) -> Response<HttpBody> {
@@ -167,14 +167,15 @@ async fn peer_urls(
     head: &Head<'_>,
     body: &mut HttpBody,
 ) -> Result<Vec<String>, Response<HttpBody>> {
-    let kind = head.headers.get(header::CONTENT_TYPE);
-    let kind = kind.map(|kind| String::from_utf8_lossy(kind.as_bytes()).into_owned());
-    let mut kind = kind.unwrap_or_default();
-    if let Some((before, _)) = kind.split_once(';') {
-        kind = before.to_ascii_lowercase().trim().to_owned();
+    let content_type = head.headers.get(header::CONTENT_TYPE);
+    let content_type = content_type
+        .map(|content_type| String::from_utf8_lossy(content_type.as_bytes()).into_owned());
+    let mut content_type = content_type.unwrap_or_default();
+    if let Some((before, _)) = content_type.split_once(';') {
+        content_type = before.to_ascii_lowercase().trim().to_owned();
     }
-    if kind != "application/json" {
-        let text = format!("Bad Content-Type {kind}, accept application/json");
+    if content_type != "application/json" {
+        let text = format!("Bad Content-Type {content_type}, accept application/json");
         return Err(response::message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
     }
     let bad_request = |text: &str| response::message(StatusCode::BAD_REQUEST, text);

@@ -89,8 +89,8 @@ pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<KeyReque
 }
 
 fn unsigned(text: &[u8]) -> Option<u64> {
-    let digits = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(text).ok().filter(|_| digits)?.parse().ok()
+    let is_numeric = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
+    std::str::from_utf8(text).ok().filter(|_| is_numeric)?.parse().ok()
 }
 
 /// Parses a numeric field, defaulting to 0.

@@ -58,7 +58,7 @@ fn insert(response: &mut Response<HttpBody>, name: HeaderName, value: impl Into<
     response.headers_mut().insert(name, value.into());
 }
 
-fn insert_cluster(response: &mut Response<HttpBody>, cluster_id: u64) {
+fn insert_cluster_id(response: &mut Response<HttpBody>, cluster_id: u64) {
     if let Ok(value) = HeaderValue::from_str(&format!("{cluster_id:x}")) {
         insert(response, CLUSTER_ID, value);
     }
@@ -70,7 +70,7 @@ pub(super) fn with_cluster_id(
     cluster_id: u64,
 ) -> Response<HttpBody> {
     if !response.headers().contains_key(header::ALLOW) {
-        insert_cluster(&mut response, cluster_id);
+        insert_cluster_id(&mut response, cluster_id);
     }
     response
 }
@@ -81,7 +81,7 @@ pub(super) fn with_position(
     cluster_id: u64,
     position: V2Position,
 ) -> Response<HttpBody> {
-    insert_cluster(&mut response, cluster_id);
+    insert_cluster_id(&mut response, cluster_id);
     insert(&mut response, ETCD_INDEX, position.index);
     insert(&mut response, RAFT_INDEX, position.raft_index);
     insert(&mut response, RAFT_TERM, position.raft_term);
@@ -101,7 +101,7 @@ pub(super) fn error(error: &Error, cluster_id: Option<u64>) -> Response<HttpBody
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = json(status, body);
     if let Some(cluster_id) = cluster_id {
-        insert_cluster(&mut response, cluster_id);
+        insert_cluster_id(&mut response, cluster_id);
     }
     insert(&mut response, ETCD_INDEX, error.index);
     response

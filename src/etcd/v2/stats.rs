@@ -80,7 +80,7 @@ impl V2 {
         let followers = status.members.iter().filter(|(id, _)| **id != local_id);
         let followers = followers.map(|(id, member)| {
             let matched = member.match_index.unwrap_or(0);
-            let ago = member.acknowledged_ago;
+            let ago = member.since_last_ack;
             let ago = ago.map_or_else(|| "null".to_owned(), |ago| ago.as_millis().to_string());
             format!("\"{id:x}\":{{\"matchIndex\":{matched},\"acknowledgedAgoMs\":{ago}}}")
         });

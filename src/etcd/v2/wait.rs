@@ -54,6 +54,6 @@ pub(super) fn serve(
 ) -> Response<HttpBody> {
     let lines = Lines { watch, stream, is_done: false };
     let response = http_response::stream(StatusCode::OK, lines.boxed_unsync());
-    let response = http_response::long_lived(response);
+    let response = http_response::long_running(response);
     response::with_position(response, cluster_id, position)
 }

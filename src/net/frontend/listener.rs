@@ -21,7 +21,7 @@ pub(super) struct BoundListeners {
     /// The bound TCP address, or `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     /// Cleanup guard for a Unix socket.
-    pub file: Option<UnixSocketGuard>,
+    pub guard: Option<UnixSocketGuard>,
     pub listeners: Vec<socket::StdListener>,
 }
 
@@ -57,16 +57,16 @@ fn bind_tcp(address: SocketAddr, count: usize, shared: bool) -> io::Result<Bound
     for _ in 1..count {
         listeners.push(socket::StdListener::Tcp(listen(address, shared)?));
     }
-    Ok(BoundListeners { address: Some(address), file: None, listeners })
+    Ok(BoundListeners { address: Some(address), guard: None, listeners })
 }
 
 fn bind_unix(path: &Path, count: usize) -> io::Result<BoundListeners> {
-    let (first, file) = listen_unix(path)?;
+    let (first, guard) = listen_unix(path)?;
     let mut listeners = vec![socket::StdListener::Unix(first)];
     for _ in 1..count {
         listeners.push(listeners[0].try_clone()?);
     }
-    Ok(BoundListeners { address: None, file: Some(file), listeners })
+    Ok(BoundListeners { address: None, guard: Some(guard), listeners })
 }
 
 /// Binds a non-blocking listener. `shared` sets `SO_REUSEPORT`.

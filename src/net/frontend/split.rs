@@ -11,7 +11,7 @@ use hyper::{Request, Response, StatusCode};
 
 use super::{Handlers, Protocols};
 use crate::net::transport::{
-    connection::{BufferAccount, Drain, Environment, Http1Limits},
+    connection::{BufferUsage, Drain, Environment, Http1Limits},
     h2::Limits,
     service::{CallContext, HttpBody, HttpHandler, NoServices, Services},
 };
@@ -28,7 +28,7 @@ impl Environments {
     pub(super) fn new(handlers: Handlers, limits: Limits, http1: &Http1Limits) -> Self {
         let limits = Rc::new(limits);
         let drain = Rc::new(Drain::default());
-        let buffered = Rc::new(BufferAccount::default());
+        let buffered = Rc::new(BufferUsage::default());
         let environment = |services: Rc<dyn Services>, http: Rc<dyn HttpHandler>| {
             Rc::new(Environment {
                 services,

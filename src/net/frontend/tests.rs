@@ -107,9 +107,10 @@ fn serves_all_addresses() {
 fn port_in_use_fails_with_hint() {
     let other = loopback().bind().unwrap();
     let bound_address = other.addresses()[0];
-    for distribution in
-        [Distribution::Shared, Distribution::Acceptor { home: None, home_connections_max: 0 }]
-    {
+    for distribution in [
+        Distribution::Shared,
+        Distribution::Acceptor { preferred: None, preferred_connections_max: 0 },
+    ] {
         let frontend = Frontend { listen: vec![bound_address.into()], distribution, ..loopback() };
         let Err(error) = frontend.bind() else { panic!("bound {bound_address} twice") };
         let text = error.to_string();
@@ -122,10 +123,10 @@ fn port_in_use_fails_with_hint() {
 }
 
 #[test]
-fn acceptor_fills_home_thread_then_balances() {
+fn acceptor_fills_preferred_thread_then_balances() {
     // Stands in for the consensus thread.
     let (sender, mut tasks) = mpsc::channel::<LocalTask>(1);
-    let home = thread::Builder::new().name("home".to_owned()).spawn(move || {
+    let preferred = thread::Builder::new().name("preferred".to_owned()).spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         tokio::task::LocalSet::new().block_on(&runtime, async {
             let mut running = Vec::new();
@@ -137,24 +138,25 @@ fn acceptor_fills_home_thread_then_balances() {
             }
         });
     });
-    let executor: HomeExecutor = Arc::new(move |task| sender.try_send(task).ok().unwrap());
-    let distribution = Distribution::Acceptor { home: Some(executor), home_connections_max: 2 };
+    let spawner: LocalSpawner = Arc::new(move |task| sender.try_send(task).ok().unwrap());
+    let distribution =
+        Distribution::Acceptor { preferred: Some(spawner), preferred_connections_max: 2 };
     let handle = Frontend { distribution, ..loopback() }.bind().unwrap().run(factory()).unwrap();
     let address = handle.addresses()[0];
     let mut clients: Vec<_> = (0..8).map(|_| Client::connect(address)).collect();
     let mut names: Vec<_> = clients.iter_mut().map(|client| client.get("/")).collect();
     names[2..].sort();
     let workers = ["tripod-front-0", "tripod-front-1"];
-    let want = [["home"; 2].as_slice(), &[workers[0]; 3], &[workers[1]; 3]].concat();
+    let want = [["preferred"; 2].as_slice(), &[workers[0]; 3], &[workers[1]; 3]].concat();
     assert_eq!(names, want);
-    // A freed slot on the home thread is reused.
+    // A freed slot on the preferred thread is reused.
     drop(clients.swap_remove(0));
     let deadline = Instant::now() + Duration::from_secs(10);
-    while Client::connect(address).get("/") != "home" {
-        assert!(Instant::now() < deadline, "home thread slot was not reused");
+    while Client::connect(address).get("/") != "preferred" {
+        assert!(Instant::now() < deadline, "slot on the preferred thread was not reused");
     }
     handle.join().unwrap();
-    home.unwrap().join().unwrap();
+    preferred.unwrap().join().unwrap();
 }
 
 #[test]

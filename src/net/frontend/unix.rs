@@ -53,9 +53,9 @@ pub(crate) fn listen_unix(path: &Path) -> io::Result<(UnixListener, UnixSocketGu
         Err(_) => {}
     }
     let listener = UnixListener::bind(path)?;
-    let file = UnixSocketGuard { path: path.to_owned(), file_id: file_id(path)? };
+    let guard = UnixSocketGuard { path: path.to_owned(), file_id: file_id(path)? };
     listener.set_nonblocking(true)?;
-    Ok((listener, file))
+    Ok((listener, guard))
 }
 
 /// Returns whether the socket has no listener. Only `ECONNREFUSED` proves this: a permission error,
@@ -99,13 +99,13 @@ mod tests {
     fn replaces_only_stale_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("member.sock");
-        let (first, file) = listen_unix(&path).unwrap();
+        let (first, guard) = listen_unix(&path).unwrap();
         assert_eq!(bind_error(&path), io::ErrorKind::AddrInUse);
         // Simulate a killed process, which leaves its socket behind.
-        std::mem::forget(file);
+        std::mem::forget(guard);
         drop(first);
-        let (listener, file) = listen_unix(&path).unwrap();
-        drop((listener, file));
+        let (listener, guard) = listen_unix(&path).unwrap();
+        drop((listener, guard));
         assert!(!path.exists(), "socket should be removed on drop");
 
         let _other = UnixDatagram::bind(&path).unwrap();
@@ -135,10 +135,10 @@ mod tests {
     fn drop_keeps_replaced_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("member.sock");
-        let (_listener, file) = listen_unix(&path).unwrap();
+        let (_listener, guard) = listen_unix(&path).unwrap();
         fs::rename(&path, dir.path().join("moved")).unwrap();
         fs::write(&path, "data").unwrap();
-        drop(file);
+        drop(guard);
         assert!(path.exists());
     }
 }

@@ -94,8 +94,8 @@ pub(super) struct Target {
 /// Accepts connections and dispatches them to workers.
 pub(super) struct Acceptor {
     pub listeners: Vec<Listener>,
-    pub home: Option<Target>,
-    pub home_connections_max: usize,
+    pub preferred: Option<Target>,
+    pub preferred_connections_max: usize,
     pub targets: Vec<Target>,
     pub admission: Arc<Admission>,
     pub shutdown: watch::Receiver<bool>,
@@ -134,15 +134,15 @@ impl Acceptor {
         }
     }
 
-    /// Picks the home thread while it has capacity, otherwise the least loaded worker. TLS
-    /// connections skip the home thread because handshakes are CPU-intensive.
+    /// Picks the preferred thread while it has capacity, otherwise the least loaded worker. TLS
+    /// connections skip the preferred thread because handshakes are CPU-intensive.
     fn choose(&self, options: &ListenerOptions) -> &Target {
         let active = |target: &&Target| target.active.load(Ordering::Relaxed);
-        let home = self
-            .home
-            .as_ref()
-            .filter(|home| options.tls.is_none() && active(home) < self.home_connections_max);
-        home.or_else(|| self.targets.iter().min_by_key(active))
+        let preferred = self.preferred.as_ref().filter(|preferred| {
+            options.tls.is_none() && active(preferred) < self.preferred_connections_max
+        });
+        preferred
+            .or_else(|| self.targets.iter().min_by_key(active))
             .expect("the frontend has at least one worker")
     }
 }

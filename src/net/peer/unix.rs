@@ -23,7 +23,7 @@ pub(super) async fn accept(
     node: RaftNode,
     listener: StdListener,
     path: String,
-    _file: UnixSocketGuard,
+    _guard: UnixSocketGuard,
 ) {
     let listener = match UnixListener::from_std(listener) {
         Ok(listener) => listener,

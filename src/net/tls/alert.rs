@@ -59,11 +59,11 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for ClientStream<IO> {
 pub(super) fn translate(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
     let Some(rustls::Error::AlertReceived(alert)) = tls else { return error };
-    io::Error::new(error.kind(), format!("remote error: tls: {}", text(*alert)))
+    io::Error::new(error.kind(), format!("remote error: tls: {}", alert_text(*alert)))
 }
 
 /// Source: `alertText` in Go's `crypto/tls/alert.go`.
-fn text(alert: Alert) -> String {
+fn alert_text(alert: Alert) -> String {
     let text = match alert {
         Alert::HandshakeFailure => "handshake failure",
         Alert::BadCertificate => "bad certificate",

@@ -50,7 +50,7 @@ impl CertInfo {
             for name in &names.value.general_names {
                 match name {
                     GeneralName::DNSName(name) => dns.push((*name).to_owned()),
-                    GeneralName::IPAddress(bytes) => ips.extend(address(bytes)),
+                    GeneralName::IPAddress(bytes) => ips.extend(parse_ip(bytes)),
                     _ => {}
                 }
             }
@@ -84,7 +84,7 @@ impl CertInfo {
     /// Returns whether an IP or DNS SAN matches `host`. A leading `*` matches exactly one label.
     /// The common name is used only if there are no SANs.
     #[must_use]
-    pub fn has_host(&self, host: &str) -> bool {
+    pub fn matches_host(&self, host: &str) -> bool {
         if let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
             return self.ips.contains(&ip) || (self.has_no_sans() && self.is_common_name(host));
         }
@@ -101,7 +101,7 @@ impl CertInfo {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         return Some(v4.into());
     }
@@ -176,7 +176,7 @@ mod tests {
             ("empty host", cert_info("", &[""], &[]), "", false),
         ];
         for (name, info, host, want) in cases {
-            assert_eq!(info.has_host(host) && !host.is_empty(), want, "{name}");
+            assert_eq!(info.matches_host(host) && !host.is_empty(), want, "{name}");
         }
     }
 

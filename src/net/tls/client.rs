@@ -15,7 +15,7 @@ use super::{
     Error, Settings, alert, files,
     reload::{RELOAD_INTERVAL, Reloadable},
     suites,
-    verify::{Pinned, ServerPolicy},
+    verify::{PinnedCerts, ServerPolicy},
 };
 
 /// How server certificates are verified.
@@ -102,8 +102,8 @@ fn load_config(settings: &Settings, trust: &Trust) -> Result<Arc<ClientConfig>, 
     let policy_for =
         |roots, pinned| ServerPolicy::signed_by(roots, pinned, settings, Arc::clone(&provider));
     let policy = match trust {
-        Trust::File(path) => policy_for(files::root_store(path)?, Pinned::read(path)?)?,
-        Trust::System => policy_for(files::system_root_store()?, Pinned::default())?,
+        Trust::File(path) => policy_for(files::root_store(path)?, PinnedCerts::read(path)?)?,
+        Trust::System => policy_for(files::system_root_store()?, PinnedCerts::default())?,
         Trust::Insecure => ServerPolicy::insecure(Arc::clone(&provider)),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -15,15 +15,15 @@ use x509_parser::{
 
 use super::{Error, files};
 
-/// Serial numbers that are revoked.
+/// The serial numbers listed in a CRL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Revoked {
+pub(super) struct RevokedSerials {
     serials: HashSet<Vec<u8>>,
     /// The earliest `nextUpdate` of the CRLs, in Unix seconds.
     pub(super) next_update: Option<i64>,
 }
 
-impl Revoked {
+impl RevokedSerials {
     /// Reads a file with any number of PEM CRLs or a single DER CRL.
     pub(super) fn read(path: &Path) -> Result<Self, Error> {
         Self::parse(&files::read(path)?).ok_or_else(|| Error::File {
@@ -47,7 +47,7 @@ impl Revoked {
                 return None;
             }
             for entry in list.iter_revoked_certificates() {
-                revoked.serials.insert(canonical(entry.raw_serial()));
+                revoked.serials.insert(normalize_serial(entry.raw_serial()));
             }
             let next = list.next_update().map(|time| time.timestamp());
             revoked.next_update = match (revoked.next_update, next) {
@@ -63,8 +63,9 @@ impl Revoked {
         if self.serials.is_empty() {
             return false;
         }
-        X509Certificate::from_der(certificate)
-            .map_or(true, |(_, parsed)| self.serials.contains(&canonical(parsed.raw_serial())))
+        X509Certificate::from_der(certificate).map_or(true, |(_, parsed)| {
+            self.serials.contains(&normalize_serial(parsed.raw_serial()))
+        })
     }
 }
 
@@ -75,11 +76,11 @@ impl Revoked {
 /// malformed one.
 pub fn revoked_serials(path: &Path) -> Result<BTreeSet<String>, Error> {
     let hex = |serial: &Vec<u8>| serial.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Revoked::read(path)?.serials.iter().map(hex).collect())
+    Ok(RevokedSerials::read(path)?.serials.iter().map(hex).collect())
 }
 
 /// Strips the leading zero bytes that DER adds to keep a serial number positive.
-fn canonical(serial: &[u8]) -> Vec<u8> {
+fn normalize_serial(serial: &[u8]) -> Vec<u8> {
     let first = serial.iter().position(|byte| *byte != 0).unwrap_or(serial.len());
     serial.get(first..).unwrap_or_default().to_vec()
 }
@@ -91,13 +92,13 @@ mod tests {
     #[test]
     fn rejects_malformed_crl() {
         for bytes in [&b""[..], b"x", b"-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"] {
-            assert_eq!(Revoked::parse(bytes), None, "{bytes:?}");
+            assert_eq!(RevokedSerials::parse(bytes), None, "{bytes:?}");
         }
     }
 
     #[test]
     fn serial_numbers_compare_without_leading_zeros() {
-        assert_eq!(canonical(&[0, 0, 5, 0]), [5, 0]);
-        assert_eq!(canonical(&[0]), [0_u8; 0]);
+        assert_eq!(normalize_serial(&[0, 0, 5, 0]), [5, 0]);
+        assert_eq!(normalize_serial(&[0]), [0_u8; 0]);
     }
 }

@@ -17,9 +17,7 @@ use time::OffsetDateTime;
 
 use super::{Error, files};
 
-/// Mode of key files.
 const KEY_MODE: u32 = 0o600;
-/// Mode of certificate files.
 const CERT_MODE: u32 = 0o644;
 /// Certificates are backdated by this much to tolerate clock skew.
 const BACKDATE_S: i64 = 300;
@@ -282,7 +280,7 @@ mod tests {
         let first = fs::read(&cert).unwrap();
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, KEY_MODE);
         let info = crate::net::tls::read_cert_info(&cert).unwrap().remove(0);
-        assert!(info.has_host("127.0.0.1") && info.has_host("localhost"));
+        assert!(info.matches_host("127.0.0.1") && info.matches_host("localhost"));
         assert_eq!(info.not_after, 1_000_000 + YEAR_S);
         self_signed(&dir, &hosts, 1, 2_000_000).unwrap();
         assert_eq!(fs::read(&cert).unwrap(), first);
@@ -311,7 +309,7 @@ mod tests {
         let info = crate::net::tls::read_cert_info(&file).unwrap().remove(0);
         assert!(!info.is_ca && !info.client_auth && info.dns == ["m1"]);
         let crl = ca.revoke(std::slice::from_ref(&info.serial), 0, 100).unwrap();
-        let revoked = crate::net::tls::crl::Revoked::parse(crl.as_bytes()).unwrap();
+        let revoked = crate::net::tls::crl::RevokedSerials::parse(crl.as_bytes()).unwrap();
         assert_eq!(revoked.next_update, Some(100));
         let leaf = files::certificates(&file).unwrap().remove(0);
         let ca = files::certificates(&cert).unwrap().remove(0);

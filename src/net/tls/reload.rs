@@ -103,7 +103,7 @@ impl<T> Reloadable<T> {
                 state.last_error = None;
             }
             Err(error) => {
-                let message = error.with_causes();
+                let message = error.display_chain();
                 if state.last_error.as_ref() != Some(&message) {
                     tracing::error!(
                         reason = message,

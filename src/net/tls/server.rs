@@ -53,7 +53,7 @@ pub enum HandshakeError {
     Failed(#[source] io::Error),
     /// The certificate of a resumed session is no longer valid.
     #[error("the certificate of a resumed session is no longer accepted: {0}")]
-    NoLongerAccepted(#[source] rustls::Error),
+    ResumptionRejected(#[source] rustls::Error),
 }
 
 /// etcd's message for a certificate whose name is not in the allowlists.
@@ -196,7 +196,7 @@ impl Acceptor {
         if connection.handshake_kind() == Some(HandshakeKind::Resumed) {
             policy
                 .check(leaf, intermediates, UnixTime::now())
-                .map_err(HandshakeError::NoLongerAccepted)?;
+                .map_err(HandshakeError::ResumptionRejected)?;
         }
         let client = Some(CertInfo::parse(leaf).ok_or_else(no_certificate)?);
         Ok(Handshake { stream, client })

@@ -19,14 +19,14 @@ use rustls::{
     },
 };
 
-use super::{CertInfo, Error, Settings, crl::Revoked, files, x509_v1};
+use super::{CertInfo, Error, Settings, crl::RevokedSerials, files, x509_v1};
 
 /// Loads the CRL, if one is configured. An expired CRL still applies.
-fn load_crl(file: &Path) -> Result<Revoked, Error> {
+fn load_crl(file: &Path) -> Result<RevokedSerials, Error> {
     if file.as_os_str().is_empty() {
-        return Ok(Revoked::default());
+        return Ok(RevokedSerials::default());
     }
-    let revoked = Revoked::read(file)?;
+    let revoked = RevokedSerials::read(file)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let expired =
         revoked.next_update.is_some_and(|next| u64::try_from(next).unwrap_or(0) < now.as_secs());
@@ -37,7 +37,7 @@ fn load_crl(file: &Path) -> Result<Revoked, Error> {
 }
 
 fn check_revoked(
-    revoked: &Revoked,
+    revoked: &RevokedSerials,
     end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
 ) -> Result<(), TlsError> {
@@ -51,9 +51,9 @@ fn check_revoked(
 /// The certificates of the trust file, which are also accepted as leaves. One self-signed
 /// certificate often serves as CA, server and client, but webpki rejects a CA used as a leaf.
 #[derive(Debug, Default)]
-pub(super) struct Pinned(Vec<CertificateDer<'static>>);
+pub(super) struct PinnedCerts(Vec<CertificateDer<'static>>);
 
-impl Pinned {
+impl PinnedCerts {
     pub(super) fn read(file: &Path) -> Result<Self, Error> {
         files::certificates(file).map(Self)
     }
@@ -77,7 +77,7 @@ impl Pinned {
         now: UnixTime,
     ) -> bool {
         let is_valid_for_host = |info: CertInfo| {
-            (info.server_auth || !info.has_extended_key_usage) && info.has_host(&host.to_str())
+            (info.server_auth || !info.has_extended_key_usage) && info.matches_host(&host.to_str())
         };
         self.find(presented, now).is_some_and(is_valid_for_host)
     }
@@ -88,9 +88,9 @@ impl Pinned {
 pub(super) struct ClientPolicy {
     /// `None` if the trust file contains only leaf certificates.
     ca_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    pinned: Pinned,
+    pinned: PinnedCerts,
     algorithms: WebPkiSupportedAlgorithms,
-    revoked: Revoked,
+    revoked: RevokedSerials,
     allowed_cn: Vec<String>,
     allowed_hostname: Vec<String>,
     is_optional: bool,
@@ -103,17 +103,17 @@ impl ClientPolicy {
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, Error> {
         let algorithms = provider.signature_verification_algorithms;
-        let file = |error: VerifierBuilderError| Error::File {
+        let file_error = |error: VerifierBuilderError| Error::File {
             path: settings.trusted_ca_file.clone(),
             reason: error.to_string(),
         };
         let has_ca = !roots.is_empty();
         let build =
             || WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let ca_verifier = has_ca.then(build).transpose().map_err(file)?;
+        let ca_verifier = has_ca.then(build).transpose().map_err(file_error)?;
         Ok(Self {
             ca_verifier,
-            pinned: Pinned::read(&settings.trusted_ca_file)?,
+            pinned: PinnedCerts::read(&settings.trusted_ca_file)?,
             algorithms,
             revoked: load_crl(&settings.crl_file)?,
             allowed_cn: settings.allowed_cn.clone(),
@@ -156,7 +156,7 @@ impl ClientPolicy {
         }
         let Some(info) = CertInfo::parse(end_entity) else { return false };
         let has_name = info.common_name.as_ref().is_some_and(|cn| self.allowed_cn.contains(cn));
-        has_name || self.allowed_hostname.iter().any(|host| info.has_host(host))
+        has_name || self.allowed_hostname.iter().any(|host| info.matches_host(host))
     }
 }
 
@@ -214,8 +214,8 @@ pub(super) struct ServerPolicy {
     skip_verify: bool,
     /// `None` if only leaf certificates are trusted.
     ca_verifier: Option<Arc<WebPkiServerVerifier>>,
-    pinned: Pinned,
-    revoked: Revoked,
+    pinned: PinnedCerts,
+    revoked: RevokedSerials,
     provider: Arc<CryptoProvider>,
 }
 
@@ -223,7 +223,7 @@ impl ServerPolicy {
     /// Accepts certificates for the dialed host that chain to `roots` or are `pinned`.
     pub(super) fn signed_by(
         roots: RootCertStore,
-        pinned: Pinned,
+        pinned: PinnedCerts,
         settings: &Settings,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, Error> {
@@ -242,7 +242,7 @@ impl ServerPolicy {
 
     /// Accepts any certificate, which prevents eavesdropping but not impersonation.
     pub(super) fn insecure(provider: Arc<CryptoProvider>) -> Self {
-        let (pinned, revoked) = (Pinned::default(), Revoked::default());
+        let (pinned, revoked) = (PinnedCerts::default(), RevokedSerials::default());
         Self { skip_verify: true, ca_verifier: None, pinned, revoked, provider }
     }
 }

@@ -77,7 +77,7 @@ pub struct Environment {
     /// The graceful shutdown signal.
     pub drain: Rc<Drain>,
     /// Bytes buffered by this thread's HTTP/2 connections.
-    pub buffered: Rc<BufferAccount>,
+    pub buffered: Rc<BufferUsage>,
 }
 
 /// Bytes buffered on behalf of clients.
@@ -91,9 +91,9 @@ pub(crate) struct BufferedBytes {
 
 /// Total bytes buffered by all connections on a thread.
 #[derive(Debug, Default)]
-pub struct BufferAccount(Cell<BufferedBytes>);
+pub struct BufferUsage(Cell<BufferedBytes>);
 
-impl BufferAccount {
+impl BufferUsage {
     pub(crate) fn get(&self) -> BufferedBytes {
         self.0.get()
     }
@@ -135,10 +135,10 @@ impl Drain {
         self: &Rc<Self>,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let (mut ticket, mut work) = (self.ticket(), std::pin::pin!(work));
+        let (mut signal, mut work) = (self.subscribe(), std::pin::pin!(work));
         std::future::poll_fn(|context| {
-            ticket.register(context.waker());
-            if ticket.is_draining() {
+            signal.register(context.waker());
+            if signal.is_draining() {
                 return Poll::Ready(None);
             }
             work.as_mut().poll(context).map(Some)
@@ -146,18 +146,18 @@ impl Drain {
         .await
     }
 
-    pub(crate) fn ticket(self: &Rc<Self>) -> DrainTicket {
-        DrainTicket { drain: Rc::clone(self), index: None }
+    pub(crate) fn subscribe(self: &Rc<Self>) -> DrainSignal {
+        DrainSignal { drain: Rc::clone(self), index: None }
     }
 }
 
 /// A connection's waker registration with a [`Drain`].
-pub(crate) struct DrainTicket {
+pub(crate) struct DrainSignal {
     drain: Rc<Drain>,
     index: Option<usize>,
 }
 
-impl DrainTicket {
+impl DrainSignal {
     pub(crate) fn is_draining(&self) -> bool {
         self.drain.draining.get()
     }
@@ -188,7 +188,7 @@ impl DrainTicket {
     }
 }
 
-impl Drop for DrainTicket {
+impl Drop for DrainSignal {
     fn drop(&mut self) {
         if let Some(index) = self.index {
             if let Some(slot) = self.drain.wakers.borrow_mut().get_mut(index) {

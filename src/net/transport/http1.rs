@@ -99,11 +99,11 @@ pub(super) async fn serve(
         .max_buf_size(limits.header_bytes_max)
         .max_headers(limits.headers_max)
         .serve_connection(TokioIo::new(io), service);
-    let mut drain_watch = environment.drain.ticket();
+    let mut drain_signal = environment.drain.subscribe();
     let (mut deadline, mut is_shutting_down) = (None, false);
     let done = std::future::poll_fn(|context| {
-        drain_watch.register(context.waker());
-        let is_draining = drain_watch.is_draining();
+        drain_signal.register(context.waker());
+        let is_draining = drain_signal.is_draining();
         if is_draining {
             let sleep = || Box::pin(tokio::time::sleep(environment.limits.drain_timeout));
             if deadline.get_or_insert_with(sleep).as_mut().poll(context).is_ready() {
@@ -124,8 +124,8 @@ pub(super) async fn serve(
     })
     .await;
     let Some(is_ok) = done else { return };
-    let is_draining = drain_watch.is_draining();
-    drop(drain_watch);
+    let is_draining = drain_signal.is_draining();
+    drop(drain_signal);
     let http1::Parts { io, read_buf, .. } = connection.into_parts();
     let mut io = io.into_inner();
     match upgrade_slot.take().filter(|_| is_ok) {
@@ -134,9 +134,9 @@ pub(super) async fn serve(
             // Boxed so that ordinary connections do not pay for the WebSocket state.
             Box::pin(websocket::serve(Box::new(io), read_buf, *pending, &environment)).await;
         }
-        Some(NextProtocol::Other { handler, is_long_lived }) => {
+        Some(NextProtocol::Other { handler, is_long_running }) => {
             io.upgrade(read_buf);
-            Box::pin(serve_upgraded(Box::new(io), handler, is_long_lived, &environment)).await;
+            Box::pin(serve_upgraded(Box::new(io), handler, is_long_running, &environment)).await;
         }
         None if is_draining => {
             let _ = tokio::time::timeout(environment.limits.drain_timeout, io.shutdown()).await;
@@ -150,12 +150,12 @@ pub(super) async fn serve(
 async fn serve_upgraded(
     io: Box<dyn Duplex>,
     handler: UpgradeHandler,
-    is_long_lived: bool,
+    is_long_running: bool,
     environment: &Environment,
 ) {
     let drain_expired = async {
-        environment.drain.ticket().wait().await;
-        if !is_long_lived {
+        environment.drain.subscribe().wait().await;
+        if !is_long_running {
             tokio::time::sleep(environment.limits.drain_timeout).await;
         }
     };
@@ -168,7 +168,7 @@ async fn serve_upgraded(
 /// The protocol that a connection is upgraded to.
 enum NextProtocol {
     Websocket(Box<PendingWebsocket>),
-    Other { handler: UpgradeHandler, is_long_lived: bool },
+    Other { handler: UpgradeHandler, is_long_running: bool },
 }
 
 /// Passes an accepted upgrade from the response future to the connection task.
@@ -215,8 +215,8 @@ impl Future for ResponseFuture {
         {
             let websocket = websocket.and_then(|pending| pending.accept(&response));
             let websocket = websocket.map(|pending| NextProtocol::Websocket(Box::new(pending)));
-            let is_long_lived = response.extensions().get::<LongRunning>().is_some();
-            let other = |handler| NextProtocol::Other { handler, is_long_lived };
+            let is_long_running = response.extensions().get::<LongRunning>().is_some();
+            let other = |handler| NextProtocol::Other { handler, is_long_running };
             upgrade_slot.set(websocket.or_else(|| upgrade.take().map(other)));
         }
         let exchange = self.exchange.take();

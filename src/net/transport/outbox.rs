@@ -73,17 +73,17 @@ pub struct OutboxWriter {
     outbox: Arc<Outbox>,
     stream: u32,
     open: AtomicBool,
-    traffic: Option<SharedMessageCounter>,
+    counter: Option<SharedMessageCounter>,
 }
 
 impl OutboxWriter {
-    /// Creates a closed writer that reports accepted messages to `traffic`.
+    /// Creates a closed writer that reports accepted messages to `counter`.
     pub fn new(
         outbox: Arc<Outbox>,
         stream: u32,
-        traffic: Option<SharedMessageCounter>,
+        counter: Option<SharedMessageCounter>,
     ) -> Arc<Self> {
-        Arc::new(Self { outbox, stream, open: AtomicBool::new(false), traffic })
+        Arc::new(Self { outbox, stream, open: AtomicBool::new(false), counter })
     }
 
     /// Sets whether the writer accepts messages.
@@ -104,8 +104,8 @@ impl OutboxWriter {
         }
         let start = pending.bytes.len();
         write(&mut pending.bytes);
-        if let Some(traffic) = &self.traffic {
-            traffic.sent(pending.bytes.len() - start);
+        if let Some(counter) = &self.counter {
+            counter.sent(pending.bytes.len() - start);
         }
         let end = (self.stream, pending.bytes.len());
         pending.ends.push(end);

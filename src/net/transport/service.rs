@@ -268,7 +268,7 @@ pub trait Services: 'static {
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>>;
 
     /// Returns the message counter for a streaming call, if any.
-    fn traffic(&self, _path: &str) -> Option<SharedMessageCounter> {
+    fn message_counter(&self, _path: &str) -> Option<SharedMessageCounter> {
         None
     }
 

@@ -67,10 +67,10 @@ fn corrupt(member: &Member) -> Result<()> {
 
 /// Writes a value directly to a member's state, bypassing Raft.
 fn write(member: &Member, value: &'static str) -> Result<()> {
-    let mut machine = member.client().node().state().write();
-    let mark = machine.last_applied().cloned().context("something was applied")?;
+    let mut state = member.client().node().state().write();
+    let last_applied = state.last_applied().cloned().context("no entry has been applied")?;
     let put = Put { key: "k".into(), value: value.into(), ..Put::default() };
-    machine.apply(mark, vec![Command::Put(put)])?;
+    state.apply(last_applied, vec![Command::Put(put)])?;
     Ok(())
 }
 
@@ -155,9 +155,9 @@ async fn inconsistent_member_fails_to_start() -> Result<()> {
     write(&members[0], "right")?;
     write(&members[1], "right")?;
     corrupt(&members[2])?;
-    // Flush the corrupt value and its mark to the engine.
+    // Flush the corrupt value to the engine.
     members[2].client().defragment().await?;
-    members.pop().context("three")?.shutdown().await;
+    members.pop().context("cluster has no members")?.shutdown().await;
     let restarted = Member::start(configs[2].clone()).await;
     let error = restarted.map(drop).expect_err("data is inconsistent");
     ensure!(error.to_string().contains("found data inconsistency with peers"), "{error}");

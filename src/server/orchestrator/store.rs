@@ -26,12 +26,12 @@ impl StoreClient {
 fn to_store_error(error: &Error) -> StoreError {
     match error {
         Error::Rejected(Rejected::Compacted { .. }) => StoreError::Compacted,
-        Error::Rejected(Rejected::FutureRevision) => StoreError::Future,
+        Error::Rejected(Rejected::FutureRevision) => StoreError::FutureRevision,
         Error::Rejected(Rejected::StaleTerm) => StoreError::StaleTerm,
         Error::TooLarge => StoreError::TooLarge,
         other => {
-            let unknown = matches!(other, Error::Timeout | Error::LeaderLost);
-            StoreError::Unavailable { reason: other.to_string(), outcome_unknown: unknown }
+            let outcome_unknown = matches!(other, Error::Timeout | Error::LeaderLost);
+            StoreError::Unavailable { reason: other.to_string(), outcome_unknown }
         }
     }
 }

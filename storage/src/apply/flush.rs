@@ -16,9 +16,9 @@ use crate::{
     Error, Revision,
     engine::{Engine, WriteBatch},
     etcd::Backup,
-    history::{ALL_DROPPED, Block, BlockBuilder, ChangeRef, DeadSet, History},
+    history::{ALL_DEAD, Block, BlockBuilder, ChangeRef, DeadSet, History},
     keys::{self, rev_key},
-    mvcc::compact::{Step, is_sparse},
+    mvcc::compact::{PruneStep, is_sparse},
     snapshot::{Export, Header},
     types::Rev,
 };
@@ -171,7 +171,7 @@ impl StateMachine {
                 continue;
             }
             let is_empty = info.dead.len() >= info.count as usize;
-            let row = if is_empty { ALL_DROPPED.to_vec() } else { info.dead.encode() };
+            let row = if is_empty { ALL_DEAD.to_vec() } else { info.dead.encode() };
             rows.insert(rev_key(keys::DEAD, first), Some(row));
             self.queue_cleanup(first);
         }
@@ -273,9 +273,9 @@ impl StateMachine {
 
     pub(super) fn prune(&mut self, keys_max: usize) -> bool {
         match self.store.prune_step(&mut self.pruning, keys_max) {
-            Step::Idle => false,
-            Step::More => true,
-            Step::PassDone => {
+            PruneStep::Idle => false,
+            PruneStep::More => true,
+            PruneStep::PassDone => {
                 self.maintenance.pass_is_done = true;
                 self.pruning.is_behind(self.store.compact_revision)
             }

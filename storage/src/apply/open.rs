@@ -49,7 +49,7 @@ impl StateMachine {
         for_each_row(&*engine, keys::LEASE, |key, row| store.leases.load(key, row))?;
         for_each_row(&*engine, keys::ALARM, |key, row| tables.load(key, row))?;
         for_each_row(&*engine, keys::MEMBER, |key, row| tables.load(key, row))?;
-        if let Some(row) = engine.get(keys::REMOTE_ROW)? {
+        if let Some(row) = engine.get(keys::REMOTE_MEMBERS_ROW)? {
             tables.load_remote_members(&row)?;
         }
         let mut auth = Auth::default();

@@ -225,8 +225,8 @@ impl StateMachine {
     /// # Errors
     /// [`Rejected::AuthNotEnabled`], [`Rejected::AuthFailed`] for no such user,
     /// [`Rejected::NoPasswordUser`].
-    pub fn password(&self, user: &str) -> Result<PasswordHash, Rejected> {
-        self.auth.password(user)
+    pub fn password_hash(&self, user: &str) -> Result<PasswordHash, Rejected> {
+        self.auth.password_hash(user)
     }
 
     /// Returns all user names, sorted.
@@ -278,7 +278,7 @@ impl StateMachine {
         self.login_feed.take()
     }
 
-    /// Returns the members outside the home site that acknowledge its writes.
+    /// Returns the members outside the primary site that acknowledge its writes.
     #[must_use]
     pub fn remote_members(&self) -> &[u64] {
         self.tables.remote_members()

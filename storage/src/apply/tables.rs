@@ -64,7 +64,7 @@ impl Tables {
     }
 
     pub(super) fn set_remote_members(&mut self, ids: Vec<u64>) {
-        self.set(keys::REMOTE_ROW.to_vec(), Some(codec::encode(&ids)));
+        self.set(keys::REMOTE_MEMBERS_ROW.to_vec(), Some(codec::encode(&ids)));
         self.remote_members = ids;
     }
 
@@ -78,14 +78,14 @@ impl Tables {
         Ok(())
     }
 
-    pub(super) fn raise(&mut self, member_id: u64, alarm: AlarmKind) {
+    pub(super) fn raise_alarm(&mut self, member_id: u64, alarm: AlarmKind) {
         if self.alarms.insert((member_id, alarm)) {
             self.set(keys::alarm_key(member_id, alarm.number()), Some(Vec::new()));
         }
     }
 
     /// Clears an alarm. Returns false if it was not raised.
-    pub(super) fn clear(&mut self, member_id: u64, alarm: AlarmKind) -> bool {
+    pub(super) fn clear_alarm(&mut self, member_id: u64, alarm: AlarmKind) -> bool {
         let was_raised = self.alarms.remove(&(member_id, alarm));
         if was_raised {
             self.set(keys::alarm_key(member_id, alarm.number()), None);
@@ -93,7 +93,7 @@ impl Tables {
         was_raised
     }
 
-    pub(super) fn is_raised(&self, alarm: AlarmKind) -> bool {
+    pub(super) fn has_alarm(&self, alarm: AlarmKind) -> bool {
         self.alarms.iter().any(|&(_, raised)| raised == alarm)
     }
 
@@ -111,7 +111,7 @@ impl Tables {
             self.members.iter().map(|(&id, member)| (keys::member_key(id), member_row(member))),
         );
         if !self.remote_members.is_empty() {
-            rows.push((keys::REMOTE_ROW.to_vec(), codec::encode(&self.remote_members)));
+            rows.push((keys::REMOTE_MEMBERS_ROW.to_vec(), codec::encode(&self.remote_members)));
         }
         if compact_revision > NEVER_COMPACTED {
             rows.push((keys::COMPACT_ROW.to_vec(), compact_revision.to_le_bytes().to_vec()));

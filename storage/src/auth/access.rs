@@ -156,9 +156,9 @@ impl UserAccess<'_> {
             return Ok(());
         }
         match request {
-            AccessRequest::Command(command) => self.command(command),
+            AccessRequest::Command(command) => self.check_command(command),
             AccessRequest::Range(range) => self.check_read(&range.key, &range.range_end),
-            AccessRequest::Txn(txn) => self.txn(txn),
+            AccessRequest::Txn(txn) => self.check_txn(txn),
             AccessRequest::Watch { key, range_end } => self.check_read(key, range_end),
             AccessRequest::LeaseRenew(id) => self.check_lease_write(*id),
             AccessRequest::LeaseKeys(id) => self.check_lease_read(*id),
@@ -174,11 +174,11 @@ impl UserAccess<'_> {
         }
     }
 
-    fn command(&self, command: &Command) -> Result<(), Rejected> {
+    fn check_command(&self, command: &Command) -> Result<(), Rejected> {
         match command {
-            Command::Put(put) => self.put(put),
-            Command::DeleteRange(delete) => self.delete(delete),
-            Command::Txn(txn) => self.txn(txn),
+            Command::Put(put) => self.check_put(put),
+            Command::DeleteRange(delete) => self.check_delete(delete),
+            Command::Txn(txn) => self.check_txn(txn),
             Command::LeaseGrant { .. } => Ok(()),
             Command::LeaseRevoke { id } => self.check_lease_write(*id),
             _ => Err(Rejected::PermissionDenied),
@@ -186,7 +186,7 @@ impl UserAccess<'_> {
     }
 
     /// Rejects transactions nested deeper than apply allows, which bounds the recursion.
-    fn txn(&self, txn: &Txn) -> Result<(), Rejected> {
+    fn check_txn(&self, txn: &Txn) -> Result<(), Rejected> {
         if txn::depth(txn) > txn::TXN_DEPTH_MAX {
             return Err(Rejected::TooManyOps);
         }
@@ -199,14 +199,14 @@ impl UserAccess<'_> {
         }
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
             TxnOp::Range(range) => self.check_read(&range.key, &range.range_end),
-            TxnOp::Put(put) => self.put(put),
-            TxnOp::DeleteRange(delete) => self.delete(delete),
+            TxnOp::Put(put) => self.check_put(put),
+            TxnOp::DeleteRange(delete) => self.check_delete(delete),
             TxnOp::Txn(child) => self.check_nested_txn(child),
             TxnOp::Empty => Ok(()),
         })
     }
 
-    fn put(&self, put: &Put) -> Result<(), Rejected> {
+    fn check_put(&self, put: &Put) -> Result<(), Rejected> {
         self.check_write(&put.key, b"")?;
         if put.prev_kv {
             self.check_read(&put.key, b"")?;
@@ -215,7 +215,7 @@ impl UserAccess<'_> {
         if put.lease != 0 { self.check_lease_write(put.lease) } else { Ok(()) }
     }
 
-    fn delete(&self, delete: &DeleteRange) -> Result<(), Rejected> {
+    fn check_delete(&self, delete: &DeleteRange) -> Result<(), Rejected> {
         self.check_write(&delete.key, &delete.range_end)?;
         if delete.prev_kv { self.check_read(&delete.key, &delete.range_end) } else { Ok(()) }
     }

@@ -37,7 +37,7 @@ pub struct LoginChanges {
     pub changes: Vec<LoginChange>,
 }
 
-/// Bounded list of changes; an overflow leaves a gap.
+/// A bounded queue of changes. On overflow it drops them and reports a gap.
 #[derive(Debug)]
 pub(crate) struct LoginFeed(LoginChanges);
 

@@ -77,18 +77,15 @@ impl Auth {
         self.roles.keys().cloned().collect()
     }
 
-    /// Returns the roles of a user.
     pub(crate) fn user_roles(&self, name: &str) -> Result<Vec<String>, Rejected> {
         Ok(self.users.get(name).ok_or(Rejected::UserNotFound)?.roles.clone())
     }
 
-    /// Returns the permissions of a role.
     pub(crate) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Rejected> {
         self.roles.get(role).cloned().ok_or(Rejected::RoleNotFound)
     }
 
-    /// Returns the password hash of a user.
-    pub(crate) fn password(&self, name: &str) -> Result<PasswordHash, Rejected> {
+    pub(crate) fn password_hash(&self, name: &str) -> Result<PasswordHash, Rejected> {
         if !self.enabled {
             return Err(Rejected::AuthNotEnabled);
         }
@@ -97,7 +94,7 @@ impl Auth {
     }
 
     /// Applies the change at log index `index`. A rejected change has no effect.
-    pub(crate) fn change(&mut self, change: AuthChange, index: u64) -> Result<Effect, Rejected> {
+    pub(crate) fn apply(&mut self, change: AuthChange, index: u64) -> Result<Effect, Rejected> {
         let mut effect = Effect::default();
         match change {
             AuthChange::Enable => self.enable()?,
@@ -248,7 +245,7 @@ impl Auth {
         self.check_not_root(name)?;
         self.roles.remove(name).ok_or(Rejected::RoleNotFound)?;
         effect.rows.push((keys::role_key(name), None));
-        for user in self.names_with_role(name) {
+        for user in self.users_with_role(name) {
             if let Some(user) = self.users.get_mut(&user) {
                 user.roles.retain(|existing| existing != name);
             }
@@ -285,7 +282,7 @@ impl Auth {
         Ok(())
     }
 
-    fn names_with_role(&self, role: &str) -> Vec<String> {
+    fn users_with_role(&self, role: &str) -> Vec<String> {
         let has_role = |(_, user): &(&String, &User)| user.has_role(role);
         self.users.iter().filter(has_role).map(|(name, _)| name.clone()).collect()
     }
@@ -301,7 +298,7 @@ impl Auth {
     fn update_role(&mut self, name: &str, effect: &mut Effect) {
         let row = self.roles.get(name).map(codec::encode);
         effect.rows.push((keys::role_key(name), row));
-        for user in self.names_with_role(name) {
+        for user in self.users_with_role(name) {
             self.rebuild_spans(&user);
         }
     }
@@ -338,11 +335,12 @@ impl Auth {
     /// # Errors
     /// [`Error::Corrupt`].
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
-        let bad = |detail: String| corrupt("auth row", detail);
-        let malformed = |error: codec::Error| bad(error.to_string());
-        let (&table, name) = key.split_first().ok_or_else(|| bad("empty key".to_owned()))?;
+        let corrupt_row = |detail: String| corrupt("auth row", detail);
+        let malformed = |error: codec::Error| corrupt_row(error.to_string());
+        let (&table, name) =
+            key.split_first().ok_or_else(|| corrupt_row("empty key".to_owned()))?;
         let name = || {
-            let name = std::str::from_utf8(name).map_err(|error| bad(error.to_string()))?;
+            let name = std::str::from_utf8(name).map_err(|error| corrupt_row(error.to_string()))?;
             Ok::<_, Error>(name.to_owned())
         };
         match table {

@@ -220,13 +220,13 @@ fn login_requires_current_auth_revision() {
 fn only_internal_commands_need_no_caller() {
     let mut machine = StateMachine::with_users(&[("u", vec![permission(2, "k", "")])]);
     let put = || Command::Put(Put { key: b("k"), ..Put::default() });
-    let old = user("u", machine.auth_revision() - 1);
+    let stale_caller = user("u", machine.auth_revision() - 1);
     let caller = machine.caller("u");
     let cases = [
         (put(), Err(Rejected::UserEmpty)),
         (as_caller(&Caller::Anonymous, put()), Err(Rejected::UserEmpty)),
         (as_caller(&Caller::InvalidToken, put()), Err(Rejected::InvalidAuthToken)),
-        (as_caller(&old, put()), Err(Rejected::AuthOldRevision)),
+        (as_caller(&stale_caller, put()), Err(Rejected::AuthOldRevision)),
         (as_caller(&user("nobody", u64::MAX), put()), Err(Rejected::PermissionDenied)),
         (as_caller(&caller, put()), Ok(())),
         (as_caller(&caller, as_caller(&Caller::System, put())), Err(Rejected::PermissionDenied)),
@@ -286,7 +286,7 @@ fn lease_access_requires_permission_on_attached_keys() {
     assert!(machine.authorize(&r, &AccessRequest::LeaseList).is_err());
     assert!(
         machine.authorize(&r, &AccessRequest::LeaseKeys(2)).is_ok(),
-        "no such lease, nothing to hide"
+        "a missing lease has no keys to protect"
     );
     assert!(machine.authorize(&all, &AccessRequest::LeaseList).is_ok());
     machine.apply_one(as_caller(&all, Command::LeaseRevoke { id: 1 })).outcome.unwrap();
@@ -369,7 +369,7 @@ fn tables_survive_a_restart_and_a_snapshot() {
         assert_eq!(other.auth_hash(), machine.auth_hash());
         assert_eq!(other.users(), ["root", "u"]);
         assert_eq!(other.role_permissions("r"), machine.role_permissions("r"));
-        assert_eq!(other.password("u"), Ok(PasswordHash::new("hash")));
+        assert_eq!(other.password_hash("u"), Ok(PasswordHash::new("hash")));
         let u = other.caller("u");
         let range = |key: &str| Range { key: b(key), ..Range::default() };
         assert!(

@@ -36,7 +36,6 @@ pub(super) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// Header of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) id: u64,
@@ -73,7 +72,7 @@ pub(super) struct Meta {
     pub(super) freelist: u64,
     /// Pages in the file.
     pub(super) pages: u64,
-    pub(super) transaction: u64,
+    pub(super) txid: u64,
 }
 
 impl Meta {
@@ -93,7 +92,7 @@ impl Meta {
             root: u64_at(body, 16)?,
             freelist: u64_at(body, 32)?,
             pages: u64_at(body, 40)?,
-            transaction: u64_at(body, 48)?,
+            txid: u64_at(body, 48)?,
         })
     }
 
@@ -105,7 +104,7 @@ impl Meta {
         page.extend_from_slice(&VERSION.to_le_bytes());
         page.extend_from_slice(&u32::try_from(self.page_bytes).unwrap_or_default().to_le_bytes());
         page.extend_from_slice(&0_u32.to_le_bytes());
-        for number in [self.root, 0, self.freelist, self.pages, self.transaction] {
+        for number in [self.root, 0, self.freelist, self.pages, self.txid] {
             page.extend_from_slice(&number.to_le_bytes());
         }
         let checksum = fnv1a(&page[HEADER_BYTES..]);

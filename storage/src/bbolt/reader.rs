@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 32;
 
 /// Maximum size of a page including overflow. A page overflows by one value, and etcd accepts no
 /// request this large.
-const RUN_BYTES_MAX: u64 = 1 << 30;
+const OVERFLOW_PAGE_BYTES_MAX: u64 = 1 << 30;
 
 /// A random-access source of bytes.
 pub trait Source {
@@ -124,7 +124,7 @@ impl<S: Source> Reader<S> {
     /// Opens a database and checks its meta pages.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the source is unreadable, truncated or has no valid meta page.
     pub fn open(source: S) -> Result<Self, Error> {
         let len = source.len()?;
         let meta_at = |offset: u64| -> Result<Option<Meta>, Error> {
@@ -141,7 +141,7 @@ impl<S: Source> Reader<S> {
         while page_bytes <= PAGE_BYTES_MAX {
             if let Some(meta) = meta_at(page_bytes as u64)?
                 && meta.page_bytes == page_bytes
-                && newest.is_none_or(|newest| meta.transaction > newest.transaction)
+                && newest.is_none_or(|newest| meta.txid > newest.txid)
             {
                 newest = Some(meta);
             }
@@ -310,14 +310,14 @@ impl<S: Source> Reader<S> {
         if header.id != id {
             return Err(corrupt("page ID mismatch"));
         }
-        let run = u64::from(header.overflow) + 1;
-        if run > self.meta.pages - id {
+        let page_count = u64::from(header.overflow) + 1;
+        if page_count > self.meta.pages - id {
             return Err(corrupt("overflow extends past the end of the file"));
         }
-        let remaining = self.budget.get().checked_sub(run);
+        let remaining = self.budget.get().checked_sub(page_count);
         self.budget.set(remaining.ok_or_else(|| corrupt("a page is referenced more than once"))?);
-        let len = run * self.meta.page_bytes as u64;
-        if len > RUN_BYTES_MAX {
+        let len = page_count * self.meta.page_bytes as u64;
+        if len > OVERFLOW_PAGE_BYTES_MAX {
             return Err(corrupt("page is too large"));
         }
         let mut bytes = vec![0; usize::try_from(len).map_err(|_| corrupt("page is too large"))?];

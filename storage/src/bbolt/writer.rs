@@ -22,7 +22,7 @@ const ELEMENTS_MAX: usize = 0xFFF0;
 const KEY_BYTES_MAX: usize = 32 << 10;
 /// The two meta pages and the freelist come first.
 const FREELIST_PAGE: u64 = 2;
-const FIRST_FREE: u64 = 3;
+const FIRST_DATA_PAGE: u64 = 3;
 /// Number of children reserved for the last page of a level, because bbolt cannot delete from a
 /// branch page with a single child.
 const CHILDREN_MIN: usize = 2;
@@ -84,7 +84,7 @@ impl<W: Write + Seek> Writer<W> {
         let mut page = freelist.encode().to_vec();
         page.resize(PAGE_BYTES, 0);
         out.write_all(&page)?;
-        Ok(Self { out, next_page: FIRST_FREE, bucket: None, roots: Vec::new() })
+        Ok(Self { out, next_page: FIRST_DATA_PAGE, bucket: None, roots: Vec::new() })
     }
 
     /// Starts a bucket. Names must be ascending.
@@ -144,11 +144,11 @@ impl<W: Write + Seek> Writer<W> {
             root,
             freelist: FREELIST_PAGE,
             pages: self.next_page,
-            transaction: 1,
+            txid: 1,
         };
         self.out.seek(SeekFrom::Start(0))?;
         self.out.write_all(&meta.encode(0))?;
-        self.out.write_all(&Meta { transaction: 0, ..meta }.encode(1))?;
+        self.out.write_all(&Meta { txid: 0, ..meta }.encode(1))?;
         self.out.flush()?;
         Ok((self.out, self.next_page * PAGE_BYTES as u64))
     }

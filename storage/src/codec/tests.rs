@@ -25,7 +25,7 @@ fn rejects_invalid_input() {
         ("empty", &[], "empty record"),
         ("other format", &[9, 0], "unknown record format 9, this version reads 1"),
         ("truncated", &[1, 5, b'a'], "malformed record: unexpected end of input"),
-        ("left over", &[1, 1, b'a', 7, 7], "2 trailing bytes after record"),
+        ("trailing bytes", &[1, 1, b'a', 7, 7], "2 trailing bytes after record"),
         ("not UTF-8", &[1, 1, 0xff], "malformed record: "),
         ("huge length", &[1, 253, 255, 255, 255, 255, 255, 255, 255, 127], "malformed record: "),
     ];

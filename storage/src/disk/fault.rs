@@ -32,7 +32,7 @@ pub struct FaultDisk {
 
 #[derive(Debug)]
 struct State {
-    random: u64,
+    rng_state: u64,
     faults: Faults,
     powered: bool,
     /// Incremented on power loss or process kill to invalidate open handles.
@@ -56,17 +56,17 @@ struct Inode {
 
 #[derive(Debug)]
 enum DirOp {
-    Set(String, u64),
-    Move(String, String),
+    Create(String, u64),
+    Rename(String, String),
     Remove(String),
 }
 
 fn apply(change: DirOp, names: &mut BTreeMap<String, u64>) {
     match change {
-        DirOp::Set(name, inode) => {
+        DirOp::Create(name, inode) => {
             names.insert(name, inode);
         }
-        DirOp::Move(from, to) => {
+        DirOp::Rename(from, to) => {
             if let Some(inode) = names.remove(&from) {
                 names.insert(to, inode);
             }
@@ -84,8 +84,8 @@ fn eio() -> io::Error {
 impl State {
     /// `SplitMix64`.
     fn random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.random;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.rng_state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
@@ -127,8 +127,8 @@ impl State {
             return Err(io::ErrorKind::NotFound.into());
         }
         let copy = match &change {
-            DirOp::Set(name, inode) => DirOp::Set(name.clone(), *inode),
-            DirOp::Move(from, to) => DirOp::Move(from.clone(), to.clone()),
+            DirOp::Create(name, inode) => DirOp::Create(name.clone(), *inode),
+            DirOp::Rename(from, to) => DirOp::Rename(from.clone(), to.clone()),
             DirOp::Remove(name) => DirOp::Remove(name.clone()),
         };
         apply(change, &mut self.names);
@@ -196,7 +196,7 @@ impl FaultDisk {
     /// Creates an empty disk. `seed` determines which unsynced writes survive a power loss.
     pub fn new(seed: u64) -> Self {
         let state = State {
-            random: seed,
+            rng_state: seed,
             faults: Faults::default(),
             powered: true,
             epoch: 0,
@@ -268,12 +268,12 @@ impl FaultDisk {
 }
 
 #[derive(Debug)]
-struct HeldLock {
+struct FaultLock {
     disk: FaultDisk,
     epoch: u64,
 }
-impl DiskLock for HeldLock {}
-impl Drop for HeldLock {
+impl DiskLock for FaultLock {}
+impl Drop for FaultLock {
     fn drop(&mut self) {
         let mut state = self.disk.state();
         if state.epoch == self.epoch {
@@ -302,14 +302,14 @@ impl Disk for FaultDisk {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let inode = state.next_inode;
-        state.apply_dir_op(DirOp::Set(name.to_owned(), inode), None)?;
+        state.apply_dir_op(DirOp::Create(name.to_owned(), inode), None)?;
         state.next_inode += 1;
         state.files.insert(inode, Inode::default());
         Ok(self.handle(inode, state.epoch))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.state().apply_dir_op(DirOp::Move(from.to_owned(), to.to_owned()), Some(from))
+        self.state().apply_dir_op(DirOp::Rename(from.to_owned(), to.to_owned()), Some(from))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -335,7 +335,7 @@ impl Disk for FaultDisk {
         if std::mem::replace(&mut state.locked, true) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(HeldLock { disk: self.clone(), epoch: state.epoch }))
+        Ok(Box::new(FaultLock { disk: self.clone(), epoch: state.epoch }))
     }
 
     fn salt(&self) -> u64 {

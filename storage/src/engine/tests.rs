@@ -67,7 +67,7 @@ fn format_pairs(pairs: Vec<(Bytes, Bytes)>) -> Vec<String> {
 }
 
 #[test]
-fn a_batch_is_applied_in_order_and_read_back() {
+fn applies_batch_in_order() {
     for (name, fixture) in fixtures() {
         let engine = fixture.engine();
         engine.write(batch(&[("a", Some("1")), ("b", Some("2")), ("a", Some("3"))])).unwrap();

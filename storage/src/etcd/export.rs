@@ -74,7 +74,7 @@ impl Backup {
         Self {
             revision: machine.revision(),
             compact_revision: machine.compact_revision(),
-            index: machine.last_applied().map_or(0, |state: &LastApplied| state.index),
+            index: machine.last_applied().map_or(0, |applied: &LastApplied| applied.index),
             leases: machine.leases(),
             alarms: machine.alarms(),
             member_attributes: machine.all_member_attributes(),

@@ -240,7 +240,7 @@ fn rejects_malformed_rows() {
 
 #[test]
 fn accepts_compaction_at_0_and_rejects_duplicate_revision() {
-    let change = ChangeRef { key: b"k", create: 2, version: 1, ..ChangeRef::default() };
+    let change = ChangeRef { key: b"k", create_revision: 2, version: 1, ..ChangeRef::default() };
     let mut value = Vec::new();
     wire::put_change(&mut value, &ChangeRef { rev: Rev { main: 2, sub: 0 }, ..change });
     let rev = b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";

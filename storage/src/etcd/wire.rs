@@ -107,7 +107,7 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &ChangeRef<'_>) {
     if change.tombstone {
         return;
     }
-    put_number(out, 2, change.create);
+    put_number(out, 2, change.create_revision);
     put_number(out, 3, change.rev.main);
     put_number(out, 4, change.version);
     put_bytes(out, 5, change.value);
@@ -123,7 +123,7 @@ pub(crate) fn decode_change<'a>(key: &[u8], value: &'a [u8]) -> Option<ChangeRef
     for_each_field(value, |field, value| {
         match (field, value) {
             (1, Value::Bytes(key)) => change.key = key,
-            (2, Value::Number(create)) => change.create = create,
+            (2, Value::Number(create)) => change.create_revision = create,
             (3, Value::Number(revision)) => main = Some(revision),
             (4, Value::Number(version)) => change.version = version,
             (5, Value::Bytes(value)) => change.value = value,

@@ -45,7 +45,7 @@ pub(crate) struct ChangeRef<'a> {
     pub(crate) tombstone: bool,
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
-    pub(crate) create: Revision,
+    pub(crate) create_revision: Revision,
     pub(crate) version: i64,
     pub(crate) lease: LeaseId,
 }
@@ -56,7 +56,7 @@ impl ChangeRef<'_> {
         KeyValue {
             key: Bytes::copy_from_slice(self.key),
             value: Bytes::copy_from_slice(self.value),
-            create_revision: self.create,
+            create_revision: self.create_revision,
             mod_revision: self.rev.main,
             version: self.version,
             lease: self.lease,
@@ -72,7 +72,7 @@ impl ChangeRef<'_> {
             return;
         }
         put_varint(out, self.version.cast_unsigned());
-        put_varint(out, self.rev.main.wrapping_sub(self.create).cast_unsigned());
+        put_varint(out, self.rev.main.wrapping_sub(self.create_revision).cast_unsigned());
         if self.lease != 0 {
             out.extend_from_slice(&self.lease.to_le_bytes());
         }
@@ -89,14 +89,22 @@ impl ChangeRef<'_> {
             return Some(ChangeRef { rev, tombstone: true, key, ..ChangeRef::default() });
         }
         let version = take_varint(&mut bytes)?.cast_signed();
-        let create = rev.main.wrapping_sub(take_varint(&mut bytes)?.cast_signed());
+        let create_revision = rev.main.wrapping_sub(take_varint(&mut bytes)?.cast_signed());
         let mut lease = 0;
         if flags & LEASED != 0 {
             let (id, rest) = bytes.split_first_chunk::<8>()?;
             lease = i64::from_le_bytes(*id);
             bytes = rest;
         }
-        Some(ChangeRef { rev, tombstone: false, key, value: bytes, create, version, lease })
+        Some(ChangeRef {
+            rev,
+            tombstone: false,
+            key,
+            value: bytes,
+            create_revision,
+            version,
+            lease,
+        })
     }
 }
 
@@ -216,28 +224,28 @@ impl Block {
     /// # Errors
     /// [`Error::Corrupt`].
     pub(crate) fn decode(first: Rev, bytes: Bytes) -> Result<Self, Error> {
-        let bad =
+        let corrupt_block =
             |detail: &str| corrupt(format!("history block {}.{}", first.main, first.sub), detail);
         let header: &[u8; HEADER_BYTES] =
-            bytes.first_chunk().ok_or_else(|| bad("truncated header"))?;
+            bytes.first_chunk().ok_or_else(|| corrupt_block("truncated header"))?;
         if header[0] != FORMAT {
-            return Err(bad(&format!("unknown format {}", header[0])));
+            return Err(corrupt_block(&format!("unknown format {}", header[0])));
         }
         let crc = u32_at(&bytes, CRC_OFFSET).unwrap_or_default();
         if crc32c::crc32c(&bytes[COUNT_OFFSET..]) != crc {
-            return Err(bad("checksum mismatch"));
+            return Err(corrupt_block("checksum mismatch"));
         }
         let count = u32_at(&bytes, COUNT_OFFSET).unwrap_or_default() as usize;
         let count_max = bytes.len().saturating_sub(HEADER_BYTES) / ENTRY_BYTES;
         if count == 0 || count > count_max {
-            return Err(bad("invalid change count"));
+            return Err(corrupt_block("invalid change count"));
         }
         let mut block = Self { bytes, count, first, last: first };
-        let actual = block.rev(0).ok_or_else(|| bad("invalid first revision"))?;
+        let actual = block.rev(0).ok_or_else(|| corrupt_block("invalid first revision"))?;
         if actual != first {
-            return Err(bad("key does not match the first revision"));
+            return Err(corrupt_block("key does not match the first revision"));
         }
-        block.last = block.rev(count - 1).ok_or_else(|| bad("invalid last revision"))?;
+        block.last = block.rev(count - 1).ok_or_else(|| corrupt_block("invalid last revision"))?;
         Ok(block)
     }
 
@@ -325,7 +333,7 @@ impl Block {
         KeyValue {
             key: share(change.key),
             value: share(change.value),
-            create_revision: change.create,
+            create_revision: change.create_revision,
             mod_revision: change.rev.main,
             version: change.version,
             lease: change.lease,
@@ -346,7 +354,7 @@ mod tests {
             rev: Rev { main: 7, sub: 0 },
             key: b"a",
             value: b"value",
-            create: 3,
+            create_revision: 3,
             version: 4,
             ..ChangeRef::default()
         };

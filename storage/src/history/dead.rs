@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The encoding used when every change in the block is dead.
-pub(crate) const ALL_DROPPED: &[u8] = b"";
+pub(crate) const ALL_DEAD: &[u8] = b"";
 
 const ENTRY_BYTES: usize = 12;
 
@@ -53,7 +53,7 @@ impl DeadSet {
 
     /// Decodes the stored dead set of `block`.
     pub(crate) fn decode(bytes: &[u8], block: &Block) -> Result<Self, Error> {
-        if bytes == ALL_DROPPED {
+        if bytes == ALL_DEAD {
             let revs = (0..block.len()).filter_map(|i| block.rev(i));
             return Ok(Self { revs: revs.map(|rev| PackedRev::new(rev, false)).collect() });
         }

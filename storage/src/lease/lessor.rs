@@ -106,7 +106,7 @@ impl Lessor {
                 self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), false);
             }
             LeaseChange::Revoked { id } => self.remove(id),
-            // 0 seconds clear a checkpoint.
+            // A value of 0 clears the checkpoint.
             LeaseChange::Checkpointed { id, remaining_s } => {
                 if let Some(deadline) = self.deadlines.get_mut(&id) {
                     deadline.checkpointed = remaining_s > 0;

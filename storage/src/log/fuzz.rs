@@ -39,7 +39,7 @@ pub fn fuzz_segment(bytes: &[u8]) {
         };
         codec.encode(header, &[payload], &mut segment);
         if kind > 250 {
-            // A gap, so that good records come after a bad one.
+            // Leave a gap, so that valid records follow an invalid one.
             segment.extend_from_slice(&[0; 8]);
         }
     }

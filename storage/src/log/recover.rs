@@ -21,7 +21,7 @@ use crate::{Error, disk::DiskFile};
 /// Bytes rewritten or zeroed at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// A log's contents.
+/// The in-memory state of a log: its entry index, last purge and meta records.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) segments: Segments,

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_purge_releases_old_segments_and_keeps_the_current_one() {
+    fn purge_releases_all_but_current_segment() {
         let mut segments = sample();
         let released: Vec<u64> = segments.purge_to(10).iter().map(|s| s.sequence).collect();
         assert_eq!((released, segments.bounds()), (vec![1], Some((11, 16))));

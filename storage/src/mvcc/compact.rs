@@ -31,19 +31,19 @@ pub(crate) struct PruneState {
     /// Target revision and next key of the current pass.
     pass: Option<(Revision, Box<[u8]>)>,
     /// Revision up to which the whole index has been pruned.
-    done: Revision,
+    pruned_revision: Revision,
 }
 
 impl PruneState {
     /// Returns true if a pass is in progress or due.
     pub(crate) fn is_behind(&self, compact_revision: Revision) -> bool {
-        self.pass.is_some() || self.done < compact_revision
+        self.pass.is_some() || self.pruned_revision < compact_revision
     }
 
     /// Starts a single pass all the way to `compact_revision`, for callers that do not flush
     /// between passes.
     pub(crate) fn start_full_pass(&mut self, compact_revision: Revision) {
-        if self.done < compact_revision {
+        if self.pruned_revision < compact_revision {
             self.pass = Some((compact_revision, Box::default()));
         }
     }
@@ -51,7 +51,7 @@ impl PruneState {
 
 /// Outcome of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum PruneStep {
     /// Nothing was left to do.
     Idle,
     /// More keys remain in this pass.
@@ -74,11 +74,11 @@ impl Store {
     }
 
     /// Drops compacted changes of up to `keys_max` keys from the index.
-    pub(crate) fn prune_step(&mut self, pruning: &mut PruneState, keys_max: usize) -> Step {
+    pub(crate) fn prune_step(&mut self, pruning: &mut PruneState, keys_max: usize) -> PruneStep {
         if !pruning.is_behind(self.compact_revision) {
-            return Step::Idle;
+            return PruneStep::Idle;
         }
-        let new_pass = || (self.next_pass_revision(pruning.done), Box::default());
+        let new_pass = || (self.next_pass_revision(pruning.pruned_revision), Box::default());
         let (revision, from) = pruning.pass.take().unwrap_or_else(new_pass);
         let Self { index, history, .. } = self;
         let next = index.retain_step(Bound::Included(&from), keys_max.max(1), |_, entry| {
@@ -87,24 +87,26 @@ impl Store {
         match next {
             Some(next) => {
                 pruning.pass = Some((revision, next));
-                Step::More
+                PruneStep::More
             }
             None => {
-                pruning.done = revision;
-                Step::PassDone
+                pruning.pruned_revision = revision;
+                PruneStep::PassDone
             }
         }
     }
 
     /// Returns the target revision of the next pass. A pass writes its dead sets in one batch, so a
     /// long history is split into several passes.
-    fn next_pass_revision(&self, done: Revision) -> Revision {
+    fn next_pass_revision(&self, pruned_revision: Revision) -> Revision {
         let mut changes = 0;
-        let due =
-            Rev { main: done, sub: u32::MAX }..Rev { main: self.compact_revision, sub: u32::MAX };
-        for (first, info) in self.history.blocks.range(due) {
+        let unpruned = Rev { main: pruned_revision, sub: u32::MAX }..Rev {
+            main: self.compact_revision,
+            sub: u32::MAX,
+        };
+        for (first, info) in self.history.blocks.range(unpruned) {
             changes += info.count as usize - info.dead.len();
-            if changes > PASS_CHANGES_MAX && first.main > done + 1 {
+            if changes > PASS_CHANGES_MAX && first.main > pruned_revision + 1 {
                 return self.compact_revision.min(first.main - 1);
             }
         }

@@ -20,8 +20,8 @@ pub(crate) struct Version {
     /// must be read from history.
     pub(crate) data: Option<Bytes>,
     /// The revision. The flag marks a tombstone.
-    change: PackedRev,
-    pub(crate) create: Revision,
+    packed_rev: PackedRev,
+    pub(crate) create_revision: Revision,
     pub(crate) version: i64,
     pub(crate) lease: LeaseId,
 }
@@ -29,16 +29,16 @@ pub(crate) struct Version {
 impl Version {
     /// Creates the version for `change`, caching `data` if given.
     pub(crate) fn new(change: &ChangeRef<'_>, data: Option<Bytes>) -> Self {
-        let &ChangeRef { rev, tombstone, create, version, lease, .. } = change;
-        Self { data, change: PackedRev::new(rev, tombstone), create, version, lease }
+        let &ChangeRef { rev, tombstone, create_revision, version, lease, .. } = change;
+        Self { data, packed_rev: PackedRev::new(rev, tombstone), create_revision, version, lease }
     }
 
     pub(crate) fn rev(&self) -> Rev {
-        self.change.rev()
+        self.packed_rev.rev()
     }
 
     pub(crate) fn is_tombstone(&self) -> bool {
-        self.change.flag()
+        self.packed_rev.flag()
     }
 
     /// Returns the version as a [`KeyValue`], or `None` if the value is not cached.
@@ -62,8 +62,8 @@ impl Version {
         KeyValue {
             key: Bytes::new(),
             value: Bytes::new(),
-            create_revision: self.create,
-            mod_revision: self.change.main(),
+            create_revision: self.create_revision,
+            mod_revision: self.packed_rev.main(),
             version: self.version,
             lease: self.lease,
         }
@@ -119,9 +119,9 @@ impl KeyEntry {
     }
 
     /// Reads one byte from each allocation that a write would touch, to prefetch it.
-    pub(crate) fn peek(&self) -> u8 {
+    pub(crate) fn prefetch(&self) -> u8 {
         let data = self.newest.data.as_ref().and_then(|data| data.first());
-        data.unwrap_or(&0) ^ self.older.peek()
+        data.unwrap_or(&0) ^ self.older.prefetch()
     }
 
     /// Makes `version` the newest and returns the previous one.
@@ -136,7 +136,7 @@ impl KeyEntry {
 
     /// Returns the version visible at `revision`.
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup<'_> {
-        if self.newest.change.main() <= revision {
+        if self.newest.packed_rev.main() <= revision {
             return if self.is_live() { Lookup::Newest(&self.newest) } else { Lookup::None };
         }
         match self.older.lookup(revision, self.newest.rev()) {
@@ -147,7 +147,7 @@ impl KeyEntry {
 
     /// Returns the newest change at or below `revision`, and whether it is a tombstone.
     pub(crate) fn change_at(&self, revision: Revision) -> Option<(Rev, bool)> {
-        if self.newest.change.main() <= revision {
+        if self.newest.packed_rev.main() <= revision {
             return Some((self.newest.rev(), self.newest.is_tombstone()));
         }
         self.older.lookup(revision, self.newest.rev())

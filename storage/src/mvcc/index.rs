@@ -61,7 +61,7 @@ impl Index {
         for (entry, id) in entries.iter_mut().zip(ids) {
             *entry = id.and_then(|id| self.entries.get(id)).map(|entry| &**entry);
         }
-        let sink = entries.iter().flatten().fold(0, |sink, entry| sink ^ entry.peek());
+        let sink = entries.iter().flatten().fold(0, |sink, entry| sink ^ entry.prefetch());
         std::hint::black_box(sink);
     }
 

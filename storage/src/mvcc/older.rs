@@ -75,7 +75,7 @@ impl OlderRevisions {
     }
 
     /// Reads a byte of the allocation that [`Self::push`] writes to, to prefetch it.
-    pub(super) fn peek(&self) -> u8 {
+    pub(super) fn prefetch(&self) -> u8 {
         self.tail.last().copied().unwrap_or_default()
     }
 

@@ -104,7 +104,7 @@ impl Store {
     ) -> Result<bool, Error> {
         let ordering = match &compare.target {
             CompareTarget::Version(operand) => current.version.cmp(operand),
-            CompareTarget::Create(operand) => current.create.cmp(operand),
+            CompareTarget::Create(operand) => current.create_revision.cmp(operand),
             CompareTarget::Mod(operand) => current.rev().main.cmp(operand),
             CompareTarget::Lease(operand) => current.lease.cmp(operand),
             CompareTarget::Unknown => std::cmp::Ordering::Equal,
@@ -201,8 +201,8 @@ impl Store {
     }
 
     /// Rejects an `ignore_value` or `ignore_lease` put whose key is deleted earlier on the path,
-    /// which validation allows for an open-ended delete. This case brings etcd down; here it is
-    /// treated as a missing key.
+    /// which validation allows for an open-ended delete. This case crashes etcd; here it is treated
+    /// as a missing key.
     fn check_keys_not_deleted(&self, ops: &[&TxnOp]) -> Result<(), Rejected> {
         let mut deletes = Vec::new();
         let mut written: BTreeSet<&[u8]> = BTreeSet::new();

@@ -77,7 +77,7 @@ impl<'a> Writer<'a> {
                 tombstone: false,
                 key,
                 value,
-                create: current.map_or(rev.main, |current| current.create),
+                create_revision: current.map_or(rev.main, |current| current.create_revision),
                 version: current.map_or(0, |current| current.version).saturating_add(1),
                 lease: current
                     .filter(|_| put.ignore_lease)

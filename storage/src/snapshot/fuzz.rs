@@ -9,11 +9,11 @@ use crate::engine::MemoryEngine;
 /// reach the code past checksum verification.
 pub fn fuzz_chunks(chunks: &[&[u8]]) {
     import(chunks.iter().map(|chunk| chunk.to_vec()));
-    let sealed = (0_u32..).zip(chunks).map(|(sequence, chunk)| {
+    let checksummed = (0_u32..).zip(chunks).map(|(sequence, chunk)| {
         let kind = chunk.first().copied().unwrap_or_default();
         encode_chunk(kind, sequence, chunk.get(PAYLOAD_OFFSET..).unwrap_or_default())
     });
-    import(sealed);
+    import(checksummed);
 }
 
 fn import(chunks: impl Iterator<Item = Vec<u8>>) {

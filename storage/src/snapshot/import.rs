@@ -84,8 +84,13 @@ impl Importer {
                     | keys::V2_NODE
                     | keys::V2_EVENT),
                 ) => {}
-                _ if [keys::COMPACT_ROW, keys::AUTH_ROW, keys::V2_ROW, keys::REMOTE_ROW]
-                    .contains(&key) => {}
+                _ if [
+                    keys::COMPACT_ROW,
+                    keys::AUTH_ROW,
+                    keys::V2_ROW,
+                    keys::REMOTE_MEMBERS_ROW,
+                ]
+                .contains(&key) => {}
                 _ => return Err(corrupt_snapshot("row has an unknown table prefix")),
             }
             self.rows += 1;

@@ -256,14 +256,14 @@ impl Tree {
         condition: &Condition,
     ) -> Result<Event, Error> {
         self.reject_root(path)?;
-        self.check(path, condition)?;
+        self.check_condition(path, condition)?;
         let node = self.find(path)?;
         let value = if write.refresh { node.value() } else { value.clone() };
         Ok(self.update_node(Action::CompareAndSwap, path, write, Some(value)))
     }
 
     /// Checks that `path` is a file that satisfies `condition`.
-    fn check(&self, path: &Bytes, condition: &Condition) -> Result<(), Error> {
+    fn check_condition(&self, path: &Bytes, condition: &Condition) -> Result<(), Error> {
         let node = self.find(path)?;
         if node.is_dir() {
             return Err(self.error(ErrorCode::NotFile, display_key(path)));
@@ -315,7 +315,7 @@ impl Tree {
         write: &Write,
         condition: &Condition,
     ) -> Result<Event, Error> {
-        self.check(path, condition)?;
+        self.check_condition(path, condition)?;
         let node = self.find(path)?;
         let event = self.removal_event(Action::CompareAndDelete, path, node, write.now_ns);
         self.remove_subtree(path, &event);

@@ -73,11 +73,11 @@ impl Tree {
     /// Loads a stored node. Its parent must already be loaded.
     pub(crate) fn load_node(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
         let path = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
-        let bad = |detail: String| corrupt("a node of the v2 tree", detail);
-        let row: NodeRow = codec::decode(row).map_err(|error| bad(error.to_string()))?;
+        let corrupt_node = |detail: String| corrupt("a node of the v2 tree", detail);
+        let row: NodeRow = codec::decode(row).map_err(|error| corrupt_node(error.to_string()))?;
         let has_parent = self.nodes.get(path::split(&path).0).is_some_and(Node::is_dir);
         if path.len() < 2 || path::clean(&path) != path || !has_parent {
-            return Err(bad("invalid path or missing parent directory".to_owned()));
+            return Err(corrupt_node("invalid path or missing parent directory".to_owned()));
         }
         let NodeRow { value, modified, created, expires_ns } = row;
         let data = value.map_or_else(Data::empty_dir, Data::File);

@@ -53,7 +53,7 @@ fn with_ttl(write: Write, ttl_s: i64) -> Write {
     Write { expires_ns: Some(write.now_ns + ttl_s * S), ..write }
 }
 
-/// "/k=v@modified/created ttl 5", "/d/ [..]" for a directory.
+/// Formats a file as `/k=v@modified/created ttl 5` and a directory as `/d/@modified/created [..]`.
 fn format_node(node: &NodeView) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let mut output = text(&node.key);

@@ -47,7 +47,7 @@ struct Watcher {
 pub(super) struct WatchSpec {
     pub(super) path: Bytes,
     pub(super) recursive: bool,
-    /// All events, not only the next one.
+    /// Whether to keep delivering events after the first.
     pub(super) stream: bool,
     /// The first index to deliver.
     pub(super) since: u64,

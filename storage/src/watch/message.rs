@@ -27,25 +27,25 @@ impl Filters {
     }
 }
 
-/// Splits events into runs whose messages are smaller than `bytes_max`, with at least one event per
-/// run. `sizes` are the encoded event sizes and `overhead` is the size of an empty message.
+/// Splits events into index ranges whose messages are smaller than `bytes_max`, with at least one
+/// event each. `sizes` are the encoded event sizes and `overhead` is the size of an empty message.
 ///
-/// Returns a single run if everything fits. The caller marks all but the last as fragments.
+/// Returns a single range if everything fits. The caller marks all but the last as fragments.
 ///
 /// Source: etcd `WatchCreateRequest.fragment`.
 #[must_use]
 pub fn fragments(sizes: &[usize], overhead: usize, bytes_max: usize) -> Vec<Range<usize>> {
-    let mut runs = Vec::new();
+    let mut ranges = Vec::new();
     let (mut start, mut bytes) = (0, overhead);
     for (i, &size) in sizes.iter().enumerate() {
         if i > start && bytes + size >= bytes_max {
-            runs.push(start..i);
+            ranges.push(start..i);
             (start, bytes) = (i, overhead);
         }
         bytes += size;
     }
-    runs.push(start..sizes.len());
-    runs
+    ranges.push(start..sizes.len());
+    ranges
 }
 
 /// Returns the encoded size of an event within a `WatchResponse`.
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn fragments_stay_below_the_limit_and_hold_at_least_one_event() {
-        // (name, event sizes, expected end of each run)
+        // (name, event sizes, expected end of each fragment)
         let cases: [(&str, &[usize], &[usize]); 5] = [
             ("no events give one message", &[], &[0]),
             ("all fit", &[10, 10], &[2]),
@@ -101,9 +101,9 @@ mod tests {
             ("greedy", &[30, 30, 30, 30], &[2, 4]),
         ];
         for (name, sizes, want) in cases {
-            let runs = fragments(sizes, 20, 100);
-            assert_eq!(runs.iter().map(|run| run.end).collect::<Vec<_>>(), want, "{name}");
-            assert!(runs.windows(2).all(|pair| pair[0].end == pair[1].start), "{name}");
+            let ranges = fragments(sizes, 20, 100);
+            assert_eq!(ranges.iter().map(|range| range.end).collect::<Vec<_>>(), want, "{name}");
+            assert!(ranges.windows(2).all(|pair| pair[0].end == pair[1].start), "{name}");
         }
     }
 

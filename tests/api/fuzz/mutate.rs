@@ -93,8 +93,8 @@ impl Mutator {
             }
             _ if self.dictionary.is_empty() => input[offset] = byte(random),
             _ => {
-                let word = random.pick(self.dictionary);
-                input.splice(offset..offset, word.iter().copied());
+                let token = random.pick(self.dictionary);
+                input.splice(offset..offset, token.iter().copied());
             }
         }
     }

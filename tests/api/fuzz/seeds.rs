@@ -168,8 +168,8 @@ pub(super) fn snapshots() -> Result<Vec<Vec<u8>>> {
     let snapshot = |commands: Vec<Command>| -> Result<Vec<u8>> {
         let engine = Arc::new(MemoryEngine::default());
         let mut machine = StateMachine::open(engine, Options::default())?;
-        let mark = LastApplied { index: 7, payload: Bytes::from_static(b"mark") };
-        machine.apply(mark, commands)?;
+        let last_applied = LastApplied { index: 7, payload: Bytes::from_static(b"mark") };
+        machine.apply(last_applied, commands)?;
         let mut export = machine.export();
         let mut out = Vec::new();
         while let Some(chunk) = export.next_chunk(&machine)? {

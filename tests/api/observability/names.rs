@@ -61,7 +61,7 @@ fn exported(families: &Families) -> BTreeSet<String> {
 
 /// Returns the names and types documented in `docs/metrics.md`, and the names listed as omitted.
 fn documented() -> Result<(BTreeMap<String, String>, BTreeSet<String>)> {
-    let (mut present, mut missing) = (BTreeMap::new(), BTreeSet::new());
+    let (mut present, mut omitted) = (BTreeMap::new(), BTreeSet::new());
     let text = read("metrics.md")?;
     let (list, rest) = text.split_once("## Left out").context("no section for omitted metrics")?;
     for line in list.lines().filter(|line| line.starts_with("| `")) {
@@ -75,17 +75,17 @@ fn documented() -> Result<(BTreeMap<String, String>, BTreeSet<String>)> {
         ensure!(present.insert(name.clone(), kind).is_none(), "{name} is listed twice");
     }
     for word in rest.split('`').skip(1).step_by(2) {
-        missing.insert(word.to_owned());
+        omitted.insert(word.to_owned());
     }
-    Ok((present, missing))
+    Ok((present, omitted))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn docs_match_exported_metrics() -> Result<()> {
     let options = Options::candidate(3)?.flag("--metrics=extensive");
     let cluster = Cluster::start(options).await?;
-    let all = wait::eventually("every member has probed both others", TIMEOUT, || async {
-        let mut all = Vec::new();
+    let scrapes = wait::eventually("every member has probed both others", TIMEOUT, || async {
+        let mut scrapes = Vec::new();
         for member in &cluster.members {
             let families = scrape(member.client_port())?;
             let peers = &families["etcd_network_active_peers"].samples;
@@ -96,12 +96,12 @@ async fn docs_match_exported_metrics() -> Result<()> {
                 ensure!(value(&families, name, &to)? >= 1.0, "no round trip {to:?}");
                 ensure!(value(&families, "etcd_network_peer_sent_bytes_total", &to)? > 0.0);
             }
-            all.push(families);
+            scrapes.push(families);
         }
-        Ok(all)
+        Ok(scrapes)
     })
     .await?;
-    for families in &all {
+    for families in &scrapes {
         let names = exported(families);
         for document in ["alerts.yaml", "grafana-dashboard.json"] {
             let text = read(document)?;
@@ -116,7 +116,7 @@ async fn docs_match_exported_metrics() -> Result<()> {
             let unknown: Vec<_> = used.difference(&names).collect();
             assert!(unknown.is_empty(), "{document} uses {unknown:?}");
         }
-        let (present, missing) = documented()?;
+        let (present, omitted) = documented()?;
         let kinds: BTreeMap<String, String> =
             families.iter().map(|(name, family)| (name.clone(), family.kind.clone())).collect();
         for (name, kind) in &kinds {
@@ -125,10 +125,10 @@ async fn docs_match_exported_metrics() -> Result<()> {
         let not_exported: Vec<_> =
             present.keys().filter(|name| !kinds.contains_key(*name)).collect();
         assert!(not_exported.is_empty(), "documented but not exported: {not_exported:?}");
-        let unexpected: Vec<_> = missing.iter().filter(|name| kinds.contains_key(*name)).collect();
+        let unexpected: Vec<_> = omitted.iter().filter(|name| kinds.contains_key(*name)).collect();
         assert!(unexpected.is_empty(), "listed as omitted but exported: {unexpected:?}");
     }
-    let leaders = all.iter().map(|families| value(families, "etcd_server_is_leader", &[]));
+    let leaders = scrapes.iter().map(|families| value(families, "etcd_server_is_leader", &[]));
     assert_eq!(leaders.sum::<Result<f64>>()?, 1.0);
     cluster.close()
 }

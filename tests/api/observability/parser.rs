@@ -50,7 +50,7 @@ pub(crate) fn parse(text: &str) -> Result<Families> {
             );
             current = name.to_owned();
         } else {
-            let sample = sample(line).with_context(location)?;
+            let sample = parse_sample(line).with_context(location)?;
             let family = families.get_mut(&current).with_context(location)?;
             let suffix = sample.name.strip_prefix(&current).with_context(location)?;
             let allowed: &[&str] =
@@ -102,11 +102,11 @@ fn check(family: &Family) -> Result<()> {
 }
 
 fn is_name(name: &str) -> bool {
-    let letter = |c: char| c.is_ascii_alphabetic() || c == '_' || c == ':';
-    name.starts_with(letter) && name.chars().all(|c| letter(c) || c.is_ascii_digit())
+    let is_name_start = |c: char| c.is_ascii_alphabetic() || c == '_' || c == ':';
+    name.starts_with(is_name_start) && name.chars().all(|c| is_name_start(c) || c.is_ascii_digit())
 }
 
-fn sample(line: &str) -> Result<Sample> {
+fn parse_sample(line: &str) -> Result<Sample> {
     let end = line.find(['{', ' ']).context("no value")?;
     let (name, mut rest) = line.split_at(end);
     ensure!(is_name(name), "bad name {name:?}");
@@ -116,7 +116,7 @@ fn sample(line: &str) -> Result<Sample> {
         loop {
             let (label, after) = rest.split_once("=\"").context("no label")?;
             ensure!(is_name(label) && !label.contains(':'), "bad label {label:?}");
-            let (value, after) = quoted(after)?;
+            let (value, after) = parse_quoted(after)?;
             ensure!(labels.insert(label.to_owned(), value).is_none(), "label {label} twice");
             match after.as_bytes().first() {
                 Some(b',') => rest = &after[1..],
@@ -133,7 +133,7 @@ fn sample(line: &str) -> Result<Sample> {
 }
 
 /// Parses a label value up to its closing quote and returns it with the remaining text.
-fn quoted(text: &str) -> Result<(String, &str)> {
+fn parse_quoted(text: &str) -> Result<(String, &str)> {
     let mut value = String::new();
     let mut chars = text.char_indices();
     while let Some((index, c)) = chars.next() {

@@ -37,8 +37,9 @@ fn binary_keys_and_values_round_trip() -> Result<()> {
     assert_eq!(head.header("content-length"), Some("4"));
     http.request("PUT", "/kv/a%2F/../b%00//", &[], b"new")?;
     assert_eq!(http.get("/kv/a%2F/../b%00//?rev=2")?.body, bytes);
-    let fresh = http.request("GET", "/kv/a%2F/../b%00//", &[("If-None-Match", "\"3\"")], b"")?;
-    assert_eq!(fresh.status, 304);
+    let not_modified =
+        http.request("GET", "/kv/a%2F/../b%00//", &[("If-None-Match", "\"3\"")], b"")?;
+    assert_eq!(not_modified.status, 304);
     // Read the key through the gateway to confirm that the path was not normalized.
     let range = http.post("/v3/kv/range", &json!({"key": "YS8vLi4vYgAvLw=="}))?;
     assert_eq!(range.json()?["kvs"][0]["value"], "bmV3");
@@ -95,8 +96,8 @@ fn prefixes_are_listed_and_deleted() -> Result<()> {
     let list = http.get("/kv/p/?prefix")?;
     assert_eq!(list.text(), "p/a\np/b%20c\np/%FF\n");
     assert_eq!((header_number(&list, "x-count"), list.header("x-more")), (3, None));
-    let part = http.get("/kv/?prefix&limit=2")?;
-    assert_eq!((part.text().as_str(), part.header("x-more")), ("p/a\np/b%20c\n", Some("true")));
+    let page = http.get("/kv/?prefix&limit=2")?;
+    assert_eq!((page.text().as_str(), page.header("x-more")), ("p/a\np/b%20c\n", Some("true")));
     let json_list = |http: &mut Http, path: &str| -> Result<Value> {
         http.request("GET", path, &[("Accept", "text/html, application/json;q=1")], b"")?.json()
     };
@@ -148,7 +149,7 @@ fn only_one_conditional_write_wins() -> Result<()> {
 }
 
 /// Reads one server-sent event and returns its name, ID and data.
-fn event(lines: &mut Lines) -> Result<(String, Option<i64>, Value)> {
+fn read_event(lines: &mut Lines) -> Result<(String, Option<i64>, Value)> {
     let (mut name, mut id, mut data) = (String::new(), None, Value::Null);
     loop {
         let line = lines.next_line(default_deadline())?.context("the stream ended")?;
@@ -173,10 +174,10 @@ fn watch_streams_changes_and_resumes() -> Result<()> {
     http.request("PUT", "/kv/p/a", &[], b"1")?;
     http.request("PUT", "/kv/other", &[], b"1")?;
     http.request("DELETE", "/kv/p/a", &[], b"")?;
-    let (name, id, data) = event(&mut lines)?;
+    let (name, id, data) = read_event(&mut lines)?;
     assert_eq!((name.as_str(), id), ("put", Some(2)));
     assert_eq!((&data["key"], &data["value"]), (&json!("p/a"), &json!("1")));
-    let (name, id, data) = event(&mut lines)?;
+    let (name, id, data) = read_event(&mut lines)?;
     assert_eq!(
         (name.as_str(), id, &data),
         ("delete", Some(4), &json!({"key": "p/a", "mod_revision": 4}))
@@ -186,10 +187,11 @@ fn watch_streams_changes_and_resumes() -> Result<()> {
     let put = |key: &str| json!({"request_put": {"key": key, "value": "Mg=="}});
     http.post("/v3/kv/txn", &json!({"success": [put("cC94"), put("cC95")]}))?;
     let mut lines = Lines::get(server.port(), "/kv/p/?watch&prefix", &[("Last-Event-ID", "4")])?;
-    let ids: Vec<_> = [event(&mut lines)?, event(&mut lines)?].into_iter().map(|e| e.1).collect();
+    let ids: Vec<_> =
+        [read_event(&mut lines)?, read_event(&mut lines)?].into_iter().map(|e| e.1).collect();
     assert_eq!(ids, [Some(4), Some(5)]);
-    let mut from = Lines::get(server.port(), "/kv/p/?watch&prefix&rev=2", &[])?;
-    assert_eq!(event(&mut from)?.1, Some(2));
+    let mut replay = Lines::get(server.port(), "/kv/p/?watch&prefix&rev=2", &[])?;
+    assert_eq!(read_event(&mut replay)?.1, Some(2));
     server.close()
 }
 
@@ -202,7 +204,7 @@ fn compacted_watch_ends_with_error_event() -> Result<()> {
     }
     http.post("/v3/kv/compaction", &json!({"revision": "4"}))?;
     let mut lines = Lines::get(server.port(), "/kv/k?watch&rev=2", &[])?;
-    let (name, _, data) = event(&mut lines)?;
+    let (name, _, data) = read_event(&mut lines)?;
     assert_eq!((name.as_str(), &data["compact_revision"]), ("error", &json!(4)));
     assert_eq!(lines.next_line(default_deadline())?, None, "the stream ends");
     server.close()

@@ -13,7 +13,7 @@ use tripod_test_support::{
 use super::default_deadline;
 
 /// Creates root and a user with read access to the prefix `r/`, then enables authentication.
-fn enable(http: &mut Http) -> Result<()> {
+fn enable_auth(http: &mut Http) -> Result<()> {
     let key = |text: &str| BASE64_STANDARD.encode(text);
     let permission = json!({"permType": "READ", "key": key("r/"), "range_end": key("r0")});
     for (path, body) in [
@@ -44,7 +44,7 @@ fn plain_http_enforces_authentication() -> Result<()> {
     http.request("PUT", "/kv/r/1", &[], b"one")?;
     http.request("PUT", "/kv/w", &[], b"two")?;
     http.form("PUT", "/v2/keys/old", "value=1")?;
-    enable(&mut http)?;
+    enable_auth(&mut http)?;
     let (root, reader) = (login(&mut http, "root")?, login(&mut http, "reader")?);
     let (root, reader) = (root.as_str(), reader.as_str());
     let (anonymous, bad) = ("", "nonsense");

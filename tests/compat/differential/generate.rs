@@ -39,7 +39,7 @@ const FROM_KEY: &[u8] = b"\0";
 /// Lease IDs that traces grant and revoke.
 const LEASES: [i64; 6] = [1, 2, 3, 77, -5, 4_611_686_018_427_387_904];
 /// A lease that never exists.
-const NO_LEASE: i64 = 999;
+const UNKNOWN_LEASE: i64 = 999;
 /// Maximum transaction nesting depth.
 const DEPTH_MAX: usize = 3;
 /// etcd's limit on operations per transaction.
@@ -115,7 +115,7 @@ impl Generator {
     }
 
     fn lease(&mut self) -> i64 {
-        if self.random.chance(10) { NO_LEASE } else { *self.random.pick(&LEASES) }
+        if self.random.chance(10) { UNKNOWN_LEASE } else { *self.random.pick(&LEASES) }
     }
 
     /// Encodes a number as a JSON string or number. The gateway accepts both.

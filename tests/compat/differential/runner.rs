@@ -29,15 +29,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The revisions that a trace's placeholders refer to, tracked from the reference's responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Revisions {
-    /// Newest revision.
-    now: i64,
+    /// Current revision of the store.
+    current: i64,
     /// Compacted revision, if any.
     compacted: Option<i64>,
 }
 
 impl Default for Revisions {
     fn default() -> Self {
-        Self { now: 1, compacted: None }
+        Self { current: 1, compacted: None }
     }
 }
 
@@ -51,8 +51,8 @@ impl Revisions {
     pub(crate) fn revision(self, text: &str) -> i64 {
         let (base, offset) = match text.split_at_checked(4) {
             Some(("@low", offset)) => (self.low(), offset),
-            Some((_, offset)) => (self.now, offset),
-            None => (self.now, ""),
+            Some((_, offset)) => (self.current, offset),
+            None => (self.current, ""),
         };
         let offset: i64 = offset.trim_start_matches('+').parse().unwrap_or(0);
         base + offset
@@ -60,12 +60,12 @@ impl Revisions {
 
     /// Updates the revisions from a response of the reference.
     pub(crate) fn update(&mut self, step: &Step, response: &Value) {
-        let mut newest = self.now;
+        let mut newest = self.current;
         // This matches only headers, because key revisions use other field names.
-        super::on_each(&mut response.clone(), "revision", &mut |revision| {
+        super::visit_fields(&mut response.clone(), "revision", &mut |revision| {
             newest = newest.max(integer(revision).unwrap_or(0));
         });
-        self.now = newest;
+        self.current = newest;
         if let Step::Call { method: Method::Compact, body, .. } = step
             && response.get("ok").is_some()
         {
@@ -219,15 +219,15 @@ struct WatchLog {
 
 impl WatchLog {
     fn record(&mut self, message: &Value) {
-        let is = |name| message.get(name) == Some(&json!(true));
+        let has_flag = |name| message.get(name) == Some(&json!(true));
         let id = match message.get("watch_id").and_then(integer) {
             Some(-1) => format!("rejected {}", self.created.len()),
             id => id.unwrap_or(0).to_string(),
         };
-        if is("created") {
+        if has_flag("created") {
             self.created.push(id.clone());
         }
-        if is("canceled") {
+        if has_flag("canceled") {
             self.canceled.insert(id.clone());
         }
         let messages = self.watches.entry(id).or_default();
@@ -297,9 +297,9 @@ impl WatchEnd {
             return Self::Cancel;
         }
         let filters = create.get("filters").and_then(Value::as_array);
-        let hides =
+        let has_filter =
             |name: &str| filters.is_some_and(|filters| filters.iter().any(|filter| filter == name));
-        let end = match (hides("NOPUT"), hides("NODELETE")) {
+        let end = match (has_filter("NOPUT"), has_filter("NODELETE")) {
             (true, true) => return Self::Open,
             (false, true) => put,
             _ => delete,

@@ -201,14 +201,14 @@ impl Member {
 
     /// Starts the process under a wrapper that execs it and so preserves the PID, such as `strace
     /// -D`.
-    pub fn start_under(&mut self, tracer: &[&str]) -> Result<()> {
+    pub fn start_under(&mut self, wrapper_command: &[&str]) -> Result<()> {
         ensure!(self.child.is_none(), "{} is already started", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_path)?;
         let mut command = self.binary.command_with_file_limit(self.files_max);
-        if let Some((wrapper, arguments)) = tracer.split_first() {
-            let mut traced = Command::new(wrapper);
-            traced.args(arguments).arg(command.get_program()).args(command.get_args());
-            command = traced;
+        if let Some((wrapper, arguments)) = wrapper_command.split_first() {
+            let mut wrapped = Command::new(wrapper);
+            wrapped.args(arguments).arg(command.get_program()).args(command.get_args());
+            command = wrapped;
         }
         if let Some(netns) = &self.netns {
             command = netns.wrap(&command);
@@ -361,12 +361,12 @@ impl Cluster {
         let dir = tempfile::Builder::new().prefix("tripod-test-").tempdir()?;
         let data_root = options.data_root.clone().unwrap_or_else(|| dir.path().to_owned());
         let mut members = (0..options.size)
-            .map(|index| member(index, &options, dir.path(), &data_root))
+            .map(|index| build_member(index, &options, dir.path(), &data_root))
             .collect::<Result<Vec<_>>>()?;
-        let all: Vec<String> =
+        let initial_cluster: Vec<String> =
             members.iter().map(|member| format!("{}={}", member.name, member.peer_url())).collect();
         for member in &mut members {
-            member.flags.insert(0, format!("--initial-cluster={}", all.join(",")));
+            member.flags.insert(0, format!("--initial-cluster={}", initial_cluster.join(",")));
         }
         Ok(Self { members, options, dir })
     }
@@ -376,7 +376,7 @@ impl Cluster {
         let index = self.members.len();
         let data_root =
             self.options.data_root.clone().unwrap_or_else(|| self.dir.path().to_owned());
-        let mut new_member = member(index, &self.options, self.dir.path(), &data_root)?;
+        let mut new_member = build_member(index, &self.options, self.dir.path(), &data_root)?;
         new_member.flags.push("--initial-cluster-state=existing".to_owned());
         self.members.push(new_member);
         let all: Vec<usize> = (0..=index).collect();
@@ -384,9 +384,9 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Sets `--initial-cluster` of member `index` to the members at `positions`.
-    pub fn set_initial_cluster(&mut self, index: usize, positions: &[usize]) {
-        let peers = positions.iter().map(|position| &self.members[*position]);
+    /// Sets `--initial-cluster` of member `index` to the members at `peer_indexes`.
+    pub fn set_initial_cluster(&mut self, index: usize, peer_indexes: &[usize]) {
+        let peers = peer_indexes.iter().map(|peer_index| &self.members[*peer_index]);
         let list: Vec<String> =
             peers.map(|member| format!("{}={}", member.name, member.peer_url())).collect();
         self.members[index].flags.push(format!("--initial-cluster={}", list.join(",")));
@@ -473,7 +473,7 @@ impl Cluster {
     }
 }
 
-fn member(index: usize, options: &Options, dir: &Path, data_root: &Path) -> Result<Member> {
+fn build_member(index: usize, options: &Options, dir: &Path, data_root: &Path) -> Result<Member> {
     let name = format!("m{index}");
     let mut flags = vec!["--initial-cluster-token=tripod-test".to_owned()];
     flags.push("--initial-cluster-state=new".to_owned());

@@ -124,8 +124,8 @@ impl Http {
             None => Connection::open(self.address)?,
         };
         connection.send(method, path, headers, body)?;
-        let (status, headers) = connection.head(deadline)?;
-        let body = connection.body(
+        let (status, headers) = connection.read_head(deadline)?;
+        let body = connection.read_body(
             &headers,
             method == "HEAD" || [204, 304].contains(&status),
             deadline,
@@ -190,36 +190,36 @@ impl Connection {
         Ok(count > 0)
     }
 
-    fn line(&mut self, deadline: Instant) -> Result<String> {
+    fn read_line(&mut self, deadline: Instant) -> Result<String> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Ok(String::from_utf8_lossy(&line).trim_end().to_owned());
             }
             ensure!(self.buffer.len() < HEAD_BYTES_MAX, "line too long");
-            let fresh = self.buffer.is_empty();
+            let nothing_read = self.buffer.is_empty();
             match self.fill(deadline) {
                 Ok(true) => {}
-                Ok(false) if fresh => return Err(Stale.into()),
+                Ok(false) if nothing_read => return Err(Stale.into()),
                 Ok(false) => bail!("the server closed the connection in the middle of a line"),
-                Err(error) => return Err(reset_is_stale(error, fresh)),
+                Err(error) => return Err(map_reset_to_stale(error, nothing_read)),
             }
         }
     }
 
-    fn head(&mut self, deadline: Instant) -> Result<(u16, Vec<(String, String)>)> {
-        let first = self.line(deadline)?;
+    fn read_head(&mut self, deadline: Instant) -> Result<(u16, Vec<(String, String)>)> {
+        let first = self.read_line(deadline)?;
         let status = first.split(' ').nth(1).context("no status")?.parse()?;
         let mut headers = Vec::new();
         loop {
-            let line = self.line(deadline)?;
+            let line = self.read_line(deadline)?;
             let Some((name, value)) = line.split_once(':') else { break };
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
         Ok((status, headers))
     }
 
-    fn body(
+    fn read_body(
         &mut self,
         headers: &[(String, String)],
         empty: bool,
@@ -232,7 +232,7 @@ impl Connection {
         }
         if is_chunked(headers) {
             let mut body = Vec::new();
-            while let Some(chunk) = self.chunk(deadline)? {
+            while let Some(chunk) = self.read_chunk(deadline)? {
                 body.extend(chunk);
             }
             return Ok(body);
@@ -253,13 +253,13 @@ impl Connection {
         Ok(self.buffer.drain(..length).collect())
     }
 
-    /// The next chunk, or `None` after the last one.
-    fn chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
-        let size_line = self.line(deadline)?;
+    /// Reads the next chunk. Returns `None` after the last one.
+    fn read_chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
+        let size_line = self.read_line(deadline)?;
         let size = usize::from_str_radix(size_line.split(';').next().unwrap_or(""), 16)
             .with_context(|| format!("chunk size {size_line:?}"))?;
         if size == 0 {
-            while !self.line(deadline)?.is_empty() {}
+            while !self.read_line(deadline)?.is_empty() {}
             return Ok(None);
         }
         let chunk = self.read_exact(size, deadline)?;
@@ -268,11 +268,11 @@ impl Connection {
     }
 }
 
-fn reset_is_stale(error: anyhow::Error, fresh: bool) -> anyhow::Error {
+fn map_reset_to_stale(error: anyhow::Error, nothing_read: bool) -> anyhow::Error {
     let reset = error.downcast_ref::<std::io::Error>().is_some_and(|error| {
         matches!(error.kind(), std::io::ErrorKind::ConnectionReset | std::io::ErrorKind::BrokenPipe)
     });
-    if fresh && reset { Stale.into() } else { error }
+    if nothing_read && reset { Stale.into() } else { error }
 }
 
 fn is_chunked(headers: &[(String, String)]) -> bool {
@@ -314,7 +314,7 @@ impl Lines {
         if let Some(status) = self.status {
             return Ok(status);
         }
-        let (status, headers) = self.connection.head(deadline)?;
+        let (status, headers) = self.connection.read_head(deadline)?;
         self.status = Some(status);
         self.chunked = is_chunked(&headers);
         Ok(status)
@@ -357,12 +357,12 @@ impl Lines {
     pub fn next_chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
         self.read_status(deadline)?;
         ensure!(self.chunked && self.text.is_empty(), "response is not chunked");
-        self.connection.chunk(deadline)
+        self.connection.read_chunk(deadline)
     }
 
     fn read_more(&mut self, deadline: Instant) -> Result<()> {
         if self.chunked {
-            match self.connection.chunk(deadline)? {
+            match self.connection.read_chunk(deadline)? {
                 Some(chunk) => self.text.extend(chunk),
                 None => self.ended = true,
             }

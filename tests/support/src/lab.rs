@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::{process::require_root, wait};
 
 /// Environment variable that is set inside the router's namespace.
-const ENTERED: &str = "TRIPOD_TEST_LAB";
+const MARKER_ENV_VAR: &str = "TRIPOD_TEST_LAB";
 /// The members' subnet. Member N has 10.77.N.1, and the router's end of its link has 10.78.N.1.
 const MEMBER_SUBNET: &str = "10.77.0.0/16";
 /// Priority of the first blackhole rule. Each member has two.
@@ -27,7 +27,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether this process runs in the router's namespace.
 pub fn is_inside() -> bool {
-    std::env::var_os(ENTERED).is_some()
+    std::env::var_os(MARKER_ENV_VAR).is_some()
 }
 
 /// Returns true in the router's namespace. Outside it, runs the calling test there and returns
@@ -36,7 +36,7 @@ pub fn enter() -> Result<bool> {
     require_root()?;
     let thread = std::thread::current();
     let test = thread.name().context("lab::enter must be called on the test's own thread")?;
-    if let Some(marker) = std::env::var_os(ENTERED) {
+    if let Some(marker) = std::env::var_os(MARKER_ENV_VAR) {
         fs::write(marker, test)?;
         run("ip", &["link", "set", "lo", "up"])?;
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot forward packets")?;
@@ -54,7 +54,9 @@ pub fn enter() -> Result<bool> {
 /// The exit status is not enough: the test harness also succeeds when no test matches the name.
 pub fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
     let marker = tempfile::NamedTempFile::new()?;
-    command.args(["--exact", test, "--include-ignored", "--nocapture"]).env(ENTERED, marker.path());
+    command
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
+        .env(MARKER_ENV_VAR, marker.path());
     let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
     ensure!(status.success(), "{test} failed in its network namespace: {status}");
     ensure!(fs::read_to_string(marker.path())? == test, "the child process did not run {test}");
@@ -137,8 +139,11 @@ impl NetNs {
             let is_dropped =
                 loss == PacketLoss::All || (loss == PacketLoss::Egress) == (direction == 0);
             if is_dropped {
-                let rule = self.rule(direction);
-                run("ip", &["rule", "add", "pref", &rule, "from", from, "to", to, "blackhole"])?;
+                let priority = self.rule_priority(direction);
+                run(
+                    "ip",
+                    &["rule", "add", "pref", &priority, "from", from, "to", to, "blackhole"],
+                )?;
             }
         }
         Ok(())
@@ -149,14 +154,14 @@ impl NetNs {
         for direction in 0..2 {
             // The rule may not exist.
             let _ = Command::new("ip")
-                .args(["rule", "del", "pref", &self.rule(direction)])
+                .args(["rule", "del", "pref", &self.rule_priority(direction)])
                 .stderr(Stdio::null())
                 .status()?;
         }
         Ok(())
     }
 
-    fn rule(&self, direction: u32) -> String {
+    fn rule_priority(&self, direction: u32) -> String {
         (FIRST_RULE_PRIORITY + 2 * u32::from(self.number) + direction).to_string()
     }
 }

@@ -24,10 +24,10 @@ pub struct Port {
 impl Port {
     /// Claims a free port.
     pub fn claim() -> Result<Self> {
-        let spread = std::process::id().wrapping_mul(37);
+        let start = std::process::id().wrapping_mul(37);
         (0..COUNT)
             .map(|step| {
-                let offset = (spread + u32::from(step)) % u32::from(COUNT);
+                let offset = (start + u32::from(step)) % u32::from(COUNT);
                 FIRST + u16::try_from(offset).expect("below COUNT")
             })
             .find_map(|number| {

@@ -14,12 +14,12 @@ const IMAGE_BYTES: &str = "1G";
 
 /// A loop-mounted file system, unmounted and removed on drop.
 #[derive(Debug)]
-pub struct PowerDisk {
+pub struct LoopDisk {
     image: PathBuf,
     mount: PathBuf,
 }
 
-impl PowerDisk {
+impl LoopDisk {
     /// Creates a file system of type `kind` (`xfs`, `ext4`) and mounts it at the new directory
     /// `mount`.
     pub fn create(kind: &str, mount: &Path) -> Result<Self> {
@@ -36,7 +36,7 @@ impl PowerDisk {
         &self.mount
     }
 
-    /// Simulates power loss. All I/O fails until [`PowerDisk::power_on`].
+    /// Simulates power loss. All I/O fails until [`Self::power_on`].
     pub fn power_off(&self) -> Result<()> {
         run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.mount))
     }
@@ -55,7 +55,7 @@ impl PowerDisk {
     }
 }
 
-impl Drop for PowerDisk {
+impl Drop for LoopDisk {
     fn drop(&mut self) {
         // Errors mean the disk was already removed.
         let _lock = lock_loop_devices();

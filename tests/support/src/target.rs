@@ -162,11 +162,11 @@ impl Target {
             let mut kv = client.kv();
             async move { kv.txn(request).await.map(drop) }
         });
-        let done = futures::stream::iter(batches)
+        let writes = futures::stream::iter(batches)
             .buffer_unordered(FILL_CONCURRENCY)
             .try_collect::<Vec<()>>();
         self.run(async {
-            done.await?;
+            writes.await?;
             Ok(())
         })
     }

@@ -21,7 +21,7 @@ use tripod::net::tls::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_S: i64 = 24 * 3600;
 /// File name of a client certificate without a common name.
-pub const NAMELESS: &str = "nameless";
+pub const NO_COMMON_NAME: &str = "nameless";
 
 /// Organization in every certificate.
 pub const ORGANIZATION: &str = "testers";
@@ -44,11 +44,11 @@ impl Certificates {
     /// Generates all certificates, valid from one day ago to one day ahead.
     pub fn generate() -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("tripod-tls-").tempdir()?;
-        let subject = |name: &str, hosts: &[&str], for_servers| Subject {
-            common_name: if name == NAMELESS { String::new() } else { name.to_owned() },
+        let subject = |name: &str, hosts: &[&str], server_auth| Subject {
+            common_name: if name == NO_COMMON_NAME { String::new() } else { name.to_owned() },
             organization: ORGANIZATION.to_owned(),
             hosts: hosts.iter().map(|&host| host.to_owned()).collect(),
-            server_auth: for_servers,
+            server_auth,
             client_auth: true,
             not_before: now() - DAY_S,
             not_after: now() + DAY_S,
@@ -57,13 +57,13 @@ impl Certificates {
         let certificates = Self { dir, ca };
         certificates.ca.key_pair().write(&certificates.path("ca"), &certificates.path("ca-key"))?;
         let hosts = ["localhost", "127.0.0.1"];
-        for (name, hosts, for_servers) in [
+        for (name, hosts, server_auth) in [
             ("member", &hosts[..], true),
             ("root", &[], false),
             ("eve", &[], false),
-            (NAMELESS, &[], false),
+            (NO_COMMON_NAME, &[], false),
         ] {
-            let issued = certificates.ca.issue(&subject(name, hosts, for_servers))?;
+            let issued = certificates.ca.issue(&subject(name, hosts, server_auth))?;
             issued.write(&certificates.path(name), &certificates.path(&format!("{name}-key")))?;
         }
         certificates.revoke(&[])?;

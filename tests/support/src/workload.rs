@@ -41,7 +41,7 @@ pub struct Load {
 struct Shared {
     urls: Vec<String>,
     recorder: Recorder,
-    values: AtomicU64,
+    next_value: AtomicU64,
     stop: AtomicBool,
     /// Clients hold it for reading during an operation; a check holds it for writing.
     gate: RwLock<()>,
@@ -53,7 +53,7 @@ impl Load {
         let shared = Arc::new(Shared {
             urls,
             recorder: Recorder::new(),
-            values: AtomicU64::new(0),
+            next_value: AtomicU64::new(0),
             stop: AtomicBool::new(false),
             gate: RwLock::new(()),
         });
@@ -87,19 +87,19 @@ async fn client(id: usize, mut random: Random, shared: Arc<Shared>) {
     let members: Vec<Client> =
         shared.urls.iter().map(|url| Client::with_timeout(url, OPERATION_TIMEOUT)).collect();
     let mut current = random.below(members.len());
-    let mut known = [0_i64; KEYS];
+    let mut mod_revisions = [0_i64; KEYS];
     while !shared.stop.load(Ordering::Relaxed) {
         let _gate = shared.gate.read().await;
         let index = random.below(KEYS);
-        let number = shared.values.fetch_add(1, Ordering::Relaxed);
-        let action = choose(&mut random, index, known[index], number);
-        let wants_previous = random.chance(50);
+        let number = shared.next_value.fetch_add(1, Ordering::Relaxed);
+        let action = choose(&mut random, index, mod_revisions[index], number);
+        let prev_kv = random.chance(50);
         let called_ns = shared.recorder.now_ns();
-        let response = perform(&members[current], &action, wants_previous).await;
+        let response = perform(&members[current], &action, prev_kv).await;
         let returned_ns = shared.recorder.now_ns();
         let outcome = match response {
             Ok((revision, observed)) => {
-                known[index] = mod_revision_after(revision, &observed);
+                mod_revisions[index] = mod_revision_after(revision, &observed);
                 Outcome::Completed { revision, observed }
             }
             Err(_) => {
@@ -115,14 +115,14 @@ async fn client(id: usize, mut random: Random, shared: Arc<Shared>) {
     }
 }
 
-fn choose(random: &mut Random, index: usize, known: i64, number: u64) -> Action {
+fn choose(random: &mut Random, index: usize, mod_revision: i64, number: u64) -> Action {
     let key = format!("key/{index:02}");
     let value = format!("value {number}");
     match random.weighted(&[40, 10, 25, 25]) {
         0 => Action::Put { key, value },
         1 => Action::Delete { key },
         2 => Action::Read { key },
-        _ => Action::Swap { key, expected: known, value },
+        _ => Action::Swap { key, expected: mod_revision, value },
     }
 }
 
@@ -138,16 +138,15 @@ fn mod_revision_after(revision: i64, observed: &Observed) -> i64 {
 pub async fn perform(
     member: &Client,
     action: &Action,
-    wants_previous: bool,
+    prev_kv: bool,
 ) -> Result<(i64, Observed), Status> {
     let mut kv = member.kv();
     match action {
         Action::Put { key, value } => {
-            let request = put_request(key, value, wants_previous);
+            let request = put_request(key, value, prev_kv);
             let response = kv.put(request).await?.into_inner();
             let previous = response.prev_kv.as_ref().map(Pair::from);
-            let observed =
-                if wants_previous { Observed::Replaced(previous) } else { Observed::Wrote };
+            let observed = if prev_kv { Observed::Replaced(previous) } else { Observed::Wrote };
             Ok((revision(response.header)?, observed))
         }
         Action::Delete { key } => {
@@ -254,8 +253,8 @@ impl Watcher {
         })
         .await?;
         let actual = self.changes();
-        let first_wrong = actual.iter().zip(expected).position(|(actual, want)| actual != want);
-        if let Some(index) = first_wrong {
+        let first_mismatch = actual.iter().zip(expected).position(|(actual, want)| actual != want);
+        if let Some(index) = first_mismatch {
             anyhow::bail!(
                 "change {index} of the watch is {:?}, the store has {:?}",
                 actual[index],

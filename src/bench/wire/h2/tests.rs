@@ -31,8 +31,8 @@ fn server_bytes() -> Vec<u8> {
     bytes
 }
 
-fn client() -> Grpc {
-    let mut codec = Grpc::new("h:1").with_capture(4);
+fn client() -> GrpcCodec {
+    let mut codec = GrpcCodec::new("h:1").with_capture(4);
     for slot in 0..4 {
         codec.open(slot, Method::Put, b"request", true);
     }
@@ -119,7 +119,7 @@ proptest! {
 
 #[test]
 fn queues_body_larger_than_window() {
-    let mut codec = Grpc::new("h:1");
+    let mut codec = GrpcCodec::new("h:1");
     codec.output.clear();
     let message = vec![7; 200_000];
     codec.open(0, Method::Put, &message, true);

@@ -25,7 +25,7 @@ use super::{
     control::{self, FaultKind, Request},
     render, status,
 };
-use crate::ctl::Remote;
+use crate::ctl::RemoteClient;
 
 /// How long clients write before the fault to establish a baseline, and again after it.
 const WARMUP: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ struct Report {
 
 /// A client that repeatedly writes an increasing counter to its own key.
 struct Writer {
-    remote: Remote,
+    client: RemoteClient,
     key: String,
     /// The last acknowledged counter value.
     acknowledged: u64,
@@ -99,11 +99,11 @@ impl Writer {
     async fn run(&mut self, deadline: Instant) {
         let mut counter = self.acknowledged;
         // The first write establishes the connection and is not measured.
-        let _ = self.remote.put(&self.key, "0").await;
+        let _ = self.client.put(&self.key, "0").await;
         self.last_ack = Instant::now();
         while Instant::now() < deadline {
             counter += 1;
-            if self.remote.put(&self.key, &counter.to_string()).await.is_ok() {
+            if self.client.put(&self.key, &counter.to_string()).await.is_ok() {
                 self.acknowledged = counter;
                 self.longest_gap = self.longest_gap.max(self.last_ack.elapsed());
                 self.last_ack = Instant::now();
@@ -139,14 +139,14 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let survivors = manifest.members().filter(|(center, member)| {
         center.name != args.center && !member.learner && serving.contains(&member.name)
     });
-    let remote = Remote::new(&render::read_client_env(&args.dir)?)?;
+    let client = RemoteClient::new(&render::read_client_env(&args.dir)?)?;
     let started = Instant::now();
     let fault_duration = Duration::from_secs(args.seconds);
     let end = started + WARMUP + fault_duration + WARMUP;
     let mut writers = Vec::new();
     for (_, member) in survivors {
         writers.push(Writer {
-            remote: remote.for_endpoint(&deploy::client_url(&manifest, member))?,
+            client: client.for_endpoint(&deploy::client_url(&manifest, member))?,
             key: format!("{KEY_PREFIX}{}", member.name),
             acknowledged: 0,
             last_ack: started,
@@ -187,7 +187,7 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let failback = wait_for_preferred_leader(&manifest, args, preferred_center).await?;
     let mut lost = 0;
     for writer in &writers {
-        let stored = remote.get(&writer.key).await?.and_then(|text| text.parse::<u64>().ok());
+        let stored = client.get(&writer.key).await?.and_then(|text| text.parse::<u64>().ok());
         lost += writer.acknowledged.saturating_sub(stored.unwrap_or(0));
     }
     let rto = writers.iter().map(|writer| writer.longest_gap).max().unwrap_or_default();
@@ -199,7 +199,7 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
         planned_rto_ms: if args.fault == FaultKind::MoveLeader {
             Plan::leader_transfer_ms(&manifest)
         } else {
-            outcome.pause_ms.unwrap_or_default()
+            outcome.rto_ms.unwrap_or_default()
         },
         written: writers.iter().map(|writer| writer.acknowledged).sum(),
         lost,
@@ -209,7 +209,7 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     };
     let text = serde_json::to_string(&report)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    remote.put(&format!("{REPORT_PREFIX}{now}"), &text).await?;
+    client.put(&format!("{REPORT_PREFIX}{now}"), &text).await?;
     output::print_line(&if args.json { text } else { report.table() });
     ensure!(
         lost == 0,

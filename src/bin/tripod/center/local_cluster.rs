@@ -135,12 +135,12 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
         sleep(POLL_INTERVAL).await;
     }
     let env = dir.join(CLIENT_DIR).join(render::ENV_FILE);
-    let production =
+    let preferred_center =
         manifest.preference().first().map(|name| (*name).to_owned()).unwrap_or_default();
     output::print_line(&format!(
         "\nAll members are ready. In another shell, run from this directory:\n\n  \
          tripod center status                  # roles, replication lag and RPO\n  \
-         tripod center drill {production}        # partition that center for 30 s\n  \
+         tripod center drill {preferred_center}        # partition that center for 30 s\n  \
          set -a; . {}; set +a   # for tripod ctl and etcdctl\n  \
          tripod ctl put hello world\n\nPress Ctrl-C to stop. Data is kept in {}.",
         env.display(),

@@ -67,15 +67,15 @@ pub(super) fn write(
             ensure_certificate(ca, &member_dir, &machine.member, hosts)?;
         }
     }
-    let client = dir.join(CLIENT_DIR);
-    create_private_dir(&client)?;
+    let client_dir = dir.join(CLIENT_DIR);
+    create_private_dir(&client_dir)?;
     if let Some(ca) = &ca {
-        ensure_certificate(ca, &client, CLIENT_USER, Vec::new())?;
-        let browser = dir.join(BROWSER_DIR);
-        create_private_dir(&browser)?;
-        ensure_certificate(ca, &browser, "", Vec::new())?;
+        ensure_certificate(ca, &client_dir, CLIENT_USER, Vec::new())?;
+        let browser_dir = dir.join(BROWSER_DIR);
+        create_private_dir(&browser_dir)?;
+        ensure_certificate(ca, &browser_dir, "", Vec::new())?;
     }
-    write_atomic(&client.join(ENV_FILE), &client_env(manifest, &client)?)?;
+    write_atomic(&client_dir.join(ENV_FILE), &client_env(manifest, &client_dir)?)?;
     // Written last, to mark the directory as complete.
     write_atomic(&dir.join(MANIFEST_FILE), text)
 }
@@ -136,12 +136,12 @@ pub(super) fn load_manifest(dir: &Path) -> anyhow::Result<Manifest> {
     Ok(super::read_manifest(&dir.join(MANIFEST_FILE))?.0)
 }
 
-fn client_env(manifest: &Manifest, client: &Path) -> anyhow::Result<String> {
-    let client = client.canonicalize()?;
+fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> {
+    let client_dir = client_dir.canonicalize()?;
     let mut text = format!("ETCDCTL_ENDPOINTS={}\n", deploy::endpoints(manifest).join(","));
     if manifest.tls {
         for (name, file) in [("CACERT", CA_FILE), ("CERT", CERT_FILE), ("KEY", KEY_FILE)] {
-            text += &format!("ETCDCTL_{name}={}\n", client.join(file).display());
+            text += &format!("ETCDCTL_{name}={}\n", client_dir.join(file).display());
         }
     }
     Ok(text)
@@ -161,9 +161,12 @@ fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     let old = load_manifest(dir).with_context(|| {
         format!("failed to load {}; it may have been edited manually", path.display())
     })?;
-    let (known, new) = (&old.cluster.value, &manifest.cluster.value);
-    if known != new {
-        bail!("{} belongs to cluster {known}, not {new}; choose another directory", dir.display());
+    let (old_name, new_name) = (&old.cluster.value, &manifest.cluster.value);
+    if old_name != new_name {
+        bail!(
+            "{} belongs to cluster {old_name}, not {new_name}; choose another directory",
+            dir.display()
+        );
     }
     if old.tls != manifest.tls {
         bail!(
@@ -251,7 +254,7 @@ fn ensure_certificate(
         && read_cert_info(&cert).is_ok_and(|certs| {
             let leaf = certs.first();
             leaf.is_some_and(|leaf| {
-                leaf.not_after > min_expiry && hosts.iter().all(|host| leaf.has_host(host))
+                leaf.not_after > min_expiry && hosts.iter().all(|host| leaf.matches_host(host))
             })
         });
     if !is_reusable {

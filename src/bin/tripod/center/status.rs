@@ -15,7 +15,7 @@ use tripod::{
 };
 
 use super::render;
-use crate::ctl::Remote;
+use crate::ctl::RemoteClient;
 
 /// A member that does not respond within this time is reported as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,9 +41,9 @@ async fn query_members<'a>(
     manifest: &'a Manifest,
     dir: &Path,
 ) -> anyhow::Result<Vec<MemberStatus<'a>>> {
-    let remote = Remote::new(&render::read_client_env(dir)?)?;
+    let cluster_client = RemoteClient::new(&render::read_client_env(dir)?)?;
     let query = |(center, member): (&'a Center, &'a Member)| {
-        let client = remote.for_endpoint(&deploy::client_url(manifest, member));
+        let client = cluster_client.for_endpoint(&deploy::client_url(manifest, member));
         async move {
             let status = match client {
                 Ok(client) => {
@@ -95,8 +95,8 @@ pub(super) async fn move_leader(
     let target = status.and_then(|status| status.header.as_ref());
     let target =
         target.with_context(|| format!("center {target_center} has no reachable voter"))?;
-    let remote = Remote::new(&render::read_client_env(dir)?)?;
-    remote
+    let client = RemoteClient::new(&render::read_client_env(dir)?)?;
+    client
         .for_endpoint(&deploy::client_url(manifest, leader.member))?
         .move_leader(target.member_id)
         .await

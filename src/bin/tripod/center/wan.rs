@@ -4,7 +4,7 @@
 //! Each machine is a network namespace whose only external interface is a TUN device. This module
 //! reads from all devices, holds each packet for half the round-trip time and forwards it. Members
 //! therefore run unmodified with the addresses and latencies in the manifest, and a center can be
-//! partitioned transparently. The host is attached as an extra port in the production center.
+//! partitioned transparently. The host is attached as an extra port in the preferred center.
 //!
 //! Each distinct delay has its own queue and thread, so packets with the same delay stay in order.
 

@@ -28,7 +28,7 @@ pub(super) use self::{
 )]
 pub(super) struct Ctl {
     #[command(flatten)]
-    pub(super) global: Global,
+    pub(super) global: GlobalFlags,
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -58,13 +58,13 @@ impl Format {
 /// Default value of `--command-timeout`.
 pub(super) const COMMAND_TIMEOUT: &str = "5s";
 
-fn go_duration(text: &str) -> Result<Duration, duration::DurationError> {
+fn parse_go_duration(text: &str) -> Result<Duration, duration::DurationError> {
     duration::parse(text)
 }
 
 /// Global flags.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Global {
+pub(super) struct GlobalFlags {
     /// Comma-separated server endpoints
     #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub(super) endpoints: Vec<String>,
@@ -76,19 +76,19 @@ pub(super) struct Global {
     pub(super) hex: bool,
     /// Connection timeout
     #[arg(long, global = true, default_value = "2s",
-          value_parser = go_duration, value_name = "TIME")]
+          value_parser = parse_go_duration, value_name = "TIME")]
     pub(super) dial_timeout: Duration,
     /// Timeout for short-lived commands
     #[arg(long, global = true, default_value = COMMAND_TIMEOUT,
-          value_parser = go_duration, value_name = "TIME")]
+          value_parser = parse_go_duration, value_name = "TIME")]
     pub(super) command_timeout: Duration,
     /// Idle time before sending a keepalive ping
     #[arg(long, global = true, default_value = "2s",
-          value_parser = go_duration, value_name = "TIME")]
+          value_parser = parse_go_duration, value_name = "TIME")]
     pub(super) keepalive_time: Duration,
     /// Timeout for keepalive pings
     #[arg(long, global = true, default_value = "6s",
-          value_parser = go_duration, value_name = "TIME")]
+          value_parser = parse_go_duration, value_name = "TIME")]
     pub(super) keepalive_timeout: Duration,
     /// Credentials as NAME:PASSWORD, or NAME with --password
     #[arg(long, global = true, default_value = "")]
@@ -129,7 +129,7 @@ pub(super) struct Global {
     pub(super) debug: bool,
 }
 
-impl Global {
+impl GlobalFlags {
     /// Trims whitespace around endpoints and drops empty entries.
     pub(super) fn normalize_endpoints(&mut self) {
         let raw = std::mem::take(&mut self.endpoints);

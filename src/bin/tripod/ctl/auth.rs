@@ -9,7 +9,7 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{AuthCommand, PermissionArgs, Positional, RoleCommand, UserCommand},
-    client::Effect,
+    client::Retry,
     exit::Exit,
     kv::prefix_end,
     password,
@@ -38,8 +38,8 @@ macro_rules! change {
     ($session:expr, $request:expr, $($text:tt)*) => {{
         let session: &Session = $session;
         let request = $request;
-        let response = session.client.call(Effect::Writes, &request).await?;
-        session.print(&Output::Changed {
+        let response = session.client.call(Retry::Never, &request).await?;
+        session.print(&Output::AuthChange {
             text: &format!($($text)*),
             header: &response.header,
             message: &response.encode_to_vec(),
@@ -57,12 +57,12 @@ pub(super) async fn run(session: &Session, command: AuthCommand) -> Result<(), E
         }
         AuthCommand::Disable(args) => {
             expect_no_args(&args, "auth disable command does not accept any arguments")?;
-            session.client.call(Effect::Writes, &pb::AuthDisableRequest {}).await?;
+            session.client.call(Retry::Never, &pb::AuthDisableRequest {}).await?;
             super::write(b"Authentication Disabled\n")
         }
         AuthCommand::Status(args) => {
             expect_no_args(&args, "auth status command does not accept any arguments")?;
-            let response = session.client.call(Effect::Reads, &pb::AuthStatusRequest {});
+            let response = session.client.call(Retry::Allowed, &pb::AuthStatusRequest {});
             session.print(&Output::AuthStatus(&response.await?))
         }
     }
@@ -72,14 +72,14 @@ pub(super) async fn run(session: &Session, command: AuthCommand) -> Result<(), E
 /// it.
 async fn enable(session: &Session) -> Result<(), Exit> {
     loop {
-        let result = session.client.call(Effect::Writes, &pb::AuthEnableRequest {}).await;
+        let result = session.client.call(Retry::Never, &pb::AuthEnableRequest {}).await;
         match result {
             Err(exit) if exit.message == "etcdserver: root user does not have root role" => {}
             result => return result.map(drop),
         }
         let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
-        session.client.call(Effect::Writes, &pb::AuthRoleAddRequest { name: role.clone() }).await?;
-        session.client.call(Effect::Writes, &pb::AuthUserGrantRoleRequest { user, role }).await?;
+        session.client.call(Retry::Never, &pb::AuthRoleAddRequest { name: role.clone() }).await?;
+        session.client.call(Retry::Never, &pb::AuthUserGrantRoleRequest { user, role }).await?;
     }
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), 
         }
         UserCommand::List(args) => {
             expect_no_args(&args, "user list command requires no arguments")?;
-            let response = session.client.call(Effect::Reads, &pb::AuthUserListRequest {});
+            let response = session.client.call(Retry::Allowed, &pb::AuthUserListRequest {});
             session.print(&Output::Users(&response.await?))
         }
         UserCommand::Passwd { name, interactive } => {
@@ -145,7 +145,7 @@ pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), 
 
 async fn user_get(session: &Session, name: &str, detail: bool) -> Result<(), Exit> {
     let request = pb::AuthUserGetRequest { name: name.to_owned() };
-    let response = session.client.call(Effect::Reads, &request).await?;
+    let response = session.client.call(Retry::Allowed, &request).await?;
     if !detail {
         return session.print(&Output::User(name, &response));
     }
@@ -159,7 +159,7 @@ async fn user_get(session: &Session, name: &str, detail: bool) -> Result<(), Exi
 
 async fn role_get(session: &Session, role: &str) -> Result<(), Exit> {
     let request = pb::AuthRoleGetRequest { role: role.to_owned() };
-    let response = session.client.call(Effect::Reads, &request).await?;
+    let response = session.client.call(Retry::Allowed, &request).await?;
     session.print(&Output::Role(role, &response))
 }
 
@@ -182,11 +182,11 @@ pub(super) async fn role(session: &Session, command: RoleCommand) -> Result<(), 
         }
         RoleCommand::List(args) => {
             expect_no_args(&args, "role list command requires no arguments")?;
-            let response = session.client.call(Effect::Reads, &pb::AuthRoleListRequest {});
+            let response = session.client.call(Retry::Allowed, &pb::AuthRoleListRequest {});
             session.print(&Output::Roles(&response.await?))
         }
-        RoleCommand::GrantPermission(range) => {
-            let [name, kind, key, rest @ ..] = range.args.as_slice() else {
+        RoleCommand::GrantPermission(args) => {
+            let [name, kind, key, rest @ ..] = args.args.as_slice() else {
                 let text = "role grant command requires role name, permission type, and key \
                             [endkey] as its argument";
                 return Err(Exit::bad_args(text));
@@ -197,23 +197,23 @@ pub(super) async fn role(session: &Session, command: RoleCommand) -> Result<(), 
                 "readwrite" => Type::Readwrite,
                 _ => return Err(Exit::bad_args(format!("invalid permission type: {kind}"))),
             };
-            let (key, range_end) = permission_range(&range, key, rest)?;
+            let (key, range_end) = permission_range(&args, key, rest)?;
             let permission = Permission { perm_type: perm_type.into(), key: key.into(), range_end };
             let (name, perm) = (name.clone(), Some(permission));
             let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
             change!(session, request, "Role {name} updated")
         }
-        RoleCommand::RevokePermission(range) => revoke_permission(session, &range).await,
+        RoleCommand::RevokePermission(args) => revoke_permission(session, &args).await,
     }
 }
 
-async fn revoke_permission(session: &Session, range: &PermissionArgs) -> Result<(), Exit> {
-    let [role, key_arg, rest @ ..] = range.args.as_slice() else {
+async fn revoke_permission(session: &Session, args: &PermissionArgs) -> Result<(), Exit> {
+    let [role, key_arg, rest @ ..] = args.args.as_slice() else {
         let text = "role revoke-permission command requires role name and key [endkey] as its \
                     argument";
         return Err(Exit::bad_args(text));
     };
-    let (key, range_end) = permission_range(range, key_arg, rest)?;
+    let (key, range_end) = permission_range(args, key_arg, rest)?;
     let target = if range_end.is_empty() {
         format!("key {key_arg}")
     } else {
@@ -232,28 +232,28 @@ async fn revoke_permission(session: &Session, range: &PermissionArgs) -> Result<
 /// Returns the key and range end selected by the arguments and flags. An empty key means the
 /// smallest key.
 fn permission_range(
-    range: &PermissionArgs,
+    args: &PermissionArgs,
     key: &str,
     rest: &[String],
 ) -> Result<(String, bytes::Bytes), Exit> {
-    let both = range.prefix && range.from_key;
+    let both = args.prefix && args.from_key;
     let exclusive = || Exit::bad_args("--from-key and --prefix flags are mutually exclusive");
     if key.is_empty() {
         if both {
             return Err(exclusive());
         }
-        let end = if range.prefix || range.from_key { ZERO } else { "" };
+        let end = if args.prefix || args.from_key { ZERO } else { "" };
         return Ok((ZERO.to_owned(), end.into()));
     }
     let end = match rest.first() {
         None if both => return Err(exclusive()),
-        None if range.prefix => prefix_end(key.as_bytes()),
-        None if range.from_key => ZERO.into(),
+        None if args.prefix => prefix_end(key.as_bytes()),
+        None if args.from_key => ZERO.into(),
         None => bytes::Bytes::new(),
-        Some(_) if range.prefix => {
+        Some(_) if args.prefix => {
             return Err(Exit::bad_args("unexpected endkey argument with --prefix flag"));
         }
-        Some(_) if range.from_key => {
+        Some(_) if args.from_key => {
             return Err(Exit::bad_args("unexpected endkey argument with --from-key flag"));
         }
         Some(end) => end.clone().into(),

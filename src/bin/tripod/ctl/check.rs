@@ -16,8 +16,8 @@ use tripod::etcd::proto::etcdserverpb::{
 use self::load::Outcome;
 use super::{
     Session,
-    args::Global,
-    client::{Client, Effect},
+    args::GlobalFlags,
+    client::{Client, Retry},
     exit::{BAD_FEATURE, Exit, FAILED, INVALID_INPUT},
 };
 
@@ -87,7 +87,7 @@ impl CheckArgs {
 /// Runs a `check` subcommand.
 pub(super) async fn run(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     command: CheckCommand,
 ) -> Result<(), Exit> {
     match command {
@@ -167,7 +167,7 @@ fn format_errors(outcome: &Outcome) -> Option<String> {
 
 /// Returns etcdctl's report for a target of `rate` puts per second, and whether the check passed.
 fn perf_report(outcome: &Outcome, rate: f64) -> (String, bool) {
-    let failed = format_errors(outcome);
+    let errors = format_errors(outcome);
     let throughput = outcome.throughput();
     let (slowest, stddev) = (outcome.slowest_s(), outcome.stddev_s());
     // etcdctl prints the next higher integer.
@@ -189,8 +189,8 @@ fn perf_report(outcome: &Outcome, rate: f64) -> (String, bool) {
             Ok(format!("PASS: Stddev is {stddev:.6}s\n"))
         },
     ];
-    let passed = failed.is_none() && checks.iter().all(Result::is_ok);
-    let mut text = failed.unwrap_or_default();
+    let passed = errors.is_none() && checks.iter().all(Result::is_ok);
+    let mut text = errors.unwrap_or_default();
     for Ok(line) | Err(line) in checks {
         text.push_str(&line);
     }
@@ -214,14 +214,14 @@ async fn is_empty(client: &Client, prefix: &str) -> Result<bool, Exit> {
         limit: 1,
         ..RangeRequest::default()
     };
-    let response = client.call(Effect::Reads, &request).await?;
+    let response = client.call(Retry::Allowed, &request).await?;
     Ok(response.count == 0)
 }
 
 /// Deletes the workload's keys, then compacts and defragments if requested.
 async fn clean_up(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     args: &CheckArgs,
     prefix: &str,
 ) -> Result<(), Exit> {
@@ -230,19 +230,19 @@ async fn clean_up(
         range_end: prefix_end(prefix).into(),
         prev_kv: false,
     };
-    let deleted = session.client.call(Effect::Writes, &request).await?;
+    let deleted = session.client.call(Retry::Never, &request).await?;
     let revision = deleted.header.map_or(0, |header| header.revision);
     if args.auto_compact {
         super::write(format!("Compacting with revision {revision}\n").as_bytes())?;
         let request = CompactionRequest { revision, physical: true };
-        session.client.call(Effect::Writes, &request).await?;
+        session.client.call(Retry::Never, &request).await?;
         super::write(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
     if args.auto_defrag {
         for endpoint in &global.endpoints {
             super::write(format!("Defragmenting {endpoint:?}\n").as_bytes())?;
             let client = session.client.for_endpoint(global, endpoint)?;
-            client.call(Effect::Writes, &DefragmentRequest {}).await?;
+            client.call(Retry::Never, &DefragmentRequest {}).await?;
             super::write(format!("Defragmented {endpoint:?}\n").as_bytes())?;
         }
     }

@@ -17,7 +17,7 @@ use tonic::{
 use tripod::etcd::proto::{etcdserverpb::AuthenticateRequest, unary, unary::Unary};
 
 use super::{
-    args::Global,
+    args::GlobalFlags,
     dial::{Address, Dialer},
     exit::{BAD_CONNECTION, Exit, dial_error_text, status_text},
     password,
@@ -52,7 +52,7 @@ impl Interceptor for RequestMetadata {
 }
 
 /// Parses `--durability`. Returns `None` to use the cluster's setting.
-fn durability(global: &Global) -> Result<Option<MetadataValue<Ascii>>, Exit> {
+fn durability(global: &GlobalFlags) -> Result<Option<MetadataValue<Ascii>>, Exit> {
     match global.durability.as_str() {
         "" => Ok(None),
         "quorum" => Ok(Some(MetadataValue::from_static("quorum"))),
@@ -65,11 +65,11 @@ fn durability(global: &Global) -> Result<Option<MetadataValue<Ascii>>, Exit> {
 
 /// Whether a request is safe to retry if its response is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum Retry {
     /// The request is idempotent and may be retried.
-    Reads,
+    Allowed,
     /// The request may already have been applied and must not be retried.
-    Writes,
+    Never,
 }
 
 /// One endpoint.
@@ -118,7 +118,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if there are no endpoints, or if an endpoint or the TLS flags are invalid.
-    pub(super) fn new(global: &Global) -> Result<Self, Exit> {
+    pub(super) fn new(global: &GlobalFlags) -> Result<Self, Exit> {
         if global.endpoints.is_empty() {
             return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
         }
@@ -148,8 +148,8 @@ impl Client {
     }
 
     /// Creates a client for a single endpoint with the same flags.
-    pub(super) fn for_endpoint(&self, global: &Global, endpoint: &str) -> Result<Self, Exit> {
-        let global = Global { endpoints: vec![endpoint.to_owned()], ..global.clone() };
+    pub(super) fn for_endpoint(&self, global: &GlobalFlags, endpoint: &str) -> Result<Self, Exit> {
+        let global = GlobalFlags { endpoints: vec![endpoint.to_owned()], ..global.clone() };
         Self::new(&global)
     }
 
@@ -159,31 +159,32 @@ impl Client {
     /// Fails if the server returns an error or the timeout expires.
     pub(super) async fn call<R: Unary>(
         &self,
-        effect: Effect,
+        retry: Retry,
         request: &R,
     ) -> Result<R::Response, Exit> {
-        let response = self.exchange(effect, R::PATH, request.encode_to_vec().into()).await?;
+        let response = self.exchange(retry, R::PATH, request.encode_to_vec().into()).await?;
         Ok(unary::decode(response)?)
     }
 
-    /// Returns a boxed future so that the code is not duplicated in every caller.
+    /// Sends an encoded request. The future is boxed so that its code is not duplicated in every
+    /// caller.
     fn exchange(
         &self,
-        effect: Effect,
+        retry: Retry,
         path: &'static str,
         request: Bytes,
     ) -> LocalBoxFuture<'_, Result<Bytes, Exit>> {
         let send = async move |connection| unary::exchange(connection, path, request.clone()).await;
-        Box::pin(self.call_with(effect, send))
+        Box::pin(self.call_with(retry, send))
     }
 
     /// Like [`Client::call`], but runs an arbitrary `request` on the connection.
     pub(super) async fn call_with<T>(
         &self,
-        effect: Effect,
+        retry: Retry,
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
     ) -> Result<T, Exit> {
-        self.call_status(effect, request).await.map_err(|status| {
+        self.call_status(retry, request).await.map_err(|status| {
             if let (Code::DeadlineExceeded, Some(reason)) =
                 (status.code(), self.state.borrow_mut().last_error.take())
             {
@@ -196,7 +197,7 @@ impl Client {
     /// Like [`Client::call_with`], but returns the raw gRPC status on failure.
     async fn call_status<T>(
         &self,
-        effect: Effect,
+        retry: Retry,
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         let attempts = async {
@@ -204,7 +205,7 @@ impl Client {
                 let connection = self.connection().await?;
                 match request(connection).await {
                     Ok(response) => return Ok(response.into_inner()),
-                    Err(status) if is_unavailable(&status) && effect == Effect::Reads => {
+                    Err(status) if is_unavailable(&status) && retry == Retry::Allowed => {
                         self.fail_over(status_text(&status));
                         sleep(RETRY_BACKOFF).await;
                     }
@@ -312,7 +313,7 @@ pub(super) fn is_unavailable(status: &Status) -> bool {
 }
 
 /// Returns the user name and password from the flags.
-fn credentials(global: &Global) -> Result<Option<(String, String)>, Exit> {
+fn credentials(global: &GlobalFlags) -> Result<Option<(String, String)>, Exit> {
     // etcdctl ignores a password without a user.
     if global.user.is_empty() {
         return Ok(None);
@@ -324,7 +325,7 @@ fn credentials(global: &Global) -> Result<Option<(String, String)>, Exit> {
     Ok(Some((name.to_owned(), password.to_owned())))
 }
 
-impl Global {
+impl GlobalFlags {
     /// Prompts for the password if the flags give only a user name. It is stored so that
     /// per-endpoint clients do not prompt again.
     ///

@@ -20,7 +20,7 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{ElectArgs, LockArgs},
-    client::Effect,
+    client::Retry,
     exit::{Exit, FAILED},
     kv::arg_bytes,
     lease,
@@ -45,7 +45,7 @@ enum Stage {
     /// Waiting to acquire it.
     #[default]
     Waiting,
-    /// A command is running and handles signals itself.
+    /// A command is running, and stop signals are ignored until it exits.
     Running,
     /// Held until a signal arrives.
     Held,
@@ -79,7 +79,7 @@ async fn while_held<T>(
 /// Prints the key-value pair that represents ownership.
 async fn print_owner_key(session: &Session, key: &Bytes, lost_message: &str) -> Result<(), Exit> {
     let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-    let response = session.client.call(Effect::Reads, &request).await?;
+    let response = session.client.call(Retry::Allowed, &request).await?;
     if response.kvs.is_empty() {
         return Err(Exit::new(FAILED, lost_message));
     }
@@ -106,7 +106,7 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
         let revision = response.header.map_or(0, |header| header.revision);
         let code = run_command(&command, &response.key, revision).await?;
         let request = UnlockRequest { key: response.key };
-        let unlocked = session.client.call(Effect::Writes, &request).await;
+        let unlocked = session.client.call(Retry::Never, &request).await;
         if code == 0 {
             unlocked.map(drop)
         } else {
@@ -165,7 +165,7 @@ async fn campaign(session: &Session, name: Bytes, value: Bytes, ttl: i64) -> Res
     let result = while_held(session, (lease, ttl), "elect: session expired", &stage, work).await;
     if leader.is_some() && matches!(result, Ok(Outcome::Signaled)) {
         let request = ResignRequest { leader };
-        session.client.call(Effect::Writes, &request).await?;
+        session.client.call(Retry::Never, &request).await?;
     }
     lease::try_revoke(session, lease).await;
     result.map(drop)

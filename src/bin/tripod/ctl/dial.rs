@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
 use tripod::net::tls::{Connector, Settings, Trust};
 
-use super::{args::Global, exit::Exit};
+use super::{args::GlobalFlags, exit::Exit};
 
 /// Default port of `https` endpoints.
 const DEFAULT_PORT: u16 = 443;
@@ -43,7 +43,7 @@ pub(super) struct Address {
 impl Address {
     /// Parses an endpoint. Without a scheme, TLS is used if any TLS file is configured or
     /// `--insecure-transport` is false. The host defaults to localhost.
-    pub(super) fn parse(endpoint: &str, global: &Global) -> Self {
+    pub(super) fn parse(endpoint: &str, global: &GlobalFlags) -> Self {
         if let Some(path) = endpoint.strip_prefix(UNIX_SCHEME) {
             let path = path.strip_prefix("//").unwrap_or(path);
             return Self { secure: false, authority: format!("{UNIX_SCHEME}{path}") };
@@ -74,7 +74,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if only one of the certificate and key is set, or if a file is invalid.
-    pub(super) fn new(global: &Global) -> Result<Self, Exit> {
+    pub(super) fn new(global: &GlobalFlags) -> Result<Self, Exit> {
         let server_name = Some(global.discovery_srv.clone()).filter(|domain| !domain.is_empty());
         Ok(Self { connector: Arc::new(connector(global, ALPN_PROTOCOLS)?), server_name })
     }
@@ -85,7 +85,7 @@ impl Dialer {
 /// # Errors
 /// Fails if only one of the certificate and key is set, or if a file is invalid.
 pub(super) fn connector(
-    global: &Global,
+    global: &GlobalFlags,
     protocols: &'static [&'static [u8]],
 ) -> Result<Connector, Exit> {
     if global.cert.is_empty() != global.key.is_empty() {
@@ -107,7 +107,7 @@ pub(super) fn connector(
         protocols,
         ..Settings::default()
     };
-    Connector::new(settings, trust).map_err(|error| Exit::bad_args(error.with_causes()))
+    Connector::new(settings, trust).map_err(|error| Exit::bad_args(error.display_chain()))
 }
 
 impl Service<Uri> for Dialer {
@@ -155,7 +155,7 @@ mod tests {
         }
     }
 
-    fn global<'a>(args: impl IntoIterator<Item = &'a str>) -> Global {
+    fn global<'a>(args: impl IntoIterator<Item = &'a str>) -> GlobalFlags {
         let args: Vec<_> = args.into_iter().map(std::ffi::OsString::from).collect();
         args::parse("ctl", &args, []).unwrap().global
     }

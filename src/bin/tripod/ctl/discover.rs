@@ -3,7 +3,7 @@
 use tripod::config::discovery;
 
 use super::{
-    args::Global,
+    args::GlobalFlags,
     exit::{BAD_ARGS, Exit, FAILED},
 };
 use crate::dns;
@@ -12,7 +12,7 @@ use crate::dns;
 ///
 /// # Errors
 /// Fails if the DNS lookup fails.
-pub(super) async fn endpoints(global: &mut Global) -> Result<(), Exit> {
+pub(super) async fn endpoints(global: &mut GlobalFlags) -> Result<(), Exit> {
     if global.discovery_srv.is_empty() {
         return Ok(());
     }

@@ -10,8 +10,8 @@ use tripod::etcd::proto::etcdserverpb::{
 
 use super::{
     Session,
-    args::{AlarmCommand, DefragArgs, EndpointArgs, EndpointCommand, Format, Global},
-    client::{Client, Effect},
+    args::{AlarmCommand, DefragArgs, EndpointArgs, EndpointCommand, Format, GlobalFlags},
+    client::{Client, Retry},
     exit::{Exit, FAILED},
     member,
     print::{EndpointHash, EndpointHealth, EndpointStatus, Output},
@@ -20,7 +20,7 @@ use super::{
 /// Runs an `endpoint` subcommand.
 pub(super) async fn run(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     args: EndpointArgs,
 ) -> Result<(), Exit> {
     let endpoints = endpoints(session, global, args.cluster).await?;
@@ -32,7 +32,11 @@ pub(super) async fn run(
 }
 
 /// Returns the configured endpoints, or those of all members if `cluster` is set.
-async fn endpoints(session: &Session, global: &Global, cluster: bool) -> Result<Vec<String>, Exit> {
+async fn endpoints(
+    session: &Session,
+    global: &GlobalFlags,
+    cluster: bool,
+) -> Result<Vec<String>, Exit> {
     if !cluster {
         return Ok(global.endpoints.clone());
     }
@@ -44,12 +48,12 @@ async fn endpoints(session: &Session, global: &Global, cluster: bool) -> Result<
     Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-async fn status(session: &Session, global: &Global, endpoints: &[String]) -> Result<(), Exit> {
+async fn status(session: &Session, global: &GlobalFlags, endpoints: &[String]) -> Result<(), Exit> {
     let mut list = Vec::new();
     let mut failed = false;
     for endpoint in endpoints {
         let client = session.client.for_endpoint(global, endpoint)?;
-        let response = client.call(Effect::Reads, &StatusRequest {}).await;
+        let response = client.call(Retry::Allowed, &StatusRequest {}).await;
         match response {
             Ok(status) => list.push(EndpointStatus { endpoint: endpoint.clone(), status }),
             Err(exit) => {
@@ -64,28 +68,28 @@ async fn status(session: &Session, global: &Global, endpoints: &[String]) -> Res
 
 async fn hashes(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     endpoints: &[String],
     revision: i64,
 ) -> Result<(), Exit> {
     let mut list = Vec::new();
-    let mut failed = None;
+    let mut last_error = None;
     for endpoint in endpoints {
         let client = session.client.for_endpoint(global, endpoint)?;
-        let response = client.call(Effect::Reads, &HashKvRequest { revision }).await;
+        let response = client.call(Retry::Allowed, &HashKvRequest { revision }).await;
         match response {
             Ok(hash) => list.push(EndpointHash { endpoint: endpoint.clone(), hash }),
             Err(exit) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({})", exit.message);
-                failed = Some(exit);
+                last_error = Some(exit);
             }
         }
     }
     session.print(&Output::Hashes(&list))?;
-    failed.map_or(Ok(()), Err)
+    last_error.map_or(Ok(()), Err)
 }
 
-async fn health(session: &Session, global: &Global, endpoints: &[String]) -> Result<(), Exit> {
+async fn health(session: &Session, global: &GlobalFlags, endpoints: &[String]) -> Result<(), Exit> {
     let checks = endpoints.iter().map(async |endpoint| {
         let client = session.client.for_endpoint(global, endpoint)?;
         let started = Instant::now();
@@ -107,7 +111,7 @@ async fn health(session: &Session, global: &Global, endpoints: &[String]) -> Res
 /// site alarm.
 async fn check_health(client: &Client) -> Result<(), String> {
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-    let read = client.call(Effect::Reads, &request).await;
+    let read = client.call(Retry::Allowed, &request).await;
     match read {
         Ok(_) => {}
         // A permission error also shows that the cluster is working.
@@ -132,8 +136,8 @@ async fn check_health(client: &Client) -> Result<(), String> {
 }
 
 async fn alarm(client: &Client, request: AlarmRequest) -> Result<AlarmResponse, Exit> {
-    let effect = if request.action() == AlarmAction::Get { Effect::Reads } else { Effect::Writes };
-    client.call(effect, &request).await
+    let retry = if request.action() == AlarmAction::Get { Retry::Allowed } else { Retry::Never };
+    client.call(retry, &request).await
 }
 
 /// Runs `alarm`.
@@ -162,7 +166,7 @@ pub(super) async fn alarms(session: &Session, command: AlarmCommand) -> Result<(
 /// Runs `defrag`.
 pub(super) async fn defrag(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     args: DefragArgs,
 ) -> Result<(), Exit> {
     if !args.data_dir.is_empty() {
@@ -176,7 +180,7 @@ pub(super) async fn defrag(
     let mut failed = false;
     for endpoint in endpoints(session, global, args.cluster).await? {
         let client = session.client.for_endpoint(global, &endpoint)?;
-        let response = client.call(Effect::Writes, &DefragmentRequest {}).await;
+        let response = client.call(Retry::Never, &DefragmentRequest {}).await;
         match response {
             Ok(_) => {
                 let text = format!("Finished defragmenting etcd member[{endpoint}]\n");

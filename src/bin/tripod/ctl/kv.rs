@@ -15,7 +15,7 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{CompactionArgs, DelArgs, Format, GetArgs, PutArgs},
-    client::Effect,
+    client::Retry,
     exit::{BAD_FEATURE, Exit, FAILED},
     go,
     print::Output,
@@ -190,7 +190,7 @@ fn read_stdin() -> Option<Vec<u8>> {
 /// Runs `put`.
 pub(super) async fn put(session: &Session, args: PutArgs) -> Result<(), Exit> {
     let request = put_request(args, read_stdin)?;
-    let response = session.client.call(Effect::Writes, &request).await?;
+    let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::Put(&response))
 }
 
@@ -204,7 +204,7 @@ pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
     if value_only && session.style.format != Format::Simple {
         return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
     }
-    let response = session.client.call(Effect::Reads, &request).await?;
+    let response = session.client.call(Retry::Allowed, &request).await?;
     let mut style = session.style;
     style.value_only = value_only;
     super::write(&style.print(&Output::Range(&response))?)
@@ -213,7 +213,7 @@ pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
 /// Runs `del`.
 pub(super) async fn del(session: &Session, args: DelArgs) -> Result<(), Exit> {
     let request = delete_request(args)?;
-    let response = session.client.call(Effect::Writes, &request).await?;
+    let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::Delete(&response))
 }
 
@@ -224,7 +224,7 @@ pub(super) async fn compact(session: &Session, args: CompactionArgs) -> Result<(
     };
     let revision = go::parse_int(text, 10).map_err(|error| Exit::new(FAILED, error.to_string()))?;
     let request = CompactionRequest { revision, physical: args.physical };
-    session.client.call(Effect::Writes, &request).await?;
+    session.client.call(Retry::Never, &request).await?;
     super::write(format!("compacted revision {revision}\n").as_bytes())
 }
 

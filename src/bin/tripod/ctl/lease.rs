@@ -11,7 +11,7 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{Format, LeaseCommand, Positional},
-    client::Effect,
+    client::Retry,
     exit::{BAD_CONNECTION, Exit, FAILED},
     go,
     print::Output,
@@ -43,27 +43,27 @@ fn lease_id(args: &Positional, usage: &str) -> Result<i64, Exit> {
 /// Grants a lease with a TTL of `ttl` seconds and returns its ID.
 pub(super) async fn grant_new(session: &Session, ttl: i64) -> Result<i64, Exit> {
     let request = LeaseGrantRequest { ttl, id: 0 };
-    let response = session.client.call(Effect::Writes, &request).await?;
+    let response = session.client.call(Retry::Never, &request).await?;
     Ok(response.id)
 }
 
 /// Revokes a lease, ignoring errors since it will expire anyway.
 pub(super) async fn try_revoke(session: &Session, id: i64) {
-    drop(session.client.call(Effect::Writes, &LeaseRevokeRequest { id }).await);
+    drop(session.client.call(Retry::Never, &LeaseRevokeRequest { id }).await);
 }
 
 /// Renews a lease until it expires, is revoked, or cannot be renewed for a full TTL.
 pub(super) async fn keep_alive_until_lost(session: &Session, id: i64, ttl: i64) {
-    let mut expires = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
+    let mut expires_at = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     loop {
         match renew(session, id).await {
             Ok(response) if response.ttl <= 0 => return,
             Ok(response) => {
                 let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-                expires = Instant::now() + ttl;
+                expires_at = Instant::now() + ttl;
                 sleep(ttl / RENEWALS_PER_TTL).await;
             }
-            Err(_) if Instant::now() < expires => sleep(RETRY_BACKOFF).await,
+            Err(_) if Instant::now() < expires_at => sleep(RETRY_BACKOFF).await,
             Err(_) => return,
         }
     }
@@ -77,7 +77,7 @@ async fn grant(session: &Session, args: &Positional) -> Result<(), Exit> {
         go::parse_int(text, 10).map_err(|error| Exit::bad_args(format!("bad TTL ({error})")))?;
     let request = LeaseGrantRequest { ttl, id: 0 };
     let response =
-        session.client.call(Effect::Writes, &request).await.map_err(|exit| {
+        session.client.call(Retry::Never, &request).await.map_err(|exit| {
             Exit::new(FAILED, format!("failed to grant lease ({})", exit.message))
         })?;
     session.print(&Output::Grant(&response))
@@ -86,7 +86,7 @@ async fn grant(session: &Session, args: &Positional) -> Result<(), Exit> {
 async fn revoke(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = lease_id(args, "lease revoke command needs 1 argument")?;
     let response =
-        session.client.call(Effect::Writes, &LeaseRevokeRequest { id }).await.map_err(|exit| {
+        session.client.call(Retry::Never, &LeaseRevokeRequest { id }).await.map_err(|exit| {
             Exit::new(FAILED, format!("failed to revoke lease ({})", exit.message))
         })?;
     session.print(&Output::Revoke(id, &response))
@@ -96,7 +96,7 @@ async fn time_to_live(session: &Session, args: &Positional, keys: bool) -> Resul
     let id = lease_id(args, "lease timetolive command needs lease ID as argument")?;
     let response = session
         .client
-        .call(Effect::Reads, &LeaseTimeToLiveRequest { id, keys })
+        .call(Retry::Allowed, &LeaseTimeToLiveRequest { id, keys })
         .await
         .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })?;
     session.print(&Output::TimeToLive { response: &response, keys })
@@ -105,7 +105,7 @@ async fn time_to_live(session: &Session, args: &Positional, keys: bool) -> Resul
 async fn list(session: &Session) -> Result<(), Exit> {
     let response = session
         .client
-        .call(Effect::Reads, &LeaseLeasesRequest {})
+        .call(Retry::Allowed, &LeaseLeasesRequest {})
         .await
         .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })?;
     session.print(&Output::Leases(&response))
@@ -114,7 +114,7 @@ async fn list(session: &Session) -> Result<(), Exit> {
 async fn renew(session: &Session, id: i64) -> Result<LeaseKeepAliveResponse, Exit> {
     session
         .client
-        .call_with(Effect::Reads, async |connection| {
+        .call_with(Retry::Allowed, async |connection| {
             let requests = futures::stream::iter([LeaseKeepAliveRequest { id }]);
             let mut responses =
                 LeaseClient::new(connection).lease_keep_alive(requests).await?.into_inner();
@@ -136,21 +136,21 @@ async fn keep_alive(session: &Session, args: &Positional, once: bool) -> Result<
         }
         return session.print(&Output::KeepAlive(&response));
     }
-    let mut expires: Option<Instant> = None;
+    let mut expires_at: Option<Instant> = None;
     loop {
         match renew(session, id).await {
             Ok(response) if response.ttl <= 0 => break,
             Ok(response) => {
                 session.print(&Output::KeepAlive(&response))?;
                 let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-                expires = Some(Instant::now() + ttl);
+                expires_at = Some(Instant::now() + ttl);
                 sleep(ttl / RENEWALS_PER_TTL).await;
             }
             // Keep retrying until the lease would have expired.
-            Err(_) if expires.is_some_and(|expires| Instant::now() < expires) => {
+            Err(_) if expires_at.is_some_and(|expires_at| Instant::now() < expires_at) => {
                 sleep(RETRY_BACKOFF).await;
             }
-            Err(exit) if expires.is_none() => return Err(exit),
+            Err(exit) if expires_at.is_none() => return Err(exit),
             Err(_) => break,
         }
     }

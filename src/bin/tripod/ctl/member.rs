@@ -10,8 +10,8 @@ use tripod::{
 
 use super::{
     Session,
-    args::{Format, Global, MemberCommand, Positional},
-    client::{Client, Effect},
+    args::{Format, GlobalFlags, MemberCommand, Positional},
+    client::{Client, Retry},
     exit::{BAD_FEATURE, Exit, FAILED},
     go, kv,
     print::Output,
@@ -36,7 +36,7 @@ pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(),
 
 /// Lists the members with a linearizable or serializable read.
 pub(super) async fn list(client: &Client, linearizable: bool) -> Result<MemberListResponse, Exit> {
-    client.call(Effect::Reads, &MemberListRequest { linearizable }).await
+    client.call(Retry::Allowed, &MemberListRequest { linearizable }).await
 }
 
 /// Parses the only argument as a member ID.
@@ -63,7 +63,7 @@ async fn add(session: &Session, name: &Positional, urls: &str, learner: bool) ->
         return Err(Exit::bad_args("member name not provided"));
     };
     let request = MemberAddRequest { peer_ur_ls: peer_urls(urls)?, is_learner: learner };
-    let response = session.client.call(Effect::Writes, &request).await?;
+    let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::MemberAdd(&response))?;
     if session.style.format != Format::Simple {
         return Ok(());
@@ -88,20 +88,20 @@ async fn add(session: &Session, name: &Positional, urls: &str, learner: bool) ->
 
 async fn remove(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = member_id(args)?;
-    let response = session.client.call(Effect::Writes, &MemberRemoveRequest { id }).await?;
+    let response = session.client.call(Retry::Never, &MemberRemoveRequest { id }).await?;
     session.print(&Output::MemberRemove(id, &response))
 }
 
 async fn update(session: &Session, args: &Positional, urls: &str) -> Result<(), Exit> {
     let id = member_id(args)?;
     let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls(urls)? };
-    let response = session.client.call(Effect::Writes, &request).await?;
+    let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::MemberUpdate(id, &response))
 }
 
 async fn promote(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = member_id(args)?;
-    let response = session.client.call(Effect::Writes, &MemberPromoteRequest { id }).await?;
+    let response = session.client.call(Retry::Never, &MemberPromoteRequest { id }).await?;
     session.print(&Output::MemberPromote(id, &response))
 }
 
@@ -109,7 +109,7 @@ async fn promote(session: &Session, args: &Positional) -> Result<(), Exit> {
 /// endpoints.
 pub(super) async fn move_leader(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     args: &Positional,
 ) -> Result<(), Exit> {
     let [text] = args.args.as_slice() else {
@@ -118,13 +118,13 @@ pub(super) async fn move_leader(
     let to = go::parse_uint(text, 16).map_err(|error| Exit::bad_args(error.to_string()))?;
     for endpoint in &global.endpoints {
         let client = session.client.for_endpoint(global, endpoint)?;
-        let status = client.call(Effect::Reads, &StatusRequest {}).await?;
+        let status = client.call(Retry::Allowed, &StatusRequest {}).await?;
         let from = status.header.map(|header| header.member_id).unwrap_or_default();
         if from != status.leader {
             continue;
         }
         let request = MoveLeaderRequest { target_id: to };
-        let response = client.call(Effect::Writes, &request).await?;
+        let response = client.call(Retry::Never, &request).await?;
         return match session.style.format {
             Format::Table => Err(Exit::new(BAD_FEATURE, "table not supported as output format")),
             _ => session.print(&Output::MoveLeader { from, to, response: &response }),

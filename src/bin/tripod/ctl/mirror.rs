@@ -23,8 +23,8 @@ use tripod::etcd::proto::{
 
 use super::{
     Session,
-    args::{Global, MirrorArgs},
-    client::{Client, Effect, is_unavailable},
+    args::{GlobalFlags, MirrorArgs},
+    client::{Client, Retry, is_unavailable},
     exit::{Exit, FAILED, INTERRUPTED, status_text},
     kv::{FROM_KEY, prefix_end},
 };
@@ -47,11 +47,15 @@ struct Mirror<'a> {
     target_prefix: Bytes,
     ops_max: usize,
     /// Number of puts so far.
-    total: Cell<u64>,
+    put_count: Cell<u64>,
 }
 
 /// Runs until interrupted.
-pub(super) async fn run(session: &Session, global: &Global, args: MirrorArgs) -> Result<(), Exit> {
+pub(super) async fn run(
+    session: &Session,
+    global: &GlobalFlags,
+    args: MirrorArgs,
+) -> Result<(), Exit> {
     let [destination] = args.destination.args.as_slice() else {
         return Err(Exit::bad_args("make-mirror takes one destination argument"));
     };
@@ -60,7 +64,7 @@ pub(super) async fn run(session: &Session, global: &Global, args: MirrorArgs) ->
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
         ));
     }
-    let mut target_flags = Global {
+    let mut target_flags = GlobalFlags {
         endpoints: vec![destination.clone()],
         user: args.dest_user.clone(),
         password: args.dest_password.clone(),
@@ -83,7 +87,7 @@ pub(super) async fn run(session: &Session, global: &Global, args: MirrorArgs) ->
         prefix,
         target_prefix,
         ops_max: usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX).max(1),
-        total: Cell::new(0),
+        put_count: Cell::new(0),
     };
     tokio::select! {
         result = mirror.run(args.rev) => result,
@@ -106,11 +110,11 @@ impl Mirror<'_> {
         }
     }
 
-    /// Periodically prints the number of mirrored keys.
+    /// Periodically prints the number of mirrored puts.
     async fn report(&self) -> Result<(), Exit> {
         loop {
             sleep(REPORT_INTERVAL).await;
-            super::write(format!("{}\n", self.total.get()).as_bytes())?;
+            super::write(format!("{}\n", self.put_count.get()).as_bytes())?;
         }
     }
 
@@ -135,7 +139,7 @@ impl Mirror<'_> {
                 revision,
                 ..RangeRequest::default()
             };
-            let page = self.source.call(Effect::Reads, &request);
+            let page = self.source.call(Retry::Allowed, &request);
             let page = page.await?;
             if revision == 0 {
                 revision = page.header.map(|header| header.revision).unwrap_or_default();
@@ -228,7 +232,7 @@ impl Mirror<'_> {
     }
 
     fn put(&self, key: &[u8], value: Bytes) -> RequestOp {
-        self.total.set(self.total.get() + 1);
+        self.put_count.set(self.put_count.get() + 1);
         let put = PutRequest { key: self.target_key(key), value, ..PutRequest::default() };
         RequestOp { request: Some(Request::RequestPut(put)) }
     }
@@ -240,7 +244,7 @@ impl Mirror<'_> {
     async fn commit(&self, success: Vec<RequestOp>) -> Result<(), Exit> {
         let request = TxnRequest { success, ..TxnRequest::default() };
         // The mirror is the only writer, so the transaction is safe to retry.
-        let committed = self.target.call(Effect::Reads, &request);
+        let committed = self.target.call(Retry::Allowed, &request);
         committed.await.map(drop).map_err(|exit| {
             Exit::new(FAILED, format!("cannot write to the destination: {}", exit.message))
         })

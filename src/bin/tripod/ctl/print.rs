@@ -63,7 +63,7 @@ pub(super) enum Output<'a> {
     MemberUpdate(u64, &'a pb::MemberUpdateResponse),
     MemberPromote(u64, &'a pb::MemberPromoteResponse),
     /// A user or role change: the confirmation text, response header and encoded response.
-    Changed {
+    AuthChange {
         text: &'a str,
         header: &'a Option<pb::ResponseHeader>,
         message: &'a [u8],
@@ -82,7 +82,7 @@ pub(super) enum Output<'a> {
     Status(&'a [EndpointStatus]),
     Health(&'a [EndpointHealth]),
     Hashes(&'a [EndpointHash]),
-    File(&'a FileStatus),
+    SnapshotStatus(&'a FileStatus),
 }
 
 /// Output settings.
@@ -142,7 +142,7 @@ fn protobuf(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::MemberRemove(_, m) => m.encode_to_vec(),
         Output::MemberUpdate(_, m) => m.encode_to_vec(),
         Output::MemberPromote(_, m) => m.encode_to_vec(),
-        Output::Changed { message, .. } => message.to_vec(),
+        Output::AuthChange { message, .. } => message.to_vec(),
         Output::AuthStatus(m) => m.encode_to_vec(),
         Output::User(_, m) => m.encode_to_vec(),
         Output::Users(m) => m.encode_to_vec(),
@@ -150,7 +150,7 @@ fn protobuf(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::Roles(m) => m.encode_to_vec(),
         Output::Alarms(m) => m.encode_to_vec(),
         Output::MoveLeader { response, .. } => response.encode_to_vec(),
-        Output::Status(_) | Output::Health(_) | Output::Hashes(_) | Output::File(_) => {
+        Output::Status(_) | Output::Health(_) | Output::Hashes(_) | Output::SnapshotStatus(_) => {
             return Err(unsupported(Format::Protobuf));
         }
     })

@@ -8,17 +8,17 @@ use tripod::etcd::proto::etcdserverpb::{
 
 use super::{
     args,
-    client::{Client, Effect},
+    client::{Client, Retry},
     exit::Exit,
 };
 
 /// A client configured by `ETCDCTL_*` variables.
-pub(crate) struct Remote {
+pub(crate) struct RemoteClient {
     client: Client,
-    global: args::Global,
+    global: args::GlobalFlags,
 }
 
-impl Remote {
+impl RemoteClient {
     /// Creates a client that connects lazily.
     ///
     /// # Errors
@@ -34,7 +34,7 @@ impl Remote {
     /// Returns a client with the same settings for a single endpoint.
     ///
     /// # Errors
-    /// Same as [`Remote::new`].
+    /// Same as [`RemoteClient::new`].
     pub(crate) fn for_endpoint(&self, endpoint: &str) -> anyhow::Result<Self> {
         let client = self.client.for_endpoint(&self.global, endpoint).map_err(into_error)?;
         Ok(Self { client, global: self.global.clone() })
@@ -42,7 +42,7 @@ impl Remote {
 
     /// Returns the member's status.
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
-        let call = self.client.call(Effect::Reads, &StatusRequest {});
+        let call = self.client.call(Retry::Allowed, &StatusRequest {});
         call.await.map_err(into_error)
     }
 
@@ -53,14 +53,14 @@ impl Remote {
             value: value.to_owned().into(),
             ..PutRequest::default()
         };
-        let put = self.client.call(Effect::Writes, &request);
+        let put = self.client.call(Retry::Never, &request);
         put.await.map(drop).map_err(into_error)
     }
 
     /// Transfers leadership from this member, which must be the leader, to `target_id`.
     pub(crate) async fn move_leader(&self, target_id: u64) -> anyhow::Result<()> {
         self.client
-            .call(Effect::Writes, &MoveLeaderRequest { target_id })
+            .call(Retry::Never, &MoveLeaderRequest { target_id })
             .await
             .map(drop)
             .map_err(into_error)
@@ -69,7 +69,7 @@ impl Remote {
     /// Returns the value of a key, if it exists.
     pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        let read = self.client.call(Effect::Reads, &request);
+        let read = self.client.call(Retry::Allowed, &request);
         let kv = read.await.map_err(into_error)?.kvs.into_iter().next();
         Ok(kv.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
     }

@@ -18,7 +18,7 @@ use tripod::{
 use tripod_storage::{disk::create_private_file, etcd::RevisionBump};
 
 use super::{
-    args::{COMMAND_TIMEOUT, Global, RestoreArgs, SnapshotCommand},
+    args::{COMMAND_TIMEOUT, GlobalFlags, RestoreArgs, SnapshotCommand},
     client::Client,
     exit::{Exit, FAILED, INTERRUPTED},
     go::byte_size,
@@ -29,7 +29,11 @@ use super::{
 const CHECKSUM_BYTES: usize = 32;
 
 /// Saves a snapshot. Exactly one endpoint must be configured.
-pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> Result<(), Exit> {
+pub(super) async fn save(
+    client: &Client,
+    global: &GlobalFlags,
+    args: &[String],
+) -> Result<(), Exit> {
     let [path] = args else {
         return Err(Exit::bad_args("snapshot save expects one argument"));
     };
@@ -89,9 +93,9 @@ async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit>
         file.write_all(&message.blob).map_err(io_error("write"))?;
         // Hold back the trailing checksum, which may span messages.
         tail.extend_from_slice(&message.blob);
-        let body = tail.len().saturating_sub(CHECKSUM_BYTES);
-        hash.update(&tail[..body]);
-        tail.drain(..body);
+        let body_len = tail.len().saturating_sub(CHECKSUM_BYTES);
+        hash.update(&tail[..body_len]);
+        tail.drain(..body_len);
         let total = received + message.remaining_bytes;
         progress
             .set(received, total, || format!("{} of {}", byte_size(received), byte_size(total)));
@@ -128,7 +132,7 @@ fn status(style: Style, args: &[String]) -> Result<(), Exit> {
         return Err(Exit::bad_args("snapshot status requires exactly one argument"));
     };
     let status = file_status(Path::new(path)).map_err(to_exit)?;
-    super::write(&style.print(&Output::File(&status))?)
+    super::write(&style.print(&Output::SnapshotStatus(&status))?)
 }
 
 fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
@@ -139,7 +143,7 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
         (0, false) => None,
         (0, true) => return Err(Exit::bad_args("--mark-compacted required --bump-revision")),
         (_, false) => return Err(Exit::bad_args("--bump-revision required --mark-compacted")),
-        (by, true) => Some(RevisionBump { amount: by }),
+        (amount, true) => Some(RevisionBump { amount }),
     };
     let invalid_flag =
         |flag: &str, error: &dyn std::fmt::Display| Exit::bad_args(format!("--{flag}: {error}"));

@@ -20,7 +20,7 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{DelArgs, GetArgs, PutArgs, TxnArgs, parse_line},
-    client::Effect,
+    client::Retry,
     exit::{Exit, INVALID_INPUT},
     go, kv,
     print::Output,
@@ -55,7 +55,7 @@ pub(super) async fn run(session: &Session, args: TxnArgs) -> Result<(), Exit> {
     let failure = read_block(&mut input, parse_operation)?;
     drop(input);
     let request = TxnRequest { compare, success, failure };
-    let response = session.client.call(Effect::Writes, &request).await?;
+    let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::Txn(&response))
 }
 

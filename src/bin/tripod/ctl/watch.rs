@@ -45,7 +45,6 @@ struct EnvRange {
     end: OsString,
 }
 
-/// One watch.
 #[derive(Debug)]
 struct Watch {
     /// The create request. `start_revision` advances as events arrive.

@@ -64,8 +64,8 @@ pub(super) fn parse_layer(
             Some(Action::Ignored(reason)) => {
                 notices.push(Notice(format!("{key} in {path} has no effect: {reason}")));
             }
-            Some(Action::Unsupported { allowed: harmless, reason }) => {
-                if !harmless.contains(&to_flag_value(&value).as_str()) {
+            Some(Action::Unsupported { allowed, reason }) => {
+                if !allowed.contains(&to_flag_value(&value).as_str()) {
                     let origin = format!("{key} in {path}");
                     return Err(FlagError::Unsupported { origin, reason: reason.to_owned() });
                 }
@@ -168,8 +168,8 @@ mod tests {
 
     /// Returns a valid command-line value for `flag`.
     fn sample(flag: &Flag) -> &'static str {
-        if let Action::Unsupported { allowed: harmless, .. } = flag.action {
-            return harmless.first().copied().unwrap_or_default();
+        if let Action::Unsupported { allowed, .. } = flag.action {
+            return allowed.first().copied().unwrap_or_default();
         }
         match (flag.names[0], flag.kind) {
             ("initial-cluster" | "initial-learners", _) => "a=http://127.0.0.1:2380",

@@ -37,7 +37,6 @@ const fn unsupported(
 
 /// A section of the help text.
 pub(super) struct Group {
-    /// Heading.
     pub(super) title: &'static str,
     /// The flags in this section.
     pub(super) flags: &'static [Flag],
@@ -184,7 +183,7 @@ static RECOVERY: [Flag; 1] = [
 
 const DISCOVERY: &str =
     "v2 discovery is unavailable (also removed in etcd 3.6); list all members in --initial-cluster";
-const TICKS: &str = "a starting member always campaigns on its first tick";
+const ELECTION_TICK_ADVANCE: &str = "a starting member always campaigns on its first tick";
 const V3_DISCOVERY: &str = "v3 discovery is not implemented; list all members in --initial-cluster";
 const PROXY: &str = "the v2 proxy was removed in etcd 3.6; point clients at the member URLs";
 const PROXY_TIMING: &str = "the v2 proxy is not implemented";
@@ -206,7 +205,7 @@ static COMPAT: [Flag; 43] = [
     unsupported(&["logger"], Str, &["zap", ""], "only the zap logger is available; see --log-format"),
     ignored(&["discovery-fallback"], Str, DISCOVERY),
     ignored(&["discovery-proxy"], Str, DISCOVERY),
-    ignored(&["initial-election-tick-advance"], Bool, TICKS),
+    ignored(&["initial-election-tick-advance"], Bool, ELECTION_TICK_ADVANCE),
     ignored(&["discovery-dial-timeout"], Dur, V3_DISCOVERY),
     ignored(&["discovery-request-timeout"], Dur, V3_DISCOVERY),
     ignored(&["discovery-keepalive-time"], Dur, V3_DISCOVERY),

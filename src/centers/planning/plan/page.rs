@@ -74,11 +74,11 @@ fn sentence_case(heading: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::centers::planning::manifest::tests::CITY;
+    use crate::centers::planning::manifest::tests::EXAMPLE;
 
     #[test]
     fn page_lists_all_faults_and_is_self_contained() {
-        let manifest = Manifest::parse(CITY).unwrap();
+        let manifest = Manifest::parse(EXAMPLE).unwrap();
         let page = Plan::new(&manifest).to_html(&manifest);
         let data = page.split_once("id=\"plan\">").unwrap().1.split_once("</script>").unwrap().0;
         let data: Value = serde_json::from_str(data).unwrap();

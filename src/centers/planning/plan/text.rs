@@ -56,19 +56,19 @@ pub(super) fn cells(name: &str, outcome: &Outcome) -> [String; 6] {
         }
         None => ("none".to_owned(), "-".to_owned()),
     };
-    let rto = match (outcome.pause_ms, outcome.lost) {
+    let rto = match (outcome.rto_ms, outcome.data_loss) {
         (Some((_, 0.0)), _) => "0".to_owned(),
         (Some((min, max)), _) => format!("{:.1} to {:.1} s", min / 1_000.0, max / 1_000.0),
         (None, DataLoss::Unavailable) => "until recovery".to_owned(),
         (None, _) => "until recovery or restore".to_owned(),
     };
-    let rpo = match outcome.lost {
+    let rpo = match outcome.data_loss {
         DataLoss::Nothing | DataLoss::Unavailable => "0".to_owned(),
         DataLoss::LastMs(ms) => format!("0 if recovered, otherwise {}", format_ms(ms)),
         DataLoss::Everything => "0 if recovered, otherwise all data".to_owned(),
     };
     let tolerance = match &outcome.leader {
-        Some(_) => outcome.tolerates.to_string(),
+        Some(_) => outcome.fault_tolerance.to_string(),
         None => "-".to_owned(),
     };
     [name.to_owned(), leader, write, rto, rpo, tolerance]

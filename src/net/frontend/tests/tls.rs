@@ -39,21 +39,21 @@ impl TestCerts {
         let certs = Self(tempfile::tempdir().unwrap());
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
         let now = i64::try_from(now.as_secs()).unwrap();
-        let subject = |name: &str, for_servers, for_clients| Subject {
+        let subject = |name: &str, server_auth, client_auth| Subject {
             common_name: name.to_owned(),
             organization: String::new(),
             hosts: vec!["127.0.0.1".to_owned()],
-            server_auth: for_servers,
-            client_auth: for_clients,
+            server_auth,
+            client_auth,
             not_before: now - 3600,
             not_after: now + 3600,
         };
         let ca = CertificateAuthority::new(&subject("ca", false, false)).unwrap();
         ca.key_pair().write(&certs.path("ca"), &certs.path("ca-key")).unwrap();
-        for (name, for_servers, for_clients) in
+        for (name, server_auth, client_auth) in
             [("server", true, false), ("alice", false, true), ("bare", false, false)]
         {
-            let issued = ca.issue(&subject(name, for_servers, for_clients)).unwrap();
+            let issued = ca.issue(&subject(name, server_auth, client_auth)).unwrap();
             issued.write(&certs.path(name), &certs.path(&format!("{name}-key"))).unwrap();
         }
         certs
@@ -89,7 +89,7 @@ fn serve(listen: Vec<ListenerConfig>) -> FrontendHandle {
         http: Rc::new(UserName),
         connections: Arc::default(),
     });
-    let distribution = Distribution::Acceptor { home: None, home_connections_max: 4 };
+    let distribution = Distribution::Acceptor { preferred: None, preferred_connections_max: 4 };
     Frontend { listen, distribution, ..loopback() }.bind().unwrap().run(factory).unwrap()
 }
 

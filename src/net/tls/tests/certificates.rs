@@ -70,7 +70,7 @@ async fn accepts_self_signed_ca_as_server_and_client() {
         assert_eq!(outcome.is_ok(), is_valid, "{outcome:?}");
         let socket = server.socket().await;
         let client = pki.connector(Some("ca")).connect(socket, "127.0.0.1").await;
-        assert_eq!(client.is_ok(), is_valid, "the client's view");
+        assert_eq!(client.is_ok(), is_valid, "client-side verification");
         let other = pki.connector(Some("ca")).connect(server.socket().await, "127.0.0.2").await;
         assert!(other.is_err(), "host mismatch");
     }
@@ -193,7 +193,7 @@ async fn client_verifies_server_name_and_issuer() {
 #[test]
 fn errors_name_the_file_and_omit_keys() {
     let pki = Pki::new();
-    let error_message = |settings: Settings| Acceptor::new(settings).unwrap_err().with_causes();
+    let error_message = |settings: Settings| Acceptor::new(settings).unwrap_err().display_chain();
     let key = fs::read_to_string(pki.path("server-key")).unwrap();
     let secret = key.lines().nth(1).unwrap();
     fs::write(pki.path("garbage"), "nonsense").unwrap();

@@ -53,7 +53,9 @@ async fn truncated_client_hello_times_out() {
         sockets.push(socket);
     }
     for socket in &mut sockets {
-        tokio::time::timeout(TEST_TIMEOUT, wait_closed(socket)).await.expect("closed in time");
+        tokio::time::timeout(TEST_TIMEOUT, wait_closed(socket))
+            .await
+            .expect("the server did not close the connection");
     }
     eprintln!("{} truncated hellos timed out after {:?}", sockets.len(), start.elapsed());
     for _ in 0..hello.len() {
@@ -90,7 +92,9 @@ async fn stalled_second_flight_times_out() {
         // Withhold at least the last byte, or the handshake would complete.
         let length = (flight.len() - 1) * part / 7;
         socket.write_all(&flight[..length]).await.unwrap();
-        tokio::time::timeout(TEST_TIMEOUT, wait_closed(&mut socket)).await.expect("closed in time");
+        tokio::time::timeout(TEST_TIMEOUT, wait_closed(&mut socket))
+            .await
+            .expect("the server did not close the connection");
         let outcome = server.outcomes.recv().await.unwrap();
         assert!(matches!(outcome, Err(HandshakeError::Timeout(_))), "{length}: {outcome:?}");
         stalled += 1;
@@ -139,6 +143,6 @@ async fn evicts_stalled_handshakes_for_new_client() {
     for socket in idle.iter_mut().take(48) {
         tokio::time::timeout(TEST_TIMEOUT, wait_closed(socket))
             .await
-            .expect("the oldest are closed");
+            .expect("the oldest connections were not closed");
     }
 }

@@ -90,7 +90,7 @@ pub(super) struct Calls {
     slots: Vec<Slot>,
     free: Vec<u32>,
     ready: Arc<ReadyQueue>,
-    outlet: Arc<Outbox>,
+    outbox: Arc<Outbox>,
     run_queue: VecDeque<u32>,
     writable: Vec<u32>,
     /// Set during shutdown, when new streaming calls are rejected.
@@ -111,7 +111,7 @@ impl Calls {
             slots: Vec::new(),
             free: Vec::new(),
             ready: Arc::default(),
-            outlet: Arc::default(),
+            outbox: Arc::default(),
             run_queue: VecDeque::new(),
             writable: Vec::new(),
             is_draining: false,
@@ -124,7 +124,7 @@ impl Calls {
     /// Registers the task to wake when a call becomes ready.
     pub(super) fn register(&self, task: &Waker) {
         self.ready.register(task);
-        self.outlet.register(task);
+        self.outbox.register(task);
     }
 
     /// Drops all calls when the connection closes.
@@ -186,7 +186,7 @@ impl Calls {
             return core.finish(stream, End::Trailers(Err(grpc::stopping())));
         }
         let context = self.context(call);
-        let (path, sink) = (head.path.value_text(), (stream, &self.outlet));
+        let (path, sink) = (head.path.value_text(), (stream, &self.outbox));
         let deframer =
             Deframer::new(self.environment.limits.message_bytes_max, call.is_compressed());
         let is_long_running = kind == MethodKind::Streaming;
@@ -304,7 +304,7 @@ impl Calls {
     /// Sends the messages that services queued directly on the connection. Must run before a call
     /// is polled.
     fn flush_direct_messages(&mut self, core: &mut Core) {
-        let Some(messages) = self.outlet.take() else { return };
+        let Some(messages) = self.outbox.take() else { return };
         for (stream, message) in messages.iter() {
             let Some((tag, false)) = core.try_send_message(stream, message) else { continue };
             let call = self.slots.get_mut(tag as usize).map(|slot| &mut slot.call);
@@ -381,12 +381,12 @@ impl Calls {
         let limits = &self.environment.limits;
         let under_pressure =
             self.environment.buffered.get().responses > limits.thread_response_bytes_max;
-        let (short_max, total_max) = match under_pressure {
+        let (small_max, total_max) = match under_pressure {
             true => (limits.pressure_bytes_max, limits.pressure_bytes_max),
             false => (limits.small_response_bytes_max, limits.total_response_bytes_max),
         };
-        let Backlog { small: short, large: long } = core.backlog();
-        short < short_max && short + long < total_max && core.output().len() < OUTPUT_BYTES_HARD
+        let Backlog { small, large } = core.backlog();
+        small < small_max && small + large < total_max && core.output().len() < OUTPUT_BYTES_HARD
     }
 
     /// Returns whether [`Calls::run`] has a call to poll.

@@ -21,8 +21,8 @@ use tokio::{
 
 use super::{
     super::{
-        connection::{ConnectionInfo, DrainTicket, Environment},
-        pace::Pace,
+        connection::{ConnectionInfo, DrainSignal, Environment},
+        read_rate::ReadRateTracker,
         service::Duplex,
     },
     calls::Calls,
@@ -76,7 +76,7 @@ struct Driver {
     core: Core,
     calls: Calls,
     limits: Rc<Limits>,
-    drain: DrainTicket,
+    drain: DrainSignal,
     phase: Phase,
     /// A partially received frame.
     partial_frame: Vec<u8>,
@@ -86,12 +86,12 @@ struct Driver {
     ping_sent: Option<(Instant, u32)>,
     stalled_since: Option<Instant>,
     /// The client's read rate while the transport is applying backpressure.
-    read_rate: Pace,
+    read_rate: ReadRateTracker,
     /// Whether the transport may have buffered bytes, as TLS does.
     unflushed: bool,
     drain_since: Option<Instant>,
     timer: Pin<Box<Sleep>>,
-    timer_at: Instant,
+    timer_deadline: Instant,
 }
 
 /// The connection has closed, cleanly or not.
@@ -109,7 +109,7 @@ impl Driver {
         Self {
             io,
             core: Core::new(Rc::clone(&limits), now),
-            drain: environment.drain.ticket(),
+            drain: environment.drain.subscribe(),
             calls: Calls::new(environment, info),
             phase: Phase::Open,
             partial_frame: received,
@@ -117,12 +117,12 @@ impl Driver {
             last_read: now,
             ping_sent: None,
             stalled_since: None,
-            read_rate: Pace::default(),
+            read_rate: ReadRateTracker::default(),
             unflushed: false,
             drain_since: None,
             // Armed by the first poll.
             timer: Box::pin(tokio::time::sleep(FAR_FUTURE)),
-            timer_at: now + 2 * FAR_FUTURE,
+            timer_deadline: now + 2 * FAR_FUTURE,
             limits,
         }
     }
@@ -145,7 +145,7 @@ impl Driver {
 
     fn run_loop(&mut self, context: &mut Context<'_>) -> Result<(), Finished> {
         let now = now();
-        if now >= self.timer_at || self.drain.is_draining() {
+        if now >= self.timer_deadline || self.drain.is_draining() {
             self.handle_timeouts(now)?;
         }
         for _ in 0..ITERATIONS_MAX {
@@ -208,8 +208,8 @@ impl Driver {
             Poll::Ready(Err(_)) => return Err(Finished),
         };
         // Bytes received along with the preface have not been processed yet.
-        let fresh = received > 0 || (buffered > 0 && !self.core.is_ready());
-        if !fresh || self.phase != Phase::Open {
+        let has_new_input = received > 0 || (buffered > 0 && !self.core.is_ready());
+        if !has_new_input || self.phase != Phase::Open {
             return Ok(received > 0);
         }
         self.last_read = now;
@@ -267,7 +267,7 @@ impl Driver {
             }
         }
         self.stalled_since = None;
-        self.read_rate = Pace::default();
+        self.read_rate = ReadRateTracker::default();
         if self.phase == Phase::Flushing {
             if is_error(Pin::new(&mut self.io).poll_shutdown(context)) {
                 return Err(Finished);
@@ -346,10 +346,10 @@ impl Driver {
 
     /// Sets the timer to the next deadline for [`Driver::handle_timeouts`].
     fn arm_timer(&mut self, context: &mut Context<'_>, now: Instant) {
-        let mut due = now + FAR_FUTURE;
+        let mut deadline = now + FAR_FUTURE;
         let mut consider = |since: Option<Instant>, timeout: Duration| {
             if let Some(since) = since {
-                due = due.min(since + timeout);
+                deadline = deadline.min(since + timeout);
             }
         };
         consider(self.stalled_since, self.limits.write_stall_timeout);
@@ -374,9 +374,9 @@ impl Driver {
                 }
             }
         }
-        if due < self.timer_at || now >= self.timer_at {
-            self.timer_at = due;
-            self.timer.as_mut().reset(tokio::time::Instant::from_std(due));
+        if deadline < self.timer_deadline || now >= self.timer_deadline {
+            self.timer_deadline = deadline;
+            self.timer.as_mut().reset(tokio::time::Instant::from_std(deadline));
             if self.timer.as_mut().poll(context).is_ready() {
                 context.waker().wake_by_ref();
             }

@@ -119,8 +119,8 @@ impl RequestHead {
 }
 
 fn parse_content_length(field: &Field, previous: Option<u64>) -> Result<u64, Malformed> {
-    let digits = field.value().iter().all(u8::is_ascii_digit);
-    let length = field.value_text().parse().ok().filter(|_| digits).ok_or(Malformed)?;
+    let is_numeric = field.value().iter().all(u8::is_ascii_digit);
+    let length = field.value_text().parse().ok().filter(|_| is_numeric).ok_or(Malformed)?;
     if previous.is_some_and(|previous| previous != length) { Err(Malformed) } else { Ok(length) }
 }
 

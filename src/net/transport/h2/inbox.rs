@@ -30,19 +30,19 @@ pub(super) struct Inbox {
     /// Lengths of the chunks that may still be in the channel.
     sent: VecDeque<usize>,
     ended: bool,
-    traffic: Option<SharedMessageCounter>,
+    counter: Option<SharedMessageCounter>,
 }
 
 impl Inbox {
     pub(super) fn new(sender: mpsc::Sender<Bytes>, deframer: Option<Deframer>) -> Self {
         let (sender, backlog) = (Some(sender), Vec::new());
-        let (sent, traffic) = (VecDeque::new(), None);
-        Self { sender, deframer, pending: None, backlog, sent, ended: false, traffic }
+        let (sent, counter) = (VecDeque::new(), None);
+        Self { sender, deframer, pending: None, backlog, sent, ended: false, counter }
     }
 
-    /// Records the forwarded bytes in `traffic`.
-    pub(super) fn with_traffic(self, traffic: Option<SharedMessageCounter>) -> Self {
-        Self { traffic, ..self }
+    /// Records the forwarded messages in `counter`.
+    pub(super) fn with_counter(self, counter: Option<SharedMessageCounter>) -> Self {
+        Self { counter, ..self }
     }
 
     /// Returns the number of bytes that the reader has not consumed, after decompression.
@@ -111,8 +111,8 @@ impl Inbox {
                 None => Some(Bytes::copy_from_slice(std::mem::take(bytes))),
             };
             let Some(chunk) = chunk else { break };
-            if let Some(traffic) = &self.traffic {
-                traffic.received(chunk.len());
+            if let Some(counter) = &self.counter {
+                counter.received(chunk.len());
             }
             let length = chunk.len();
             match sender.try_send(chunk) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::pace::Rate;
+use super::super::read_rate::MinReadRate;
 
 /// Default maximum request size: etcd's `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 1_572_864;
@@ -84,8 +84,8 @@ pub struct Limits {
 
 impl Limits {
     /// Returns the minimum rate at which clients must read responses.
-    pub(crate) fn min_read_rate(&self) -> Rate {
-        Rate { window: self.read_rate_window, bytes_min: self.read_rate_bytes_min }
+    pub(crate) fn min_read_rate(&self) -> MinReadRate {
+        MinReadRate { window: self.read_rate_window, bytes_min: self.read_rate_bytes_min }
     }
 }
 

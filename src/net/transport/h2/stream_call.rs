@@ -27,10 +27,10 @@ use super::{
 pub(super) struct StreamCall {
     inbox: Inbox,
     responses: mpsc::Receiver<Bytes>,
-    tap: Arc<OutboxWriter>,
+    direct_writer: Arc<OutboxWriter>,
     /// The service future, until it completes.
     service: Option<LocalBoxFuture<'static, Result<(), Status>>>,
-    traffic: Option<SharedMessageCounter>,
+    counter: Option<SharedMessageCounter>,
     /// The service's final result.
     result: Result<(), Status>,
     is_long_running: bool,
@@ -39,17 +39,17 @@ pub(super) struct StreamCall {
 impl StreamCall {
     pub(super) fn new(
         path: &str,
-        (stream, outlet): (u32, &Arc<Outbox>),
+        (stream, outbox): (u32, &Arc<Outbox>),
         (deframer, ended, is_long_running): (Deframer, bool, bool),
         environment: &Environment,
         mut context: CallContext,
     ) -> Self {
         let (request_sender, requests) = mpsc::channel(STREAM_REQUESTS_MAX);
         let (response_sender, responses) = mpsc::channel(STREAM_RESPONSES_MAX);
-        let traffic = environment.services.traffic(path);
-        let tap = OutboxWriter::new(Arc::clone(outlet), stream, traffic.clone());
-        context.direct_writer = Some(Arc::clone(&tap));
-        let mut inbox = Inbox::new(request_sender, Some(deframer)).with_traffic(traffic.clone());
+        let counter = environment.services.message_counter(path);
+        let direct_writer = OutboxWriter::new(Arc::clone(outbox), stream, counter.clone());
+        context.direct_writer = Some(Arc::clone(&direct_writer));
+        let mut inbox = Inbox::new(request_sender, Some(deframer)).with_counter(counter.clone());
         if ended {
             // Cannot fail, because no partial message has been received.
             let _ = inbox.feed(&[], true);
@@ -58,9 +58,9 @@ impl StreamCall {
         Self {
             inbox,
             responses,
-            tap,
+            direct_writer,
             service: Some(service),
-            traffic,
+            counter,
             result: Ok(()),
             is_long_running,
         }
@@ -103,8 +103,8 @@ impl StreamCall {
         while core.has_capacity(stream) {
             match self.responses.try_recv() {
                 Ok(response) => {
-                    if let Some(traffic) = &self.traffic {
-                        traffic.sent(response.len());
+                    if let Some(counter) = &self.counter {
+                        counter.sent(response.len());
                     }
                     core.send_message(stream, response);
                 }
@@ -114,7 +114,7 @@ impl StreamCall {
                     return CallPoll::Finished;
                 }
                 Err(_) => {
-                    self.tap.set_open(self.service.is_some());
+                    self.direct_writer.set_open(self.service.is_some());
                     return CallPoll::Pending;
                 }
             }
@@ -125,7 +125,7 @@ impl StreamCall {
 
     /// Pauses the stream until the client has read some of its output.
     pub(super) fn wait_for_capacity(&mut self, stream: u32, core: &mut Core) {
-        self.tap.set_open(false);
+        self.direct_writer.set_open(false);
         core.request_capacity(stream);
     }
 }

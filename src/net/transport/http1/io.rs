@@ -29,7 +29,7 @@ use tokio::{
     time::Sleep,
 };
 
-use crate::net::transport::{h2::Limits, pace::Pace, service::Duplex, uri_escape};
+use crate::net::transport::{h2::Limits, read_rate::ReadRateTracker, service::Duplex, uri_escape};
 
 /// How long a pending request survives after the client half-closes.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub(super) struct ClientIo {
     /// The task waiting for the withheld EOF.
     read_waker: Option<Waker>,
     limits: Rc<Limits>,
-    rate_monitor: Pace,
+    read_rate: ReadRateTracker,
     /// Set while writes are blocked.
     stalled: Option<WriteStall>,
 }
@@ -100,7 +100,7 @@ impl ClientIo {
             in_request_line,
             read_waker: None,
             limits,
-            rate_monitor: Pace::default(),
+            read_rate: ReadRateTracker::default(),
             stalled: None,
         }
     }
@@ -145,7 +145,7 @@ impl ClientIo {
         match polled {
             Poll::Ready(Ok(bytes)) => {
                 self.stalled = None;
-                self.rate_monitor.record(now(), bytes, false);
+                self.read_rate.record(now(), bytes, false);
                 polled
             }
             Poll::Ready(Err(_)) => polled,
@@ -163,7 +163,7 @@ impl ClientIo {
             return self.poll_stall(context).map(Err);
         }
         self.stalled = None;
-        self.rate_monitor.record(now(), 0, false);
+        self.read_rate.record(now(), 0, false);
         if self.phase.get() == Phase::Flushing {
             self.phase.set(Phase::Idle);
             // Nothing else would wake the reader.
@@ -178,22 +178,25 @@ impl ClientIo {
         let mut now = now();
         let rate = self.limits.min_read_rate();
         let stall_timeout = self.limits.write_stall_timeout;
-        self.rate_monitor.record(now, 0, true);
+        self.read_rate.record(now, 0, true);
         loop {
             let since = self.stalled.as_ref().map_or(now, |stalled| stalled.since);
             let stalled = now.saturating_duration_since(since) >= stall_timeout;
-            if stalled || self.rate_monitor.is_too_slow(now, rate) {
+            if stalled || self.read_rate.is_too_slow(now, rate) {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
-            let due = since + stall_timeout;
-            let due =
-                self.rate_monitor.deadline(rate).map_or(due, |deadline| due.min(deadline)).into();
+            let next_check = since + stall_timeout;
+            let next_check = self
+                .read_rate
+                .deadline(rate)
+                .map_or(next_check, |deadline| next_check.min(deadline))
+                .into();
             let stalled = self.stalled.get_or_insert_with(|| WriteStall {
                 since,
-                timer: Box::pin(tokio::time::sleep_until(due)),
+                timer: Box::pin(tokio::time::sleep_until(next_check)),
             });
-            if stalled.timer.deadline() != due {
-                stalled.timer.as_mut().reset(due);
+            if stalled.timer.deadline() != next_check {
+                stalled.timer.as_mut().reset(next_check);
             }
             ready!(stalled.timer.as_mut().poll(context));
             now = self::now();

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::net::transport::{
     body::next_chunk,
-    connection::{DrainTicket, Environment},
+    connection::{DrainSignal, Environment},
     service::{CallContext, Duplex, HttpBody, Websocket},
 };
 
@@ -70,9 +70,9 @@ pub(crate) async fn serve(
     pending: PendingWebsocket,
     environment: &Environment,
 ) {
-    let mut drain_watch = environment.drain.ticket();
+    let mut drain_signal = environment.drain.subscribe();
     let drain_expired = async {
-        drain_watch.wait().await;
+        drain_signal.wait().await;
         tokio::time::sleep(environment.limits.drain_timeout).await;
     };
     tokio::select! {
@@ -100,12 +100,12 @@ async fn relay(
     };
     let mut writer =
         Writer { io: writer, out: Vec::new(), partial_line: Vec::new(), in_message: false };
-    let drain_watch = environment.drain.ticket();
+    let drain_signal = environment.drain.subscribe();
     let sent = tokio::select! {
         biased;
         // The client disconnected.
         () = reader.run(chunks, controls) => return,
-        sent = writer.run(ResponseStream::new(response), controls_rx, drain_watch) => sent,
+        sent = writer.run(ResponseStream::new(response), controls_rx, drain_signal) => sent,
     };
     if sent.is_ok() {
         // Closing with unread input would reset the connection and discard our last frames, so wait
@@ -272,7 +272,7 @@ impl Writer {
         &mut self,
         mut response: ResponseStream,
         mut controls: mpsc::Receiver<Control>,
-        mut drain_watch: DrainTicket,
+        mut drain_signal: DrainSignal,
     ) -> io::Result<()> {
         let (code, reason) = loop {
             tokio::select! {
@@ -284,7 +284,7 @@ impl Writer {
                     }
                     Control::Close(code, reason) => break (code, reason),
                 },
-                () = drain_watch.wait() => break (Some(code::GOING_AWAY), "server is shutting down"),
+                () = drain_signal.wait() => break (Some(code::GOING_AWAY), "server is shutting down"),
                 chunk = response.next() => match chunk {
                     Ok(Some(chunk)) => self.write_lines(chunk).await?,
                     Ok(None) => {

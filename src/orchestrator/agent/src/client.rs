@@ -400,7 +400,7 @@ pub(crate) enum WatchEvent {
 struct WatchStream {
     body: Incoming,
     buffer: BytesMut,
-    revision: String,
+    resource_version: String,
 }
 
 /// The stream of updates returned by [`Client::watch`].
@@ -441,8 +441,8 @@ impl Reflector {
                 Some(Ok(event)) => return event,
                 Some(Err(())) => self.stream = None,
                 None => {
-                    let revision = stream.revision.clone();
-                    match self.resume(&revision).await {
+                    let resource_version = stream.resource_version.clone();
+                    match self.resume(&resource_version).await {
                         Ok(()) => {}
                         Err(error) => {
                             tracing::debug!(%error, path = self.path, "failed to resume watch; relisting");
@@ -457,15 +457,15 @@ impl Reflector {
 
     async fn list_and_watch(&mut self) -> Result<Vec<Value>, ApiError> {
         let list = self.client.get(&self.path).await?;
-        let revision = text(&list, "metadata.resourceVersion").to_owned();
-        self.resume(&revision).await?;
+        let resource_version = text(&list, "metadata.resourceVersion").to_owned();
+        self.resume(&resource_version).await?;
         Ok(items(&list, "items").cloned().collect())
     }
 
-    async fn resume(&mut self, revision: &str) -> Result<(), ApiError> {
+    async fn resume(&mut self, resource_version: &str) -> Result<(), ApiError> {
         let separator = if self.path.contains('?') { '&' } else { '?' };
         let path = format!(
-            "{}{separator}watch=1&allowWatchBookmarks=true&resourceVersion={revision}",
+            "{}{separator}watch=1&allowWatchBookmarks=true&resourceVersion={resource_version}",
             self.path
         );
         let response = self.client.send(&Method::GET, &path, "", Bytes::new()).await?;
@@ -477,9 +477,12 @@ impl Reflector {
                 message: format!("watch request failed with HTTP status {code}"),
             });
         }
-        let revision = revision.to_owned();
-        self.stream =
-            Some(WatchStream { body: response.into_body(), buffer: BytesMut::new(), revision });
+        let resource_version = resource_version.to_owned();
+        self.stream = Some(WatchStream {
+            body: response.into_body(),
+            buffer: BytesMut::new(),
+            resource_version,
+        });
         Ok(())
     }
 }
@@ -495,9 +498,9 @@ impl WatchStream {
                     return Some(Err(()));
                 };
                 let object = event["object"].clone();
-                let revision = text(&object, "metadata.resourceVersion");
-                if !revision.is_empty() {
-                    revision.clone_into(&mut self.revision);
+                let resource_version = text(&object, "metadata.resourceVersion");
+                if !resource_version.is_empty() {
+                    resource_version.clone_into(&mut self.resource_version);
                 }
                 match text(&event, "type") {
                     "ADDED" | "MODIFIED" => return Some(Ok(WatchEvent::Changed(object))),

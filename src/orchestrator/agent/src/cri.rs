@@ -68,16 +68,16 @@ impl CriClient {
         Ok(Self { channel: endpoint.connect_lazy() })
     }
 
-    /// Runs a command in a container. The runtime kills it after `limit`.
+    /// Runs a command in a container. The runtime kills it after `timeout`.
     pub(crate) async fn exec_sync(
         &self,
         container_id: &str,
         cmd: Vec<String>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<proto::ExecSyncResponse, CriError> {
         let container_id = container_id.to_owned();
-        let timeout = i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1);
-        let request = proto::ExecSyncRequest { container_id, cmd, timeout };
+        let timeout_s = i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX).max(1);
+        let request = proto::ExecSyncRequest { container_id, cmd, timeout: timeout_s };
         let client = RuntimeServiceClient::new(self.channel.clone());
         let response =
             client.max_decoding_message_size(RESPONSE_BYTES_MAX).exec_sync(request).await;

@@ -181,7 +181,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     let agent = AgentContext { options: Arc::new(options), client, runtime, address };
     let node = node::register(&agent, "").await?;
     let network = network::Network::start(&agent, &node).await?;
-    tracing::info!(name = agent.options.name, %address, range = network.pod_cidr(), "node registered");
+    tracing::info!(name = agent.options.name, %address, pod_cidr = network.pod_cidr(), "node registered");
     let pods = pods::Pods::new(agent.clone(), network.clone());
     tokio::select! {
         error = node::heartbeat(&agent, network.pod_cidr()) => Err(error),

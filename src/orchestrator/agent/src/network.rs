@@ -234,25 +234,25 @@ impl Network {
         let [services, slices, nodes] = &mut watches;
         let (mut applied_rules, mut synced) = (String::new(), [false; 3]);
         let sync_loop = async {
-            let mut due = Instant::now() + RESYNC_INTERVAL;
+            let mut next_sync = Instant::now() + RESYNC_INTERVAL;
             loop {
                 let (kind, event) = tokio::select! {
                     event = services.next() => (0, event),
                     event = slices.next() => (1, event),
                     event = nodes.next() => (2, event),
-                    () = sleep_until(due) => {
+                    () = sleep_until(next_sync) => {
                         if synced == [true; 3] {
                             self.apply(&mut applied_rules).await;
                         }
                         self.discover_servers();
-                        due = Instant::now() + RESYNC_INTERVAL;
+                        next_sync = Instant::now() + RESYNC_INTERVAL;
                         continue;
                     }
                 };
                 synced[kind] = true;
                 self.state.write().unwrap_or_else(PoisonError::into_inner).apply_event(kind, event);
                 self.discover_servers();
-                due = due.min(Instant::now() + DEBOUNCE);
+                next_sync = next_sync.min(Instant::now() + DEBOUNCE);
             }
         };
         tokio::select! {
@@ -289,11 +289,11 @@ impl Network {
         let has_bridge_netfilter = set_sysctl("/proc/sys/net/bridge/bridge-nf-call-iptables", "1");
         let (rules, routes) = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            let input = services::Input {
+            let input = services::RulesetInput {
                 state: &state,
                 config: &self.config,
-                node: self.agent.address,
-                name: &self.agent.options.name,
+                node_ip: self.agent.address,
+                node_name: &self.agent.options.name,
                 has_bridge_netfilter,
             };
             (
@@ -307,19 +307,19 @@ impl Network {
             match run_command("nft", &["-f", "-"], &rules).await {
                 Ok(_) => *applied_rules = rules,
                 Err(reason) => {
-                    tracing::error!(reason, "failed to apply nftables rules for services");
+                    tracing::error!(error = reason, "failed to apply nftables rules for services");
                     applied_rules.clear();
                 }
             }
         }
         self.allow_forwarding().await;
         let route_table = run_command("ip", &["-4", "route", "show"], "").await.unwrap_or_default();
-        for (range, via) in routes {
-            if !route_table.contains(&format!("{range} via {via} "))
+        for (cidr, via) in routes {
+            if !route_table.contains(&format!("{cidr} via {via} "))
                 && let Err(reason) =
-                    run_command("ip", &["route", "replace", &range, "via", &via], "").await
+                    run_command("ip", &["route", "replace", &cidr, "via", &via], "").await
             {
-                tracing::warn!(reason, "failed to add route to another node's pod CIDR");
+                tracing::warn!(error = reason, "failed to add route to another node's pod CIDR");
             }
         }
         if !route_table.contains("default ") && !route_table.contains(&self.config.service_cidr) {
@@ -347,7 +347,7 @@ impl Network {
                 );
                 if let Err(reason) = run_command("nft", &["-f", "-"], &rule).await {
                     tracing::warn!(
-                        reason,
+                        error = reason,
                         "failed to allow pod traffic in the FORWARD chain; cross-node \
                          traffic may be dropped"
                     );
@@ -373,19 +373,19 @@ async fn check_cidr_overlap(config: &NetworkConfig) -> Result<(), Error> {
             continue;
         }
         for address in items(link, "addr_info") {
-            let range = format!(
+            let cidr = format!(
                 "{}/{}",
                 text(address, "local"),
                 address["prefixlen"].as_u64().unwrap_or(32)
             );
-            for (flag, cluster_range) in [
+            for (flag, cluster_cidr) in [
                 ("--pod-network", &config.cluster_cidr),
                 ("--service-network", &config.service_cidr),
             ] {
-                if overlaps(&range, cluster_range) {
+                if overlaps(&cidr, cluster_cidr) {
                     return Err(Error::Preflight(format!(
-                        "host network {range} ({name}) overlaps the cluster range \
-                         {cluster_range}: start the cluster with a different {flag}"
+                        "host network {cidr} ({name}) overlaps the cluster range \
+                         {cluster_cidr}: start the cluster with a different {flag}"
                     )));
                 }
             }

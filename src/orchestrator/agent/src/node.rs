@@ -96,7 +96,7 @@ async fn status(agent: &AgentContext) -> Value {
     let [capacity, allocatable] = capacity_and_allocatable(&agent.options);
     let system = rustix::system::uname();
     let release = read_trimmed("/etc/os-release");
-    let name = release
+    let os_image = release
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="))
         .unwrap_or("Linux")
@@ -116,7 +116,7 @@ async fn status(agent: &AgentContext) -> Value {
         "nodeInfo": {
             "machineID": read_trimmed("/etc/machine-id"), "systemUUID": read_trimmed("/sys/class/dmi/id/product_uuid"),
             "bootID": read_trimmed("/proc/sys/kernel/random/boot_id"), "kernelVersion": system.release().to_string_lossy(),
-            "osImage": name, "containerRuntimeVersion": runtime, "kubeletVersion": concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")),
+            "osImage": os_image, "containerRuntimeVersion": runtime, "kubeletVersion": concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")),
             "kubeProxyVersion": "", "operatingSystem": "linux", "architecture": architecture(),
         },
     })

@@ -66,7 +66,7 @@ impl Worker {
         let mut worker_state = WorkerState::default();
         let probe_changed = Arc::new(Notify::new());
         let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
-        let (mut reported, mut refreshed) = (Value::Null, Instant::now());
+        let (mut reported, mut refreshed_at) = (Value::Null, Instant::now());
         loop {
             let pod = self.desired.borrow_and_update().clone();
             let observed = match self.observe(&mut worker_state).await {
@@ -118,11 +118,12 @@ impl Worker {
                 }
             };
             if let Some(pod) = pod.as_deref().filter(|_| {
-                refreshed.elapsed() >= VOLUME_REFRESH_INTERVAL && observed.has_running_containers()
+                refreshed_at.elapsed() >= VOLUME_REFRESH_INTERVAL
+                    && observed.has_running_containers()
             }) {
-                refreshed = Instant::now();
+                refreshed_at = Instant::now();
                 if let Err(reason) = volumes::mount(&self.agent, pod).await {
-                    tracing::debug!(reason, uid = self.uid, "failed to refresh volumes");
+                    tracing::debug!(error = reason, uid = self.uid, "failed to refresh volumes");
                 }
             }
             tokio::select! {

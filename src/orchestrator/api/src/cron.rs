@@ -172,18 +172,18 @@ impl Schedule {
 impl CronSpec {
     fn matches_day(&self, day: i64) -> bool {
         let date = crate::time::format(day * DAY_S);
-        let part =
+        let date_field =
             |range| date.get(range).and_then(|text: &str| text.parse::<u32>().ok()).unwrap_or(0);
         // January 1, 1970 was a Thursday.
         let weekday = (day + 4).rem_euclid(7);
         let (month_day_matches, weekday_matches) =
-            (self.days >> part(8..10) & 1 == 1, self.weekdays >> weekday & 1 == 1);
-        let is_day = if self.either_day {
+            (self.days >> date_field(8..10) & 1 == 1, self.weekdays >> weekday & 1 == 1);
+        let day_matches = if self.either_day {
             month_day_matches || weekday_matches
         } else {
             month_day_matches && weekday_matches
         };
-        self.months >> part(5..7) & 1 == 1 && is_day
+        self.months >> date_field(5..7) & 1 == 1 && day_matches
     }
 
     fn matches_minute(&self, minute: i64) -> bool {

@@ -328,10 +328,10 @@ fn invalid_base64_offset(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || [b'+', b'/'].contains(byte);
     let digits = bytes.iter().take_while(|byte| is_digit(byte)).count();
-    let (full, part) = (digits - digits % 4, digits % 4);
-    match (&bytes[digits..], part) {
+    let (aligned_len, remainder) = (digits - digits % 4, digits % 4);
+    match (&bytes[digits..], remainder) {
         ([], 0) | ([b'='], 3) | ([b'=', b'='], 2) => None,
-        ([], _) => Some(full),
+        ([], _) => Some(aligned_len),
         ([b'='], 2) => Some(bytes.len()),
         ([b'=', b'=', ..], 2) => Some(digits + 2),
         ([b'=', ..], 3) => Some(digits + 1),

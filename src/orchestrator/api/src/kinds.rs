@@ -31,7 +31,7 @@ pub struct Resource {
     /// Short names, such as `po`.
     pub short_names: &'static [&'static str],
     /// Whether `kubectl get all` includes the resource.
-    pub is_in_all: bool,
+    pub is_in_all_category: bool,
     /// Whether the resource is namespaced.
     pub is_namespaced: bool,
     /// Key prefix under `/registry/`; empty if the resource is not stored.
@@ -39,7 +39,7 @@ pub struct Resource {
     /// The resource's subresources.
     pub subresources: &'static [Subresource],
     /// Fields supported in field selectors, in addition to name and namespace.
-    pub fields: &'static [&'static str],
+    pub selectable_fields: &'static [&'static str],
 }
 
 const UPDATE_VERBS: &[&str] = &["get", "patch", "update"];
@@ -67,11 +67,11 @@ const fn resource(
         kind,
         plural,
         short_names: &[],
-        is_in_all: false,
+        is_in_all_category: false,
         is_namespaced: true,
         key_prefix,
         subresources: &[],
-        fields: &[],
+        selectable_fields: &[],
     }
 }
 
@@ -81,8 +81,8 @@ impl Resource {
         self
     }
 
-    const fn in_all(mut self) -> Self {
-        self.is_in_all = true;
+    const fn in_all_category(mut self) -> Self {
+        self.is_in_all_category = true;
         self
     }
 
@@ -102,7 +102,7 @@ impl Resource {
     }
 
     const fn with_selectable_fields(mut self, fields: &'static [&'static str]) -> Self {
-        self.fields = fields;
+        self.selectable_fields = fields;
         self
     }
 
@@ -219,7 +219,7 @@ pub static RESOURCES: &[Resource] = &[
         .with_subresources(&[STATUS]),
     resource("", "Pod", "pods", "pods")
         .short(&["po"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[
             sub("attach", Some(("", "v1", "PodAttachOptions")), &["create", "get"]),
             sub("binding", Some(("", "v1", "Binding")), &["create"]),
@@ -243,7 +243,7 @@ pub static RESOURCES: &[Resource] = &[
     resource("", "PodTemplate", "podtemplates", "podtemplates"),
     resource("", "ReplicationController", "replicationcontrollers", "controllers")
         .short(&["rc"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[SCALE, STATUS])
         .with_selectable_fields(&["status.replicas"]),
     resource("", "ResourceQuota", "resourcequotas", "resourcequotas")
@@ -259,26 +259,26 @@ pub static RESOURCES: &[Resource] = &[
         )]),
     resource("", "Service", "services", "services/specs")
         .short(&["svc"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[STATUS])
         .with_selectable_fields(&["spec.clusterIP", "spec.type"]),
     resource("apps", "ControllerRevision", "controllerrevisions", "controllerrevisions"),
     resource("apps", "DaemonSet", "daemonsets", "daemonsets")
         .short(&["ds"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[STATUS]),
     resource("apps", "Deployment", "deployments", "deployments")
         .short(&["deploy"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[SCALE, STATUS]),
     resource("apps", "ReplicaSet", "replicasets", "replicasets")
         .short(&["rs"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[SCALE, STATUS])
         .with_selectable_fields(&["status.replicas"]),
     resource("apps", "StatefulSet", "statefulsets", "statefulsets")
         .short(&["sts"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[SCALE, STATUS]),
     resource("authentication.k8s.io", "SelfSubjectReview", "selfsubjectreviews", "")
         .cluster_scoped(),
@@ -294,10 +294,10 @@ pub static RESOURCES: &[Resource] = &[
     autoscaler("v1"),
     resource("batch", "CronJob", "cronjobs", "cronjobs")
         .short(&["cj"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[STATUS]),
     resource("batch", "Job", "jobs", "jobs")
-        .in_all()
+        .in_all_category()
         .with_subresources(&[STATUS])
         .with_selectable_fields(&["status.successful"]),
     resource(
@@ -349,7 +349,7 @@ const fn autoscaler(version: &'static str) -> Resource {
     resource("autoscaling", "HorizontalPodAutoscaler", plural, plural)
         .version(version)
         .short(&["hpa"])
-        .in_all()
+        .in_all_category()
         .with_subresources(&[STATUS])
 }
 

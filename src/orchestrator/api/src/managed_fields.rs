@@ -321,7 +321,7 @@ mod tests {
         }
     }
 
-    fn map(data: Value) -> Value {
+    fn config_map(data: Value) -> Value {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": data})
     }
 
@@ -332,14 +332,20 @@ mod tests {
     #[test]
     fn apply_prunes_omitted_fields() {
         let schema = find_schema("core.v1.ConfigMap");
-        let first =
-            apply(&Value::Null, &map(json!({"a": "1", "b": "2"})), schema, &manager("one"), false)
-                .unwrap();
+        let first = apply(
+            &Value::Null,
+            &config_map(json!({"a": "1", "b": "2"})),
+            schema,
+            &manager("one"),
+            false,
+        )
+        .unwrap();
         let mut patched = first.clone();
         patched["data"]["c"] = "3".into();
         track_update(&first, &mut patched, schema, &manager("other"));
         let second =
-            apply(&patched, &map(json!({"a": "1"})), schema, &manager("one"), false).unwrap();
+            apply(&patched, &config_map(json!({"a": "1"})), schema, &manager("one"), false)
+                .unwrap();
         assert_eq!(second["data"], json!({"a": "1", "c": "3"}));
         let owners: Vec<&str> =
             items(&second, "metadata.managedFields").map(|entry| text(entry, "manager")).collect();
@@ -371,9 +377,9 @@ mod tests {
     #[test]
     fn apply_conflicts_unless_forced() {
         let schema = find_schema("core.v1.ConfigMap");
-        let mut live = map(json!({"a": "1"}));
+        let mut live = config_map(json!({"a": "1"}));
         track_update(&Value::Null, &mut live, schema, &manager("kubectl-create"));
-        let other = map(json!({"a": "2"}));
+        let other = config_map(json!({"a": "2"}));
         let error = apply(&live, &other, schema, &manager("one"), false).unwrap_err();
         assert_eq!(
             error.message,
@@ -407,12 +413,19 @@ mod tests {
     #[test]
     fn kubectl_takes_over_client_side_apply() {
         let schema = find_schema("core.v1.ConfigMap");
-        let mut live = map(json!({"a": "1"}));
-        live["metadata"]["annotations"] = json!({LAST_APPLIED: map(json!({"a": "1"})).to_string()});
+        let mut live = config_map(json!({"a": "1"}));
+        live["metadata"]["annotations"] =
+            json!({LAST_APPLIED: config_map(json!({"a": "1"})).to_string()});
         track_update(&Value::Null, &mut live, schema, &manager("kubectl-client-side-apply"));
-        assert!(apply(&live, &map(json!({"a": "2"})), schema, &manager("kubectl"), false).is_ok());
+        assert!(
+            apply(&live, &config_map(json!({"a": "2"})), schema, &manager("kubectl"), false)
+                .is_ok()
+        );
         live["data"]["a"] = "3".into();
-        assert!(apply(&live, &map(json!({"a": "2"})), schema, &manager("kubectl"), false).is_err());
+        assert!(
+            apply(&live, &config_map(json!({"a": "2"})), schema, &manager("kubectl"), false)
+                .is_err()
+        );
     }
 
     #[test]

@@ -128,12 +128,10 @@ pub(crate) fn validate_qualified_name(key: &str) -> Vec<String> {
     errors
 }
 
-/// Validates a label value.
 pub(crate) fn validate_label_value(value: &str) -> Vec<String> {
     check(value, LABEL_BYTES_MAX, value.is_empty() || is_name_syntax(value), LABEL_VALUE_ERROR)
 }
 
-/// Validates a DNS label.
 pub(crate) fn validate_dns_label(text: &str) -> Vec<String> {
     let message = if is_subdomain(text) && text.contains('.') {
         "must not contain dots"
@@ -145,7 +143,6 @@ pub(crate) fn validate_dns_label(text: &str) -> Vec<String> {
     check_with_unit("characters", text, LABEL_BYTES_MAX, is_valid, message)
 }
 
-/// Validates a DNS subdomain.
 pub(crate) fn validate_subdomain(text: &str) -> Vec<String> {
     let is_part = |part: &str| {
         matches_syntax(part, |byte| is_lower_alnum(byte) || byte == b'-', is_lower_alnum)
@@ -168,7 +165,6 @@ pub(crate) fn validate_host(text: &str) -> Vec<String> {
     check_with_unit("characters", text, NAME_BYTES_MAX, is_valid, WILDCARD_ERROR)
 }
 
-/// Validates a port name.
 pub(crate) fn validate_port_name(text: &str) -> Vec<String> {
     const CHARACTERS_MAX: usize = 15;
     let is_allowed = |byte: u8| is_lower_alnum(byte) || byte == b'-';

@@ -32,9 +32,9 @@ pub enum DecodeError {
     /// The kind is not served.
     #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
     UnknownKind {
-        /// Such as `apps/v1`.
+        /// The API version, such as `apps/v1`.
         api_version: String,
-        /// Such as `Deployment`.
+        /// The kind, such as `Deployment`.
         kind: String,
     },
 }

@@ -78,7 +78,7 @@ pub struct Field {
 /// The schema of an object type.
 #[derive(Debug)]
 pub struct Schema {
-    /// Such as `core.v1.Pod`.
+    /// The qualified type name, such as `core.v1.Pod`.
     pub name: &'static str,
     /// Whether server-side apply treats the type as atomic.
     pub is_atomic: bool,

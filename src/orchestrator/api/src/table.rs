@@ -172,13 +172,13 @@ pub(crate) fn or_none(text: &str) -> Value {
 }
 
 /// Formats the time elapsed since an RFC 3339 timestamp.
-pub(crate) fn since(timestamp: &str, now: i64) -> String {
+pub(crate) fn format_elapsed(timestamp: &str, now: i64) -> String {
     time::parse(timestamp)
         .map_or_else(|| UNKNOWN.to_owned(), |timestamp| time::age(now - timestamp))
 }
 
 pub(crate) fn age(object: &Value, now: i64) -> Value {
-    since(text(object, "metadata.creationTimestamp"), now).into()
+    format_elapsed(text(object, "metadata.creationTimestamp"), now).into()
 }
 
 /// Returns the container names and images of a pod spec.

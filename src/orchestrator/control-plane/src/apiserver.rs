@@ -117,10 +117,11 @@ impl ApiServer {
     }
 
     /// Handles one request.
-    pub async fn serve(self: Rc<Self>, call: ApiRequest) -> ApiResponse {
-        let (head, body) = call.request.into_parts();
+    pub async fn serve(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
+        let (head, body) = api_request.request.into_parts();
         let accepts = response::Accepts::from_headers(&head.headers);
-        let user = self.shared.authenticator.authenticate(&head.headers, call.certificate.as_ref());
+        let user =
+            self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref());
         let user = match user.and_then(|user| self.impersonate(user, &head.headers)) {
             Ok(user) => user,
             Err(status) => return response::error(&status),
@@ -131,7 +132,7 @@ impl ApiServer {
             headers: head.headers,
             user,
             body: Some(body),
-            upgrade: call.upgrade,
+            upgrade: api_request.upgrade,
         };
         match self.route(head.uri.path(), ctx).await {
             Ok(reply) => reply.into_response(&accepts),

@@ -154,7 +154,7 @@ impl Authenticator {
         account: &Value,
         bound: &Value,
         audiences: &[String],
-        seconds: i64,
+        ttl_s: i64,
         now: i64,
     ) -> (Result<String, &'static str>, i64) {
         let claims = Claims {
@@ -168,9 +168,9 @@ impl Authenticator {
             }),
             audiences: audiences.to_vec(),
             issued_at: now,
-            expires_at: now + seconds,
+            expires_at: now + ttl_s,
         };
-        (self.key.sign(&claims), now + seconds)
+        (self.key.sign(&claims), now + ttl_s)
     }
 }
 

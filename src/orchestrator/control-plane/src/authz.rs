@@ -32,7 +32,7 @@ pub struct Action<'a> {
     /// Object name. Empty for a collection.
     pub name: &'a str,
     /// The field selector of a list or watch.
-    pub fields: &'a str,
+    pub field_selector: &'a str,
 }
 
 impl Action<'_> {
@@ -42,7 +42,7 @@ impl Action<'_> {
         self.name == name
             || self.name.is_empty()
                 && selects
-                && FieldSelector::parse(self.fields)
+                && FieldSelector::parse(self.field_selector)
                     .is_ok_and(|fields| fields.exact("metadata.name") == Some(name))
     }
 }

@@ -136,8 +136,8 @@ impl ClusterCa {
         Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
-    /// Signs a client CSR under the policy of `signer`. The certificate is valid for `seconds`,
-    /// capped at one year.
+    /// Signs a client CSR under the policy of `signer`. The certificate is valid for `ttl_s`
+    /// seconds, capped at one year.
     ///
     /// # Errors
     /// Fails if the CSR is malformed or the signer does not allow its subject.
@@ -145,7 +145,7 @@ impl ClusterCa {
         &self,
         request: &str,
         signer: &str,
-        seconds: Option<i64>,
+        ttl_s: Option<i64>,
         now: i64,
     ) -> Result<String, Error> {
         let mut request = CertificateSigningRequestParams::from_pem(request).map_err(to_error)?;
@@ -169,8 +169,8 @@ impl ClusterCa {
         request.params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         request.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let (not_before, not_after) = validity_period(now, 1)?;
-        let requested = seconds
-            .map(|seconds| not_before.saturating_add(Duration::seconds(seconds + BACKDATE_S)));
+        let requested =
+            ttl_s.map(|seconds| not_before.saturating_add(Duration::seconds(seconds + BACKDATE_S)));
         request.params.not_before = not_before;
         request.params.not_after =
             requested.map_or(not_after, |requested| requested.min(not_after));

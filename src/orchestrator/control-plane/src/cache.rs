@@ -80,7 +80,7 @@ struct ResourceCache {
     changes: VecDeque<Arc<Change>>,
     bytes: usize,
     /// Every change after this revision is in `changes`.
-    floor: Revision,
+    oldest_revision: Revision,
 }
 
 /// A member's in-memory cache of all API objects and their recent changes.
@@ -96,7 +96,7 @@ pub struct WatchCache {
 
 #[derive(Debug, Default)]
 struct ChangeLog {
-    first: u64,
+    first_seq: u64,
     changes: VecDeque<Arc<Change>>,
     bytes: usize,
     /// Incremented on every relist. A reader with a different epoch must resync.
@@ -118,7 +118,7 @@ impl Default for WatchCache {
             objects: BTreeMap::new(),
             changes: VecDeque::new(),
             bytes: 0,
-            floor: Revision::MAX,
+            oldest_revision: Revision::MAX,
         };
         Self {
             resources: RESOURCES.iter().map(|_| RwLock::new(resource_cache())).collect(),
@@ -185,14 +185,18 @@ impl WatchCache {
             self.resources.iter().zip(objects).zip(&self.notifiers)
         {
             let mut resource_cache = resource_cache.write();
-            *resource_cache =
-                ResourceCache { objects, changes: VecDeque::new(), bytes: 0, floor: revision };
+            *resource_cache = ResourceCache {
+                objects,
+                changes: VecDeque::new(),
+                bytes: 0,
+                oldest_revision: revision,
+            };
             drop(resource_cache);
             notifier.send_replace(revision);
         }
         {
             let mut log = self.log.write();
-            log.first += u64::try_from(log.changes.len()).unwrap_or(0);
+            log.first_seq += u64::try_from(log.changes.len()).unwrap_or(0);
             log.changes.clear();
             log.bytes = 0;
             log.epoch += 1;
@@ -225,7 +229,7 @@ impl WatchCache {
         {
             let Some(evicted) = resource_cache.changes.pop_front() else { break };
             resource_cache.bytes -= evicted.bytes();
-            resource_cache.floor = evicted.revision;
+            resource_cache.oldest_revision = evicted.revision;
         }
         drop(resource_cache);
         {
@@ -235,7 +239,7 @@ impl WatchCache {
             while log.changes.len() > LOG_MAX || log.bytes > LOG_BYTES_MAX {
                 let Some(evicted) = log.changes.pop_front() else { break };
                 log.bytes -= evicted.bytes();
-                log.first += 1;
+                log.first_seq += 1;
             }
         }
         Some((index, revision))
@@ -296,7 +300,7 @@ impl WatchCache {
         let cursor = {
             let log = self.log.read();
             let length = u64::try_from(log.changes.len()).unwrap_or(0);
-            Cursor { next: log.first + length, epoch: log.epoch }
+            Cursor { next_seq: log.first_seq + length, epoch: log.epoch }
         };
         let objects = self.resources.iter().flat_map(|resource_cache| {
             resource_cache.read().objects.values().cloned().collect::<Vec<_>>()
@@ -307,13 +311,13 @@ impl WatchCache {
     /// Returns the changes since `cursor` and advances it.
     pub(crate) fn deltas(&self, cursor: &mut Cursor) -> Deltas {
         let log = self.log.read();
-        if log.epoch != cursor.epoch || cursor.next < log.first {
+        if log.epoch != cursor.epoch || cursor.next_seq < log.first_seq {
             return Deltas::Resync;
         }
-        let skipped = usize::try_from(cursor.next - log.first).unwrap_or(usize::MAX);
+        let skipped = usize::try_from(cursor.next_seq - log.first_seq).unwrap_or(usize::MAX);
         let changes: Vec<_> =
             log.changes.range(skipped.min(log.changes.len())..).cloned().collect();
-        cursor.next += u64::try_from(changes.len()).unwrap_or(0);
+        cursor.next_seq += u64::try_from(changes.len()).unwrap_or(0);
         Deltas::Changes(changes)
     }
 
@@ -330,7 +334,7 @@ impl WatchCache {
 /// A position in the change log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor {
-    next: u64,
+    next_seq: u64,
     epoch: u64,
 }
 
@@ -378,8 +382,8 @@ impl Watch {
         // Read the revision before locking, so that all changes up to it are present.
         let cache_revision = self.cache.revision();
         let resource_cache = self.cache.resources[self.index].read();
-        if resource_cache.floor > self.after {
-            return Err(TooOld { requested: self.after, oldest: resource_cache.floor });
+        if resource_cache.oldest_revision > self.after {
+            return Err(TooOld { requested: self.after, oldest: resource_cache.oldest_revision });
         }
         let start = resource_cache.changes.partition_point(|change| change.revision <= self.after);
         let rest = resource_cache.changes.iter().skip(start);

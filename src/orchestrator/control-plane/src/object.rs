@@ -329,7 +329,7 @@ impl Object {
             owners: items(meta, "ownerReferences").map(owner).collect(),
             is_terminating: meta["deletionTimestamp"].is_string(),
             finalizers: items(meta, "finalizers").filter_map(Value::as_str).map(boxed).collect(),
-            fields: resource.fields.iter().map(field).collect(),
+            fields: resource.selectable_fields.iter().map(field).collect(),
             pod: (resource.kind == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
         })
@@ -342,7 +342,7 @@ impl Object {
     }
 
     /// Appends the object's JSON to `out`, with `revision` as the `resourceVersion`.
-    pub fn write_at(&self, revision: Revision, out: &mut Vec<u8>) {
+    pub fn write_json(&self, revision: Revision, out: &mut Vec<u8>) {
         let Some((before, after)) =
             self.splice_offset.and_then(|offset| self.raw.split_at_checked(offset))
         else {
@@ -375,7 +375,7 @@ impl Object {
             "metadata.namespace" => return Some(&self.key.namespace),
             _ => {}
         }
-        let index = self.resource.fields.iter().position(|field| *field == path)?;
+        let index = self.resource.selectable_fields.iter().position(|field| *field == path)?;
         self.fields.get(index).map(|value| &**value)
     }
 
@@ -462,7 +462,7 @@ mod tests {
         assert_eq!(object.field("spec.nodeName"), Some("n"));
         assert_eq!(object.field("spec.other"), None);
         let mut written = Vec::new();
-        object.write_at(7, &mut written);
+        object.write_json(7, &mut written);
         assert_eq!(serde_json::from_slice::<Value>(&written).unwrap(), object.value());
         assert_eq!(object.value()["metadata"]["resourceVersion"], "7");
     }

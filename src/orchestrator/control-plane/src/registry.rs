@@ -268,9 +268,9 @@ impl Registry {
             self.charge_quotas(resource, namespace, &Value::Null, object).await?;
         compares.extend(quota_compares);
         writes.extend(quota_writes);
-        for claim in service_allocator::allocation_keys(object) {
-            compares.push(compare(&claim, 0));
-            writes.push(put(&claim, &json!(format!("{namespace}/{name}"))));
+        for allocation in service_allocator::allocation_keys(object) {
+            compares.push(compare(&allocation, 0));
+            writes.push(put(&allocation, &json!(format!("{namespace}/{name}"))));
         }
         if resource.kind == "Namespace" {
             writes.extend(self.default_namespace_objects(name));
@@ -464,15 +464,17 @@ impl Registry {
         let mut compares = vec![compare(key, revision)];
         compares.extend(quota_compares);
         let mut writes = vec![new.map_or_else(|| remove(key), |new| put(key, new))];
-        let (old_claims, new_claims) = (
+        let (old_allocations, new_allocations) = (
             service_allocator::allocation_keys(old),
             new.map(service_allocator::allocation_keys).unwrap_or_default(),
         );
-        for claim in new_claims.difference(&old_claims) {
-            compares.push(compare(claim, 0));
-            writes.push(put(claim, &json!(key)));
+        for allocation in new_allocations.difference(&old_allocations) {
+            compares.push(compare(allocation, 0));
+            writes.push(put(allocation, &json!(key)));
         }
-        writes.extend(old_claims.difference(&new_claims).map(|claim| remove(claim)));
+        writes.extend(
+            old_allocations.difference(&new_allocations).map(|allocation| remove(allocation)),
+        );
         writes.extend(quota_writes);
         let txn = Txn { compare: compares, success: writes, failure: Vec::new() };
         let (revision, response) = self.store.txn(txn, self.term).await?;
@@ -504,7 +506,7 @@ impl Registry {
                     return Ok(DeleteOutcome::Terminating(set_revision(old, kv.mod_revision)));
                 }
                 DeleteAction::Remove => None,
-                DeleteAction::Mark(new) => Some(new),
+                DeleteAction::MarkTerminating(new) => Some(new),
             };
             let revision = if dry_run {
                 Some(kv.mod_revision)

@@ -210,10 +210,10 @@ impl NodeSimulator {
         }
         let node = snapshot.get(nodes(), &Key::new("", &info.node));
         let node = node.map(|node| node.value()).unwrap_or_default();
-        let host =
+        let host_ip =
             items(&node, "status.addresses").find(|entry| text(entry, "type") == "InternalIP");
-        let host = host.map_or("", |entry| text(entry, "address"));
-        let next = lifecycle::advance(pod, &value, host, now);
+        let host_ip = host_ip.map_or("", |entry| text(entry, "address"));
+        let next = lifecycle::advance(pod, &value, host_ip, now);
         if next.pod != value {
             plan.writes.push(Write::status(pod, next.pod));
         }
@@ -276,9 +276,9 @@ impl Controller for NodeSimulator {
         }
         let Some(node) = key_if_kind(change, nodes()) else {
             // Creation of the `default` namespace triggers creation of the nodes.
-            let is_first = change.object().resource.kind == "Namespace"
+            let is_default_namespace = change.object().resource.kind == "Namespace"
                 && &*change.object().key.name == "default";
-            return if is_first { self.node_keys().collect() } else { Vec::new() };
+            return if is_default_namespace { self.node_keys().collect() } else { Vec::new() };
         };
         let mut keys = vec![node];
         if change.object().label(LABEL).is_none() {

@@ -17,7 +17,7 @@ pub enum StoreError {
     Compacted,
     /// The requested revision is newer than the store's.
     #[error("the revision is in the future")]
-    Future,
+    FutureRevision,
     /// The request exceeds the size limit of the Raft log.
     #[error("the object is too large for the store")]
     TooLarge,
@@ -40,7 +40,7 @@ impl From<StoreError> for Status {
             StoreError::Compacted => {
                 Self::expired("The provided resource version is too old; list again")
             }
-            StoreError::Future => Self::timeout("Too large resource version"),
+            StoreError::FutureRevision => Self::timeout("Too large resource version"),
             StoreError::TooLarge => Self::bad_request("etcdserver: request is too large"),
             StoreError::StaleTerm => Self::unavailable("leadership moved to another member"),
             StoreError::Unavailable { reason, outcome_unknown: true } => Self::timeout(reason),

@@ -11,9 +11,9 @@ use tripod_kube_api::{
 };
 
 /// Finalizer that delays deletion until the dependents are deleted.
-pub const FOREGROUND: &str = "foregroundDeletion";
+pub const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 /// Finalizer that delays deletion until the dependents are orphaned.
-pub const ORPHAN: &str = "orphan";
+pub const ORPHAN_FINALIZER: &str = "orphan";
 
 /// The part of an object that an update may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
         }
         _ => {}
     }
-    set_type(resource, object);
+    set_type_meta(resource, object);
 }
 
 /// Generates a Job's selector from its UID, unless `manualSelector` is set. The name must already
@@ -123,7 +123,7 @@ pub fn generate_job_selector(job: &mut Value) {
     }
 }
 
-fn set_type(resource: &Resource, object: &mut Value) {
+fn set_type_meta(resource: &Resource, object: &mut Value) {
     let fields = object_mut(object);
     fields.insert("apiVersion".to_owned(), resource.api_version().into());
     fields.insert("kind".to_owned(), resource.kind.into());
@@ -238,7 +238,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
         let generation = old["metadata"]["generation"].as_i64().unwrap_or(0) + 1;
         new["metadata"]["generation"] = generation.into();
     }
-    set_type(resource, &mut new);
+    set_type_meta(resource, &mut new);
     new
 }
 
@@ -269,7 +269,7 @@ pub enum DeleteAction {
     /// Remove the object.
     Remove,
     /// Store this version, which waits for the grace period or for finalizers.
-    Mark(Value),
+    MarkTerminating(Value),
     /// The object is already terminating and needs no write.
     Unchanged,
 }
@@ -295,7 +295,7 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
     if resource.kind == "Namespace" {
         child_object_mut(&mut new, "status").insert("phase".to_owned(), "Terminating".into());
     }
-    if new == *old { DeleteAction::Unchanged } else { DeleteAction::Mark(new) }
+    if new == *old { DeleteAction::Unchanged } else { DeleteAction::MarkTerminating(new) }
 }
 
 /// Returns the grace period in seconds. Only bound, non-terminal pods have one.
@@ -321,9 +321,9 @@ fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions
     // As in Kubernetes, these kinds orphan their pods by default.
     let orphans_by_default = ["Job", "ReplicationController"].contains(&resource.kind);
     let finalizer = match options.propagation.as_deref() {
-        Some("Foreground") => Some(FOREGROUND),
-        Some("Orphan") => Some(ORPHAN),
-        None if orphans_by_default => Some(ORPHAN),
+        Some("Foreground") => Some(FOREGROUND_FINALIZER),
+        Some("Orphan") => Some(ORPHAN_FINALIZER),
+        None if orphans_by_default => Some(ORPHAN_FINALIZER),
         None if is_terminating(new) => return,
         _ => None,
     };
@@ -332,7 +332,7 @@ fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions
         Some(Value::Array(finalizers)) => finalizers,
         _ => Vec::new(),
     };
-    finalizers.retain(|name| name != FOREGROUND && name != ORPHAN);
+    finalizers.retain(|name| name != FOREGROUND_FINALIZER && name != ORPHAN_FINALIZER);
     finalizers.extend(finalizer.map(Value::from));
     if !finalizers.is_empty() {
         meta.insert("finalizers".to_owned(), finalizers.into());
@@ -423,7 +423,9 @@ mod tests {
     #[test]
     fn bound_pods_get_grace_period() {
         let running = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 30}});
-        let DeleteAction::Mark(marked) = delete(pods(), &running, &options(None, None), 0) else {
+        let DeleteAction::MarkTerminating(marked) =
+            delete(pods(), &running, &options(None, None), 0)
+        else {
             panic!("expected a grace period of 30 s")
         };
         assert_eq!(marked["metadata"]["deletionTimestamp"], "1970-01-01T00:00:30Z");
@@ -440,7 +442,7 @@ mod tests {
             delete(deployments(), &object, &options(None, Some("Background")), 0),
             DeleteAction::Remove
         );
-        let DeleteAction::Mark(marked) =
+        let DeleteAction::MarkTerminating(marked) =
             delete(deployments(), &object, &options(None, Some("Foreground")), 0)
         else {
             panic!("expected a terminating object")
@@ -449,11 +451,15 @@ mod tests {
         finalized["metadata"]["finalizers"] = json!([]);
         assert!(should_delete_after_update(deployments(), &marked, &finalized));
         assert!(
-            matches!(delete(jobs(), &object, &options(None, None), 0), DeleteAction::Mark(_)),
+            matches!(
+                delete(jobs(), &object, &options(None, None), 0),
+                DeleteAction::MarkTerminating(_)
+            ),
             "Jobs orphan their pods by default"
         );
         let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}});
-        let DeleteAction::Mark(marked) = delete(namespaces(), &namespace, &options(None, None), 0)
+        let DeleteAction::MarkTerminating(marked) =
+            delete(namespaces(), &namespace, &options(None, None), 0)
         else {
             panic!("expected a terminating namespace")
         };

@@ -190,7 +190,7 @@ impl TestCluster {
                 };
                 match strategy::delete(resource, &existing.value(), &options, self.now.seconds) {
                     DeleteAction::Remove => self.put(resource, &key, None),
-                    DeleteAction::Mark(new) => self.put(resource, &key, Some(new)),
+                    DeleteAction::MarkTerminating(new) => self.put(resource, &key, Some(new)),
                     DeleteAction::Unchanged => {}
                 }
             }

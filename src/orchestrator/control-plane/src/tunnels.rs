@@ -275,7 +275,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn new_tunnel_replaces_old() {
         let tunnels = Arc::<Tunnels>::default();
-        let (_end, old) = duplex(64);
+        let (_agent_io, old) = duplex(64);
         let server = Arc::clone(&tunnels);
         let old = tokio::spawn(async move { server.serve("n", old).await });
         tunnels.wait_for_tunnel("n").await;
@@ -287,12 +287,12 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn rejects_stream_from_other_node() {
         let tunnels = Arc::<Tunnels>::default();
-        let (mut end, remote) = duplex(1024);
+        let (mut agent_io, remote) = duplex(1024);
         let server = Arc::clone(&tunnels);
         tokio::spawn(async move { server.serve("n", remote).await });
         let client = Arc::clone(&tunnels);
         tokio::spawn(async move { client.open("n", "1", json!({})).await });
-        assert_eq!(end.read_u8().await.unwrap(), b'{');
+        assert_eq!(agent_io.read_u8().await.unwrap(), b'{');
         let (mut local, foreign) = duplex(64);
         tunnels.deliver("thief", "1", foreign).await;
         assert_eq!(local.read(&mut [0]).await.unwrap(), 0, "the connection is closed");

@@ -85,8 +85,10 @@ impl Member {
         self.flush = None;
         self.engine.crash();
         self.machine = StateMachine::open(self.engine.clone(), small_options()).unwrap();
-        let applied =
-            self.machine.last_applied().map_or(0, |state| usize::try_from(state.index).unwrap());
+        let applied = self
+            .machine
+            .last_applied()
+            .map_or(0, |applied| usize::try_from(applied.index).unwrap());
         for command in &self.log[applied..] {
             self.machine.apply_one(command.clone());
         }
@@ -319,8 +321,8 @@ fn compaction_can_overlap_previous_rewrite() {
             has_more = machine.compact_step(200).unwrap();
             for _ in 0..flushes {
                 machine.flush(&*engine);
-                let after = StateMachine::open(engine.clone(), options()).unwrap();
-                assert_eq!(after.get_formatted(&all()), machine.get_formatted(&all()));
+                let reopened = StateMachine::open(engine.clone(), options()).unwrap();
+                assert_eq!(reopened.get_formatted(&all()), machine.get_formatted(&all()));
             }
         }
     };

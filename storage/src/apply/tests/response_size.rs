@@ -106,7 +106,7 @@ fn prev_kvs_count_toward_txn_response_limit() {
             txn.success.insert(0, read(Range { limit: 37, ..range("k", "l") }));
             assert_eq!(machine.apply_err(Command::Txn(txn)), Rejected::ResponseTooLarge);
         }
-        assert_eq!(machine.revision(), revision, "something was changed");
+        assert_eq!(machine.revision(), revision, "a rejected transaction must not change state");
         assert!(machine.apply_one(Command::Txn(txn(reads_max, delete_op(false)))).outcome.is_ok());
     }
 }
@@ -119,7 +119,7 @@ fn delete_with_oversized_response_deletes_nothing() {
         |key, end| Command::DeleteRange(DeleteRange { prev_kv: true, ..delete(key, end) });
     let revision = machine.revision();
     assert_eq!(machine.apply_err(delete_op("k", "l")), Rejected::ResponseTooLarge);
-    assert_eq!(machine.revision(), revision, "something was deleted");
+    assert_eq!(machine.revision(), revision, "a rejected delete must not remove keys");
     let Response::DeleteRange(part) = machine.apply_ok(delete_op("k000", "k002")) else { panic!() };
     assert_eq!((part.deleted, part.prev_kvs.len()), (2, 2));
     // Without `prev_kv` there is no limit.

@@ -337,7 +337,7 @@ fn bit_flips_are_detected_or_harmless() {
         }
     }
     engine.sync().unwrap();
-    let (want, mut rejected) = (all_pairs(&engine), 0);
+    let (want, mut detected) = (all_pairs(&engine), 0);
     drop(engine);
     let names = disk.list().unwrap();
     for name in names.iter().filter(|name| name.ends_with(".wal")) {
@@ -354,13 +354,13 @@ fn bit_flips_are_detected_or_harmless() {
                 Ok(engine) => assert!(all_pairs(&engine) == want, "{name} at {offset}: wrong data"),
                 Err(Error::Corrupt { subject, .. }) => {
                     assert!(subject.contains(name.as_str()), "{name} at {offset}: {subject}");
-                    rejected += 1;
+                    detected += 1;
                 }
                 Err(error) => panic!("{name} at {offset}: {error}"),
             }
         }
     }
-    assert!(rejected > 100, "{rejected}");
+    assert!(detected > 100, "{detected}");
 }
 
 #[test]

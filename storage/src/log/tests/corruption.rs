@@ -78,7 +78,7 @@ fn bit_flip_is_reported_and_never_drops_synced_entry() {
         }
     }
     // Only flips in header padding, record padding or the space after a seal may go undetected.
-    assert!(detected > 2 * harmless, "{detected} found, {harmless} harmless");
+    assert!(detected > 2 * harmless, "{detected} detected, {harmless} harmless");
 }
 
 #[test]

@@ -85,7 +85,7 @@ impl LogState {
         };
         let entries: Vec<String> = self.entries.iter().map(entry).collect();
         let meta: Vec<_> = self.meta.iter().map(|(kind, meta)| (kind, meta.len())).collect();
-        format!("rows {} purged {:?} meta {meta:?}", entries.join(" "), self.purged)
+        format!("entries {} purged {:?} meta {meta:?}", entries.join(" "), self.purged)
     }
 
     fn from_wal(wal: &Wal) -> Self {

@@ -165,8 +165,8 @@ fn messages_match_etcd() {
         (ValidationError::KeyNotFound, "etcdserver: key not found"),
         (ValidationError::InvalidSortOption, "etcdserver: invalid sort option"),
     ];
-    for (invalid, text) in texts {
-        assert_eq!(invalid.to_string(), text);
+    for (error, text) in texts {
+        assert_eq!(error.to_string(), text);
     }
 }
 

@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One node, by its path.
 #[derive(Clone, Debug, PartialEq)]
 struct ModelNode {
     path: String,

@@ -20,8 +20,8 @@ fn visible_state(machine: &StateMachine) -> (u64, u64, Event, Vec<Event>, u64, O
     let tree = machine.v2();
     let events = tree.history.events.values().map(|event| Event::clone(event)).collect();
     let all = tree.get(b"/", true, NOW).unwrap();
-    let (bytes, due) = (tree.bytes(), tree.next_deadline_ns());
-    (tree.index(), tree.history.start, all, events, bytes, due)
+    let (bytes, deadline) = (tree.bytes(), tree.next_deadline_ns());
+    (tree.index(), tree.history.start, all, events, bytes, deadline)
 }
 
 fn open(engine: &Arc<dyn Engine>) -> StateMachine {
@@ -86,7 +86,7 @@ fn tree_obeys_quota_but_ignores_nospace_alarm() {
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::default()), options).unwrap();
     let before = machine.size_in_use_bytes();
     apply(&mut machine, &Change::Write(set("/k", &"v".repeat(10_000))));
-    assert!(machine.size_in_use_bytes() > before, "the tree counts towards the quota");
+    assert!(machine.size_in_use_bytes() > before, "the tree counts toward the quota");
     let writes = [set("/a", "1"), create("/q", true), update("/a", "2"), swap("/a", "3", "2", 0)];
     assert!(writes.iter().all(|write| machine.is_v2_over_quota(write)));
     assert!(!machine.is_v2_over_quota(&delete("/k", false, false)));

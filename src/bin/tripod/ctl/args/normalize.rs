@@ -16,7 +16,7 @@ use super::Ctl;
 const ENV_PREFIX: &str = "ETCDCTL_";
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn go_bool(text: &str) -> Result<bool, &'static str> {
+fn parse_go_bool(text: &str) -> Result<bool, &'static str> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
@@ -40,7 +40,7 @@ fn allow_bool_value(switch: Arg) -> Arg {
         .require_equals(true)
         .default_missing_value("true")
         .value_name("BOOL")
-        .value_parser(ValueParser::new(go_bool))
+        .value_parser(ValueParser::new(parse_go_bool))
 }
 
 fn allow_bool_values(command: Command) -> Command {
@@ -136,8 +136,8 @@ fn move_flags_after_subcommands(command: &Command, args: &[OsString]) -> Vec<OsS
             Some(flag) if flag.len() > 1 && flag.starts_with('-') => {
                 flags.extend(rest.next().cloned());
                 let name = flag.strip_prefix("--").unwrap_or(&flag[1..]);
-                let takes_value = find_flag(current, name).or_else(|| find_flag(command, name));
-                if takes_value.is_some_and(|arg| !arg.is_require_equals_set()) {
+                let definition = find_flag(current, name).or_else(|| find_flag(command, name));
+                if definition.is_some_and(|arg| !arg.is_require_equals_set()) {
                     flags.extend(rest.next().cloned());
                 }
             }

@@ -12,8 +12,8 @@ use tripod::{bench::Progress, etcd::proto::etcdserverpb::PutRequest};
 
 use super::super::{
     Session,
-    args::Global,
-    client::{Client, Effect},
+    args::GlobalFlags,
+    client::{Client, Retry},
     exit::Exit,
 };
 
@@ -98,7 +98,7 @@ struct Run<'a> {
 /// Fails if a client cannot be created. Failed puts are recorded in the outcome.
 pub(super) async fn put(
     session: &Session,
-    global: &Global,
+    global: &GlobalFlags,
     load: &Load<'_>,
 ) -> Result<Outcome, Exit> {
     let endpoints = global.endpoints.iter().cycle().take(load.clients);
@@ -132,14 +132,14 @@ fn run_length(pace: Pace) -> u64 {
 impl Run<'_> {
     /// Sends puts from one client until the workload is complete.
     async fn run_client(&self, client: &Client) {
-        while let Some(number) = self.next_ticket().await {
+        while let Some(number) = self.next_sequence().await {
             let request = PutRequest {
                 key: key(self.load.prefix, number, self.load.key_bytes).into(),
                 value: vec![0; self.load.value_bytes].into(),
                 ..PutRequest::default()
             };
             let started = Instant::now();
-            let result = client.call(Effect::Writes, &request).await;
+            let result = client.call(Retry::Never, &request).await;
             self.outcome.borrow_mut().add(started.elapsed(), result.err().map(|exit| exit.message));
             let position = match self.load.pace {
                 Pace::Rate { .. } => self.started.elapsed().as_secs(),
@@ -152,7 +152,7 @@ impl Run<'_> {
 
     /// Waits until the next put is due and returns its sequence number, or `None` when the workload
     /// is complete.
-    async fn next_ticket(&self) -> Option<u64> {
+    async fn next_sequence(&self) -> Option<u64> {
         match self.load.pace {
             Pace::Count(count) if self.sent.get() >= count => return None,
             Pace::Count(_) => {}

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::super::{
-    args::Global,
+    args::GlobalFlags,
     dial::{self, Address},
     exit::Exit,
 };
@@ -24,7 +24,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if the TLS flags are invalid.
-pub(super) async fn resident_bytes(global: &Global, endpoint: &str) -> Result<Option<f64>, Exit> {
+pub(super) async fn resident_bytes(
+    global: &GlobalFlags,
+    endpoint: &str,
+) -> Result<Option<f64>, Exit> {
     let Address { secure, authority } = &Address::parse(endpoint, global);
     let connector = if *secure { Some(dial::connector(global, &[b"http/1.1"])?) } else { None };
     let host = authority.rsplit_once(':').map_or(authority.as_str(), |(host, _)| host);

@@ -168,7 +168,7 @@ pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
                 fields.field("ID", lease.id);
             }
         }
-        Output::Changed { header, .. } => fields.header(header),
+        Output::AuthChange { header, .. } => fields.header(header),
         Output::Role(_, response) => {
             fields.header(&response.header);
             for permission in &response.perm {
@@ -213,7 +213,7 @@ pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
                 fields.blank();
             }
         }
-        Output::File(file) => {
+        Output::SnapshotStatus(file) => {
             fields.field("Hash", file.hash);
             fields.field("Revision", file.revision);
             fields.field("Keys", file.total_keys);

@@ -293,7 +293,7 @@ pub(super) fn print(output: &Output<'_>, hex: bool) -> String {
         Output::MemberRemove(_, response) => members(&response.header, &response.members),
         Output::MemberUpdate(_, response) => members(&response.header, &response.members),
         Output::MemberPromote(_, response) => members(&response.header, &response.members),
-        Output::Changed { header, .. } => object([DECIMAL.header(header)]),
+        Output::AuthChange { header, .. } => object([DECIMAL.header(header)]),
         Output::AuthStatus(response) => object([
             DECIMAL.header(&response.header),
             number("enabled", response.enabled),
@@ -324,7 +324,7 @@ pub(super) fn print(output: &Output<'_>, hex: bool) -> String {
         Output::Status(entries) => array(entries.iter().map(status).collect()),
         Output::Health(entries) => array(entries.iter().map(health).collect()),
         Output::Hashes(entries) => array(entries.iter().map(hash).collect()),
-        Output::File(file) => object([
+        Output::SnapshotStatus(file) => object([
             required("hash", file.hash),
             required("revision", file.revision),
             required("totalKey", file.total_keys),

@@ -179,7 +179,7 @@ pub(super) fn print(style: Style, output: &Output<'_>) -> Vec<u8> {
             let cluster = cluster(&response.header);
             lines.line(format!("Member {id:16x} promoted in cluster {cluster:16x}"));
         }
-        Output::Changed { text, .. } => lines.line(text),
+        Output::AuthChange { text, .. } => lines.line(text),
         Output::AuthStatus(response) => {
             lines.line(format!("Authentication Status: {}", response.enabled));
             lines.line(format!("AuthRevision: {}", response.auth_revision));
@@ -210,7 +210,10 @@ pub(super) fn print(style: Style, output: &Output<'_>) -> Vec<u8> {
                 ));
             }
         }
-        Output::MemberList(_) | Output::Status(_) | Output::Hashes(_) | Output::File(_) => {
+        Output::MemberList(_)
+        | Output::Status(_)
+        | Output::Hashes(_)
+        | Output::SnapshotStatus(_) => {
             for row in table::rows(output).map(|table| table.rows).unwrap_or_default() {
                 lines.line(row.join(", "));
             }

@@ -94,7 +94,7 @@ pub(super) fn rows(output: &Output<'_>) -> Option<Table> {
                 .map(|entry| vec![entry.endpoint.clone(), entry.hash.hash.to_string()])
                 .collect(),
         },
-        Output::File(file) => {
+        Output::SnapshotStatus(file) => {
             let mut row = vec![
                 format!("{:x}", file.hash),
                 file.revision.to_string(),

@@ -61,7 +61,7 @@ pub(super) struct FloodGuard {
     last_ping: Option<Instant>,
     /// Whether headers or data were sent since the last ping. Clients then ping to estimate
     /// bandwidth.
-    traffic: bool,
+    sent_since_ping: bool,
     /// Sent bytes not yet converted to idle frame tokens.
     sent_bytes: usize,
     /// Number of window updates justified by sent frames.
@@ -80,7 +80,7 @@ impl FloodGuard {
             ping_interval_min: limits.ping_interval_min,
             ping_strikes: 0,
             last_ping: None,
-            traffic: false,
+            sent_since_ping: false,
             sent_bytes: 0,
             update_credits: 0,
         }
@@ -105,7 +105,7 @@ impl FloodGuard {
 
     /// Records that headers or `bytes` of data were sent.
     pub(super) fn on_sent(&mut self, bytes: usize) {
-        self.traffic = true;
+        self.sent_since_ping = true;
         self.update_credits =
             self.update_credits.saturating_add(UPDATES_PER_FRAME).min(UPDATES_MAX);
         self.sent_bytes += bytes;
@@ -131,7 +131,7 @@ impl FloodGuard {
     /// interval, and two consecutive violations are tolerated.
     pub(super) fn on_ping(&mut self, now: Instant) -> Result<(), Flood> {
         let last = self.last_ping.replace(now);
-        if std::mem::take(&mut self.traffic) {
+        if std::mem::take(&mut self.sent_since_ping) {
             self.ping_strikes = 0;
             return Ok(());
         }

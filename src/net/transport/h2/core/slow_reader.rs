@@ -14,22 +14,22 @@ use std::{collections::HashMap, time::Instant};
 
 use super::{
     super::{
-        super::pace::{Pace, Rate},
+        super::read_rate::{MinReadRate, ReadRateTracker},
         frame::ErrorCode,
     },
     ConnectionError, Core, NO_TAG,
     stream::StreamHash,
 };
 
-/// Maximum number of stream scans per `pace_window`, since there may be many streams.
+/// Maximum number of stream scans per `read_rate_window`, since there may be many streams.
 const CHECKS_PER_WINDOW: u32 = 16;
 
 /// Tracks the read rate of a connection and its streams.
 #[derive(Debug)]
 pub(super) struct SlowReaderDetector {
-    connection: Pace,
+    connection: ReadRateTracker,
     /// Fully buffered responses that have been blocked by their stream window.
-    streams: HashMap<u32, Pace, StreamHash>,
+    streams: HashMap<u32, ReadRateTracker, StreamHash>,
     /// Earliest time at which a stream needs to be checked.
     next_check: Option<Instant>,
 }
@@ -37,7 +37,7 @@ pub(super) struct SlowReaderDetector {
 impl Default for SlowReaderDetector {
     fn default() -> Self {
         let streams = HashMap::with_hasher(StreamHash::new());
-        Self { connection: Pace::default(), streams, next_check: None }
+        Self { connection: ReadRateTracker::default(), streams, next_check: None }
     }
 }
 
@@ -48,12 +48,12 @@ impl SlowReaderDetector {
         if has_backlog || !self.streams.is_empty() {
             self.connection.record(now, bytes, has_backlog);
         } else {
-            self.connection = Pace::default();
+            self.connection = ReadRateTracker::default();
         }
     }
 
     /// Records that a stream has pending data and a closed window.
-    pub(super) fn on_stream_blocked(&mut self, stream: u32, now: Instant, rate: Rate) {
+    pub(super) fn on_stream_blocked(&mut self, stream: u32, now: Instant, rate: MinReadRate) {
         let tracker = self.streams.entry(stream).or_default();
         tracker.record(now, 0, true);
         if let Some(deadline) = tracker.deadline(rate) {
@@ -86,7 +86,7 @@ impl SlowReaderDetector {
     }
 
     /// Returns the streams that are below the minimum rate.
-    fn slow_streams(&mut self, now: Instant, rate: Rate) -> Vec<u32> {
+    fn slow_streams(&mut self, now: Instant, rate: MinReadRate) -> Vec<u32> {
         if self.next_check.is_none_or(|next_check| next_check > now) {
             return Vec::new();
         }

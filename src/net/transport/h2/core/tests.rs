@@ -45,7 +45,7 @@ fn feed(core: &mut Core, bytes: &[u8]) -> Vec<String> {
             Step::Event(Event::Data { stream, bytes, end, .. }) => {
                 events.push(format!("data {stream} {} {end}", bytes.len()));
             }
-            Step::Event(Event::Reset { tag }) => events.push(format!("gone {tag}")),
+            Step::Event(Event::Reset { tag }) => events.push(format!("reset {tag}")),
             Step::Incomplete | Step::Closed => return events,
         }
     }
@@ -439,7 +439,7 @@ fn feed_part(core: &mut Core, pending: &mut Vec<u8>) -> Vec<String> {
             Event::Data { stream, bytes, end, .. } => {
                 format!("data {stream} {} {end}", bytes.len())
             }
-            Event::Reset { tag } => format!("gone {tag}"),
+            Event::Reset { tag } => format!("reset {tag}"),
         });
     }
     let remaining = input.len();

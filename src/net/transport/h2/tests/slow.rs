@@ -140,7 +140,7 @@ fn trickling_reader_is_disconnected_and_freed() {
 /// `end` arrives.
 async fn trickle_window(client: &mut RawClient, stream: u32, end: u8) -> raw::Frame {
     let started = Instant::now();
-    let mut pause = tokio::time::interval(TRICKLE_INTERVAL);
+    let mut ticker = tokio::time::interval(TRICKLE_INTERVAL);
     let wait = async {
         loop {
             tokio::select! {
@@ -150,7 +150,7 @@ async fn trickle_window(client: &mut RawClient, stream: u32, end: u8) -> raw::Fr
                         return frame;
                     }
                 }
-                _ = pause.tick() => client.send(&window(stream, 1)).await,
+                _ = ticker.tick() => client.send(&window(stream, 1)).await,
             }
         }
     };
@@ -215,10 +215,10 @@ fn alternating_window_updates_do_not_extend_deadline() {
         let settings = [(setting::INITIAL_WINDOW_SIZE, 65_535)];
         let mut client = RawClient::connect(server.address, &settings).await;
         client.send(&call(1)).await;
-        // Both windows are exhausted, but neither stays closed for a full pace window.
-        let pause = limits().read_rate_window / 2;
-        let mut next = tokio::time::interval(pause);
-        let mut turn = 0;
+        // Both windows are exhausted, but neither stays closed for a full `read_rate_window`.
+        let interval = limits().read_rate_window / 2;
+        let mut ticker = tokio::time::interval(interval);
+        let mut ticks = 0;
         let wait = async {
             loop {
                 tokio::select! {
@@ -226,9 +226,9 @@ fn alternating_window_updates_do_not_extend_deadline() {
                         Some(frame) if ![kind::RST_STREAM, kind::GOAWAY].contains(&frame.head.kind) => {}
                         _ => return,
                     },
-                    _ = next.tick() => {
-                        turn += 1;
-                        client.send(&window(turn % 2, 1)).await;
+                    _ = ticker.tick() => {
+                        ticks += 1;
+                        client.send(&window(ticks % 2, 1)).await;
                     }
                 }
             }

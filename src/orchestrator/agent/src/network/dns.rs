@@ -79,12 +79,11 @@ fn resolve(state: &State, domain: &str, name: &str, qtype: QTYPE) -> Lookup {
     if let Some(reversed) = name.strip_suffix(".in-addr.arpa") {
         return reverse(state, domain, reversed);
     }
-    let Some(inner) =
-        name.strip_suffix(domain).and_then(|target_records| target_records.strip_suffix('.'))
+    let Some(relative_name) = name.strip_suffix(domain).and_then(|prefix| prefix.strip_suffix('.'))
     else {
         return Lookup::Forward;
     };
-    let labels: Vec<&str> = inner.split('.').collect();
+    let labels: Vec<&str> = relative_name.split('.').collect();
     let filter_by_type = |records: Vec<RData<'static>>| {
         let is_requested = |record: &RData<'_>| {
             matches!(record, RData::CNAME(_)) || QTYPE::TYPE(record.type_code()) == qtype

@@ -16,13 +16,13 @@ use super::{BRIDGE, NetworkConfig, State, proxy};
 const MASQUERADE_MARK: &str = "0x4000";
 
 /// Inputs to the ruleset.
-pub(super) struct Input<'a> {
+pub(super) struct RulesetInput<'a> {
     pub(super) state: &'a State,
     pub(super) config: &'a NetworkConfig,
     /// This node's address.
-    pub(super) node: Ipv4Addr,
+    pub(super) node_ip: Ipv4Addr,
     /// This node's name.
-    pub(super) name: &'a str,
+    pub(super) node_name: &'a str,
     /// Whether netfilter sees traffic between pods on the same bridge.
     pub(super) has_bridge_netfilter: bool,
 }
@@ -37,7 +37,12 @@ fn addresses<'a>(object: &'a Value, path: &'a str) -> impl Iterator<Item = Ipv4A
 }
 
 /// Returns the backends of a Service port, restricted to this node if `local_only` is set.
-fn endpoints(input: &Input<'_>, service: &Value, port: &Value, local_only: bool) -> Vec<Endpoint> {
+fn endpoints(
+    input: &RulesetInput<'_>,
+    service: &Value,
+    port: &Value,
+    local_only: bool,
+) -> Vec<Endpoint> {
     let (namespace, name) = (text(service, "metadata.namespace"), text(service, "metadata.name"));
     if namespace == "default" && name == "kubernetes" {
         return vec![(input.config.dns, u64::from(proxy::PORT))];
@@ -50,19 +55,21 @@ fn endpoints(input: &Input<'_>, service: &Value, port: &Value, local_only: bool)
     let select = |is_usable: fn(&Value) -> bool| {
         let mut targets = Vec::new();
         for slice in input.state.slices.values().filter(belongs_to_service) {
-            let number = items(slice, "ports")
+            let slice_port = items(slice, "ports")
                 .find(|slice_port| text(slice_port, "name") == text(port, "name"));
-            let Some(number) = number.and_then(|slice_port| slice_port["port"].as_u64()) else {
+            let Some(target_port) = slice_port.and_then(|slice_port| slice_port["port"].as_u64())
+            else {
                 continue;
             };
             for endpoint in items(slice, "endpoints") {
-                let is_local = text(endpoint, "nodeName") == input.name;
+                let is_local = text(endpoint, "nodeName") == input.node_name;
                 // Simulated pods have no containers.
                 let is_simulated = text(endpoint, "nodeName").starts_with("simulated-");
                 if is_usable(&endpoint["conditions"]) && !is_simulated && (is_local || !local_only)
                 {
-                    targets
-                        .extend(addresses(endpoint, "addresses").map(|address| (address, number)));
+                    targets.extend(
+                        addresses(endpoint, "addresses").map(|address| (address, target_port)),
+                    );
                 }
             }
         }
@@ -79,7 +86,7 @@ fn endpoints(input: &Input<'_>, service: &Value, port: &Value, local_only: bool)
 }
 
 /// Renders a script that replaces the whole table.
-pub(super) fn render_table(input: &Input<'_>) -> String {
+pub(super) fn render_table(input: &RulesetInput<'_>) -> String {
     let (mut ports, mut chains, mut rejected) = (String::new(), String::new(), String::new());
     let cluster_ip = |service: &Value| text(service, "spec.clusterIP").parse::<Ipv4Addr>().ok();
     let cluster_ips: BTreeSet<Ipv4Addr> =
@@ -100,7 +107,7 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
             if targets.is_empty() {
                 let _ = write!(rejected, "{address} . {protocol} . {port_number}, ");
                 if let Some(node_port) = node_port {
-                    let _ = write!(rejected, "{} . {protocol} . {node_port}, ", input.node);
+                    let _ = write!(rejected, "{} . {protocol} . {node_port}, ", input.node_ip);
                 }
                 continue;
             }
@@ -161,7 +168,7 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
     let elements = |list: &str| {
         if list.is_empty() { String::new() } else { format!("elements = {{ {list} }}\n") }
     };
-    let (pods, dns) = (&input.config.cluster_cidr, input.config.dns);
+    let (cluster_cidr, dns) = (&input.config.cluster_cidr, input.config.dns);
     let hook = " ip daddr . meta l4proto . th dport vmap @services\n fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @ports\n}\n";
     // Without bridge netfilter, replies between pods on one bridge would bypass reverse NAT.
     let same_bridge = if input.has_bridge_netfilter {
@@ -181,7 +188,7 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
          chain services {{\n type nat hook prerouting priority -100;\n{hook}\
          chain own {{\n type nat hook output priority -100;\n{hook}\
          chain leave {{\n type nat hook postrouting priority 100;\n meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK} masquerade\n{same_bridge}\
-         \x20ip saddr {pods} ip daddr != {pods} ip daddr != {dns} oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade\n}}\n\
+         \x20ip saddr {cluster_cidr} ip daddr != {cluster_cidr} ip daddr != {dns} oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade\n}}\n\
          chain refuse {{\n type filter hook forward priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
          chain refuse_own {{\n type filter hook output priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
          chain refuse_in {{\n type filter hook input priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n}}\n",
@@ -220,16 +227,16 @@ fn write_chain(
 }
 
 /// Returns the first and last address of a CIDR.
-fn cidr_bounds(range: &str) -> Option<(u32, u32)> {
-    let range: Ipv4Net = range.parse().ok()?;
-    Some((range.network().into(), range.broadcast().into()))
+fn cidr_bounds(cidr: &str) -> Option<(u32, u32)> {
+    let cidr: Ipv4Net = cidr.parse().ok()?;
+    Some((cidr.network().into(), cidr.broadcast().into()))
 }
 
 /// Returns whether another node's pod CIDR may be routed. Agents write their own Node objects, so
 /// the range must be a strict subset of the cluster CIDR and must not overlap this node's.
-fn is_valid_peer_cidr(range: &str, config: &NetworkConfig) -> bool {
+fn is_valid_peer_cidr(cidr: &str, config: &NetworkConfig) -> bool {
     let (Some(candidate), Some(cluster), Some(local)) =
-        (cidr_bounds(range), cidr_bounds(&config.cluster_cidr), cidr_bounds(&config.node_cidr))
+        (cidr_bounds(cidr), cidr_bounds(&config.cluster_cidr), cidr_bounds(&config.node_cidr))
     else {
         return false;
     };
@@ -244,12 +251,12 @@ pub(super) fn routes(
     config: &NetworkConfig,
 ) -> Vec<(String, String)> {
     let route = |node: &Value| {
-        let range = text(node, "spec.podCIDR").to_owned();
+        let cidr = text(node, "spec.podCIDR").to_owned();
         let mut addresses = items(node, "status.addresses");
         let via = addresses.find(|address| text(address, "type") == "InternalIP")?;
         let is_other =
-            text(node, "metadata.name") != node_name && is_valid_peer_cidr(&range, config);
-        is_other.then(|| (range, text(via, "address").to_owned()))
+            text(node, "metadata.name") != node_name && is_valid_peer_cidr(&cidr, config);
+        is_other.then(|| (cidr, text(via, "address").to_owned()))
     };
     state.nodes.values().filter_map(route).collect()
 }
@@ -274,10 +281,10 @@ mod tests {
     fn rejects_invalid_peer_cidrs() {
         let config = config();
         assert!(is_valid_peer_cidr("10.244.2.0/24", &config));
-        for range in
+        for cidr in
             ["0.0.0.0/0", "10.244.0.0/16", "10.244.0.0/17", "10.244.1.7/32", "192.0.2.1/32", "x"]
         {
-            assert!(!is_valid_peer_cidr(range, &config), "{range}");
+            assert!(!is_valid_peer_cidr(cidr, &config), "{cidr}");
         }
     }
 
@@ -306,11 +313,11 @@ mod tests {
             "endpoints": [{"addresses": ["10.244.1.2", "x } evil {"], "conditions": {"ready": true}}, {"addresses": ["10.244.2.2"], "conditions": {"ready": false}}]});
         state.slices.insert("default/web-1".into(), slice);
         let config = config();
-        let input = Input {
+        let input = RulesetInput {
             state: &state,
             config: &config,
-            node: Ipv4Addr::new(192, 168, 0, 1),
-            name: "a",
+            node_ip: Ipv4Addr::new(192, 168, 0, 1),
+            node_name: "a",
             has_bridge_netfilter: true,
         };
         let text = render_table(&input);

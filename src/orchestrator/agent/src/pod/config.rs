@@ -83,11 +83,11 @@ fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
         searches: lines("search "),
         options: lines("options "),
     };
-    let on_host = pod["spec"]["hostNetwork"] == true;
+    let host_network = pod["spec"]["hostNetwork"] == true;
     let mut config = match text(pod, "spec.dnsPolicy") {
         "None" => proto::DnsConfig::default(),
         "Default" => host_config(),
-        "ClusterFirst" if on_host => host_config(),
+        "ClusterFirst" if host_network => host_config(),
         _ => {
             let (domain, namespace) = (&settings.domain, text(pod, "metadata.namespace"));
             let cluster_searches =
@@ -122,7 +122,7 @@ pub(crate) fn sandbox(
     pod: &Value,
     attempt: u32,
     settings: &DnsSettings,
-    logs: &Path,
+    log_dir: &Path,
 ) -> proto::PodSandboxConfig {
     let port_mapping = |port: &Value| {
         let number = |field: &str| port[field].as_i64().and_then(|port| i32::try_from(port).ok());
@@ -139,10 +139,10 @@ pub(crate) fn sandbox(
             host_ip: text(port, "hostIP").to_owned(),
         })
     };
-    let on_host = pod["spec"]["hostNetwork"] == true;
+    let host_network = pod["spec"]["hostNetwork"] == true;
     let ports = items(pod, "spec.containers")
         .flat_map(|container| items(container, "ports"))
-        .filter(|_| !on_host);
+        .filter(|_| !host_network);
     let security = &pod["spec"]["securityContext"];
     let sysctls = items(security, "sysctls")
         .map(|sysctl| (text(sysctl, "name").to_owned(), text(sysctl, "value").to_owned()));
@@ -155,8 +155,8 @@ pub(crate) fn sandbox(
             namespace: text(pod, "metadata.namespace").to_owned(),
             attempt,
         }),
-        hostname: if on_host { String::new() } else { hostname(pod).to_owned() },
-        log_directory: logs.display().to_string(),
+        hostname: if host_network { String::new() } else { hostname(pod).to_owned() },
+        log_directory: log_dir.display().to_string(),
         dns_config: Some(dns(pod, settings)),
         port_mappings: ports.filter_map(port_mapping).collect(),
         labels: labels(pod),

@@ -52,15 +52,15 @@ impl HandlerTarget {
     ///
     /// # Errors
     /// Returns a human-readable failure message.
-    pub(super) async fn run(&self, handler: &Value, limit: Duration) -> Result<(), String> {
-        let result = tokio::time::timeout(limit, self.dispatch(handler, limit)).await;
-        result.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs())))
+    pub(super) async fn run(&self, handler: &Value, timeout: Duration) -> Result<(), String> {
+        let result = tokio::time::timeout(timeout, self.dispatch(handler, timeout)).await;
+        result.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
     }
 
-    async fn dispatch(&self, handler: &Value, limit: Duration) -> Result<(), String> {
+    async fn dispatch(&self, handler: &Value, timeout: Duration) -> Result<(), String> {
         if let Some(exec) = handler.get("exec") {
             let command = items(exec, "command").filter_map(Value::as_str).map(str::to_owned);
-            let response = self.agent.runtime.exec_sync(&self.id, command.collect(), limit).await;
+            let response = self.agent.runtime.exec_sync(&self.id, command.collect(), timeout).await;
             let response = response.map_err(|error| error.message)?;
             let output = [response.stdout, response.stderr].concat();
             let output = String::from_utf8_lossy(&output).trim().to_owned();

@@ -19,9 +19,9 @@ const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "CreateContainerConfi
 const BACKOFF_RESET_S: i64 = 600;
 
 /// Paths of the container lists in a pod.
-pub(crate) const INIT: &str = "spec.initContainers";
-pub(crate) const MAIN: &str = "spec.containers";
-pub(crate) const EPHEMERAL: &str = "spec.ephemeralContainers";
+pub(crate) const INIT_CONTAINERS: &str = "spec.initContainers";
+pub(crate) const CONTAINERS: &str = "spec.containers";
+pub(crate) const EPHEMERAL_CONTAINERS: &str = "spec.ephemeralContainers";
 
 /// A pod sandbox, which holds the namespaces its containers share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -219,11 +219,11 @@ pub(crate) fn next(
     }
     let policy = text(pod, "spec.restartPolicy");
     let by_name = latest_by_name(&observed.containers);
-    if let Some(deadline) = deadline_exceeded(pod, now) {
+    if let Some(recheck_delay) = deadline_exceeded(pod, now) {
         return if observed.has_running_containers() {
             Step::StopAll { grace_s: grace_period_s(pod) }
         } else {
-            Step::Wait(Some(deadline))
+            Step::Wait(Some(recheck_delay))
         };
     }
     let is_finished = |container: &Value| {
@@ -292,7 +292,7 @@ pub(crate) fn next(
                 observed,
                 worker_state,
                 now,
-                INIT,
+                INIT_CONTAINERS,
             ) {
                 Ok(step) => return step,
                 // The init container failed permanently, which fails the pod.
@@ -308,7 +308,7 @@ pub(crate) fn next(
         if previous.is_some_and(|instance| instance.is_running) {
             continue;
         }
-        match try_start(pod, name, policy, previous, observed, worker_state, now, MAIN) {
+        match try_start(pod, name, policy, previous, observed, worker_state, now, CONTAINERS) {
             Ok(step) => return step,
             Err(Some(delay)) => wait = Some(wait.map_or(delay, |current| current.min(delay))),
             Err(None) => {}
@@ -316,7 +316,7 @@ pub(crate) fn next(
     }
     // Ephemeral containers run only once.
     let is_new = |container: &&Value| !by_name.contains_key(text(container, "name"));
-    for container in items(pod, EPHEMERAL).filter(is_new) {
+    for container in items(pod, EPHEMERAL_CONTAINERS).filter(is_new) {
         match try_start(
             pod,
             text(container, "name"),
@@ -325,7 +325,7 @@ pub(crate) fn next(
             observed,
             worker_state,
             now,
-            EPHEMERAL,
+            EPHEMERAL_CONTAINERS,
         ) {
             Ok(step) => return step,
             Err(delay) => wait = [wait, delay].into_iter().flatten().min(),
@@ -423,7 +423,11 @@ mod tests {
     }
 
     fn start(name: &str, attempt: u32, is_init: bool) -> Step {
-        Step::Start { name: name.into(), attempt, list: if is_init { INIT } else { MAIN } }
+        Step::Start {
+            name: name.into(),
+            attempt,
+            list: if is_init { INIT_CONTAINERS } else { CONTAINERS },
+        }
     }
 
     #[test]
@@ -456,7 +460,7 @@ mod tests {
         ];
         let next =
             |containers| next(Some(&pod), &observed(containers), &WorkerState::default(), 200);
-        let start = Step::Start { name: "look".into(), attempt: 0, list: EPHEMERAL };
+        let start = Step::Start { name: "look".into(), attempt: 0, list: EPHEMERAL_CONTAINERS };
         assert_eq!(next(instances.clone()), start);
         assert_eq!(
             next([instances, vec![instance("look", 0, Some((1, 190)))]].concat()),

@@ -131,9 +131,9 @@ async fn run_probes(
         update(&|state| state.is_unhealthy = true);
         return;
     }
-    let ready = probe("readinessProbe");
+    let readiness_probe = probe("readinessProbe");
     update(&|state| {
-        (state.is_started, state.is_ready) = (true, state.is_ready || ready.is_none());
+        (state.is_started, state.is_ready) = (true, state.is_ready || readiness_probe.is_none());
     });
     let liveness = async {
         if let Some(liveness) = probe("livenessProbe") {
@@ -143,8 +143,8 @@ async fn run_probes(
         std::future::pending::<()>().await;
     };
     let readiness = async {
-        if let Some(ready) = &ready {
-            probe_loop(&target, &pod, ready, "Readiness", false, |is_success| {
+        if let Some(readiness_probe) = &readiness_probe {
+            probe_loop(&target, &pod, readiness_probe, "Readiness", false, |is_success| {
                 update(&|state| state.is_ready = is_success)
             })
             .await;
@@ -167,10 +167,10 @@ async fn probe_loop(
     let number = |field: &str, default: u64| probe[field].as_u64().unwrap_or(default);
     sleep(Duration::from_secs(number("initialDelaySeconds", 0))).await;
     let period = Duration::from_secs(number("periodSeconds", 10).max(1));
-    let limit = Duration::from_secs(number("timeoutSeconds", 1).max(1));
+    let timeout = Duration::from_secs(number("timeoutSeconds", 1).max(1));
     let (mut successes, mut failures) = (0, 0);
     loop {
-        match target.run(probe, limit).await {
+        match target.run(probe, timeout).await {
             Ok(()) => {
                 (successes, failures) = (successes + 1, 0);
                 if successes >= number("successThreshold", 1) {

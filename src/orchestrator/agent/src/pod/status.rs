@@ -10,7 +10,10 @@ use tripod_kube_api::{
 
 use super::{
     latest_by_name,
-    plan::{ContainerInstance, EPHEMERAL, INIT, MAIN, ObservedPod, WorkerState, backoff_until},
+    plan::{
+        CONTAINERS, ContainerInstance, EPHEMERAL_CONTAINERS, INIT_CONTAINERS, ObservedPod,
+        WorkerState, backoff_until,
+    },
 };
 
 /// Builds the pod status at Unix time `now`.
@@ -18,12 +21,12 @@ pub(super) fn build(
     pod: &Value,
     observed: &ObservedPod,
     worker_state: &WorkerState,
-    node: Ipv4Addr,
+    node_ip: Ipv4Addr,
     now: i64,
 ) -> Value {
     let policy = text(pod, "spec.restartPolicy");
-    let init: Vec<Value> = statuses(pod, INIT, observed, worker_state, now);
-    let main: Vec<Value> = statuses(pod, MAIN, observed, worker_state, now);
+    let init: Vec<Value> = statuses(pod, INIT_CONTAINERS, observed, worker_state, now);
+    let main: Vec<Value> = statuses(pod, CONTAINERS, observed, worker_state, now);
     let is_terminated = |status: &Value| status["state"]["terminated"].is_object();
     let failed =
         |status: &Value| is_terminated(status) && status["state"]["terminated"]["exitCode"] != 0;
@@ -95,13 +98,13 @@ pub(super) fn build(
         existing => existing.to_owned(),
     };
     let mut status = json!({
-        "phase": phase, "conditions": conditions, "hostIP": node.to_string(), "hostIPs": [{ "ip": node.to_string() }],
+        "phase": phase, "conditions": conditions, "hostIP": node_ip.to_string(), "hostIPs": [{ "ip": node_ip.to_string() }],
         "startTime": started, "containerStatuses": main, "qosClass": pod["status"]["qosClass"],
     });
     if !init.is_empty() {
         status["initContainerStatuses"] = init.into();
     }
-    let ephemeral = statuses(pod, EPHEMERAL, observed, worker_state, now);
+    let ephemeral = statuses(pod, EPHEMERAL_CONTAINERS, observed, worker_state, now);
     if !ephemeral.is_empty() {
         status["ephemeralContainerStatuses"] = ephemeral.into();
     }
@@ -109,10 +112,10 @@ pub(super) fn build(
         status["reason"] = "DeadlineExceeded".into();
         status["message"] = "Pod was active on the node longer than the specified deadline".into();
     }
-    let on_host = pod["spec"]["hostNetwork"] == true;
+    let host_network = pod["spec"]["hostNetwork"] == true;
     let address =
         observed.sandboxes.iter().map(|sandbox| sandbox.ip.clone()).find(|ip| !ip.is_empty());
-    let address = if on_host && has_sandbox { Some(node.to_string()) } else { address };
+    let address = if host_network && has_sandbox { Some(node_ip.to_string()) } else { address };
     if let Some(address) = address {
         status["podIPs"] = json!([{ "ip": address }]);
         status["podIP"] = address.into();
@@ -161,16 +164,16 @@ fn statuses(
             .unwrap_or_default();
         let is_running = instance.is_some_and(|instance| instance.is_running);
         let policy = match (list, text(pod, "spec.restartPolicy")) {
-            (EPHEMERAL, _) => "Never",
-            (INIT, _) if text(container, "restartPolicy") == "Always" => "Always",
-            (INIT, "Always") => "OnFailure",
+            (EPHEMERAL_CONTAINERS, _) => "Never",
+            (INIT_CONTAINERS, _) if text(container, "restartPolicy") == "Always" => "Always",
+            (INIT_CONTAINERS, "Always") => "OnFailure",
             (_, policy) => policy,
         };
         let backoff = worker_state
             .backoffs
             .get(name)
             .or(worker_state.backoffs.get("").filter(|_| observed.sandbox().is_none()));
-        let is_init = list == INIT;
+        let is_init = list == INIT_CONTAINERS;
         let (state, last) = match instance {
             Some(instance) if is_running => (
                 json!({ "running": { "startedAt": time::format(instance.started_at) } }),

@@ -120,10 +120,10 @@ impl Worker {
             return Err("user namespaces (hostUsers: false) are not supported yet".to_owned());
         }
         volumes::mount(&self.agent, pod).await?;
-        let logs = pod_log_dir(&self.agent, &self.uid);
-        let logs = log_files::create_pod_dir(&logs, pod)
-            .map_err(|error| format!("{}: {error}", logs.display()))?;
-        let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &logs);
+        let log_dir = pod_log_dir(&self.agent, &self.uid);
+        let log_dir = log_files::create_pod_dir(&log_dir, pod)
+            .map_err(|error| format!("{}: {error}", log_dir.display()))?;
+        let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &log_dir);
         let request = proto::RunPodSandboxRequest { config: Some(config) };
         self.agent.runtime.run_pod_sandbox(request).await.map(drop).map_err(|error| error.message)
     }
@@ -176,8 +176,8 @@ impl Worker {
             self.builtin_mounts(pod, container, attempt, &sandbox.ip)
                 .map_err(|error| config_error(error.to_string()))?,
         );
-        let logs = pod_log_dir(&self.agent, &self.uid);
-        let logs = log_files::create_pod_dir(&logs, pod)
+        let log_dir = pod_log_dir(&self.agent, &self.uid);
+        let log_dir = log_files::create_pod_dir(&log_dir, pod)
             .map_err(|error| config_error(error.to_string()))?;
         let mut config = config::container(pod, container, attempt, &variables, mounts);
         let target = text(container, "targetContainerName");
@@ -193,7 +193,7 @@ impl Worker {
                 pod,
                 sandbox.attempt,
                 &self.network.dns_settings(),
-                &logs,
+                &log_dir,
             )),
         };
         let created = self.agent.runtime.create_container(request).await;
@@ -215,7 +215,7 @@ impl Worker {
             return Err(("RunContainerError", error.message));
         }
         self.record_event(pod, false, "Started", &format!("Started container {name}"));
-        log_files::link_container_log(&logs, pod, name, attempt, &id);
+        log_files::link_container_log(&log_dir, pod, name, attempt, &id);
         let hook = self.run_hook(pod, observed, name, &id, "postStart", POST_START_TIMEOUT);
         let hook_result = tokio::select! {
             hook_result = hook => hook_result,
@@ -358,9 +358,9 @@ impl Worker {
     ) -> Result<(), CriError> {
         let started_at = now();
         if let Some(pod) = pod {
-            let limit = Duration::from_secs(u64::try_from(grace_s).unwrap_or(0).max(1));
+            let timeout = Duration::from_secs(u64::try_from(grace_s).unwrap_or(0).max(1));
             // The container is stopped even if the hook fails.
-            let _ = self.run_hook(pod, observed, name, id, "preStop", limit).await;
+            let _ = self.run_hook(pod, observed, name, id, "preStop", timeout).await;
         }
         let remaining_s = grace_s.saturating_sub(now() - started_at).max(1);
         self.agent.runtime.stop_container(id, remaining_s).await
@@ -426,7 +426,7 @@ impl Worker {
         name: &str,
         id: &str,
         hook_name: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), ()> {
         let mut specs = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
         let container = specs.find(|spec| text(spec, "name") == name);
@@ -441,7 +441,7 @@ impl Worker {
             container: container.clone(),
             address: pod_address(pod, ip),
         };
-        let Err(message) = target.run(hook, limit).await else { return Ok(()) };
+        let Err(message) = target.run(hook, timeout).await else { return Ok(()) };
         let reason =
             if hook_name == "preStop" { "FailedPreStopHook" } else { "FailedPostStartHook" };
         self.record_event(

@@ -36,7 +36,7 @@ pub(super) fn spec(spec: &mut Map<String, Value>) {
     set_default(spec, "terminationGracePeriodSeconds", 30);
     set_default(spec, "schedulerName", "default-scheduler");
     set_default(spec, "securityContext", json!({}));
-    let on_host = spec.get("hostNetwork") == Some(&Value::Bool(true));
+    let host_network = spec.get("hostNetwork") == Some(&Value::Bool(true));
     // `serviceAccount` is a deprecated alias of `serviceAccountName`.
     if let Some(account) =
         spec.get("serviceAccountName").or_else(|| spec.get("serviceAccount")).cloned()
@@ -46,7 +46,7 @@ pub(super) fn spec(spec: &mut Map<String, Value>) {
     }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for entry in objects_mut(spec, list) {
-            container(entry, on_host);
+            container(entry, host_network);
         }
     }
     objects_mut(spec, "volumes").for_each(volume);
@@ -65,7 +65,7 @@ pub fn image_pull_policy(image: &str) -> &'static str {
     }
 }
 
-fn container(container: &mut Map<String, Value>, on_host: bool) {
+fn container(container: &mut Map<String, Value>, host_network: bool) {
     let image = container.get("image").and_then(Value::as_str).unwrap_or_default().to_owned();
     set_default(container, "imagePullPolicy", image_pull_policy(&image));
     set_default(container, "terminationMessagePath", "/dev/termination-log");
@@ -73,7 +73,7 @@ fn container(container: &mut Map<String, Value>, on_host: bool) {
     set_default(container, "resources", json!({}));
     for port in objects_mut(container, "ports") {
         set_default(port, "protocol", "TCP");
-        if on_host {
+        if host_network {
             let container_port = port.get("containerPort").cloned().unwrap_or_default();
             set_default(port, "hostPort", container_port);
         }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{age, containers, count, format_labels, name, or_none, selector, since};
+use super::{age, containers, count, format_elapsed, format_labels, name, or_none, selector};
 use crate::{
     meta::{is_condition_true, is_terminating, items, text},
     time,
@@ -11,9 +11,13 @@ use crate::{
 fn wide_cells(object: &Value) -> [Value; 3] {
     let [names, images] = containers(&object["spec"]["template"]["spec"]);
     let spec_selector = &object["spec"]["selector"];
-    let is_plain = spec_selector.get("matchLabels").is_none()
+    let is_label_map = spec_selector.get("matchLabels").is_none()
         && spec_selector.get("matchExpressions").is_none();
-    [names, images, if is_plain { format_labels(spec_selector) } else { selector(spec_selector) }]
+    [
+        names,
+        images,
+        if is_label_map { format_labels(spec_selector) } else { selector(spec_selector) },
+    ]
 }
 
 pub(super) fn deployment(object: &Value, now: i64) -> Vec<Value> {
@@ -78,11 +82,11 @@ pub(super) fn job(object: &Value, now: i64) -> Vec<Value> {
     } else {
         "Running"
     };
-    let (succeeded, parallel) =
+    let (succeeded, parallelism) =
         (count(object, "status.succeeded"), count(object, "spec.parallelism"));
     let completions = match object["spec"]["completions"].as_i64() {
         Some(desired) => format!("{succeeded}/{desired}"),
-        None if parallel > 1 => format!("{succeeded}/1 of {parallel}"),
+        None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
         None => format!("{succeeded}/1"),
     };
     let started = time::parse(text(object, "status.startTime"));
@@ -96,7 +100,7 @@ pub(super) fn job(object: &Value, now: i64) -> Vec<Value> {
 
 pub(super) fn cron_job(object: &Value, now: i64) -> Vec<Value> {
     let last = text(object, "status.lastScheduleTime");
-    let last = if last.is_empty() { String::new() } else { since(last, now) };
+    let last = if last.is_empty() { String::new() } else { format_elapsed(last, now) };
     let suspended = if object["spec"]["suspend"] == true { "True" } else { "False" };
     let [names, images] = containers(&object["spec"]["jobTemplate"]["spec"]["template"]["spec"]);
     vec![

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::{NONE, age, count, format_labels, name, or_none, since};
+use super::{NONE, age, count, format_elapsed, format_labels, name, or_none};
 use crate::meta::{self, is_condition_true, is_terminating, items, text, value_at};
 
 /// Maximum number of endpoints listed in a cell. The rest are shown as a count.
@@ -107,7 +107,7 @@ pub(super) fn pod(pod: &Value, now: i64) -> Vec<Value> {
     }
     let mut restarts_text = restarts.to_string();
     if let Some(finished_at) = last_restart.filter(|_| restarts > 0) {
-        let _ = write!(restarts_text, " ({} ago)", since(finished_at, now));
+        let _ = write!(restarts_text, " ({} ago)", format_elapsed(finished_at, now));
     }
     let gates: Vec<&Value> = items(pod, "spec.readinessGates").collect();
     let passed =

@@ -2,13 +2,12 @@
 
 use serde_json::Value;
 
-use super::{NONE, age, count, name, or_none, since};
+use super::{NONE, age, count, format_elapsed, name, or_none};
 use crate::meta::{items, text, value_at};
 
 pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
     let first_non_empty = |paths: &[&str]| {
-        let found =
-            paths.iter().map(|path| text(object, path)).find(|timestamp| !timestamp.is_empty());
+        let found = paths.iter().map(|path| text(object, path)).find(|value| !value.is_empty());
         found.unwrap_or_default().to_owned()
     };
     let last = first_non_empty(&[
@@ -28,14 +27,14 @@ pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
         first_non_empty(&["source.component", "reportingController", "reportingComponent"]);
     let kind = text(involved, "kind").to_lowercase();
     vec![
-        since(&last, now).into(),
+        format_elapsed(&last, now).into(),
         text(object, "type").into(),
         text(object, "reason").into(),
         format!("{kind}/{}", text(involved, "name")).into(),
         text(involved, "fieldPath").into(),
         source.into(),
         message.trim().into(),
-        since(&first, now).into(),
+        format_elapsed(&first, now).into(),
         occurrences.into(),
         name(object),
     ]

@@ -57,21 +57,21 @@ fn ingress_path(entry: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(format!("{path}.pathType"), "pathType must be specified"));
         return;
     }
-    let is_exact = ["Exact", "Prefix"].contains(&path_type);
+    let is_exact_or_prefix = ["Exact", "Prefix"].contains(&path_type);
     let field = format!("{path}.path");
     if !PATH_TYPES.contains(&path_type) {
         errors.push(FieldError::unsupported(format!("{path}.pathType"), path_type, &PATH_TYPES));
-    } else if !url_path.starts_with('/') && (is_exact || !url_path.is_empty()) {
+    } else if !url_path.starts_with('/') && (is_exact_or_prefix || !url_path.is_empty()) {
         errors.push(FieldError::invalid(field.clone(), url_path, "must be an absolute path"));
     }
     for part in ["//", "/./", "/../", "%2f", "%2F"] {
-        if is_exact && url_path.contains(part) {
+        if is_exact_or_prefix && url_path.contains(part) {
             let detail = format!("must not contain '{part}'");
             errors.push(FieldError::invalid(field.clone(), url_path, &detail));
         }
     }
     for suffix in ["/..", "/."] {
-        if is_exact && url_path.ends_with(suffix) {
+        if is_exact_or_prefix && url_path.ends_with(suffix) {
             let detail = format!("cannot end with '{suffix}'");
             errors.push(FieldError::invalid(field.clone(), url_path, &detail));
         }
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn validates_ingress() {
         let with_path =
-            |with_path: Value| json!({"rules": [{"host": "a.b", "http": {"paths": [with_path]}}]});
+            |entry: Value| json!({"rules": [{"host": "a.b", "http": {"paths": [entry]}}]});
         let service = json!({"service": {"name": "s", "port": {"number": 80}}});
         let path = "spec.rules[0].http.paths[0]";
         for (spec, want) in [

@@ -64,10 +64,10 @@ fn with_claims(spec: &Value) -> Value {
 
 /// Validates a StatefulSet's pod management policy and update strategy.
 fn stateful_set_policies(spec: &Value, errors: &mut Errors) {
-    let order = text(spec, "podManagementPolicy");
-    if !["OrderedReady", "Parallel"].contains(&order) {
+    let policy = text(spec, "podManagementPolicy");
+    if !["OrderedReady", "Parallel"].contains(&policy) {
         let detail = "must be 'OrderedReady' or 'Parallel'";
-        errors.push(FieldError::invalid("spec.podManagementPolicy", order, detail));
+        errors.push(FieldError::invalid("spec.podManagementPolicy", policy, detail));
     }
     let strategy = &spec["updateStrategy"];
     match text(strategy, "type") {
@@ -114,11 +114,11 @@ pub(super) fn autoscaler(spec: &Value, errors: &mut Errors) {
 }
 
 fn selector(kind: &str, spec: &Value, errors: &mut Errors) {
-    let is_plain = kind == "ReplicationController";
-    if !is_plain {
+    let is_label_map = kind == "ReplicationController";
+    if !is_label_map {
         affinity::selector(&spec["selector"], "spec.selector", errors);
     }
-    let selector = if is_plain {
+    let selector = if is_label_map {
         Some(Selector::from_labels(&spec["selector"]))
     } else if spec["selector"].is_null() {
         errors.push(FieldError::required("spec.selector", ""));

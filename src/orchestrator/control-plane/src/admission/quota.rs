@@ -69,13 +69,16 @@ fn usage(resource: &Resource, object: &Value) -> Usage {
 fn add_pod_usage(spec: &Value, usage: &mut Usage) {
     usage.insert("pods".to_owned(), count(1));
     for kind in ["requests", "limits"] {
-        let amounts = ResourceList::from_pod_spec(spec, kind);
+        let resources = ResourceList::from_pod_spec(spec, kind);
         let (cpu, memory) =
-            (Quantity::from_milli(amounts.cpu_milli), Quantity::from_units(amounts.memory));
-        let storage = Quantity::from_units(amounts.storage);
+            (Quantity::from_milli(resources.cpu_milli), Quantity::from_units(resources.memory));
+        let storage = Quantity::from_units(resources.storage);
         let mut entries = vec![("cpu", cpu), ("memory", memory), ("ephemeral-storage", storage)];
         entries.extend(
-            amounts.extended.iter().map(|(name, amount)| (&**name, Quantity::from_units(*amount))),
+            resources
+                .extended
+                .iter()
+                .map(|(name, amount)| (&**name, Quantity::from_units(*amount))),
         );
         for (name, amount) in entries {
             usage.insert(format!("{kind}.{name}"), amount);
@@ -137,11 +140,11 @@ pub(crate) fn calculate_usage<'a>(
     usage_to_json(&sums)
 }
 
-fn usage_to_json(amounts: &Usage) -> Value {
+fn usage_to_json(usage: &Usage) -> Value {
     let entry = |(name, amount): (&String, &Quantity)| {
         (name.clone(), Value::from(format_quantity(name, *amount)))
     };
-    Value::Object(amounts.iter().map(entry).collect())
+    Value::Object(usage.iter().map(entry).collect())
 }
 
 fn format_quantity(name: &str, amount: Quantity) -> String {
@@ -157,21 +160,23 @@ fn missing_requirements(hard: &Usage, pod: &Value) -> Vec<String> {
             continue;
         }
         let containers = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
-        let lacking = containers
+        let container_names = containers
             .filter(|container| container["resources"][kind][resource_name].is_null())
             .map(|container| text(container, "name"));
-        let lacking: BTreeSet<&str> = lacking.collect();
-        if !lacking.is_empty() {
-            missing
-                .push(format!("{name} for: {}", lacking.into_iter().collect::<Vec<_>>().join(",")));
+        let container_names: BTreeSet<&str> = container_names.collect();
+        if !container_names.is_empty() {
+            missing.push(format!(
+                "{name} for: {}",
+                container_names.into_iter().collect::<Vec<_>>().join(",")
+            ));
         }
     }
     missing
 }
 
-fn format_usage(names: &[&String], amounts: &Usage) -> String {
+fn format_usage(names: &[&String], usage: &Usage) -> String {
     let entry = |name: &&String| {
-        format!("{name}={}", format_quantity(name, amounts.get(*name).copied().unwrap_or_default()))
+        format!("{name}={}", format_quantity(name, usage.get(*name).copied().unwrap_or_default()))
     };
     names.iter().map(entry).collect::<Vec<_>>().join(",")
 }
@@ -250,8 +255,8 @@ impl Registry {
                     .into_iter()
                     .map(move |object| (kind, object.value()))
             });
-            let counted = calculate_usage(&quota, objects);
-            child_object_mut(&mut quota, "status").insert("used".to_owned(), counted);
+            let used = calculate_usage(&quota, objects);
+            child_object_mut(&mut quota, "status").insert("used".to_owned(), used);
         }
         let mut current = parse_usage(&quota["status"]["used"]);
         let sum = |name: &String| {

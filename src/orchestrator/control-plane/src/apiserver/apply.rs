@@ -85,7 +85,7 @@ impl ApiServer {
             return Err(Status::invalid_kind("meta.k8s.io", "PatchOptions", "", &[missing]));
         }
         let (applied, duplicates) = parse_applied(&ctx.bytes().await?)?;
-        let (mut applied, mut warnings) = ctx.conform(applied, &resource.schema_name())?;
+        let (mut applied, mut warnings) = ctx.normalize(applied, &resource.schema_name())?;
         warnings.extend(ctx.enforce_field_validation(&applied, duplicates)?);
         check_applied(target, &applied)?;
         if resource.kind == "Secret" {

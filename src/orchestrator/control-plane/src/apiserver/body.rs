@@ -46,7 +46,7 @@ impl RequestContext {
     pub(super) async fn object(&mut self, schema: &str) -> Result<(Value, Vec<String>), Status> {
         let bytes = self.bytes().await?;
         let (mut object, mut violations) = parse(self.content_type(), &bytes)?;
-        violations.extend(conform_to_schema(&mut object, schema)?);
+        violations.extend(normalize_to_schema(&mut object, schema)?);
         let warnings = self.enforce_field_validation(&object, violations)?;
         Ok((object, warnings))
     }
@@ -88,19 +88,19 @@ impl RequestContext {
         }
     }
 
-    /// Checks an object against its schema. Returns it with warnings about dropped fields.
-    pub(super) fn conform(
+    /// Normalizes an object against its schema. Returns it with warnings about dropped fields.
+    pub(super) fn normalize(
         &self,
         mut object: Value,
         schema: &str,
     ) -> Result<(Value, Vec<String>), Status> {
-        let unknown = conform_to_schema(&mut object, schema)?;
+        let unknown = normalize_to_schema(&mut object, schema)?;
         let warnings = self.enforce_field_validation(&object, unknown)?;
         Ok((object, warnings))
     }
 
-    /// Like `conform`, but for a patched object. Errors quote the patch or the resulting object.
-    pub(super) fn conform_patched(
+    /// Like `normalize`, but for a patched object. Errors quote the patch or the resulting object.
+    pub(super) fn normalize_patched(
         &self,
         mut object: Value,
         schema: &str,
@@ -147,8 +147,8 @@ impl RequestContext {
     }
 }
 
-/// Conforms an object to its schema. Returns the unknown fields that were dropped.
-fn conform_to_schema(object: &mut Value, schema: &str) -> Result<Vec<String>, Status> {
+/// Normalizes an object in place. Returns the unknown fields that were dropped.
+fn normalize_to_schema(object: &mut Value, schema: &str) -> Result<Vec<String>, Status> {
     let Some(schema_type) = Schema::by_name(schema) else { return Ok(Vec::new()) };
     let unknown_fields = decode::normalize(object, schema_type);
     unknown_fields.map_err(|error| {
@@ -280,7 +280,7 @@ mod tests {
     fn type_error_names_kind_and_version() {
         let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"y": 5}});
         assert_eq!(
-            conform_to_schema(&mut map, "core.v1.ConfigMap").unwrap_err().message,
+            normalize_to_schema(&mut map, "core.v1.ConfigMap").unwrap_err().message,
             "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: json: cannot unmarshal number into Go struct \
              field ConfigMap.data of type string"
         );

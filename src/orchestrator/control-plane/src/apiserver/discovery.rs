@@ -113,7 +113,7 @@ fn verbs(resource: &Resource) -> Vec<&'static str> {
 }
 
 fn categories(resource: &Resource) -> Option<Value> {
-    resource.is_in_all.then(|| json!(["all"]))
+    resource.is_in_all_category.then(|| json!(["all"]))
 }
 
 /// Builds the unaggregated `APIResourceList` of a group version.

@@ -57,7 +57,7 @@ impl ApiServer {
             subresource: "",
             namespace,
             name,
-            fields: "",
+            field_selector: "",
         };
         self.shared.authorizer.check(&self.registry.cache, user, &action).map_err(|reason| {
             // Users and groups are not resources, so the error is built for a placeholder and then

@@ -51,7 +51,7 @@ impl Filter {
         for (field, _, _) in &mut fields.0 {
             *field = convert::storage_field_path(target.resource, field);
             let is_common = field == "metadata.name" || field == "metadata.namespace";
-            if !is_common && !target.resource.fields.contains(&field.as_str()) {
+            if !is_common && !target.resource.selectable_fields.contains(&field.as_str()) {
                 return Err(Status::bad_request(format!("field label not supported: {field}")));
             }
         }
@@ -118,8 +118,8 @@ impl ApiServer {
 
     /// Renders an object in the requested version and format.
     pub(super) fn render(&self, resource: &Resource, object: Value, ctx: &RequestContext) -> Value {
-        let form = Accepts::from_headers(&ctx.headers).format;
-        render(resource, convert::from_storage(resource, object), form, self.registry.env.now())
+        let format = Accepts::from_headers(&ctx.headers).format;
+        render(resource, convert::from_storage(resource, object), format, self.registry.env.now())
     }
 
     pub(super) async fn list(
@@ -205,7 +205,7 @@ impl ApiServer {
             "" => limit > 0 && requested > 0,
             match_mode => is_exact_match(match_mode, query)?,
         };
-        let is_any = query.get("resourceVersion") == "0";
+        let allows_stale = query.get("resourceVersion") == "0";
         let mut start = prefix.clone();
         let mut revision = if is_exact { requested } else { 0 };
         if !query.get("continue").is_empty() {
@@ -228,7 +228,7 @@ impl ApiServer {
                 revision,
                 ..Range::default()
             };
-            let (current_revision, response) = self.registry.store().range(range, !is_any).await.map_err(|error| match error {
+            let (current_revision, response) = self.registry.store().range(range, !allows_stale).await.map_err(|error| match error {
                 crate::store::StoreError::Compacted if !query.get("continue").is_empty() => Status::expired(
                     "The provided continue parameter is too old to display a consistent list result. You can start a \
                      new list without the continue parameter.",

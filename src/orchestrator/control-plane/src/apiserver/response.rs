@@ -246,7 +246,7 @@ pub(super) fn write_items<'a>(objects: impl Iterator<Item = &'a Object>, out: &m
         if index > 0 {
             out.push(b',');
         }
-        object.write_at(object.revision, out);
+        object.write_json(object.revision, out);
     }
 }
 

@@ -89,7 +89,7 @@ impl ApiServer {
                 subresource: text(attributes, "subresource"),
                 namespace: text(attributes, "namespace"),
                 name: text(attributes, "name"),
-                fields: "",
+                field_selector: "",
             };
             self.shared.authorizer.check(cache, user, &action).err()
         } else {
@@ -176,7 +176,7 @@ impl ApiServer {
                 subresource: "",
                 namespace: "",
                 name,
-                fields: "",
+                field_selector: "",
             };
             self.shared.authorizer.check(cache, user, &action).is_ok()
         };
@@ -209,7 +209,7 @@ impl ApiServer {
             subresource: "",
             namespace,
             name,
-            fields: "",
+            field_selector: "",
         };
         if self.shared.authorizer.check(cache, user, &action).is_ok() {
             return Ok(());
@@ -353,7 +353,7 @@ impl ApiServer {
             subresource: "nodeclient",
             namespace: "",
             name: "",
-            fields: "",
+            field_selector: "",
         };
         let (cache, authorizer) = (&self.registry.cache, &self.shared.authorizer);
         // Permission to add nodes must not allow impersonating an existing node.

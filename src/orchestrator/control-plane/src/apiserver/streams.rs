@@ -114,7 +114,7 @@ fn select_container(pod: &Value, query: &Query) -> Result<String, Status> {
     };
     let containers = names_in("spec.containers");
     match (query.get("container"), containers.as_slice()) {
-        ("", [sole]) => Ok(sole.clone()),
+        ("", [only]) => Ok(only.clone()),
         ("", names) => Err(Status::bad_request(format!(
             "a container name must be specified for pod {name}, choose one of: [{}]",
             names.join(" ")
@@ -300,7 +300,7 @@ impl ApiServer {
         self.authorize(&ctx.user, &Action { verb: "create", ..action }, target)?;
         let pod = self.get_scheduled_pod(target).await?;
         if target.subresource == "portforward" {
-            return self.forward(&pod, ctx);
+            return self.port_forward(&pod, ctx);
         }
         let container = select_container(&pod, &ctx.query)?;
         if sim::is_simulated(&pod) {
@@ -331,7 +331,7 @@ impl ApiServer {
         })
     }
 
-    fn forward(&self, pod: &Value, ctx: RequestContext) -> Result<Reply, Status> {
+    fn port_forward(&self, pod: &Value, ctx: RequestContext) -> Result<Reply, Status> {
         if sim::is_simulated(pod) {
             return Err(Status::bad_request(sim::NO_CONTAINER));
         }

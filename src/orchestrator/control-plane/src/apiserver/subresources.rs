@@ -126,7 +126,7 @@ impl ApiServer {
         }
         if !is_terminal && !dry_run {
             let now = self.registry.env.now();
-            let mark = |pod: &Value| {
+            let add_condition = |pod: &Value| {
                 let mut pod = pod.clone();
                 set_disruption_target(
                     &mut pod,
@@ -142,7 +142,9 @@ impl ApiServer {
                 }
                 Ok(pod)
             };
-            self.registry.update(pods(), namespace, name, Subresource::Status, false, mark).await?;
+            self.registry
+                .update(pods(), namespace, name, Subresource::Status, false, add_condition)
+                .await?;
         }
         let (options, preconditions) =
             (DeleteOptions { grace_s, propagation: None }, Preconditions { uid, revision: None });

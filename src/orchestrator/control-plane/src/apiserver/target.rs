@@ -85,7 +85,7 @@ impl Target {
             subresource: &self.subresource,
             namespace: &self.namespace,
             name: &self.name,
-            fields: query.get("fieldSelector"),
+            field_selector: query.get("fieldSelector"),
         }
     }
 }

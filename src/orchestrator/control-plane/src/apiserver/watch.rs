@@ -209,7 +209,7 @@ impl EventEncoder {
     fn event(&mut self, event_type: &str, object: &Object, revision: Revision, out: &mut Vec<u8>) {
         if self.format == Format::Full && !convert::needs_conversion(self.resource) {
             out.extend_from_slice(format!("{{\"type\":\"{event_type}\",\"object\":").as_bytes());
-            object.write_at(revision, out);
+            object.write_json(revision, out);
             out.extend_from_slice(b"}\n");
             return;
         }

@@ -183,7 +183,7 @@ impl ApiServer {
                 child_object_mut(&mut new, "metadata").remove("resourceVersion");
             }
             let (new, field_warnings) =
-                ctx.conform_patched(new, &resource.schema_name(), &bytes)?;
+                ctx.normalize_patched(new, &resource.schema_name(), &bytes)?;
             warnings = field_warnings;
             check_kind(resource, &new)?;
             check_name_and_namespace(target, &new)?;

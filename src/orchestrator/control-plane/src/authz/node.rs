@@ -37,7 +37,7 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
             _ => false,
         },
         "pods" => match (verb, subresource) {
-            ("list" | "watch", "") => FieldSelector::parse(action.fields)
+            ("list" | "watch", "") => FieldSelector::parse(action.field_selector)
                 .is_ok_and(|fields| fields.exact("spec.nodeName") == Some(node)),
             ("get", "") => is_pod_on_node(cache, node, namespace, name),
             ("delete", "") | ("update" | "patch", "status") => {
@@ -157,7 +157,7 @@ mod tests {
             subresource: "",
             namespace: "",
             name: "",
-            fields: "",
+            field_selector: "",
         };
         assert!(allows(&WatchCache::default(), "a", &action));
         assert!(!allows(

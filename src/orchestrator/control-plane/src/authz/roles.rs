@@ -40,8 +40,8 @@ const EDITABLE_RESOURCES: [(&str, &[&str]); 8] = [
     ("policy", &["poddisruptionbudgets"]),
 ];
 
-/// Resources that it can only read. Write access to endpoints would allow forwarding traffic across
-/// namespaces (CVE-2021-25740).
+/// Resources that the `edit` role can only read. Write access to endpoints would allow forwarding
+/// traffic across namespaces (CVE-2021-25740).
 const READ_ONLY_RESOURCES: [(&str, &[&str]); 7] = [
     (
         "",

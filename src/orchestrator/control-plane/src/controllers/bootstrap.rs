@@ -47,7 +47,7 @@ fn singleton_key() -> Key {
 
 impl Controller for BootstrapController {
     fn name(&self) -> &'static str {
-        "foundation"
+        "bootstrap-controller"
     }
 
     fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
@@ -344,7 +344,9 @@ mod tests {
             });
             objects.collect()
         };
-        let [legacy] = created("Endpoints")[..] else { panic!("one object: {plan:?}") };
+        let [legacy] = created("Endpoints")[..] else {
+            panic!("expected exactly one Endpoints object: {plan:?}")
+        };
         assert_eq!(
             legacy["subsets"][0]["addresses"],
             json!([{ "ip": "10.0.0.1" }, { "ip": "10.0.0.2" }])

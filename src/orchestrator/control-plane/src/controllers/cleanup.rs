@@ -135,20 +135,20 @@ mod tests {
 
     #[test]
     fn events_expire_after_a_cold_start() {
-        let mut memory = TestCluster::new(vec![Box::new(EventGcController)]);
+        let mut cluster = TestCluster::new(vec![Box::new(EventGcController)]);
         for name in ["b", "a", "c"] {
             let pod = json!({ "kind": "Pod", "namespace": "default", "name": "p" });
-            memory.create(
+            cluster.create(
                 events(),
                 "default",
                 json!({ "metadata": { "name": name }, "involvedObject": pod }),
             );
         }
-        memory.restart();
-        memory.run_until_idle();
-        assert_eq!(memory.snapshot.all(events()).count(), 3);
-        memory.advance(Duration::from_secs(2 * EVENT_TTL_S.unsigned_abs()));
-        memory.run_until_idle();
-        assert_eq!(memory.snapshot.all(events()).count(), 0);
+        cluster.restart();
+        cluster.run_until_idle();
+        assert_eq!(cluster.snapshot.all(events()).count(), 3);
+        cluster.advance(Duration::from_secs(2 * EVENT_TTL_S.unsigned_abs()));
+        cluster.run_until_idle();
+        assert_eq!(cluster.snapshot.all(events()).count(), 0);
     }
 }

@@ -168,9 +168,9 @@ impl Controller for DaemonSetController {
             let is_new = |pod: &Arc<Object>| pod.label(HASH) == Some(&hash);
             let has_old = live.iter().any(|pod| !is_new(pod));
             if let Some(index) = live.iter().position(|pod| surge > 0 && has_old && is_new(pod)) {
-                let next = live.remove(index);
-                match is_available(next.pod(), min_ready_s, now) {
-                    Ok(()) => live.insert(0, next),
+                let new_pod = live.remove(index);
+                match is_available(new_pod.pod(), min_ready_s, now) {
+                    Ok(()) => live.insert(0, new_pod),
                     // Keep the old pod until the new one is available.
                     Err(remaining) => {
                         remaining.into_iter().for_each(|remaining| plan.requeue_after(remaining));
@@ -217,8 +217,8 @@ impl Controller for DaemonSetController {
                 let (healthy, unhealthy): (Vec<_>, Vec<_>) =
                     old.iter().partition(|(_, is_pod_available)| *is_pod_available);
                 plan.writes.extend(unhealthy.iter().map(|(pod, _)| Write::delete(pod)));
-                let room = surge.saturating_sub(counts.surging);
-                for (pod, _) in healthy.iter().take(room) {
+                let surge_remaining = surge.saturating_sub(counts.surging);
+                for (pod, _) in healthy.iter().take(surge_remaining) {
                     if budget.is_exhausted(&plan) {
                         break;
                     }

@@ -16,7 +16,7 @@ use tripod_kube_api::{
 
 use super::workload::{
     TEMPLATE_HASH_LABEL, claim_objects, controller_ref, is_active, is_available,
-    resolve_int_or_percent, template_hash, without_hash,
+    resolve_int_or_percent, template_hash, without_hash_label,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -195,12 +195,12 @@ impl Controller for DeploymentController {
             .collect();
         let template = &deployment["spec"]["template"];
         let is_new =
-            |set: &ReplicaSetState| without_hash(&set.value["spec"]["template"]) == *template;
-        // If several match the template, use the oldest.
-        let newest = sets.iter().filter(|set| is_new(set)).min_by_key(|set| set.object.revision);
-        let newest = newest.map(|set| set.object.uid.clone());
+            |set: &ReplicaSetState| without_hash_label(&set.value["spec"]["template"]) == *template;
+        // If several match the template, use the least recently modified.
+        let new_uid = sets.iter().filter(|set| is_new(set)).min_by_key(|set| set.object.revision);
+        let new_uid = new_uid.map(|set| set.object.uid.clone());
         let (new, old): (Vec<ReplicaSetState>, Vec<ReplicaSetState>) =
-            sets.into_iter().partition(|set| newest.as_ref() == Some(&set.object.uid));
+            sets.into_iter().partition(|set| new_uid.as_ref() == Some(&set.object.uid));
         let new = new.into_iter().next();
         let limits = RolloutLimits::new(&deployment);
         if !object.is_terminating {

@@ -62,10 +62,10 @@ impl Controller for DisruptionController {
             .filter(|pod| pod.pod().is_ready && !evicted.contains_key(&*pod.key.name))
             .count();
         let healthy = i64::try_from(healthy).unwrap_or(0);
-        let is_number = value["spec"]["minAvailable"].is_i64();
+        let is_absolute = value["spec"]["minAvailable"].is_i64();
         // A percentage is relative to the desired replica count, not to the remaining pods.
         let expected =
-            if is_number { selected.len() } else { expected_pod_count(&selected, snapshot) };
+            if is_absolute { selected.len() } else { expected_pod_count(&selected, snapshot) };
         let expected = i64::try_from(expected).unwrap_or(0);
         let desired_healthy =
             match (&value["spec"]["minAvailable"], &value["spec"]["maxUnavailable"]) {
@@ -119,8 +119,8 @@ fn expected_pod_count(pods: &[&Arc<Object>], snapshot: &Snapshot) -> usize {
         match scalable_owner(pod) {
             // Prefer the Deployment's replica count, which covers all of its ReplicaSets.
             Some(set) => {
-                let top = scalable_owner(&set).unwrap_or(set);
-                owners.insert(top.uid.clone(), top);
+                let top_owner = scalable_owner(&set).unwrap_or(set);
+                owners.insert(top_owner.uid.clone(), top_owner);
             }
             None => unmanaged += 1,
         }

@@ -36,11 +36,11 @@ impl Controller for MirroringController {
 
     fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
         let object = change.object();
-        let slice = key_if_kind(change, endpoint_slices())
+        let service_key = key_if_kind(change, endpoint_slices())
             .filter(|_| object.label(MANAGED_BY_LABEL) == Some(COMPONENT));
-        let slice = slice.and(object.label(SERVICE_NAME_LABEL));
-        let slice = slice.map(|name| Key::new(&object.key.namespace, name));
-        slice
+        let service_key = service_key.and(object.label(SERVICE_NAME_LABEL));
+        let service_key = service_key.map(|name| Key::new(&object.key.namespace, name));
+        service_key
             .or(key_if_kind(change, endpoints()))
             .or(key_if_kind(change, services()))
             .into_iter()

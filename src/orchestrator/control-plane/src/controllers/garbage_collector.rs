@@ -9,7 +9,7 @@ use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
     runtime::controller::{Controller, Now, Plan, Write},
-    strategy::{FOREGROUND, ORPHAN},
+    strategy::{FOREGROUND_FINALIZER, ORPHAN_FINALIZER},
 };
 
 /// Keyed by object UID.
@@ -43,7 +43,9 @@ impl Controller for GarbageCollector {
             keys.extend(snapshot.owned_by(&object.uid).map(|owned| uid_key(&owned.uid)));
             keys.extend(object.owners.iter().map(|owner| uid_key(&owner.uid)));
         }
-        if is_waiting_on_finalizer(object, FOREGROUND) || is_waiting_on_finalizer(object, ORPHAN) {
+        if is_waiting_on_finalizer(object, FOREGROUND_FINALIZER)
+            || is_waiting_on_finalizer(object, ORPHAN_FINALIZER)
+        {
             keys.push(uid_key(&object.uid));
         }
         keys
@@ -51,10 +53,10 @@ impl Controller for GarbageCollector {
 
     fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let Some(object) = snapshot.get_by_uid(&key.name) else { return Plan::default() };
-        if is_waiting_on_finalizer(object, ORPHAN) {
+        if is_waiting_on_finalizer(object, ORPHAN_FINALIZER) {
             return orphan_dependents(object, snapshot);
         }
-        if is_waiting_on_finalizer(object, FOREGROUND) {
+        if is_waiting_on_finalizer(object, FOREGROUND_FINALIZER) {
             return delete_dependents(object, snapshot);
         }
         let is_dangling = !object.owners.is_empty()
@@ -99,7 +101,11 @@ fn remove_owner_ref(owned: &Object, owner: &Object) -> Write {
 fn orphan_dependents(object: &Object, snapshot: &Snapshot) -> Plan {
     let owned = snapshot.owned_by(&object.uid);
     let writes = take_batch(owned.map(|owned| remove_owner_ref(owned, object)));
-    if writes.is_empty() { vec![remove_finalizer(object, ORPHAN)].into() } else { writes.into() }
+    if writes.is_empty() {
+        vec![remove_finalizer(object, ORPHAN_FINALIZER)].into()
+    } else {
+        writes.into()
+    }
 }
 
 /// Deletes the dependents, then removes the owner's finalizer. A dependent with another live owner
@@ -110,14 +116,14 @@ fn delete_dependents(object: &Object, snapshot: &Snapshot) -> Plan {
         dependent.owners.iter().any(|owner| owner.uid == object.uid && owner.blocks_deletion)
     };
     if !owned.iter().any(blocks) {
-        return vec![remove_finalizer(object, FOREGROUND)].into();
+        return vec![remove_finalizer(object, FOREGROUND_FINALIZER)].into();
     }
     let remaining = owned.into_iter().filter(|dependent| !dependent.is_terminating);
     let delete = |dependent: &std::sync::Arc<Object>| {
         let is_live_owner = |uid: &str| {
             snapshot
                 .get_by_uid(uid)
-                .is_some_and(|owner| !is_waiting_on_finalizer(owner, FOREGROUND))
+                .is_some_and(|owner| !is_waiting_on_finalizer(owner, FOREGROUND_FINALIZER))
         };
         if dependent.owners.iter().any(|owner| owner.uid != object.uid && is_live_owner(&owner.uid))
         {

@@ -403,7 +403,7 @@ fn manage_pods(
     }
     let occupies_index =
         |pod: &&&Arc<Object>| pod.pod().phase != Phase::Failed && !pod.is_terminating;
-    let taken: BTreeSet<_> = job_pods
+    let used_indexes: BTreeSet<_> = job_pods
         .iter()
         .filter(occupies_index)
         .filter_map(|pod| policies::completion_index(pod))
@@ -412,21 +412,21 @@ fn manage_pods(
     let completions = value["spec"]["completions"]
         .as_i64()
         .map_or(0, |count| usize::try_from(count).unwrap_or(0));
-    let mut free = Vec::new();
+    let mut free_indexes = Vec::new();
     let indexes = IndexSet::from_iter(is_indexed.then_some(0..completions));
     let pending = indexes.difference(&progress.indexes).difference(&failures.failed_indexes);
-    for index in pending.iter().filter(|index| !taken.contains(index)) {
-        if free.len() == missing {
+    for index in pending.iter().filter(|index| !used_indexes.contains(index)) {
+        if free_indexes.len() == missing {
             break;
         }
         let failed = usize::try_from(failure_count(index)).unwrap_or(usize::MAX);
         let has_index = |pod: &Object| policies::completion_index(pod) == Some(index);
         match remaining_backoff(failed, &has_index).filter(|_| has_per_index_limit) {
             Some(remaining) => plan.requeue_after(remaining),
-            None => free.push(index),
+            None => free_indexes.push(index),
         }
     }
-    let mut free = free.into_iter();
+    let mut free_indexes = free_indexes.into_iter();
     let mut budget = WriteBudget::default();
     for _ in 0..missing {
         if budget.is_exhausted(plan) {
@@ -438,7 +438,7 @@ fn manage_pods(
             None => pod["metadata"]["finalizers"] = json!([TRACKING_FINALIZER]),
         }
         if is_indexed {
-            let Some(index) = free.next() else { return };
+            let Some(index) = free_indexes.next() else { return };
             if has_per_index_limit {
                 let prior_failures = failure_count(index).to_string();
                 child_object_mut(&mut pod["metadata"], "annotations")

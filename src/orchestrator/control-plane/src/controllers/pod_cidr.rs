@@ -28,7 +28,7 @@ const CLUSTER_CIDR_ANNOTATIONS: [&str; 2] = ["tripod.io/pod-network", "tripod.io
 
 impl Controller for PodCidrAllocator {
     fn name(&self) -> &'static str {
-        "range-controller"
+        "pod-cidr-allocator"
     }
 
     /// All nodes share one key, which serializes allocations.

@@ -27,7 +27,7 @@ fn claim_names(pod: &Value) -> impl Iterator<Item = &str> {
 
 impl Controller for VolumeProtectionController {
     fn name(&self) -> &'static str {
-        "protection-controller"
+        "volume-protection-controller"
     }
 
     fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {

@@ -81,7 +81,7 @@ pub(super) fn report_failed_create(
 #[must_use]
 pub fn template_hash(template: &Value, collisions: i64) -> String {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    let text = format!("{}{collisions}", without_hash(template));
+    let text = format!("{}{collisions}", without_hash_label(template));
     let hash = text.as_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step);
     name_suffix(hash, 9)
 }
@@ -93,7 +93,7 @@ pub(super) const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 pub(super) const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 
 /// Returns the template without the hash label, as it appears in the Deployment.
-pub(super) fn without_hash(template: &Value) -> Value {
+pub(super) fn without_hash_label(template: &Value) -> Value {
     let mut stripped = template.clone();
     if let Some(labels) = stripped["metadata"].get_mut("labels") {
         object_mut(labels).remove(TEMPLATE_HASH_LABEL);

@@ -22,17 +22,17 @@ pub(super) fn allocation_keys(object: &Value) -> BTreeSet<String> {
     }
     let addresses = items(object, "spec.clusterIPs").filter_map(Value::as_str);
     let addresses = addresses.filter(|address| address.parse::<Ipv4Addr>().is_ok());
-    let mut claims: BTreeSet<String> =
+    let mut keys: BTreeSet<String> =
         addresses.map(|address| format!("{ROOT}ranges/serviceips/{address}")).collect();
     for port in items(object, "spec.ports") {
         if let Some(number) = port["nodePort"].as_i64().filter(|number| *number > 0) {
-            claims.insert(format!(
+            keys.insert(format!(
                 "{ROOT}ranges/servicenodeports/{}-{number}",
                 text(port, "protocol")
             ));
         }
     }
-    claims
+    keys
 }
 
 /// Allocates a Service's missing cluster IP and node ports.
@@ -152,7 +152,7 @@ fn allocate_node_ports(
     };
     for (index, port) in ports.iter_mut().enumerate() {
         let protocol = text(port, "protocol").to_owned();
-        let claim = |number: i64| format!("{ROOT}ranges/servicenodeports/{protocol}-{number}");
+        let port_key = |number: i64| format!("{ROOT}ranges/servicenodeports/{protocol}-{number}");
         match port["nodePort"].as_i64().filter(|number| *number > 0) {
             Some(number) => {
                 let field = format!("spec.ports[{index}].nodePort");
@@ -160,7 +160,7 @@ fn allocate_node_ports(
                     format!(
                         "provided port is not in the valid range. The range of valid ports is {first}-{last}"
                     )
-                } else if allocated.contains(&claim(number)) {
+                } else if allocated.contains(&port_key(number)) {
                     "provided port is already allocated".to_owned()
                 } else {
                     continue;
@@ -184,7 +184,7 @@ fn allocate_node_ports(
                         registry.env.random() % u64::try_from(last - first + 1).unwrap_or(1);
                     first + i64::try_from(offset).unwrap_or(0)
                 };
-                let is_free = |number: &i64| !in_use.contains(&claim(*number));
+                let is_free = |number: &i64| !in_use.contains(&port_key(*number));
                 let candidate = previous
                     .or_else(|| {
                         std::iter::repeat_with(random).take(RANDOM_ATTEMPTS_MAX).find(is_free)
@@ -193,7 +193,7 @@ fn allocate_node_ports(
                 let Some(number) = candidate else {
                     return Err(Status::internal("failed to allocate a nodePort: range is full"));
                 };
-                in_use.insert(claim(number));
+                in_use.insert(port_key(number));
                 port["nodePort"] = number.into();
             }
         }

@@ -167,8 +167,9 @@ impl NodeSet {
         let siblings = Siblings::new(constraints, &self.infos);
         let mut best: Option<(i64, usize)> = None;
         for (index, node) in self.infos.iter().enumerate() {
-            if let Some(reason) = filter_node(constraints, node).or_else(|| topology.filter(node)) {
-                failures.push(reason);
+            if let Some(reasons) = filter_node(constraints, node).or_else(|| topology.filter(node))
+            {
+                failures.push(reasons);
                 continue;
             }
             let score = score(constraints, node, &siblings) + topology.score(node);
@@ -210,8 +211,8 @@ impl FitError {
         if !may_preempt {
             return format!("{self} preemption: not eligible due to preemptionPolicy=Never.");
         }
-        let preemption_reason = |node: &Vec<FilterReason>| {
-            if node.iter().all(FilterReason::is_resolvable_by_preemption) {
+        let preemption_reason = |reasons: &Vec<FilterReason>| {
+            if reasons.iter().all(FilterReason::is_resolvable_by_preemption) {
                 "No preemption victims found for incoming pod"
             } else {
                 "Preemption is not helpful for scheduling"

@@ -378,7 +378,7 @@ proptest! {
             let condition = list(&pod["status"], "conditions").find(|entry| entry["type"] == "PodScheduled").unwrap();
             prop_assert_eq!((str_field(condition, "status"), str_field(condition, "reason")), ("False", "Unschedulable"));
             let (message, want) = (str_field(condition, "message"), model.message(&pod));
-            prop_assert!(message.starts_with(&want), "{}\nis not\n{}", message, want);
+            prop_assert!(message.starts_with(&want), "{}\ndoes not start with\n{}", message, want);
         }
     }
 }
@@ -433,17 +433,17 @@ fn preempts_only_lowest_priority_victim() {
 
 #[test]
 fn large_pods_are_processed_in_small_batches() {
-    let mut memory = TestCluster::new(vec![Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
     let container = json!({ "name": "c", "image": "i", "args": ["a".repeat(40_000)] });
     for number in 0..20 {
         let metadata = json!({ "name": format!("p{number}") });
         let pod = json!({ "metadata": metadata, "spec": { "containers": [container] } });
-        memory.create(pods(), "default", pod);
+        cluster.create(pods(), "default", pod);
     }
-    assert_eq!(memory.reconcile_next(0).unwrap().1.writes.len(), super::LARGE_POD_BATCH);
-    memory.restart();
-    memory.run_until_idle();
-    for pod in memory.pods() {
+    assert_eq!(cluster.reconcile_next(0).unwrap().1.writes.len(), super::LARGE_POD_BATCH);
+    cluster.restart();
+    cluster.run_until_idle();
+    for pod in cluster.pods() {
         assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
     }
 }

@@ -47,8 +47,8 @@ struct Lifecycle<'a> {
     events: Vec<Event>,
 }
 
-/// Computes the next state of a pod on the node with IP address `host`.
-pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Transition {
+/// Computes the next state of a pod on the node with address `host_ip`.
+pub(super) fn advance(object: &Object, pod: &Value, host_ip: &str, now: Now) -> Transition {
     let mut lifecycle =
         Lifecycle { pod, key: &object.key, now: now.seconds, requeue_s: None, events: Vec::new() };
     let policy = text(pod, "spec.restartPolicy");
@@ -120,15 +120,15 @@ pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Tra
     let status = child_object_mut(&mut next, "status");
     status.insert("phase".to_owned(), phase.into());
     status.entry("startTime").or_insert_with(|| time::format(now.seconds).into());
-    if !host.is_empty() {
-        status.insert("hostIP".to_owned(), host.into());
-        status.insert("hostIPs".to_owned(), json!([{ "ip": host }]));
+    if !host_ip.is_empty() {
+        status.insert("hostIP".to_owned(), host_ip.into());
+        status.insert("hostIPs".to_owned(), json!([{ "ip": host_ip }]));
     }
     if !status.contains_key("podIP") {
         // Derive a unique address in the shared address space (100.64.0.0/10) from the revision.
         let offset = u32::try_from(object.revision % (1 << 22)).unwrap_or(0);
         let pod_ip = std::net::Ipv4Addr::from(0x6440_0000 + offset).to_string();
-        let address = if pod["spec"]["hostNetwork"] == true { host } else { &pod_ip };
+        let address = if pod["spec"]["hostNetwork"] == true { host_ip } else { &pod_ip };
         status.insert("podIP".to_owned(), address.into());
         status.insert("podIPs".to_owned(), json!([{ "ip": address }]));
     }

@@ -34,9 +34,9 @@ async fn smoke() -> Result<(), Box<dyn Error>> {
     let version = client.apiserver_version().await?;
     assert_eq!((version.major.as_str(), version.minor.as_str()), ("1", "36"));
     check_crud(&client).await?;
-    let store = check_reflector(&client).await?;
+    let reflector = check_reflector(&client).await?;
     check_controller(&client).await?;
-    store.abort();
+    reflector.abort();
     Ok(())
 }
 

@@ -164,7 +164,7 @@ pub(super) enum Event {
 struct PartialFrame {
     stream: u32,
     remaining: usize,
-    is_last: bool,
+    is_fin: bool,
 }
 
 /// Reads client frames and replies to control frames.
@@ -197,9 +197,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                     data.remaining -= chunk.len();
                     return Ok((stream, Event::Data(chunk.freeze())));
                 }
-                let is_last = data.is_last;
+                let is_fin = data.is_fin;
                 self.data = None;
-                if is_last {
+                if is_fin {
                     return Ok((stream, Event::Ended));
                 }
             }
@@ -207,12 +207,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             self.reader.read_exact(&mut head).await?;
             let [first, second, third, frame_type, flags, length @ ..] = head;
             let [high, middle, low] = length.map(usize::from);
-            let (length, is_last) = (high << 16 | middle << 8 | low, flags & FIN != 0);
+            let (length, is_fin) = (high << 16 | middle << 8 | low, flags & FIN != 0);
             if first & CONTROL == 0 {
                 let stream = u32::from_be_bytes([first, second, third, frame_type]);
-                self.data = Some(PartialFrame { stream, remaining: length, is_last });
-            } else if let Some(event) = self.read_control_frame(frame_type, length, is_last).await?
-            {
+                self.data = Some(PartialFrame { stream, remaining: length, is_fin });
+            } else if let Some(event) = self.read_control_frame(frame_type, length, is_fin).await? {
                 return Ok(event);
             }
         }
@@ -222,7 +221,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         &mut self,
         frame_type: u8,
         length: usize,
-        is_last: bool,
+        is_fin: bool,
     ) -> io::Result<Option<(u32, Event)>> {
         if length > HEADERS_BYTES_MAX {
             return Err(io::Error::other("control frame exceeds the size limit"));
@@ -237,7 +236,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 let headers = self.headers.decode(rest.get(6..).unwrap_or_default())?;
                 self.reply(SYN_REPLY, stream, self.empty_header_block()).await?;
                 self.has_replied = true;
-                self.data = Some(PartialFrame { stream, remaining: 0, is_last });
+                self.data = Some(PartialFrame { stream, remaining: 0, is_fin });
                 return Ok(Some((stream, Event::Opened(headers))));
             }
             // The headers are unused, but must be decoded to keep the compression context in sync.

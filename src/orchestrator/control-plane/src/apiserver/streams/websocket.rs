@@ -223,11 +223,7 @@ mod tests {
             assert_eq!(message.is_text(), is_base64);
             assert_eq!(decode(message, is_base64), Some((1, Some(Bytes::from_static(b"hello")))));
         }
-        assert_eq!(
-            decode(Message::binary(vec![255, 0]), false),
-            Some((0, None)),
-            "the input is closed"
-        );
+        assert_eq!(decode(Message::binary(vec![255, 0]), false), Some((0, None)), "closes stdin");
         assert_eq!(decode(Message::text("\0ls"), false), Some((0, Some("ls".into()))));
         for (invalid, is_base64) in [("", false), ("", true), ("0=", true), ("+", true)] {
             assert_eq!(decode(Message::text(invalid), is_base64), None, "{invalid}");

@@ -67,8 +67,8 @@ proptest! {
                     for write in plan.writes {
                         let _ = cluster.write(write);
                         let (running, done) = (active(&cluster).len(), count(&finished, true));
-                        prop_assert!(running <= parallelism, "{running} run at once");
-                        prop_assert!(running == 0 || running + done <= completions, "{running} run, {done} are done");
+                        prop_assert!(running <= parallelism, "{running} active pods exceed parallelism");
+                        prop_assert!(running == 0 || running + done <= completions, "{running} active and {done} succeeded pods exceed completions");
                     }
                 }
                 Step::Succeeded(choice) => if let Some(pod) = pick(choice) {

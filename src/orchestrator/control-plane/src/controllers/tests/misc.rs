@@ -1,4 +1,4 @@
-//! Tests for the remaining controllers.
+//! Tests for StatefulSets, DaemonSets, node lifecycle, role aggregation and endpoint mirroring.
 
 use std::time::Duration;
 
@@ -329,7 +329,7 @@ fn mirrors_manual_endpoints() {
         cluster.run_until_idle();
         cluster.snapshot.all(endpoint_slices()).map(|slice| slice.value()).collect()
     };
-    assert_eq!(slices(&mut cluster).len(), 0, "there is no such service");
+    assert_eq!(slices(&mut cluster).len(), 0, "the Service does not exist yet");
     cluster.create(services(), "default", json!({ "metadata": { "name": "db" }, "spec": {} }));
     let found = slices(&mut cluster);
     assert_eq!(found[0]["metadata"]["labels"]["kubernetes.io/service-name"], "db");

@@ -16,21 +16,21 @@ use std::time::{Duration, Instant};
 
 /// The minimum number of bytes to read per window of pending time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rate {
+pub(crate) struct MinReadRate {
     pub(crate) window: Duration,
     pub(crate) bytes_min: usize,
 }
 
 /// Pending time and bytes consumed in the current window.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct ReadRateTracker {
     waited: Duration,
     consumed: usize,
     /// Set while output is pending.
     pending_since: Option<Instant>,
 }
 
-impl Pace {
+impl ReadRateTracker {
     /// Records that the client read `consumed` bytes, and whether output is still pending.
     pub(crate) fn record(&mut self, now: Instant, consumed: usize, has_pending: bool) {
         self.consumed = self.consumed.saturating_add(consumed);
@@ -40,7 +40,7 @@ impl Pace {
 
     /// Returns whether the window has elapsed with too few bytes read. Starts a new window once the
     /// current one has elapsed.
-    pub(crate) fn is_too_slow(&mut self, now: Instant, rate: Rate) -> bool {
+    pub(crate) fn is_too_slow(&mut self, now: Instant, rate: MinReadRate) -> bool {
         if self.waited_until(now) < rate.window {
             return false;
         }
@@ -50,7 +50,7 @@ impl Pace {
     }
 
     /// Returns when the current window ends if output stays pending.
-    pub(crate) fn deadline(&self, rate: Rate) -> Option<Instant> {
+    pub(crate) fn deadline(&self, rate: MinReadRate) -> Option<Instant> {
         self.pending_since?.checked_add(rate.window.saturating_sub(self.waited))
     }
 
@@ -67,20 +67,21 @@ mod tests {
 
     use super::*;
 
-    const RATE: Rate = Rate { window: Duration::from_secs(120), bytes_min: 256 << 10 };
+    const RATE: MinReadRate =
+        MinReadRate { window: Duration::from_secs(120), bytes_min: 256 << 10 };
 
     /// Returns how long it takes to flag a client that reads `bytes` every `interval_s` seconds, or
     /// `None` if it is never flagged.
     fn seconds_until_too_slow(bytes: usize, interval_s: u64) -> Option<u64> {
         let start = Instant::now();
-        let mut pace = Pace::default();
-        pace.record(start, 0, true);
+        let mut tracker = ReadRateTracker::default();
+        tracker.record(start, 0, true);
         (1..100_000).find(|second| {
             let now = start + Duration::from_secs(*second);
             if second % interval_s == 0 {
-                pace.record(now, bytes, true);
+                tracker.record(now, bytes, true);
             }
-            pace.is_too_slow(now, RATE)
+            tracker.is_too_slow(now, RATE)
         })
     }
 
@@ -103,20 +104,20 @@ mod tests {
     fn burst_does_not_carry_over_to_next_window() {
         let start = Instant::now();
         let time = |s| start + Duration::from_secs(s);
-        let mut pace = Pace::default();
-        pace.record(time(0), 0, true);
-        pace.record(time(1), 1 << 30, true);
-        assert!(!pace.is_too_slow(time(120), RATE));
-        assert!(!pace.is_too_slow(time(239), RATE) && pace.is_too_slow(time(240), RATE));
+        let mut tracker = ReadRateTracker::default();
+        tracker.record(time(0), 0, true);
+        tracker.record(time(1), 1 << 30, true);
+        assert!(!tracker.is_too_slow(time(120), RATE));
+        assert!(!tracker.is_too_slow(time(239), RATE) && tracker.is_too_slow(time(240), RATE));
     }
 
     #[test]
     fn idle_client_is_never_too_slow() {
         let start = Instant::now();
-        let mut pace = Pace::default();
-        pace.record(start, 10, false);
-        assert_eq!(pace.deadline(RATE), None);
-        assert!(!pace.is_too_slow(start + Duration::from_secs(1 << 30), RATE));
+        let mut tracker = ReadRateTracker::default();
+        tracker.record(start, 10, false);
+        assert_eq!(tracker.deadline(RATE), None);
+        assert!(!tracker.is_too_slow(start + Duration::from_secs(1 << 30), RATE));
     }
 
     proptest! {
@@ -126,18 +127,18 @@ mod tests {
             steps in prop::collection::vec((0_u64..50, 0_usize..200_000, any::<bool>()), 1..60),
         ) {
             let mut now = Instant::now();
-            let (mut pace, mut has_pending, mut waited, mut consumed) = (Pace::default(), false, 0, 0);
+            let (mut tracker, mut has_pending, mut waited, mut consumed) = (ReadRateTracker::default(), false, 0, 0);
             for (seconds, bytes, next_pending) in steps {
                 now += Duration::from_secs(seconds);
                 waited += if has_pending { seconds } else { 0 };
                 consumed += bytes;
-                pace.record(now, bytes, next_pending);
+                tracker.record(now, bytes, next_pending);
                 has_pending = next_pending;
                 let window_elapsed = waited >= RATE.window.as_secs();
                 let want = window_elapsed && consumed < RATE.bytes_min;
-                prop_assert_eq!(pace.is_too_slow(now, RATE), want);
+                prop_assert_eq!(tracker.is_too_slow(now, RATE), want);
                 let deadline = now + RATE.window - Duration::from_secs(if window_elapsed { 0 } else { waited });
-                prop_assert_eq!(pace.deadline(RATE), has_pending.then_some(deadline));
+                prop_assert_eq!(tracker.deadline(RATE), has_pending.then_some(deadline));
                 if window_elapsed {
                     (waited, consumed) = (0, 0);
                 }
