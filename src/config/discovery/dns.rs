@@ -1,6 +1,6 @@
 //! SRV and address lookups for DNS discovery.
 //!
-//! Name servers are tried in order, first over UDP and then over TCP. NXDOMAIN is a final answer;
+//! Name servers are tried in order, over UDP, TCP and UDP again. NXDOMAIN is a final answer;
 //! any other failure moves on to the next server. Search domains are not applied to SRV names.
 //! Host names go to the system resolver unless a name server is configured explicitly.
 
@@ -102,7 +102,9 @@ impl DnsClient {
         let mut last_error = io::Error::other("no name server is configured");
         // hickory does not fail over after REFUSED, and does not fall back to TCP when UDP is
         // blocked or a response is truncated in the middle of a record.
-        for transport in [NameServerConfig::udp_and_tcp, NameServerConfig::tcp] {
+        // The last round retries UDP for networks that block TCP.
+        let udp = NameServerConfig::udp_and_tcp;
+        for transport in [udp, NameServerConfig::tcp, udp] {
             for server in &self.servers {
                 let resolver = resolver(transport(server.ip()), server.port())?;
                 match resolver.lookup(name.clone(), record_type).await {
