@@ -112,9 +112,10 @@ pub use tripod_storage::{
 
 /// Types used by the membership, authentication and maintenance methods of [`Client`].
 pub mod admin {
-    pub use tripod_raft::{LeaderState, Leadership};
+    pub use tripod_raft::{Error as RaftError, LeaderState, Leadership, ReplicationLag, SiteLoss};
     pub use tripod_storage::{
-        auth::Permission,
+        Error as StorageError,
+        auth::{Caller, PasswordHash, Permission},
         command::{AlarmAction, AlarmKind},
     };
 

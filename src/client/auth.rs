@@ -54,7 +54,6 @@ fn check_name_length(name: &str) -> Result<(), Error> {
 impl Client {
     /// Returns a client that acts as `caller`.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_caller(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
@@ -73,7 +72,6 @@ impl Client {
 
     /// Returns the caller that this client acts as.
     #[must_use]
-    #[doc(hidden)]
     pub fn caller(&self) -> &Caller {
         &self.caller
     }

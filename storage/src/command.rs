@@ -175,9 +175,10 @@ pub struct Range {
     /// Revision to read at, or the current one if not positive. In a transaction, a negative value
     /// below the compact revision is rejected as compacted.
     pub revision: Revision,
-    /// `RangeRequest.SortOrder` number.
+    /// `RangeRequest.SortOrder` number: 0 none, 1 ascending, 2 descending.
     pub sort_order: i32,
-    /// `RangeRequest.SortTarget` number.
+    /// `RangeRequest.SortTarget` number: 0 key, 1 version, 2 create revision, 3 mod revision,
+    /// 4 value.
     pub sort_target: i32,
     /// Omit values from the response.
     pub keys_only: bool,

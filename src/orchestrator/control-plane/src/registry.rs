@@ -122,6 +122,7 @@ fn set_revision(mut object: Value, revision: Revision) -> Value {
 impl Registry {
     /// Creates a registry over a store and its cache.
     #[must_use]
+    #[doc(hidden)]
     pub fn new(
         cache: Arc<WatchCache>,
         store: Arc<dyn Store>,
@@ -141,6 +142,7 @@ impl Registry {
 
     /// Returns the underlying store.
     #[must_use]
+    #[doc(hidden)]
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
