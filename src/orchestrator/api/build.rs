@@ -1,7 +1,7 @@
 //! Generates the schema tables and the OpenAPI documents.
 //!
 //! Types, required fields and descriptions come from the `k8s-openapi` crate. Protobuf field
-//! numbers and list merge keys come from `facts.txt`, whose header documents its format.
+//! numbers and list merge keys come from `field_metadata.txt`, whose header documents its format.
 
 #[path = "build/documents.rs"]
 mod documents;
@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 /// Schema definitions by their `k8s-openapi` name.
 type Definitions = Map<String, Value>;
 
-/// A type's entry in `facts.txt`.
+/// A type's entry in `field_metadata.txt`.
 #[derive(Default)]
 struct TypeMetadata {
     is_atomic: bool,
@@ -32,7 +32,7 @@ struct TypeMetadata {
     inlined: Vec<(String, u32)>,
 }
 
-/// A field's entry in `facts.txt`.
+/// A field's entry in `field_metadata.txt`.
 #[derive(Clone, Default)]
 struct FieldMetadata {
     number: u32,
@@ -46,13 +46,14 @@ struct FieldMetadata {
 }
 
 fn main() {
-    for file in ["build.rs", "build/documents.rs", "src/kinds.rs", "facts.txt"] {
+    for file in ["build.rs", "build/documents.rs", "src/kinds.rs", "field_metadata.txt"] {
         println!("cargo::rerun-if-changed={file}");
     }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let mut definitions = definitions();
-    let metadata =
-        parse_metadata(&std::fs::read_to_string("facts.txt").expect("failed to read facts.txt"));
+    let metadata = parse_metadata(
+        &std::fs::read_to_string("field_metadata.txt").expect("failed to read field_metadata.txt"),
+    );
     relax_required(&mut definitions, &metadata);
     write(&out.join("types.rs"), &render_types(&definitions, &metadata));
     documents::write(&out, &definitions);
@@ -177,7 +178,7 @@ fn parse_field(word: &str) -> (String, FieldMetadata) {
             "map" => field_metadata.map_keys = keys.split(',').map(str::to_owned).collect(),
             "set" => field_metadata.is_set = true,
             "atomic" => field_metadata.is_atomic = true,
-            other => panic!("facts.txt: unknown marker {other} on field {field}"),
+            other => panic!("field_metadata.txt: unknown marker {other} on field {field}"),
         }
     }
     (field.to_owned(), field_metadata)
@@ -240,8 +241,9 @@ fn render_types(definitions: &Definitions, metadata: &BTreeMap<String, TypeMetad
         .collect();
     let mut text = format!("pub(crate) static TYPES: [Schema; {}] = [\n", indexes.len());
     for name in indexes.keys() {
-        let type_metadata =
-            metadata.get(*name).unwrap_or_else(|| panic!("facts.txt has no line for {name}"));
+        let type_metadata = metadata
+            .get(*name)
+            .unwrap_or_else(|| panic!("field_metadata.txt has no line for {name}"));
         let _ = writeln!(
             text,
             "Schema {{ name: {name:?}, is_atomic: {}, fields: &[",
@@ -259,7 +261,7 @@ fn render_types(definitions: &Definitions, metadata: &BTreeMap<String, TypeMetad
                 (Some(field_metadata), _) => (field_metadata.clone(), 0),
                 (None, Some((field_metadata, inline_number))) => (field_metadata, inline_number),
                 (None, None) if is_type_meta => (FieldMetadata::default(), 0),
-                (None, None) => panic!("facts.txt: {name} has no {field}"),
+                (None, None) => panic!("field_metadata.txt: {name} has no {field}"),
             };
             text.push_str(&render_field(
                 field,

@@ -4,7 +4,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `kinds` | served resources: names, key prefixes, subresources |
-//! | `schema` | type schemas, generated from `k8s-openapi` and `facts.txt` |
+//! | `schema` | type schemas, generated from `k8s-openapi` and `field_metadata.txt` |
 //! | `decode`, `protobuf` | request decoding: unknown fields, type errors, `omitempty` |
 //! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
 //! | `managed_fields` | field ownership; server-side apply |
