@@ -188,8 +188,8 @@ fn site_writes(manifest: &Manifest, baseline: &Outcome) -> String {
     };
     let time = text::format_ms(write_ms);
     format!(
-        "{subject} {time} and have RPO 0 if a site fails. While the remote site is \
-         unavailable, {behavior}."
+        "{subject} {time} and are persisted at both sites, but site recovery can still lose \
+         them. While the remote site is unavailable, {behavior}."
     )
 }
 
