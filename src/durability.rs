@@ -28,7 +28,7 @@ pub enum WhenSiteLost {
     Fail,
     /// Writes block until the caller gives up.
     Block,
-    /// Writes succeed with quorum durability, and the response reports the downgrade.
+    /// Writes succeed with quorum durability, and the response does not confirm site durability.
     FallBack,
 }
 

@@ -33,7 +33,7 @@ const CENTERS_MAX: usize = 9;
 /// Maximum round-trip time, in milliseconds.
 const ROUND_TRIP_MS_MAX: f64 = 2_000.0;
 
-/// A cluster over several data centers.
+/// A cluster that spans several data centers.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Manifest {

@@ -201,6 +201,7 @@ pub(super) enum Command {
 /// Positional arguments.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Positional {
+    /// Arguments, as for the same etcdctl command
     #[arg(value_name = "ARG")]
     pub(super) args: Vec<String>,
 }

@@ -23,7 +23,7 @@ const GATES: [(&str, &str, Gate); 10] = [
     ("LeaseCheckpoint", "experimental-enable-lease-checkpoint", Gate::Key("lease-checkpoint")),
     ("LeaseCheckpointPersist", "experimental-enable-lease-checkpoint-persist", Gate::Ignored("checkpoints are always persisted")),
     ("SetMemberLocalAddr", "", Gate::Ignored("the system chooses the local address of peer connections")),
-    ("StopGRPCServiceOnDefrag", "experimental-stop-grpc-service-on-defrag", Gate::Ignored("the store needs no defragmentation")),
+    ("StopGRPCServiceOnDefrag", "experimental-stop-grpc-service-on-defrag", Gate::Ignored("the store reclaims space online")),
     ("TxnModeWriteWithSharedBuffer", "experimental-txn-mode-write-with-shared-buffer", Gate::Ignored("Tripod does not use bbolt")),
 ];
 

@@ -192,7 +192,7 @@ const FILE_RETENTION: &str =
     "log segments and snapshots are removed as soon as no member needs them";
 const TRACING: &str = "spans are not exported";
 const ROTATION: &str = "log rotation is not built in; use logrotate with copytruncate";
-const DEFRAG: &str = "the store needs no defragmentation";
+const DEFRAG: &str = "the store reclaims space online";
 
 #[rustfmt::skip]
 static COMPAT: [Flag; 43] = [

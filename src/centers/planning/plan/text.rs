@@ -33,6 +33,7 @@ impl fmt::Display for Plan {
         }
         writeln!(f, "\nRTO: write downtime. RPO: acknowledged writes lost.")?;
         writeln!(f, "Fault tolerance: additional member failures that the cluster survives.")?;
+        writeln!(f, "Links: 'a - b' fails in both directions, 'a > b' only from a to b.")?;
         if let Some(text) = &self.site_writes {
             writeln!(f, "\n{text}")?;
         }
