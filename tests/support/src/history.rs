@@ -133,6 +133,12 @@ pub struct Recorder {
     operations: Mutex<Vec<Operation>>,
 }
 
+impl Default for Recorder {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Recorder {
     /// A recorder whose clock starts now.
     pub fn new() -> Self {

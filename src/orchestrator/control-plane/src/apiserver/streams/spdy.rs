@@ -177,7 +177,7 @@ pub(super) struct Reader<R> {
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    /// Creates a reader. The receiver of `replies` must be passed to [`write`].
+    /// Creates a reader. The receiver of `replies` must be passed to [`write()`].
     pub(super) fn new(reader: R, replies: mpsc::Sender<Vec<u8>>) -> io::Result<Self> {
         Ok(Self { reader, data: None, headers: HeaderDecoder::new()?, has_replied: false, replies })
     }
