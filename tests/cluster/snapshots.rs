@@ -98,7 +98,7 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
     let (file, ..) = save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;
     let good = fs::read(&file)?;
     let path = |name: &str| dir.path().join(name);
-    fs::write(path("cut"), &good[..good.len() / 2])?;
+    fs::write(path("truncated"), &good[..good.len() / 2])?;
     let mut flipped = good.clone();
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
@@ -108,8 +108,8 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
     fs::create_dir(path("full"))?;
     fs::write(path("full/x"), "")?;
     let cases: [(&str, &[&str], &str); 9] = [
-        ("cut", &[], "missing hash"),
-        ("cut", &["--skip-hash-check"], "file is truncated"),
+        ("truncated", &[], "missing hash"),
+        ("truncated", &["--skip-hash-check"], "file is truncated"),
         ("flipped", &[], "save it again"),
         ("bare", &[], "--skip-hash-check"),
         ("text", &["--skip-hash-check"], "snapshot save"),
@@ -147,7 +147,7 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
     let (succeeded, output) = restore("bare")?;
     ensure!(succeeded, "{output}");
     ensure!(
-        run_err(&tripod(), &["snapshot", "status", path_str(&path("cut"))])?
+        run_err(&tripod(), &["snapshot", "status", path_str(&path("truncated"))])?
             .contains("file is truncated")
     );
     let unreachable_flags = ["--endpoints=127.0.0.1:1", "--dial-timeout=200ms"];

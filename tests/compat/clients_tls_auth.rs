@@ -27,9 +27,9 @@ fn enable_auth(cluster: &Cluster, root: &[String]) -> Result<()> {
         &["user", "add", &add_root][..],
         &["user", "grant-role", "root", "root"],
         &["user", "add", "eve", "--no-password"],
-        &["role", "add", "see"],
-        &["role", "grant-permission", "see", "read", "p/", "--prefix"],
-        &["user", "grant-role", "eve", "see"],
+        &["role", "add", "read-only"],
+        &["role", "grant-permission", "read-only", "read", "p/", "--prefix"],
+        &["user", "grant-role", "eve", "read-only"],
         &["auth", "enable"],
     ] {
         etcdctl(cluster, root, arguments)?;

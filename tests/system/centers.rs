@@ -157,6 +157,7 @@ impl Drop for CenterCluster {
 /// cluster must recover afterwards.
 fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
     let alarms = || cluster.run_ok("ctl alarm list");
+    // Uses the former spelling of `--fault pause`, which must keep working.
     let mut drill = cluster.command("center drill remote --how freeze --seconds 12");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     eventually_blocking("an unconfirmed write", TIMEOUT, || {
@@ -367,18 +368,20 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     check_browser_login(&cluster)?;
     wait_for_preferred_leader(&cluster)?;
     // Planned maintenance: writes pause briefly, and leadership returns automatically.
-    let moved = run_drill(&cluster, "center drill production --json --how move --seconds 5")?;
+    let moved =
+        run_drill(&cluster, "center drill production --json --fault move-leader --seconds 5")?;
     eprintln!("planned leadership transfer: no writes for {moved:.0} ms");
     check_remote_pause_and_recovery(&cluster)?;
 
     let rounds = std::env::var("TRIPOD_FAULT_ROUNDS").ok().and_then(|text| text.parse().ok());
-    let faults = if rounds.is_some() { &["cut", "freeze", "kill"][..] } else { &["cut"] };
+    let faults =
+        if rounds.is_some() { &["partition", "pause", "kill"][..] } else { &["partition"] };
     let rounds = rounds.unwrap_or(1);
     for fault in faults {
         let mut rtos_ms = Vec::new();
         for _ in 0..rounds {
             let drill =
-                format!("center drill production --json --how {fault} --seconds {OUTAGE_S}");
+                format!("center drill production --json --fault {fault} --seconds {OUTAGE_S}");
             rtos_ms.push(run_drill(&cluster, &drill)?);
         }
         rtos_ms.sort_by(f64::total_cmp);
@@ -388,7 +391,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
         );
     }
     // With one center already down, a second drill would break quorum.
-    let mut first = cluster.command("center drill recovery --how kill --seconds 6");
+    let mut first = cluster.command("center drill recovery --fault kill --seconds 6");
     let mut first = first.stdout(Stdio::null()).spawn()?;
     eventually_blocking("a lost center", TIMEOUT, || {
         let status = cluster.run_ok("center status")?;
@@ -409,7 +412,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     check_remote_learner_reads(&cluster)?;
     let value = cluster.run_ok("ctl get hello --print-value-only")?;
     ensure!(value.trim() == "world", "after a restart: {value}");
-    let mut drill = cluster.command("center drill recovery --how kill --seconds 60");
+    let mut drill = cluster.command("center drill recovery --fault kill --seconds 60");
     let drill = drill.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     eventually_blocking("a lost center", TIMEOUT, || {
         let status = cluster.run_ok("center status")?;
@@ -467,7 +470,7 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     blackhole("delete")?;
     wait_for_preferred_leader(&cluster)?;
     // Fail a center until it is demoted, then one more member. Two of three votes remain.
-    let mut drill = cluster.command("center drill recovery --how kill --seconds 25");
+    let mut drill = cluster.command("center drill recovery --fault kill --seconds 25");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     std::thread::sleep(3 * DEMOTION_DELAY);
     signal(&["r1"], Signal::STOP)?;
@@ -477,7 +480,7 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     ensure!(drill.wait()?.success(), "the drill failed");
     wait_for_preferred_leader(&cluster)?;
     // The center must come back even if the drill command is killed.
-    let mut drill = cluster.command("center drill recovery --how kill --seconds 8");
+    let mut drill = cluster.command("center drill recovery --fault kill --seconds 8");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     eventually_blocking("a lost center", TIMEOUT, || {
         let status = cluster.run_ok("center status")?;

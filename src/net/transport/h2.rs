@@ -18,9 +18,9 @@ mod fuzz;
 mod grpc;
 mod head;
 pub mod hpack;
+mod http_call;
 mod inbox;
 mod limits;
-mod plain;
 mod stream_call;
 #[cfg(test)]
 mod tests;

@@ -19,9 +19,9 @@ fn enable_auth(http: &mut Http) -> Result<()> {
     for (path, body) in [
         ("/v3/auth/user/add", json!({"name": "root", "password": "r"})),
         ("/v3/auth/user/add", json!({"name": "reader", "password": "r"})),
-        ("/v3/auth/role/add", json!({"name": "see"})),
-        ("/v3/auth/role/grant", json!({"name": "see", "perm": permission})),
-        ("/v3/auth/user/grant", json!({"user": "reader", "role": "see"})),
+        ("/v3/auth/role/add", json!({"name": "read-only"})),
+        ("/v3/auth/role/grant", json!({"name": "read-only", "perm": permission})),
+        ("/v3/auth/user/grant", json!({"user": "reader", "role": "read-only"})),
         ("/v3/auth/user/grant", json!({"user": "root", "role": "root"})),
         ("/v3/auth/enable", json!({})),
     ] {

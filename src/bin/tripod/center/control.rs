@@ -26,6 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The fault to inject into a center.
+// The former names remain as CLI aliases and in JSON, so that existing scripts keep working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum FaultKind {

@@ -21,7 +21,7 @@ pub enum FailureDomain {
     Site(String),
 }
 
-/// A single failure.
+/// A single failure. The JSON output keeps the former variant names for compatibility.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Fault {

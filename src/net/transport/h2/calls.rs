@@ -26,7 +26,7 @@ use super::{
     frame::ErrorCode,
     grpc::{self, Deframer},
     head::{CallHead, RequestHead},
-    plain::PlainCall,
+    http_call::HttpCall,
     stream_call::StreamCall,
     wake::{ReadyQueue, SlotWaker},
 };
@@ -53,7 +53,7 @@ enum Call {
     Complete(Rc<RequestHead>, Bytes),
     Unary(LocalBoxFuture<'static, Result<Bytes, Status>>),
     Stream(Box<StreamCall>),
-    Plain(Box<PlainCall>),
+    Http(Box<HttpCall>),
 }
 
 struct Receiving {
@@ -157,8 +157,8 @@ impl Calls {
         now: Instant,
     ) {
         let Some(call) = &head.call else {
-            let plain = PlainCall::new(&head, end, &self.environment, &self.info);
-            let index = self.insert(stream, None, Call::Plain(Box::new(plain)));
+            let call = HttpCall::new(&head, end, &self.environment, &self.info);
+            let index = self.insert(stream, None, Call::Http(Box::new(call)));
             core.attach(stream, index, false);
             if let Some(slot) = self.slots.get_mut(index as usize) {
                 slot.update_total(&mut self.buffered_bytes);
@@ -238,10 +238,10 @@ impl Calls {
                 core.release(stream, bytes.len());
                 self.on_unary_data(tag, bytes, end)
             }
-            Call::Stream(_) | Call::Plain(_) => {
+            Call::Stream(_) | Call::Http(_) => {
                 let consumed = match &mut slot.call {
                     Call::Stream(call) => call.feed(bytes, end),
-                    Call::Plain(call) => call.feed(bytes, end),
+                    Call::Http(call) => call.feed(bytes, end),
                     _ => Ok(0),
                 };
                 slot.update_total(&mut self.buffered_bytes);
@@ -411,7 +411,7 @@ impl Calls {
                 slot.update_total(&mut self.buffered_bytes);
                 result
             }
-            Call::Plain(call) => {
+            Call::Http(call) => {
                 let result = call.run(stream, core, &slot.waker);
                 let is_long_running = call.is_long_running();
                 slot.update_total(&mut self.buffered_bytes);
@@ -489,7 +489,7 @@ impl Calls {
                     self.fail(index, core, grpc::stopping());
                 }
                 // It is closed the next time it has no data to send.
-                Some(Slot { call: Call::Plain(call), .. }) if call.is_long_running() => {
+                Some(Slot { call: Call::Http(call), .. }) if call.is_long_running() => {
                     self.run_queue.push_back(index);
                 }
                 _ => {}
@@ -502,7 +502,7 @@ impl Calls {
         let Some(slot) = self.slots.get(index as usize) else { return };
         match &slot.call {
             Call::Vacant => return,
-            Call::Plain(_) => core.abort(slot.stream, ErrorCode::EnhanceYourCalm),
+            Call::Http(_) => core.abort(slot.stream, ErrorCode::EnhanceYourCalm),
             _ => core.finish(slot.stream, End::Trailers(Err(status))),
         }
         self.remove(index);
@@ -535,7 +535,7 @@ impl Calls {
         match std::mem::replace(&mut slot.call, Call::Vacant) {
             Call::Complete(_, message) => self.buffered_bytes -= message.len(),
             Call::Receiving(receiving) => self.buffered_bytes -= receiving.buffered,
-            Call::Stream(_) | Call::Plain(_) => {
+            Call::Stream(_) | Call::Http(_) => {
                 self.buffered_bytes -= std::mem::take(&mut slot.buffered)
             }
             Call::Vacant | Call::AwaitingData(_) | Call::Unary(_) => {}
@@ -556,7 +556,7 @@ impl Slot {
     fn update_total(&mut self, total: &mut usize) {
         let buffered = match &mut self.call {
             Call::Stream(call) => call.buffered_bytes(),
-            Call::Plain(call) => call.buffered_bytes(),
+            Call::Http(call) => call.buffered_bytes(),
             _ => return,
         };
         *total = *total + buffered - std::mem::replace(&mut self.buffered, buffered);

@@ -53,7 +53,7 @@ fn respond(core: &mut Core, event: &Event<'_>) {
                     core.finish(*stream, End::Trailers(Err(status)));
                 }
                 _ => {
-                    core.send_plain_head(*stream, 404, std::iter::once((&b"a"[..], &b"b"[..])));
+                    core.send_http_head(*stream, 404, std::iter::once((&b"a"[..], &b"b"[..])));
                     core.send_body(*stream, Bytes::copy_from_slice(bytes));
                     core.finish(*stream, End::Body);
                 }

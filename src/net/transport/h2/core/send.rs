@@ -161,7 +161,7 @@ impl Core {
     }
 
     /// Sends the headers of a non-gRPC response.
-    pub(in super::super) fn send_plain_head<'h>(
+    pub(in super::super) fn send_http_head<'h>(
         &mut self,
         stream: u32,
         status: u16,
@@ -170,7 +170,7 @@ impl Core {
         let Some(state) = self.streams.get_mut(&stream) else { return };
         (state.head_sent, state.plain) = (true, true);
         self.put_headers(stream, false, |encoder, out| {
-            encoder.plain_head(out, status);
+            encoder.http_head(out, status);
             for (name, value) in fields {
                 Encoder::field(out, name, value);
             }
@@ -449,7 +449,7 @@ impl Core {
 
     /// Responds with status 431 to a header list that exceeds the limit.
     pub(super) fn reject_oversized_headers(&mut self, stream: u32, client_ended: bool) {
-        self.put_headers(stream, true, |encoder, out| encoder.plain_head(out, 431));
+        self.put_headers(stream, true, |encoder, out| encoder.http_head(out, 431));
         if !client_ended {
             self.reset_stream(stream, ErrorCode::NoError);
         }

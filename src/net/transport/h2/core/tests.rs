@@ -315,7 +315,7 @@ fn counts_large_responses_separately() {
 fn plain_body_chunks_use_separate_frames() {
     let mut core = core();
     feed(&mut core, &request(1, HEADERS_END));
-    core.send_plain_head(1, 200, std::iter::empty());
+    core.send_http_head(1, 200, std::iter::empty());
     for bytes in [10, 20, 20_000] {
         core.send_body(1, Bytes::from(vec![0; bytes]));
     }
@@ -464,7 +464,7 @@ fn early_response_resets_only_long_uploads() {
         (3, "99999999999", vec!["headers 3", "data 3 0 end", "reset 3 0"]),
     ] {
         feed(&mut core, &request_with_length(stream, length));
-        core.send_plain_head(stream, 405, std::iter::empty());
+        core.send_http_head(stream, 405, std::iter::empty());
         core.finish(stream, End::Body);
         assert_eq!(output(&mut core), want, "{length} bytes");
         // In-flight data is ignored and produces neither events nor output.

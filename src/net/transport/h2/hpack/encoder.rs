@@ -105,7 +105,7 @@ impl Encoder {
     }
 
     /// Starts the header block of a plain HTTP response.
-    pub(crate) fn plain_head(&mut self, out: &mut Vec<u8>, status: u16) {
+    pub(crate) fn http_head(&mut self, out: &mut Vec<u8>, status: u16) {
         self.start_block(out);
         if status == 200 {
             out.push(STATUS_200);

@@ -43,7 +43,7 @@ enum ResponseState {
 }
 
 /// A plain HTTP request and its response.
-pub(super) struct PlainCall {
+pub(super) struct HttpCall {
     inbox: Inbox,
     response: ResponseState,
     /// Set for HEAD requests, whose responses must not have a body.
@@ -56,7 +56,7 @@ pub(super) struct PlainCall {
     body_bytes_max: usize,
 }
 
-impl PlainCall {
+impl HttpCall {
     pub(super) fn new(
         head: &RequestHead,
         ended: bool,
@@ -135,7 +135,7 @@ impl PlainCall {
                 core.set_fully_buffered(stream);
             }
             let length = length.filter(|_| !parts.headers.contains_key(header::CONTENT_LENGTH));
-            core.send_plain_head(
+            core.send_http_head(
                 stream,
                 parts.status.as_u16(),
                 fields
