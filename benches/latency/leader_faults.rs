@@ -5,9 +5,9 @@ use std::{fmt, sync::Arc, time::Duration};
 use anyhow::{Result, ensure};
 use tripod_test_support::{
     cluster::{Cluster, Options},
-    lab,
-    lab::NetNs,
     leader_faults::{FAULTS, Until, inject},
+    namespaces,
+    namespaces::NetNs,
     random::env_number,
 };
 
@@ -59,7 +59,7 @@ fn is_slower(tripod: &[Duration], etcd: &[Duration]) -> bool {
 /// Fails if Tripod recovers more slowly than etcd. Re-executes the benchmark in a test network.
 #[tokio::main(worker_threads = 2)]
 pub(crate) async fn compare_with_etcd() -> Result<()> {
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let rounds = env_number("TRIPOD_FAULT_ROUNDS").unwrap_or(ROUNDS);

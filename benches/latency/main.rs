@@ -11,7 +11,7 @@ mod leader_faults;
 use std::{env, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use tripod_test_support::{binary::repository, lab, latency};
+use tripod_test_support::{binary::repository, latency, namespaces};
 
 /// A metric and its limit in milliseconds.
 type Threshold = (&'static str, u64);
@@ -53,7 +53,7 @@ const SCENARIOS: &[(&str, &str, &[Threshold])] = &[
 ];
 
 fn main() -> Result<()> {
-    if lab::is_inside() {
+    if namespaces::is_inside() {
         return leader_faults::compare_with_etcd();
     }
     let filter = env::args().skip(1).find(|arg| !arg.starts_with('-')).unwrap_or_default();

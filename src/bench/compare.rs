@@ -137,14 +137,15 @@ pub struct Sample {
     #[serde(rename = "more")]
     pub extra_metrics: Vec<(&'static str, f64)>,
     /// Problems that make this sample unreliable.
-    pub faults: Vec<String>,
+    #[serde(rename = "faults")]
+    pub problems: Vec<String>,
 }
 
 /// Runs the comparison.
 ///
 /// # Errors
 /// Fails if either side cannot be measured at all. Failed requests are recorded in
-/// [`Sample::faults`] instead.
+/// [`Sample::problems`] instead.
 pub fn run(comparison: &Comparison, progress: &mut Progress) -> Result<Report, CompareError> {
     let reference = match &comparison.baseline {
         Some(binary) => Side::baseline(binary),
@@ -254,7 +255,7 @@ impl Bench<'_> {
         cluster: &Cluster,
     ) -> Result<Vec<(Row, Sample)>, CompareError> {
         let mut samples = vec![];
-        let mut faults = vec![];
+        let mut problems = vec![];
         if group.rows.iter().any(|row| row.op.load_op().is_some_and(Op::reads)) {
             let plan = Plan {
                 clients: PRELOAD_CLIENTS,
@@ -265,12 +266,12 @@ impl Bench<'_> {
                 seed: self.comparison.seed,
                 ..Plan::default()
             };
-            faults = load::preload(&plan, &mut ())?.summary.faults();
+            problems = load::preload(&plan, &mut ())?.summary.problems();
         }
         for row in &group.rows {
             let Some(op) = row.op.load_op() else { continue };
             let mut sample = self.run_load(cluster, &self.plan(cluster, row, op))?;
-            sample.faults.extend(faults.iter().cloned());
+            sample.problems.extend(problems.iter().cloned());
             samples.push((row.clone(), sample));
         }
         Ok(samples)
@@ -293,7 +294,7 @@ impl Bench<'_> {
             server_cpu_us: meter.cpu_time().map(|used| used.as_secs_f64() * 1e6 / requests),
             client_cpu_us: summary.client_cpu_us_per_request,
             extra_metrics: vec![],
-            faults: summary.faults(),
+            problems: summary.problems(),
         })
     }
 
@@ -319,7 +320,7 @@ impl Bench<'_> {
         #[expect(clippy::cast_precision_loss, reason = "bytes of memory are far below 2^52")]
         let total = |field: fn(&Memory) -> u64| memory.iter().map(field).sum::<u64>() as f64;
         if memory.is_empty() {
-            sample.faults.push("failed to read memory usage".into());
+            sample.problems.push("failed to read memory usage".into());
         }
         sample.extra_metrics = vec![
             ("puts_per_second", sample.value),
@@ -351,7 +352,7 @@ impl Bench<'_> {
             server_cpu_us: None,
             client_cpu_us: None,
             extra_metrics: summary.metrics(),
-            faults: summary.faults(),
+            problems: summary.problems(),
         };
         Ok(vec![(row.clone(), sample)])
     }

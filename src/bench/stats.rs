@@ -218,7 +218,7 @@ impl Summary {
         }
     }
 
-    /// Returns whether the run had no faults that make its results unreliable.
+    /// Returns whether the run had no problems that make its results unreliable.
     pub fn is_clean(&self) -> bool {
         self.failed == 0
             && self.short_reads == 0
@@ -226,24 +226,24 @@ impl Summary {
             && self.verification.as_ref().is_none_or(|v| v.mismatches == 0)
     }
 
-    /// Describes each fault that keeps the run from being [clean](Self::is_clean).
-    pub fn faults(&self) -> Vec<String> {
-        let mut faults: Vec<String> = self
+    /// Describes each problem that keeps the run from being [clean](Self::is_clean).
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems: Vec<String> = self
             .failures
             .iter()
             .map(|FailureCount { kind, count, example }| format!("{count} x {kind} ({example})"))
             .collect();
         if self.short_reads > 0 {
-            faults.push(format!("{} reads found no value", self.short_reads));
+            problems.push(format!("{} reads found no value", self.short_reads));
         }
         if self.connections_lost > 0 {
-            faults.push(format!("{} connections lost", self.connections_lost));
+            problems.push(format!("{} connections lost", self.connections_lost));
         }
         if let Some(verified) = self.verification.as_ref().filter(|v| v.mismatches > 0) {
             let example = verified.example.as_deref().unwrap_or_default();
-            faults.push(format!("{} wrong values read back ({example})", verified.mismatches));
+            problems.push(format!("{} wrong values read back ({example})", verified.mismatches));
         }
-        faults
+        problems
     }
 }
 

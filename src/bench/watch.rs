@@ -146,8 +146,8 @@ impl WatchSummary {
         metrics
     }
 
-    /// Describes the faults observed during the run.
-    pub(crate) fn faults(&self) -> Vec<String> {
+    /// Describes the problems observed during the run.
+    pub(crate) fn problems(&self) -> Vec<String> {
         let missing = self.expected.saturating_sub(self.delivered);
         [
             (missing, "events missing"),

@@ -33,7 +33,7 @@ fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
 fn etcd_self_comparison_succeeds_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let report = compare_etcd_with_itself("members=1,clients=8", dir.path());
-    assert_eq!(report.faults(), Vec::<String>::new());
+    assert_eq!(report.problems(), Vec::<String>::new());
     // Three operations over two protocols, memory, watch.
     assert_eq!(report.rows.len(), 8);
     for line in &report.rows {
@@ -51,7 +51,7 @@ fn three_member_comparison_verifies_writes() {
     let dir = tempfile::tempdir().unwrap();
     let only = "members=3,clients=30,op=put,op=mixed,op=txn,protocol=grpc";
     let report = compare_etcd_with_itself(only, dir.path());
-    assert_eq!(report.faults(), Vec::<String>::new());
+    assert_eq!(report.problems(), Vec::<String>::new());
 }
 
 /// A short run of the README's command. Numbers from a debug build are meaningless, so they are not

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tripod_test_support::{binary::repository, lab, latency, wait::eventually_blocking};
+use tripod_test_support::{binary::repository, latency, namespaces, wait::eventually_blocking};
 
 /// Timeout for seven members to start or stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -194,7 +194,7 @@ fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
 #[test]
 fn site_durable_write_waits_for_remote_site() -> Result<()> {
     let _serial = SERIAL.lock();
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
@@ -352,7 +352,7 @@ fn run_drill(cluster: &CenterCluster, drill: &str) -> Result<f64> {
 #[test]
 fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     let _serial = SERIAL.lock();
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
@@ -435,7 +435,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
 fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     const DEMOTION_DELAY: Duration = Duration::from_secs(5);
     let _serial = SERIAL.lock();
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

@@ -3,13 +3,13 @@
 use anyhow::{Context as _, Result};
 use tripod_test_support::{
     cluster::{Cluster, Options},
-    lab::{self, NetNs},
     leader_faults::{FAULTS, Until, inject},
+    namespaces::{self, NetNs},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_during_leader_faults() -> Result<()> {
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let namespaces = (0..3).map(|index| Ok(NetNs::create(index)?.into())).collect::<Result<_>>()?;

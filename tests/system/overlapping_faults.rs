@@ -16,8 +16,8 @@ use tripod_test_support::{
     checker::Summary,
     cluster::Member,
     consistency::{compact, verify},
-    lab,
-    lab::{NetNs, PacketLoss},
+    namespaces,
+    namespaces::{NetNs, PacketLoss},
     power::LoopDisk,
     random::{Random, env_number, seed},
     slow_disk::SlowDisk,
@@ -149,7 +149,7 @@ fn run_round(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let (seed, seconds) = (seed(), env_number("TRIPOD_CHAOS_SECONDS").unwrap_or(SECONDS));

@@ -12,8 +12,8 @@ use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     consistency::{compact, sleep_between, verify},
-    lab,
-    lab::NetNs,
+    namespaces,
+    namespaces::NetNs,
     power::LoopDisk,
     random::{Random, env_number, seed},
     wait,
@@ -58,7 +58,7 @@ const IMPORTED: InstallStep = InstallStep { syscalls: "unlink,unlinkat", file: "
 
 /// A cluster with one file system per member.
 ///
-/// Call [`lab::enter`] first to keep the mounts private. Otherwise a mount namespace of another
+/// Call [`namespaces::enter`] first to keep the mounts private. Otherwise a mount namespace of another
 /// test may inherit them, which keeps a failed file system alive across a remount.
 pub(crate) struct DiskCluster {
     pub(crate) cluster: Cluster,
@@ -171,7 +171,7 @@ impl DiskCluster {
 }
 
 async fn run_power_loss_test(kind: &str, size: usize) -> Result<()> {
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let (seed, rounds) = (seed(), env_number("TRIPOD_POWER_CUTS").unwrap_or(ROUNDS));
@@ -235,7 +235,7 @@ power_loss_tests! {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     const WRITES: u64 = 30;
-    if !lab::enter()? {
+    if !namespaces::enter()? {
         return Ok(());
     }
     let mut fixture = DiskCluster::start("xfs", 3, Vec::new()).await?;

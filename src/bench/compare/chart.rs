@@ -49,7 +49,7 @@ fn bars(rows: &[&RowResult]) -> String {
         for (side, suffix) in ["", &ratio].into_iter().enumerate() {
             let Some(median) = result.sides[side].median else { continue };
             let (y, width, color) = (top + side * 16, median * scale, COLORS[side]);
-            let warning = if result.sides[side].faulty > 0 { " UNRELIABLE" } else { "" };
+            let warning = if result.sides[side].unreliable > 0 { " UNRELIABLE" } else { "" };
             svg += &format!(
                 r#"<rect x="{BAR_LEFT}" y="{y}" width="{width:.1}" height="14" fill="{color}"/>
 <text x="{:.1}" y="{}">{}{suffix}{warning}</text>
@@ -79,9 +79,12 @@ mod tests {
     use crate::bench::compare::{Row, RowOp, report::SideStats};
 
     #[test]
-    fn bars_are_proportional_and_flag_faults() {
-        let side =
-            |median, faulty| SideStats { median: Some(median), faulty, ..Default::default() };
+    fn bars_are_proportional_and_flag_problems() {
+        let side = |median, unreliable| SideStats {
+            median: Some(median),
+            unreliable,
+            ..Default::default()
+        };
         let svg = bars(&[&RowResult {
             row: Row { members: 3, clients: 1, protocol: Protocol::Grpc, op: RowOp::Put },
             unit: "per second",

@@ -64,8 +64,9 @@ pub struct SideStats {
     /// Medians of the additional metrics, by name.
     #[serde(rename = "more")]
     pub extra_metrics: Vec<(&'static str, f64)>,
-    /// Number of samples with faults.
-    pub faulty: usize,
+    /// Number of samples with problems.
+    #[serde(rename = "faulty")]
+    pub unreliable: usize,
     /// All samples.
     pub samples: Vec<Sample>,
 }
@@ -92,7 +93,7 @@ impl SideStats {
             .into_iter()
             .filter_map(|name| Some((name, median_by(&|s| find_metric(s, name))?)))
             .collect();
-        self.faulty = self.samples.iter().filter(|s| !s.faults.is_empty()).count();
+        self.unreliable = self.samples.iter().filter(|s| !s.problems.is_empty()).count();
     }
 }
 
@@ -133,15 +134,15 @@ impl Report {
             (per_round(|s| s.value), per_round(|s| s.server_cpu_us.unwrap_or(f64::NAN)));
     }
 
-    /// Returns the faults of all samples, one per line.
-    pub fn faults(&self) -> Vec<String> {
-        let mut faults = vec![];
+    /// Returns the problems of all samples, one per line.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = vec![];
         for result in &self.rows {
             for (side, name) in result.sides.iter().zip([self.reference, "candidate"]) {
                 for sample in &side.samples {
-                    faults.extend(sample.faults.iter().map(|fault| {
+                    problems.extend(sample.problems.iter().map(|problem| {
                         format!(
-                            "{}: {name}, round {}: {fault}",
+                            "{}: {name}, round {}: {problem}",
                             title(&result.row),
                             sample.round + 1
                         )
@@ -149,7 +150,7 @@ impl Report {
                 }
             }
         }
-        faults
+        problems
     }
 
     /// Formats the report as text.
@@ -185,11 +186,11 @@ impl Report {
             text.push_str(&part);
             text.push('\n');
         }
-        let faults = self.faults();
-        if !faults.is_empty() {
+        let problems = self.problems();
+        if !problems.is_empty() {
             text.push_str(&format!(
-                "\nFAULTS: the following results are unreliable\n{}\n",
-                faults.join("\n")
+                "\nPROBLEMS: the following results are unreliable\n{}\n",
+                problems.join("\n")
             ));
         }
         text.pop();
@@ -224,7 +225,7 @@ impl Report {
             "ratio",
             &client,
             "cand.",
-            "faults",
+            "problems",
         ];
         let row = |result: &&RowResult| {
             let [baseline, candidate] = &result.sides;
@@ -247,7 +248,7 @@ impl Report {
                 format_number(result.server_cpu_ratio.map(|r| r[0]), 2),
                 format_number(baseline.client_cpu_us, 1),
                 format_number(candidate.client_cpu_us, 1),
-                (baseline.faulty + candidate.faulty).to_string(),
+                (baseline.unreliable + candidate.unreliable).to_string(),
             ]
         };
         (!results.is_empty())
@@ -389,9 +390,10 @@ fn title(row: &Row) -> String {
 /// Formats a sample for progress output.
 pub(super) fn format_sample(row: &Row, sample: &Sample) -> String {
     let (unit, _) = row.op.unit();
-    let fault = sample.faults.first().map(|fault| format!(" FAULT {fault}")).unwrap_or_default();
+    let problem =
+        sample.problems.first().map(|problem| format!(" PROBLEM {problem}")).unwrap_or_default();
     format!(
-        "{} {}: {:.1} {unit}{fault}",
+        "{} {}: {:.1} {unit}{problem}",
         value_name(row.protocol),
         value_name(row.op),
         sample.value
@@ -416,19 +418,19 @@ mod tests {
     }
 
     #[test]
-    fn add_updates_medians_and_fault_count() {
+    fn add_updates_medians_and_problem_count() {
         let mut stats = SideStats::default();
         for (round, value) in [30.0, 10.0, 20.0].into_iter().enumerate() {
             let extra_metrics = vec![("peak_bytes", value * 2.0)];
-            let faults = if round == 1 { vec!["x".to_owned()] } else { vec![] };
+            let problems = if round == 1 { vec!["x".to_owned()] } else { vec![] };
             stats.add(Sample {
                 p50_us: Some(value),
                 extra_metrics,
-                faults,
+                problems,
                 ..sample(round, value)
             });
         }
         assert_eq!((stats.median, stats.p50_us, stats.p99_us), (Some(20.0), Some(20.0), None));
-        assert_eq!((stats.extra_metrics, stats.faulty), (vec![("peak_bytes", 40.0)], 1));
+        assert_eq!((stats.extra_metrics, stats.unreliable), (vec![("peak_bytes", 40.0)], 1));
     }
 }

@@ -223,11 +223,11 @@ fn run_compare(args: &CompareArgs) -> anyhow::Result<()> {
         fs::write(path, report.to_svg())
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let faults = report.faults();
-    if faults.is_empty() {
+    let problems = report.problems();
+    if problems.is_empty() {
         Ok(())
     } else {
-        bail!("comparison finished with {} faults", faults.len())
+        bail!("comparison finished with {} problems", problems.len())
     }
 }
 
@@ -394,7 +394,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
         let preload_summary = load::preload(&plan, &mut observer)?.summary;
         observer.progress.finish();
         if !preload_summary.is_clean() {
-            bail!("failed to preload keys: {}", preload_summary.faults().join("; "));
+            bail!("failed to preload keys: {}", preload_summary.problems().join("; "));
         }
     }
     let mut observer = ProgressObserver::new(&plan, plan.stop, "requests");
@@ -412,7 +412,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
     if summary.is_clean() {
         Ok(())
     } else {
-        bail!("run finished with faults: {}", summary.faults().join("; "))
+        bail!("run finished with problems: {}", summary.problems().join("; "))
     }
 }
 

@@ -128,8 +128,8 @@ impl Generator {
     fn revision(&mut self) -> Value {
         match self.random.weighted(&[50, 25, 10, 8, 7]) {
             0 => json!(format!("@now-{}", self.random.below(30))),
-            1 => json!(format!("@low+{}", self.random.below(5))),
-            2 => json!(format!("@low-{}", self.random.below(4))),
+            1 => json!(format!("@compacted+{}", self.random.below(5))),
+            2 => json!(format!("@compacted-{}", self.random.below(4))),
             3 => json!(format!("@now+{}", self.random.between(1, 100))),
             _ => json!(*self.random.pick(&[0, -1, -3])),
         }
@@ -213,7 +213,7 @@ impl Generator {
         let revision = if self.random.chance(80) {
             json!(format!("@now-{}", self.random.pick(&[0, 1, 5, 20, 40])))
         } else {
-            json!(self.random.pick(&["@now+1", "@low", "@low-1"]))
+            json!(self.random.pick(&["@now+1", "@compacted", "@compacted-1"]))
         };
         json!({ "revision": revision, "physical": self.random.chance(40) })
     }
@@ -319,9 +319,9 @@ impl Generator {
         let (_, mut fields) = self.span();
         let mut set = |name: &str, value: Value| drop(fields.insert(name.to_owned(), value));
         match self.random.weighted(&[60, 20, 10, 10]) {
-            0 => set("start_revision", json!(format!("@low+{}", self.random.between(1, 40)))),
+            0 => set("start_revision", json!(format!("@compacted+{}", self.random.between(1, 40)))),
             1 => set("start_revision", json!(format!("@now-{}", self.random.below(3)))),
-            2 => set("start_revision", json!("@low-2")),
+            2 => set("start_revision", json!("@compacted-2")),
             _ => {}
         }
         for (name, percent) in [("prev_kv", 50), ("fragment", 20), ("progress_notify", 10)] {

@@ -43,16 +43,15 @@ impl Default for Revisions {
 
 impl Revisions {
     /// Returns the compacted revision, or 1 before the first compaction.
-    pub(crate) fn low(self) -> i64 {
+    pub(crate) fn compact_revision(self) -> i64 {
         self.compacted.unwrap_or(1)
     }
 
-    /// Resolves a placeholder such as `@now-3`, `@now+1` or `@low`.
+    /// Resolves a placeholder such as `@now-3`, `@now+1` or `@compacted`.
     pub(crate) fn revision(self, text: &str) -> i64 {
-        let (base, offset) = match text.split_at_checked(4) {
-            Some(("@low", offset)) => (self.low(), offset),
-            Some((_, offset)) => (self.current, offset),
-            None => (self.current, ""),
+        let (base, offset) = match text.strip_prefix("@compacted") {
+            Some(offset) => (self.compact_revision(), offset),
+            None => (self.current, text.trim_start_matches("@now")),
         };
         let offset: i64 = offset.trim_start_matches('+').parse().unwrap_or(0);
         base + offset

@@ -69,7 +69,7 @@ impl Method {
 }
 
 /// One step of a trace. Bodies use the gateway's JSON. Revisions may be placeholders such as
-/// `@now-3` or `@low+1`, so that a step keeps its meaning when others are removed.
+/// `@now-3` or `@compacted+1`, so that a step keeps its meaning when others are removed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Step {
     /// A unary call.
@@ -137,7 +137,7 @@ fn resolve_placeholders(value: &mut Value, revisions: Revisions) {
 fn adjust_start_revision(create: &mut Value, revisions: Revisions) {
     let Some(start) = create.get_mut("start_revision") else { return };
     let revision = integer(start).unwrap_or(0).max(1);
-    let adjusted = if revision == revisions.low() { revision + 1 } else { revision };
+    let adjusted = if revision == revisions.compact_revision() { revision + 1 } else { revision };
     *start = Value::String(adjusted.to_string());
 }
 

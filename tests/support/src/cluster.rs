@@ -16,8 +16,8 @@ use tempfile::TempDir;
 use tripod::net::tls::Connector;
 
 use crate::{
-    binary::ServerBinary, client::Client, concurrency::acquire_permit, http::Http, lab::NetNs,
-    port::Port, wait,
+    binary::ServerBinary, client::Client, concurrency::acquire_permit, http::Http,
+    namespaces::NetNs, port::Port, wait,
 };
 
 /// Timeout for a start, including election and catch-up on a busy machine.

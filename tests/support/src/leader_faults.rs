@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use crate::{
     client::Client,
     cluster::{Cluster, START_TIMEOUT},
-    lab::PacketLoss,
+    namespaces::PacketLoss,
     slow_disk::SlowDisk,
     wait,
 };

@@ -73,7 +73,7 @@ fn runs_init_containers_and_sidecars() {
             "hostNetwork": true, "readinessGates": [{ "conditionType": "example.com/open" }],
             "initContainers": [
                 { "name": "first", "image": "i", "command": ["sleep", "9"] },
-                { "name": "beside", "image": "i", "restartPolicy": "Always" },
+                { "name": "sidecar", "image": "i", "restartPolicy": "Always" },
             ],
             "containers": [{ "name": "c", "image": "i" }],
         }),
@@ -81,7 +81,7 @@ fn runs_init_containers_and_sidecars() {
     advance(&mut cluster, 5);
     let early = pod(&cluster, &key);
     let missing = condition(&early, "Initialized").unwrap();
-    assert_eq!(missing["message"], "containers with incomplete status: [first beside]");
+    assert_eq!(missing["message"], "containers with incomplete status: [first sidecar]");
     assert_eq!(
         (text(&early, "status.phase"), text(&early, "status.podIP")),
         ("Pending", text(&early, "status.hostIP"))

@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::{process::require_root, wait};
 
 /// Environment variable that is set inside the router's namespace.
-const MARKER_ENV_VAR: &str = "TRIPOD_TEST_LAB";
+const MARKER_ENV_VAR: &str = "TRIPOD_TEST_IN_NAMESPACES";
 /// The members' subnet. Member N has 10.77.N.1, and the router's end of its link has 10.78.N.1.
 const MEMBER_SUBNET: &str = "10.77.0.0/16";
 /// Priority of the first blackhole rule. Each member has two.
@@ -35,7 +35,8 @@ pub fn is_inside() -> bool {
 pub fn enter() -> Result<bool> {
     require_root()?;
     let thread = std::thread::current();
-    let test = thread.name().context("lab::enter must be called on the test's own thread")?;
+    let test =
+        thread.name().context("namespaces::enter must be called on the test's own thread")?;
     if let Some(marker) = std::env::var_os(MARKER_ENV_VAR) {
         fs::write(marker, test)?;
         run("ip", &["link", "set", "lo", "up"])?;

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
-use tripod_test_support::lab::run_child_test;
+use tripod_test_support::namespaces::run_child_test;
 
 #[test]
 fn a_child_process_that_runs_no_test_is_an_error() -> Result<()> {
