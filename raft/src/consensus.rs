@@ -30,12 +30,12 @@ use crate::{
     members::{self, Members},
     network::Network,
     probe,
-    progress::Progress,
     proposer::Proposer,
     queue::Queues,
     reads::Reads,
     route::{Route, Routes},
     server::PeerServer,
+    shared_state::SharedState,
     snapshot::SnapshotDir,
     sole_voter::SoleVoter,
     state_machine::StateStore,
@@ -46,7 +46,7 @@ use crate::{
 /// The components that a member's handle needs.
 pub(crate) struct Started {
     pub(crate) raft: Raft,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) state: Arc<RwLock<StateMachine>>,
     pub(crate) log: LogStore,
     pub(crate) flusher: Flusher,
@@ -69,7 +69,7 @@ const JOBS_MAX: usize = 1 << 16;
 struct ThreadInputs {
     config: Config,
     bootstrap: Bootstrap,
-    progress: Arc<Progress>,
+    shared: Arc<SharedState>,
     log: LogStore,
     store: StateStore,
     state: Arc<RwLock<StateMachine>>,
@@ -126,12 +126,12 @@ pub(crate) fn start(
     let flusher =
         Flusher::start(state.clone(), engine.clone(), settings, durable, fatal.clone(), platform)?;
     let queues = Arc::new(Queues::new(config.request_bytes_max));
-    let progress = Arc::new(Progress::new(config.node_id, config.platform.random(), queues));
+    let shared = Arc::new(SharedState::new(config.node_id, config.platform.random(), queues));
     let store = StateStore::new(
         state.clone(),
         engine,
         snapshots.clone(),
-        progress.clone(),
+        shared.clone(),
         flusher.clone(),
         config.flush_bytes_max,
         log.clone(),
@@ -143,7 +143,7 @@ pub(crate) fn start(
         addresses: Arc::default(),
         cluster_id: config.cluster_id,
         node_id: config.node_id,
-        counters: progress.counters.clone(),
+        counters: shared.counters.clone(),
         fatal: fatal.clone(),
     };
     let append_timeout = (2 * config.election_timeout()).max(Duration::from_secs(2));
@@ -153,7 +153,7 @@ pub(crate) fn start(
     let inputs = ThreadInputs {
         config: config.clone(),
         bootstrap,
-        progress: progress.clone(),
+        shared: shared.clone(),
         log: log.clone(),
         store,
         state: state.clone(),
@@ -173,7 +173,7 @@ pub(crate) fn start(
     match running {
         Ok(Running { raft, routes, server, members }) => Ok(Started {
             raft,
-            progress,
+            shared,
             state,
             log,
             flusher,
@@ -209,8 +209,8 @@ fn run(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<Running, Err
             return;
         }
     };
-    let (progress, fatal) = (inputs.progress.clone(), inputs.fatal.clone());
-    let guard = ExitGuard { progress, fatal };
+    let (shared, fatal) = (inputs.shared.clone(), inputs.fatal.clone());
+    let guard = ExitGuard { shared, fatal };
     runtime.block_on(consensus(inputs, ready));
     // Drops the remaining connections and tasks.
     runtime.shutdown_background();
@@ -219,7 +219,7 @@ fn run(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<Running, Err
 
 /// Notifies all waiters when the thread exits, even on a panic.
 struct ExitGuard {
-    progress: Arc<Progress>,
+    shared: Arc<SharedState>,
     fatal: Fatal,
 }
 
@@ -228,7 +228,7 @@ impl Drop for ExitGuard {
         if std::thread::panicking() {
             self.fatal.report_message("the consensus thread panicked");
         }
-        self.progress.stop();
+        self.shared.stop();
     }
 }
 
@@ -236,7 +236,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
     let ThreadInputs {
         config,
         bootstrap,
-        progress,
+        shared,
         log,
         store,
         state,
@@ -268,7 +268,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
     };
     wait_for_recovery(&raft).await;
     warn_if_moved(&config, &raft);
-    progress.set_running();
+    shared.set_running();
     let initial_peer_urls = match &bootstrap {
         Bootstrap::New { members } => {
             members.values().flat_map(|peer| peer.peer_urls.iter().cloned()).collect()
@@ -280,7 +280,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         initial_peer_urls,
         is_new,
         &raft,
-        &progress,
+        &shared,
         &log,
         &network,
         snapshots,
@@ -308,7 +308,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
     if mode == StopMode::Kill {
         return;
     }
-    progress.stop();
+    shared.stop();
     if let Err(error) = raft.shutdown().await {
         tracing::warn!(%error, "failed to shut down Raft cleanly");
     }
@@ -323,7 +323,7 @@ fn spawn_tasks(
     initial_peer_urls: Vec<String>,
     is_new: bool,
     raft: &Raft,
-    progress: &Arc<Progress>,
+    shared: &Arc<SharedState>,
     log: &LogStore,
     network: &Network,
     snapshots: SnapshotDir,
@@ -332,11 +332,11 @@ fn spawn_tasks(
 ) -> (Routes, Arc<PeerServer>, Members) {
     let (route, routes) = watch::channel(Route::None);
     let paused = Arc::new(AtomicBool::new(false));
-    let sole_voter = Arc::new(SoleVoter::new(progress.queues.clone(), log.clone()));
+    let sole_voter = Arc::new(SoleVoter::new(shared.queues.clone(), log.clone()));
     let (members, changes) = Members::new(routes.clone());
     let proposer = Proposer {
         raft: raft.clone(),
-        progress: progress.clone(),
+        shared: shared.clone(),
         network: network.clone(),
         routes: routes.clone(),
         timeout: config.request_timeout(),
@@ -350,7 +350,7 @@ fn spawn_tasks(
     tokio::spawn(proposer.run());
     let reads = Reads {
         raft: raft.clone(),
-        progress: progress.clone(),
+        shared: shared.clone(),
         network: network.clone(),
         routes: routes.clone(),
         timeout: config.request_timeout(),
@@ -359,7 +359,7 @@ fn spawn_tasks(
     tokio::spawn(reads.run());
     tokio::spawn(heartbeats::run(raft.clone(), routes.clone(), config.heartbeat_interval()));
     tokio::spawn(probe::run(
-        progress.clone(),
+        shared.clone(),
         raft.clone(),
         network.clone(),
         config.peer_urls.clone(),
@@ -369,7 +369,7 @@ fn spawn_tasks(
         raft: raft.clone(),
         routes: routes.clone(),
         sole_voter: sole_voter.clone(),
-        progress: progress.clone(),
+        shared: shared.clone(),
         state: state.clone(),
         limits: members::Limits {
             learners_max: config.learners_max,
@@ -387,7 +387,7 @@ fn spawn_tasks(
         config.cluster_id,
         config.node_id,
         raft.clone(),
-        progress.clone(),
+        shared.clone(),
         routes.clone(),
         members.clone(),
         paused,
@@ -401,7 +401,7 @@ fn spawn_tasks(
     let watcher = StateWatcher {
         node_id: config.node_id,
         raft: raft.clone(),
-        progress: progress.clone(),
+        shared: shared.clone(),
         log: log.clone(),
         sole_voter,
         addresses: network.addresses().clone(),
@@ -472,7 +472,7 @@ async fn initialize(config: Config, bootstrap: Bootstrap, raft: Raft) {
 struct StateWatcher {
     node_id: NodeId,
     raft: Raft,
-    progress: Arc<Progress>,
+    shared: Arc<SharedState>,
     log: LogStore,
     sole_voter: Arc<SoleVoter>,
     addresses: Arc<Addresses>,
@@ -515,10 +515,10 @@ impl StateWatcher {
                 changed
             });
             if is_leader && !self.sole_voter.is_enabled() {
-                let (sole_voter, raft, progress) =
-                    (self.sole_voter.clone(), self.raft.clone(), self.progress.clone());
+                let (sole_voter, raft, shared) =
+                    (self.sole_voter.clone(), self.raft.clone(), self.shared.clone());
                 let node_id = self.node_id;
-                tokio::spawn(async move { sole_voter.try_enable(node_id, &raft, &progress).await });
+                tokio::spawn(async move { sole_voter.try_enable(node_id, &raft, &shared).await });
             }
             if metrics.changed().await.is_err() {
                 break;
@@ -530,7 +530,7 @@ impl StateWatcher {
         match state {
             Err(openraft::errors::Fatal::Stopped) => {}
             // Raft exited without a shutdown request or an error, so its task panicked.
-            Ok(()) if !self.progress.queues.is_closed() => {
+            Ok(()) if !self.shared.queues.is_closed() => {
                 self.fatal.report_message("Raft task exited unexpectedly");
             }
             Ok(()) => {}
@@ -544,7 +544,7 @@ impl StateWatcher {
     fn update_voter_status(&self, membership: &Membership) {
         let is_voter = membership.get_joint_config().iter().any(|ids| ids.contains(&self.node_id));
         let will_vote = membership.get_node(&self.node_id).is_some_and(|peer| peer.promote);
-        self.progress.set_voter_status(is_voter, will_vote);
+        self.shared.set_voter_status(is_voter, will_vote);
     }
 
     fn update_leader(&mut self, route: &Route, vote: &str) {
@@ -558,7 +558,7 @@ impl StateWatcher {
         }
         self.leader = leader;
         if let Some(leader) = leader {
-            self.progress.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
+            self.shared.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
             let committed_index = self.raft.metrics().borrow_watched().local_committed.index();
             tracing::info!(
                 node_id = self.node_id,

@@ -9,7 +9,7 @@
 //! | `types`, `record`, `applied` | openraft type configuration; entry and log ID encoding |
 //! | `log_store`, `state_machine`, `flusher` | openraft's storage traits |
 //! | `snapshot`, `transfers` | snapshot transfer between members |
-//! | `submitter`, `queue`, `responses`, `progress` | request queues and response delivery |
+//! | `submitter`, `queue`, `responses`, `shared_state` | request queues and response delivery |
 //! | `proposer`, `reads`, `members`, `sole_voter` | request processing on the consensus thread |
 //! | `wire`, `link`, `network`, `server`, `transport` | peer protocol: framing, client and server |
 //! | `heartbeats` | leader heartbeat timer |
@@ -46,7 +46,6 @@ mod network;
 mod node;
 mod platform;
 mod probe;
-mod progress;
 mod proposer;
 mod queue;
 mod reads;
@@ -56,6 +55,7 @@ mod responses;
 mod restored;
 mod route;
 mod server;
+mod shared_state;
 mod slow_log;
 mod snapshot;
 mod sole_voter;

@@ -37,8 +37,8 @@ use crate::{
     config::LEARNER_LAG_MAX,
     error::MemberError,
     lifecycle::Raft,
-    progress::Progress,
     route::{Route, Routes},
+    shared_state::SharedState,
     sole_voter::SoleVoter,
     types::{Membership, NodeId, Peer, StoredMembership, TypeConfig, voters},
 };
@@ -120,7 +120,7 @@ pub(crate) struct Worker {
     pub(crate) raft: Raft,
     pub(crate) routes: Routes,
     pub(crate) sole_voter: Arc<SoleVoter>,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) state: Arc<RwLock<StateMachine>>,
     pub(crate) limits: Limits,
     /// Pauses proposals so that the target of a leadership transfer can catch up.
@@ -187,7 +187,7 @@ impl Worker {
         let membership = membership.membership();
         // A member that is added, removed and re-added within a second gets the same ID. etcd
         // returns the same error.
-        if self.progress.is_removed(id) {
+        if self.shared.is_removed(id) {
             return Err(MemberError::NotFound);
         }
         if id == 0 || membership.get_node(&id).is_some() {
@@ -375,7 +375,8 @@ impl Worker {
         self.change_membership(ChangeMembers::Batch(changes), retain).await
     }
 
-    /// Proposes one change and waits until it is committed. Voters that are removed leave the cluster.
+    /// Proposes one change and waits until it is committed. Voters that are removed leave the
+    /// cluster.
     async fn change(&self, change: ChangeMembers<NodeId, Peer>) -> Result<(), MemberError> {
         self.change_membership(change, false).await
     }
@@ -403,7 +404,7 @@ impl Worker {
             return;
         }
         if self
-            .progress
+            .shared
             .stalled_for()
             .is_some_and(|duration| duration > 2 * self.limits.election_timeout)
         {
@@ -415,7 +416,7 @@ impl Worker {
         let membership = self.membership();
         let membership = membership.membership();
         if !self.sole_voter.is_enabled() && membership.voter_ids().eq([self.node_id]) {
-            self.sole_voter.try_enable(self.node_id, &self.raft, &self.progress).await;
+            self.sole_voter.try_enable(self.node_id, &self.raft, &self.shared).await;
         }
         let ready = membership.learner_ids().find(|id| {
             membership.get_node(id).is_some_and(|peer| peer.promote)
@@ -518,7 +519,7 @@ impl Worker {
             .replication
             .as_ref()
             .and_then(|by_member| by_member.get(&to).copied().flatten());
-        self.progress.pending_batches() == 0
+        self.shared.pending_batches() == 0
             && metrics.last_log_index.is_some()
             && metrics.last_log_index == matched.map(|log_id| log_id.index)
     }

@@ -33,10 +33,10 @@ use crate::{
     log_store::LogStore,
     members::{Change, Members},
     network::Network,
-    progress::Progress,
     responses::ProposeResponse,
     route::{Route, Routes},
     server::{CallHandler, PeerServer},
+    shared_state::SharedState,
     status::{MemberStatus, Metrics, Status},
     submitter::Submitter,
     transport::{PeerIdentity, PeerStream, PeerTransport},
@@ -65,7 +65,7 @@ impl WeakRaftNode {
 struct Inner {
     config: Config,
     raft: Raft,
-    progress: Arc<Progress>,
+    shared: Arc<SharedState>,
     state: Arc<RwLock<StateMachine>>,
     log: LogStore,
     flusher: Flusher,
@@ -100,7 +100,7 @@ impl RaftNode {
         let fatal = Fatal::new(fatal);
         let Started {
             raft,
-            progress,
+            shared,
             state,
             log,
             flusher,
@@ -112,14 +112,14 @@ impl RaftNode {
             stop,
             thread,
         } = consensus::start(&config, bootstrap, engine, transport, fatal.clone())?;
-        let submitter = Submitter::new(progress.queues.clone(), config.request_timeout());
+        let submitter = Submitter::new(shared.queues.clone(), config.request_timeout());
         let driver = submitter.drive();
         let job: Job = Box::new(move || Box::pin(driver));
         jobs.try_send(job).map_err(|_| Error::Stopped("during startup".into()))?;
         let inner = Inner {
             config,
             raft,
-            progress,
+            shared,
             state,
             log,
             flusher,
@@ -143,7 +143,7 @@ impl RaftNode {
 
     /// Creates a submitter. Use one per front-end thread.
     pub fn submitter(&self) -> Submitter {
-        Submitter::new(self.inner.progress.queues.clone(), self.inner.config.request_timeout())
+        Submitter::new(self.inner.shared.queues.clone(), self.inner.config.request_timeout())
     }
 
     /// Replicates one command. For occasional callers; front ends use a [`Submitter`].
@@ -173,7 +173,7 @@ impl RaftNode {
     /// Returns whether a snapshot is being installed. [`RaftNode::state`] may be locked throughout,
     /// so reject reads instead of blocking a front-end thread.
     pub fn is_installing_snapshot(&self) -> bool {
-        self.inner.progress.is_installing()
+        self.inner.shared.is_installing()
     }
 
     /// Returns an owned handle to the state machine.
@@ -183,7 +183,7 @@ impl RaftNode {
 
     /// Subscribes to the last applied index plus one. Updated once per group of applied entries.
     pub fn applied(&self) -> watch::Receiver<u64> {
-        self.inner.progress.watch_applied()
+        self.inner.shared.watch_applied()
     }
 
     /// Returns the time since the Unix epoch.
@@ -243,7 +243,7 @@ impl RaftNode {
             is_learner: !voters.contains(&self.inner.config.node_id),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             committed_index: metrics.local_committed.index().unwrap_or(0),
-            applied_index: self.inner.progress.applied_index().unwrap_or(0),
+            applied_index: self.inner.shared.applied_index().unwrap_or(0),
             members: membership.nodes().map(member).collect(),
             log_bytes: self.inner.log.size_bytes(),
         }
@@ -256,13 +256,13 @@ impl RaftNode {
 
     /// Returns whether this member is a learner according to its local membership.
     pub fn is_learner(&self) -> bool {
-        self.inner.progress.queues.is_learner()
+        self.inner.shared.queues.is_learner()
     }
 
     /// If this member was added as a voter, waits until it is promoted. Until then it serves only
     /// learner requests.
     pub async fn wait_joined(&self) {
-        self.inner.progress.wait_joined().await;
+        self.inner.shared.wait_joined().await;
     }
 
     /// Returns whether this member has stopped or failed.
@@ -290,8 +290,8 @@ impl RaftNode {
 
     /// Returns the counters accumulated since startup.
     pub fn metrics(&self) -> Metrics {
-        let counters = &self.inner.progress.counters;
-        let (proposals, reads) = self.inner.progress.queues.totals();
+        let counters = &self.inner.shared.counters;
+        let (proposals, reads) = self.inner.shared.queues.totals();
         let get = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
         Metrics {
             proposals,

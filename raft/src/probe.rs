@@ -13,7 +13,7 @@ use tripod_storage::codec;
 use crate::{
     lifecycle::Raft,
     network::Network,
-    progress::Progress,
+    shared_state::SharedState,
     transport::Lane,
     types::Peer,
     wire::{self, kind},
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probes until dropped.
 pub(crate) async fn run(
-    progress: std::sync::Arc<Progress>,
+    shared: std::sync::Arc<SharedState>,
     raft: Raft,
     network: Network,
     advertised_urls: Vec<String>,
@@ -41,24 +41,18 @@ pub(crate) async fn run(
             let metrics = metrics.borrow_watched();
             let nodes = metrics.membership_config.membership().nodes();
             nodes
-                .filter(|(id, _)| **id != progress.node_id)
+                .filter(|(id, _)| **id != shared.node_id)
                 .map(|(id, peer)| (*id, peer.clone()))
                 .collect()
         };
         for (id, peer) in peers {
-            tokio::spawn(probe(
-                progress.clone(),
-                network.clone(),
-                id,
-                peer,
-                advertised_urls.clone(),
-            ));
+            tokio::spawn(probe(shared.clone(), network.clone(), id, peer, advertised_urls.clone()));
         }
     }
 }
 
 async fn probe(
-    progress: std::sync::Arc<Progress>,
+    shared: std::sync::Arc<SharedState>,
     network: Network,
     id: u64,
     peer: Peer,
@@ -68,7 +62,7 @@ async fn probe(
     let link = network.shared(id, Lane::Control);
     let encode = |request| wire::encode_frame(kind::PROBE, request, &[&advertised_urls]);
     let response = link.request(encode, sent + TIMEOUT).await;
-    if !progress.counters.peers.get(id).record_probe(response.is_ok().then(|| sent.elapsed())) {
+    if !shared.counters.peers.get(id).record_probe(response.is_ok().then(|| sent.elapsed())) {
         return;
     }
     let (member_id, urls) = (format!("{id:x}"), peer.peer_urls.join(","));

@@ -33,10 +33,10 @@ use crate::{
     lifecycle::Raft,
     link::{LinkError, SharedLink},
     network::Network,
-    progress::Progress,
     queue::{Chunk, Forwarded},
     responses::Delivery,
     route::{Route, Routes, until_leader_changes},
+    shared_state::SharedState,
     spin::Spin,
     transport::Lane,
     types::{Batch, BatchId},
@@ -82,7 +82,7 @@ struct Attempt {
 
 pub(crate) struct Proposer {
     pub(crate) raft: Raft,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) network: Network,
     pub(crate) routes: Routes,
     pub(crate) timeout: Duration,
@@ -125,14 +125,14 @@ impl Proposer {
                 if route != Route::None {
                     let is_unsent =
                         |sequence| retry.iter().any(|attempt| attempt.sequence == sequence);
-                    self.progress.on_leader_change(Instant::now() + self.failover_grace, is_unsent);
+                    self.shared.on_leader_change(Instant::now() + self.failover_grace, is_unsent);
                 }
             }
             let paused = self.paused.load(Ordering::SeqCst);
             let limit = if route == Route::Local { self.in_flight_max } else { FORWARDS_MAX };
             let can_propose =
                 route != Route::None && !paused && retry.is_empty() && in_flight.len() < limit;
-            let queues = &self.progress.queues;
+            let queues = &self.shared.queues;
             tokio::select! {
                 biased;
                 Some(outcome) = in_flight.next() => {
@@ -163,10 +163,10 @@ impl Proposer {
                 }
                 () = tokio::task::yield_now(), if spin.should_spin(Instant::now()) => {}
                 _ = tick.tick() => {
-                    self.progress.expire(Instant::now());
+                    self.shared.expire(Instant::now());
                     self.expire_queued();
                     if paused || route != Route::Local {
-                        self.progress.queues.take_forwarded().into_iter().for_each(reject);
+                        self.shared.queues.take_forwarded().into_iter().for_each(reject);
                     }
                     for attempt in std::mem::take(&mut retry) {
                         if attempt.deadline <= Instant::now() + TICK {
@@ -182,17 +182,14 @@ impl Proposer {
 
     /// Builds a batch from queued proposals and registers its callers.
     fn build_batch(&self, mut chunk: Chunk, sequence: u64) -> Attempt {
-        let id = BatchId {
-            node: self.progress.node_id,
-            incarnation: self.progress.incarnation,
-            sequence,
-        };
+        let id =
+            BatchId { node: self.shared.node_id, incarnation: self.shared.incarnation, sequence };
         let deadline = chunk.queued_at + self.timeout;
         let batch = Batch::decoded(chunk.writer.finish(id), chunk.commands);
-        self.progress.queues.recycle(chunk.writer);
-        self.progress.counters.batch_commands.observe(chunk.dests.len() as u64);
-        self.progress.register_batch(sequence, chunk.dests, deadline);
-        self.progress.counters.batches.fetch_add(1, Ordering::Relaxed);
+        self.shared.queues.recycle(chunk.writer);
+        self.shared.counters.batch_commands.observe(chunk.dests.len() as u64);
+        self.shared.register_batch(sequence, chunk.dests, deadline);
+        self.shared.counters.batches.fetch_add(1, Ordering::Relaxed);
         Attempt { batch, sequence, deadline }
     }
 
@@ -228,7 +225,7 @@ impl Proposer {
                 }))
             }
             Route::Remote(leader) => {
-                self.progress.counters.forwarded.fetch_add(1, Ordering::Relaxed);
+                self.shared.counters.forwarded.fetch_add(1, Ordering::Relaxed);
                 let link = self.network.shared(leader, Lane::Forward);
                 let routes = self.routes.clone();
                 Some(Box::pin(async move {
@@ -282,10 +279,10 @@ impl Proposer {
                 self.fail(attempt.sequence, &ProposeError::LeaderLost);
             }
             AttemptOutcome::AppliedByLeader(sequence, index) => {
-                self.progress.set_leader_index(sequence, index)
+                self.shared.set_leader_index(sequence, index)
             }
             AttemptOutcome::NotAppended(attempt) => {
-                if self.progress.reset_deadline(attempt.sequence, attempt.deadline) {
+                if self.shared.reset_deadline(attempt.sequence, attempt.deadline) {
                     retry.push_back(attempt);
                 }
             }
@@ -299,9 +296,9 @@ impl Proposer {
     }
 
     fn fail(&self, sequence: u64, error: &ProposeError) {
-        if let Some(dests) = self.progress.remove_batch(sequence) {
+        if let Some(dests) = self.shared.remove_batch(sequence) {
             let mut delivery = Delivery::default();
-            self.progress.fail_proposals(dests, error, &mut delivery);
+            self.shared.fail_proposals(dests, error, &mut delivery);
             delivery.wake();
         }
     }
@@ -310,8 +307,8 @@ impl Proposer {
     fn expire_queued(&self) {
         let Some(oldest) = Instant::now().checked_sub(self.timeout) else { return };
         let mut delivery = Delivery::default();
-        while let Some(chunk) = self.progress.queues.pop_older_than(oldest) {
-            self.progress.fail_proposals(chunk.dests, &ProposeError::NoLeader, &mut delivery);
+        while let Some(chunk) = self.shared.queues.pop_older_than(oldest) {
+            self.shared.fail_proposals(chunk.dests, &ProposeError::NoLeader, &mut delivery);
         }
         delivery.wake();
     }
@@ -319,7 +316,7 @@ impl Proposer {
     fn on_raft_stopped(&self, reason: &str) {
         tracing::debug!(reason, "failed to submit proposal to Raft");
         if self.fatal.has_failed() {
-            self.progress.stop();
+            self.shared.stop();
         }
     }
 }

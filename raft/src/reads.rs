@@ -17,9 +17,9 @@ use crate::{
     error::ReadError,
     lifecycle::Raft,
     network::Network,
-    progress::{Progress, fail_reads},
     responses::{Delivery, Dest},
     route::{Route, Routes, until_leader_changes},
+    shared_state::{SharedState, fail_reads},
     transport::Lane,
     types::NodeId,
     wire::{self, ReadIndexReply, kind},
@@ -30,7 +30,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 pub(crate) struct Reads {
     pub(crate) raft: Raft,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) network: Network,
     pub(crate) routes: Routes,
     /// Timeout for a read.
@@ -42,12 +42,12 @@ pub(crate) struct Reads {
 impl Reads {
     /// Runs until dropped.
     pub(crate) async fn run(mut self) {
-        let progress = self.progress.clone();
+        let shared = self.shared.clone();
         loop {
-            let (dests, queued_at) = poll_fn(|context| progress.queues.poll_reads(context)).await;
+            let (dests, queued_at) = poll_fn(|context| shared.queues.poll_reads(context)).await;
             let deadline = queued_at + self.timeout;
             if let Err((dests, error)) = self.round(dests, deadline).await {
-                progress.counters.failed_reads.fetch_add(1, Ordering::Relaxed);
+                shared.counters.failed_reads.fetch_add(1, Ordering::Relaxed);
                 let mut delivery = Delivery::default();
                 fail_reads(dests, &error, &mut delivery);
                 delivery.wake();
@@ -62,7 +62,7 @@ impl Reads {
         deadline: Instant,
     ) -> Result<(), (Vec<Dest>, ReadError)> {
         loop {
-            self.progress.counters.read_rounds.fetch_add(1, Ordering::Relaxed);
+            self.shared.counters.read_rounds.fetch_add(1, Ordering::Relaxed);
             let route = *self.routes.borrow_and_update();
             let confirmed = match route {
                 Route::Local => timeout_at(deadline, self.confirm()).await.ok().flatten(),
@@ -82,7 +82,7 @@ impl Reads {
                 self.complete(dests, index, deadline);
                 return Ok(());
             }
-            self.progress.counters.slow_reads.fetch_add(1, Ordering::Relaxed);
+            self.shared.counters.slow_reads.fetch_add(1, Ordering::Relaxed);
             if Instant::now() >= deadline {
                 let error =
                     if route == Route::None { ReadError::NoLeader } else { ReadError::Timeout };
@@ -134,7 +134,7 @@ impl Reads {
             }
         }
         if !local.is_empty() {
-            self.progress.read_at(index, local, deadline);
+            self.shared.read_at(index, local, deadline);
         }
     }
 }

@@ -36,9 +36,9 @@ use crate::{
     members::Members,
     metrics::MeteredStream,
     network::Network,
-    progress::Progress,
     responses::Dest,
     route::{Route, Routes},
+    shared_state::SharedState,
     snapshot::SnapshotDir,
     transport::{Lane, PeerIdentity, PeerStream},
     types::{Batch, LogId, NodeId, Peer, voters},
@@ -88,7 +88,7 @@ pub(crate) struct PeerServer {
     pub(crate) cluster_id: u64,
     pub(crate) node_id: NodeId,
     pub(crate) raft: Raft,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) routes: Routes,
     pub(crate) handlers: RwLock<HashMap<u8, CallHandler>>,
     /// Handlers for calls that any member serves, leader or not.
@@ -140,7 +140,7 @@ impl PeerServer {
         cluster_id: u64,
         node_id: NodeId,
         raft: Raft,
-        progress: Arc<Progress>,
+        shared: Arc<SharedState>,
         routes: Routes,
         members: Members,
         paused: Arc<AtomicBool>,
@@ -155,7 +155,7 @@ impl PeerServer {
             cluster_id,
             node_id,
             raft,
-            progress,
+            shared,
             routes,
             handlers: RwLock::default(),
             member_handlers: RwLock::default(),
@@ -190,7 +190,7 @@ impl PeerServer {
     }
 
     fn reject(&self, identity: &PeerIdentity, reason: &dyn std::fmt::Display) {
-        self.progress.counters.peers_rejected.fetch_add(1, Ordering::Relaxed);
+        self.shared.counters.peers_rejected.fetch_add(1, Ordering::Relaxed);
         self.rejections.record(&identity.address, reason);
     }
 
@@ -208,7 +208,7 @@ impl PeerServer {
             self.network.addresses().reset_backoff(hello.from);
             let _ = self.raft.trigger().reset_backoff([hello.from]).await;
         }
-        let stream = MeteredStream::wrap(stream, self.progress.counters.peers.get(hello.from));
+        let stream = MeteredStream::wrap(stream, self.shared.counters.peers.get(hello.from));
         let (reader, writer) = tokio::io::split(stream);
         let reader = FrameReader::new(reader);
         match hello.lane {
@@ -232,7 +232,7 @@ impl PeerServer {
         let is_for_us = hello.cluster_id == self.cluster_id && hello.to == self.node_id;
         // A removed member has no URLs to check against, but must still learn of its removal.
         let was_removed =
-            is_for_us && hello.lane != Lane::Info && self.progress.is_removed(hello.from);
+            is_for_us && hello.lane != Lane::Info && self.shared.is_removed(hello.from);
         if let Some(certificate) = &identity.certificate
             && !was_removed
             && !identity::matches_any_url(certificate.as_ref(), &self.peer_urls_for(hello.from))
@@ -293,7 +293,7 @@ impl PeerServer {
         ClusterInfo {
             cluster_id: self.cluster_id,
             members: membership.nodes().map(member).collect(),
-            removed: self.progress.removed(),
+            removed: self.shared.removed(),
         }
     }
 
@@ -342,7 +342,7 @@ impl PeerServer {
         let request = wire::decode_append(frame.body)?;
         let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.progress.counters.peers.get(from).record_leader_contact();
+            self.shared.counters.peers.get(from).record_leader_contact();
         }
         reply_frame(frame.id, &reply).map(Some)
     }
@@ -365,7 +365,7 @@ impl PeerServer {
         let reading = async {
             let slots = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
             while let Some(frame) = next_frame(&mut reader).await? {
-                if self.progress.is_removed(from) {
+                if self.shared.is_removed(from) {
                     // The peer learns of its removal when it reconnects.
                     return Ok(());
                 }
@@ -491,7 +491,7 @@ impl PeerServer {
         let Ok(commands) = Batch::from_bytes(body.clone()).take_commands() else {
             return ForwardReply::Invalid;
         };
-        match self.progress.queues.forward(Batch::decoded(body, commands)) {
+        match self.shared.queues.forward(Batch::decoded(body, commands)) {
             Some(reply) => reply.await.unwrap_or(ForwardReply::Stopped),
             None => ForwardReply::Stopped,
         }
@@ -503,7 +503,7 @@ impl PeerServer {
             return ReadIndexReply::NotLeader;
         }
         let (sender, receiver) = oneshot::channel();
-        if let Err(error) = self.progress.queues.read(Dest::Remote(sender)) {
+        if let Err(error) = self.shared.queues.read(Dest::Remote(sender)) {
             return Err(error).into();
         }
         receiver.await.unwrap_or(Err(ReadError::Stopped)).into()

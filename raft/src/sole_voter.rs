@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use crate::{
     lifecycle::Raft,
     log_store::LogStore,
-    progress::Progress,
     queue::Queues,
+    shared_state::SharedState,
     types::{NodeId, StoredMembership},
 };
 
@@ -77,7 +77,7 @@ impl SoleVoter {
 
     /// Enables the fast path if it is safe. Queries the Raft core, so that all earlier proposals
     /// are visible.
-    pub(crate) async fn try_enable(&self, node_id: NodeId, raft: &Raft, progress: &Progress) {
+    pub(crate) async fn try_enable(&self, node_id: NodeId, raft: &Raft, shared: &SharedState) {
         let generation = {
             let state = self.state.lock();
             if state.running > 0 {
@@ -98,7 +98,7 @@ impl SoleVoter {
         let option = LinearizerOption::new(Some(std::time::Duration::ZERO), true);
         let Ok(linearizer) = raft.get_read_linearizer(option).await else { return };
         let index = linearizer.read_log_id().index();
-        let mut applied = progress.watch_applied();
+        let mut applied = shared.watch_applied();
         while *applied.borrow_and_update() <= index {
             if applied.changed().await.is_err() {
                 return;

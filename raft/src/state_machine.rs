@@ -33,8 +33,8 @@ use crate::{
     fatal::REMOVED,
     flusher::Flusher,
     log_store::LogStore,
-    progress::Progress,
     responses::Delivery,
+    shared_state::SharedState,
     slow_log::SlowLogLimiter,
     snapshot::{ExportError, Outgoing, Received, SnapshotDir},
     transfers::{RETENTION_MAX, Transfers},
@@ -65,7 +65,7 @@ pub(crate) struct StateStore {
     snapshots: SnapshotDir,
     applied: AppliedState,
     log: LogStore,
-    progress: Arc<Progress>,
+    shared: Arc<SharedState>,
     flusher: Flusher,
     flush_bytes_max: u64,
     slow: SlowLogLimiter,
@@ -85,28 +85,18 @@ impl StateStore {
         state: Arc<RwLock<StateMachine>>,
         engine: Arc<dyn Engine>,
         snapshots: SnapshotDir,
-        progress: Arc<Progress>,
+        shared: Arc<SharedState>,
         flusher: Flusher,
         flush_bytes_max: u64,
         log: LogStore,
     ) -> Result<Self, MalformedLastApplied> {
         let applied = AppliedState::from_last_applied(state.read().last_applied())?;
-        progress.set_removed(applied.removed.clone());
+        shared.set_removed(applied.removed.clone());
         if let Some(log_id) = applied.log_id {
-            progress.set_applied(log_id.index, &mut Delivery::default());
+            shared.set_applied(log_id.index, &mut Delivery::default());
         }
         let slow = SlowLogLimiter::new(Duration::MAX);
-        Ok(Self {
-            state,
-            engine,
-            snapshots,
-            applied,
-            log,
-            progress,
-            flusher,
-            flush_bytes_max,
-            slow,
-        })
+        Ok(Self { state, engine, snapshots, applied, log, shared, flusher, flush_bytes_max, slow })
     }
 
     /// Logs entries that take longer than `limit` to apply.
@@ -119,7 +109,7 @@ impl StateStore {
     fn record_apply_time(&mut self, index: u64, commands: usize, started: Instant) {
         let now = Instant::now();
         let took = now.duration_since(started);
-        let counters = &self.progress.counters;
+        let counters = &self.shared.counters;
         counters.apply.observe_time(took);
         if took > self.slow.limit() {
             counters.slow_applies.fetch_add(1, Ordering::Relaxed);
@@ -161,8 +151,8 @@ impl StateStore {
             Payload::Membership(membership) => {
                 let membership = StoredMembership::new(Some(log_id), membership.clone());
                 self.applied.set_membership(membership);
-                self.progress.set_removed(self.applied.removed.clone());
-                if self.applied.removed.contains(&self.progress.node_id) {
+                self.shared.set_removed(self.applied.removed.clone());
+                if self.applied.removed.contains(&self.shared.node_id) {
                     self.stop_after_removal();
                 }
                 (None, Vec::new())
@@ -178,7 +168,7 @@ impl StateStore {
         self.record_apply_time(log_id.index, count, started);
         self.applied.log_id = Some(log_id);
         if let Some(id) = id {
-            self.progress.respond(id, log_id, responses, delivery);
+            self.shared.respond(id, log_id, responses, delivery);
         }
         Ok(pending)
     }
@@ -210,18 +200,18 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             if pending > self.flush_bytes_max {
                 // The engine is falling behind. Apply backpressure to bound memory use and flush
                 // size.
-                self.progress.set_applied(entry.log_id.index, &mut delivery);
+                self.shared.set_applied(entry.log_id.index, &mut delivery);
                 std::mem::take(&mut delivery).wake();
                 self.flusher.set_pending(pending);
                 // Each flush restarts the stall timer, so a slow engine does not count as stalled.
-                let on_progress = || self.progress.set_stalled(Some(tokio::time::Instant::now()));
+                let on_progress = || self.shared.set_stalled(Some(tokio::time::Instant::now()));
                 self.flusher.wait_below(self.flush_bytes_max, on_progress).await;
-                self.progress.set_stalled(None);
+                self.shared.set_stalled(None);
                 pending = self.state.read().pending_bytes();
             }
         }
         if let Some(log_id) = self.applied.log_id {
-            self.progress.set_applied(log_id.index, &mut delivery);
+            self.shared.set_applied(log_id.index, &mut delivery);
         }
         delivery.wake();
         self.flusher.set_pending(pending);
@@ -253,11 +243,11 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         };
         let (state, engine, flusher) =
             (self.state.clone(), self.engine.clone(), self.flusher.clone());
-        self.progress.set_installing(true);
+        self.shared.set_installing(true);
         // Install off the consensus thread, which must keep responding to the leader.
         let install = move || flusher.exclusive(|| install(received, &state, &engine));
         let installed = dir.run_blocking(install).await;
-        self.progress.set_installing(false);
+        self.shared.set_installing(false);
         installed?.map_err(|error| self.log.fatal().report(&error))?;
         self.applied = AppliedState::from_last_applied(self.state.read().last_applied())
             .map_err(|error| self.log.fatal().report(&error))?;
@@ -269,22 +259,22 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         }
         let saved = self.log.save_membership(self.applied.membership.membership());
         saved.map_err(|error| self.log.fatal().report(&error))?;
-        self.progress.set_removed(self.applied.removed.clone());
-        self.progress.counters.snapshots_received.fetch_add(1, Ordering::Relaxed);
+        self.shared.set_removed(self.applied.removed.clone());
+        self.shared.counters.snapshots_received.fetch_add(1, Ordering::Relaxed);
         let mut delivery = Delivery::default();
         if let Some(log_id) = self.applied.log_id {
             tracing::info!(%log_id, "applied snapshot");
-            self.progress.set_applied(log_id.index, &mut delivery);
+            self.shared.set_applied(log_id.index, &mut delivery);
         }
         delivery.wake();
-        self.progress.fail_skipped_batches();
+        self.shared.fail_skipped_batches();
         Ok(())
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
-        if self.progress.is_running() {
+        if self.shared.is_running() {
             // This snapshot is for a follower, so export the current applied state.
             if self.applied.log_id.is_none() {
                 return Ok(None);

@@ -21,8 +21,8 @@ use crate::{
     fatal::Fatal,
     flusher::{FlushSettings, Flusher},
     log_store::{DurableIndex, LogStore},
-    progress::Progress,
     queue::Queues,
+    shared_state::SharedState,
     snapshot::SnapshotDir,
     state_machine::StateStore,
     types::{Entry, Membership, Payload, Peer, TypeConfig, Vote, log_id},
@@ -75,14 +75,14 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, Guard> for Builder {
             &crate::SystemPlatform,
         )
         .unwrap();
-        let progress = Arc::new(Progress::new(1, 1, Arc::new(Queues::new(1 << 20))));
-        progress.set_running();
+        let shared = Arc::new(SharedState::new(1, 1, Arc::new(Queues::new(1 << 20))));
+        shared.set_running();
         let snapshots = SnapshotDir::open(&config).unwrap();
         let store = StateStore::new(
             state,
             engine,
             snapshots,
-            progress,
+            shared,
             flusher.clone(),
             1 << 30,
             log.clone(),

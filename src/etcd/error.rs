@@ -12,8 +12,8 @@ use crate::{
 /// First minor version (3.N) of etcd's client that retries on another member when a learner returns
 /// `FailedPrecondition`. Older clients expect `Unavailable`.
 ///
-/// Source: `ErrGRPCNotSupportedForLearner` in `api/v3rpc/rpctypes/error.go` of etcd 3.5 and 3.6, and
-/// `isSafeRetry` in `client/v3/retry_interceptor.go`, which compares code and text.
+/// Source: `ErrGRPCNotSupportedForLearner` in `api/v3rpc/rpctypes/error.go` of etcd 3.5 and 3.6,
+/// and `isSafeRetry` in `client/v3/retry_interceptor.go`, which compares code and text.
 const LEARNER_PRECONDITION_MINOR: u8 = 6;
 
 /// Returns the HTTP status that the JSON gateway uses for `code`.

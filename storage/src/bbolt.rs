@@ -1,8 +1,9 @@
 //! A reader and writer for bbolt databases, etcd's file format.
 //!
 //! ```text
-//! page: id u64 | flags u16 | count u16 | overflow u32 | body      (little endian, 16 bytes of header)
-//! meta (pages 0 and 1): magic u32 | version u32 | page size u32 | flags u32 | root page u64 |
+//! page: id u64 | flags u16 | count u16 | overflow u32 | body      (little endian, 16 bytes of
+//! header) meta (pages 0 and 1): magic u32 | version u32 | page size u32 | flags u32 | root page
+//! u64 |
 //!     sequence u64 | freelist page u64 | pages u64 | transaction u64 | FNV-1a checksum u64
 //! leaf element: flags u32 | offset u32 | key length u32 | value length u32
 //! branch element: offset u32 | key length u32 | page u64        (offsets count from the element)

@@ -9,7 +9,7 @@
 //! - a change is readable from when it is pushed until compaction drops it.
 
 pub(crate) mod block;
-mod dead;
+mod deletion_vector;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +23,7 @@ use bytes::Bytes;
 
 pub(crate) use self::{
     block::{Block, Builder as BlockBuilder, ChangeRef},
-    dead::{ALL_DEAD, DeadSet},
+    deletion_vector::{ALL_DEAD, DeletionVector},
 };
 use crate::{
     Error, KeyValue,
@@ -43,7 +43,7 @@ pub(crate) struct BlockInfo {
     /// Encoded size.
     pub(crate) bytes: u32,
     /// Changes that compaction dropped.
-    pub(crate) dead: DeadSet,
+    pub(crate) dead: DeletionVector,
 }
 
 impl BlockInfo {
@@ -70,7 +70,7 @@ pub(crate) struct History {
     sealed_bytes: u64,
     /// All sealed and stored blocks by first change.
     pub(crate) blocks: BTreeMap<Rev, BlockInfo>,
-    /// Blocks whose dead sets have changed since the last [`Self::take_dirty`].
+    /// Blocks whose deletion vectors have changed since the last [`Self::take_dirty`].
     dirty: BTreeSet<Rev>,
     /// LRU cache of stored blocks, most recently used last.
     cache: Mutex<Vec<Arc<Block>>>,
@@ -110,12 +110,12 @@ impl History {
         self.live_bytes -= self.builder.bytes();
         let Some(block) = self.builder.take() else { return };
         self.sealed_bytes += block.bytes().len() as u64;
-        self.register(&block, DeadSet::default());
+        self.register(&block, DeletionVector::default());
         self.sealed.push(Arc::new(block));
     }
 
     /// Registers a sealed or stored block and accounts for its live bytes.
-    pub(crate) fn register(&mut self, block: &Block, dead: DeadSet) {
+    pub(crate) fn register(&mut self, block: &Block, dead: DeletionVector) {
         let info = BlockInfo {
             count: u32::try_from(block.len()).unwrap_or(u32::MAX),
             bytes: u32::try_from(block.bytes().len()).unwrap_or(u32::MAX),
@@ -137,7 +137,7 @@ impl History {
         self.engine = engine;
     }
 
-    /// Returns true if the block's dead set has changed since the last [`Self::take_dirty`].
+    /// Returns true if the block's deletion vector has changed since the last [`Self::take_dirty`].
     pub(crate) fn is_dirty(&self, first: Rev) -> bool {
         self.dirty.contains(&first)
     }
@@ -147,7 +147,7 @@ impl History {
         self.sealed.len() - self.flushing
     }
 
-    /// Returns the blocks whose dead sets have changed since the last call.
+    /// Returns the blocks whose deletion vectors have changed since the last call.
     pub(crate) fn take_dirty(&mut self) -> BTreeSet<Rev> {
         std::mem::take(&mut self.dirty)
     }

@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `h` + main (u64 BE) + sub (u32 BE) | a history block, keyed by its first change |
-//! | `d` + main (u64 BE) + sub (u32 BE) | the dead set of that block |
+//! | `d` + main (u64 BE) + sub (u32 BE) | the deletion vector of that block |
 //! | `l` + lease id (i64, order-preserving BE) | a lease row |
 //! | `a` + member id (u64 BE) + alarm number | empty: the alarm is raised |
 //! | `n` + member id (u64 BE) | attributes of a member |
@@ -23,7 +23,7 @@ use crate::{
 
 /// Table prefixes.
 pub(crate) const HISTORY: u8 = b'h';
-pub(crate) const DEAD: u8 = b'd';
+pub(crate) const DELETION_VECTOR: u8 = b'd';
 pub(crate) const LEASE: u8 = b'l';
 pub(crate) const ALARM: u8 = b'a';
 pub(crate) const MEMBER: u8 = b'n';

@@ -1,13 +1,11 @@
 //! Snapshot export and import, streamed in checksummed chunks so that memory use stays bounded.
 //!
 //! ```text
-//! chunk: kind u8 | sequence u32 | crc32c of kind, sequence, payload u32 | payload   (little endian)
-//! header (first): magic | format u8 | revision i64 | compact revision i64 | applied state
-//! rows (any number): count u32, then key length u32 | value length u32 | key | value
-//! trailer (last): rows u64 | bytes of keys and values u64
-//! ```
-//! The rows are engine rows (see `keys`): metadata tables first, then history blocks in order,
-//! excluding compacted changes.
+//! chunk: kind u8 | sequence u32 | crc32c of kind, sequence, payload u32 | payload   (little
+//! endian) header (first): magic | format u8 | revision i64 | compact revision i64 | applied state
+//! rows (any number): count u32, then key length u32 | value length u32 | key | value trailer
+//! (last): rows u64 | bytes of keys and values u64 ``` The rows are engine rows (see `keys`):
+//! metadata tables first, then history blocks in order, excluding compacted changes.
 
 mod export;
 mod fuzz;

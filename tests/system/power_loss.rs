@@ -58,8 +58,8 @@ const IMPORTED: InstallStep = InstallStep { syscalls: "unlink,unlinkat", file: "
 
 /// A cluster with one file system per member.
 ///
-/// Call [`namespaces::enter`] first to keep the mounts private. Otherwise a mount namespace of another
-/// test may inherit them, which keeps a failed file system alive across a remount.
+/// Call [`namespaces::enter`] first to keep the mounts private. Otherwise a mount namespace of
+/// another test may inherit them, which keeps a failed file system alive across a remount.
 pub(crate) struct DiskCluster {
     pub(crate) cluster: Cluster,
     /// One disk per member, in member order.

@@ -18,11 +18,11 @@ impl RaftNode {
         let leader = self.leader()?;
         let timeout = 2 * self.inner.config.election_timeout();
         if leader != self.inner.config.node_id {
-            let progress = &self.inner.progress;
-            let peer = progress.counters.peers.get(leader);
+            let shared = &self.inner.shared;
+            let peer = shared.counters.peers.get(leader);
             // During a snapshot installation, the leader's messages are handled only once it
             // completes.
-            let is_live = progress.is_installing() || peer.is_live_leader(timeout);
+            let is_live = shared.is_installing() || peer.is_live_leader(timeout);
             return is_live.then_some(leader);
         }
         let metrics = self.inner.raft.metrics();
@@ -45,13 +45,13 @@ impl RaftNode {
 
     /// Returns whether `id` belongs to a removed member. IDs are never reused.
     pub fn was_removed(&self, id: NodeId) -> bool {
-        self.inner.progress.is_removed(id)
+        self.inner.shared.is_removed(id)
     }
 
     /// Returns the current histograms and gauges.
     pub fn metrics_snapshot(&self) -> MetricsSnapshot {
-        let Inner { progress, log, flusher, config, raft, .. } = &*self.inner;
-        let (queues, counters) = (&progress.queues, &progress.counters);
+        let Inner { shared, log, flusher, config, raft, .. } = &*self.inner;
+        let (queues, counters) = (&shared.queues, &shared.counters);
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let members = raft.metrics().borrow_watched().membership_config.membership().clone();
         let is_peer = |id| id != config.node_id && members.get_node(&id).is_some();
@@ -63,9 +63,9 @@ impl RaftNode {
             apply: counters.apply.read(),
             slow_applies: get(&counters.slow_applies),
             batch_commands: counters.batch_commands.read(),
-            proposals_pending: queues.queued_proposals() + progress.proposals_in_flight(),
+            proposals_pending: queues.queued_proposals() + shared.proposals_in_flight(),
             flush_pending_bytes: flusher.pending_bytes(),
-            flush_lag_entries: (progress.applied_index().map_or(0, |index| index + 1))
+            flush_lag_entries: (shared.applied_index().map_or(0, |index| index + 1))
                 .saturating_sub(log.durable_next()),
             sole_voter_reads: queues
                 .submitters()
@@ -74,7 +74,7 @@ impl RaftNode {
                 .sum(),
             slow_reads: get(&counters.slow_reads),
             failed_reads: get(&counters.failed_reads),
-            installing_snapshot: progress.is_installing(),
+            installing_snapshot: shared.is_installing(),
             peers: counters.peers.read(is_peer),
         }
     }

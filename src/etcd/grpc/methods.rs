@@ -40,8 +40,8 @@ pub(super) enum Handler {
 pub(crate) struct Method {
     /// gRPC path.
     pub(crate) path: &'static str,
-    /// Paths of the JSON gateway. Source: the HTTP annotations of etcd 3.6's `rpc.proto`, `v3lock.proto` and
-    /// `v3election.proto`.
+    /// Paths of the JSON gateway. Source: the HTTP annotations of etcd 3.6's `rpc.proto`,
+    /// `v3lock.proto` and `v3election.proto`.
     pub(crate) gateway: &'static [&'static str],
     pub(super) kind: MethodKind,
     pub(super) handler: Handler,

@@ -16,7 +16,7 @@ use crate::{
     Error, Revision,
     engine::{Engine, WriteBatch},
     etcd::Backup,
-    history::{ALL_DEAD, Block, BlockBuilder, ChangeRef, DeadSet, History},
+    history::{ALL_DEAD, Block, BlockBuilder, ChangeRef, DeletionVector, History},
     keys::{self, rev_key},
     mvcc::compact::{PruneStep, is_sparse},
     snapshot::{Export, Header},
@@ -33,9 +33,9 @@ const REMOVE_BLOCKS_MAX: usize = 64;
 /// Engine cleanup that is pending after compaction.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
-    /// A pruning pass has finished and its dead sets have yet to be written.
+    /// A pruning pass has finished and its deletion vectors have yet to be written.
     pass_is_done: bool,
-    /// Blocks without live changes whose dead sets are already stored.
+    /// Blocks without live changes whose deletion vectors are already stored.
     empty: BTreeSet<Rev>,
     /// Blocks worth rewriting.
     sparse: BTreeSet<Rev>,
@@ -45,11 +45,11 @@ pub(super) struct Maintenance {
     format_is_stored: bool,
 }
 
-/// A block to rewrite, with its dead set as of the start of the flush.
+/// A block to rewrite, with its deletion vector as of the start of the flush.
 #[derive(Debug)]
 struct MergeSource {
     first: Rev,
-    dead: DeadSet,
+    dead: DeletionVector,
     /// Whether this block directly follows the previous source.
     joins_previous: bool,
 }
@@ -85,7 +85,7 @@ impl Flush {
         let merged = self.merge(engine)?;
         for source in &self.sources {
             batch.delete(rev_key(keys::HISTORY, source.first));
-            batch.delete(rev_key(keys::DEAD, source.first));
+            batch.delete(rev_key(keys::DELETION_VECTOR, source.first));
         }
         for block in &merged {
             batch.put(rev_key(keys::HISTORY, block.first()), block.bytes().clone());
@@ -136,7 +136,7 @@ impl StateMachine {
         self.v2.take_dirty(|key, row| drop(rows.insert(key, row)));
         let stored_below = self.store.history.unflushed_from();
         let removed = self.take_empty(&mut rows);
-        self.write_dead_sets(&mut rows);
+        self.write_deletion_vectors(&mut rows);
         let sources = self.take_sparse(stored_below);
         let blocks = self.store.history.begin_flush();
         let is_idle = blocks.is_empty() && rows.is_empty() && sources.is_empty();
@@ -156,10 +156,10 @@ impl StateMachine {
         Some(Flush { index, blocks, rows, sources, removed, merged: Mutex::default() })
     }
 
-    /// Adds the dead sets of a finished pruning pass to `rows`. They must all go in one batch, or
-    /// dropping a tombstone could resurrect older versions of its key. Blocks are removed or
-    /// rewritten only afterward, a few per flush.
-    fn write_dead_sets(&mut self, rows: &mut Rows) {
+    /// Adds the deletion vectors of a finished pruning pass to `rows`. They must all go in one
+    /// batch, or dropping a tombstone could resurrect older versions of its key. Blocks are removed
+    /// or rewritten only afterward, a few per flush.
+    fn write_deletion_vectors(&mut self, rows: &mut Rows) {
         if !std::mem::take(&mut self.maintenance.pass_is_done) {
             return;
         }
@@ -172,13 +172,13 @@ impl StateMachine {
             }
             let is_empty = info.dead.len() >= info.count as usize;
             let row = if is_empty { ALL_DEAD.to_vec() } else { info.dead.encode() };
-            rows.insert(rev_key(keys::DEAD, first), Some(row));
+            rows.insert(rev_key(keys::DELETION_VECTOR, first), Some(row));
             self.queue_cleanup(first);
         }
     }
 
-    /// Queues a block for removal if it is empty, or for rewriting if it is sparse. Its dead set
-    /// must be stored.
+    /// Queues a block for removal if it is empty, or for rewriting if it is sparse. Its deletion
+    /// vector must be stored.
     pub(super) fn queue_cleanup(&mut self, first: Rev) {
         let Some(info) = self.store.history.blocks.get(&first) else { return };
         if info.dead.len() >= info.count as usize {
@@ -195,7 +195,7 @@ impl StateMachine {
         while removed.len() < limit {
             let Some(first) = self.maintenance.empty.pop_first() else { break };
             rows.insert(rev_key(keys::HISTORY, first), None);
-            rows.insert(rev_key(keys::DEAD, first), None);
+            rows.insert(rev_key(keys::DELETION_VECTOR, first), None);
             removed.push(first);
         }
         removed
@@ -208,8 +208,8 @@ impl StateMachine {
         }
         let history = &self.store.history;
         let blocks = &history.blocks;
-        // Skip blocks whose dead sets are not stored yet: a tombstone must not be removed before
-        // the versions it shadows.
+        // Skip blocks whose deletion vectors are not stored yet: a tombstone must not be removed
+        // before the versions it shadows.
         let ready = self.maintenance.sparse.range(..stored_below);
         let ready = ready.filter(|first| !history.is_dirty(**first)).take(REWRITE_BLOCKS_MAX);
         for first in ready.copied().collect::<Vec<_>>() {
@@ -239,7 +239,7 @@ impl StateMachine {
             }
         }
         for block in flush.merged.into_inner().unwrap_or_else(PoisonError::into_inner) {
-            history.register(&block, DeadSet::default());
+            history.register(&block, DeletionVector::default());
         }
         for rev in newly_dead {
             history.mark_dead(rev);

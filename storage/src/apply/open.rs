@@ -16,7 +16,7 @@ use crate::{
     Error, Revision,
     auth::{Auth, LoginFeed},
     engine::Engine,
-    history::{Block, DeadSet, History, next_rev},
+    history::{Block, DeletionVector, History, next_rev},
     keys::{self, corrupt},
     lease::LeaseFeed,
     mvcc::{FIRST_REVISION, Store, compact::PruneState, entry::Version},
@@ -155,7 +155,7 @@ fn check_format(engine: &dyn Engine) -> Result<(), Error> {
 
 fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Result<(), Error> {
     let mut dead = BTreeMap::new();
-    for_each_row(engine, keys::DEAD, |key, row| {
+    for_each_row(engine, keys::DELETION_VECTOR, |key, row| {
         dead.insert(keys::decode_rev_key(key)?, row.to_vec());
         Ok(())
     })?;
@@ -164,8 +164,8 @@ fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Res
         let blocks = History::load_page(engine, from, BLOCKS_PER_SCAN)?;
         for block in &blocks {
             let dead = match dead.remove(&block.first()) {
-                Some(row) => DeadSet::decode(&row, block)?,
-                None => DeadSet::default(),
+                Some(row) => DeletionVector::decode(&row, block)?,
+                None => DeletionVector::default(),
             };
             load_block(store, block, &dead, cache_bytes)?;
             store.history.register(block, dead);
@@ -174,7 +174,7 @@ fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Res
         from = next_rev(last.last());
     }
     if let Some(first) = dead.keys().next() {
-        let subject = format!("dead set {}.{}", first.main, first.sub);
+        let subject = format!("deletion vector {}.{}", first.main, first.sub);
         return Err(corrupt(subject, "history block not found"));
     }
     Ok(())
@@ -183,7 +183,7 @@ fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Res
 fn load_block(
     store: &mut Store,
     block: &Block,
-    dead: &DeadSet,
+    dead: &DeletionVector,
     cache_bytes: u64,
 ) -> Result<(), Error> {
     let mut last = Rev::default();

@@ -18,7 +18,7 @@ use crate::{
         bucket,
         wire::{put_change, put_rev_key},
     },
-    history::{ChangeRef, DeadSet, next_rev},
+    history::{ChangeRef, DeletionVector, next_rev},
     types::Rev,
 };
 
@@ -96,8 +96,8 @@ impl Store {
         }
     }
 
-    /// Returns the target revision of the next pass. A pass writes its dead sets in one batch, so a
-    /// long history is split into several passes.
+    /// Returns the target revision of the next pass. A pass writes its deletion vectors in one
+    /// batch, so a long history is split into several passes.
     fn next_pass_revision(&self, pruned_revision: Revision) -> Revision {
         let mut changes = 0;
         let unpruned = Rev { main: pruned_revision, sub: u32::MAX }..Rev {
@@ -214,6 +214,6 @@ fn is_live_at(entry: &KeyEntry, revision: Revision) -> bool {
 }
 
 /// Returns true if at least three quarters of a block are dead, which makes it worth rewriting.
-pub(crate) fn is_sparse(count: u32, dead: &DeadSet) -> bool {
+pub(crate) fn is_sparse(count: u32, dead: &DeletionVector) -> bool {
     dead.len() * 4 >= count as usize * 3
 }

@@ -39,7 +39,8 @@ const SCHEDULER_NAME: &str = "default-scheduler";
 const BIND_BATCH_MAX: usize = 512;
 /// Maximum number of pods marked unschedulable per reconcile.
 const FAILURE_REPORTS_MAX: usize = 128;
-/// JSON size above which a pod is scheduled in small batches, because each write holds a parsed copy.
+/// JSON size above which a pod is scheduled in small batches, because each write holds a parsed
+/// copy.
 const LARGE_POD_BYTES: usize = 32 << 10;
 /// Number of large pods bound or preempted that ends a pass. Also limits their failure reports.
 const LARGE_POD_BATCH: usize = 8;

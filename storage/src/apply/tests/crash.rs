@@ -288,7 +288,10 @@ fn merging_leaves_few_blocks_and_no_stale_rows() {
     assert_eq!(machine.get(&all()).count, 401);
     let rows = engine.scan((std::ops::Bound::Unbounded, std::ops::Bound::Unbounded), 999).unwrap();
     assert!(rows.len() < 15, "{} rows", rows.len());
-    assert!(rows.iter().all(|(key, _)| key[0] != crate::keys::DEAD), "all dead sets are removed");
+    assert!(
+        rows.iter().all(|(key, _)| key[0] != crate::keys::DELETION_VECTOR),
+        "all deletion vectors are removed"
+    );
     assert_eq!(
         machine.store.history.blocks.len(),
         rows.len() - 3,

@@ -1,10 +1,9 @@
 //! Encoding of a write batch as a log entry.
 //!
 //! ```text
-//! format u8 | generation | count | count times: key length | key | 0, or value length + 1 and crc32c u32 | values
-//! ```
-//! Numbers without a type are varints. Values are concatenated at the end so that each can be read
-//! and verified individually.
+//! format u8 | generation | count | count times: key length | key | 0, or value length + 1 and
+//! crc32c u32 | values ``` Numbers without a type are varints. Values are concatenated at the end
+//! so that each can be read and verified individually.
 
 use bytes::Bytes;
 

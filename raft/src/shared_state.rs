@@ -48,7 +48,7 @@ struct PendingReads {
 }
 
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct SharedState {
     pub(crate) node_id: NodeId,
     /// Distinguishes restarts of this member.
     pub(crate) incarnation: u64,
@@ -71,7 +71,7 @@ pub(crate) struct Progress {
     joining: watch::Sender<bool>,
 }
 
-impl Progress {
+impl SharedState {
     pub(crate) fn new(node_id: NodeId, incarnation: u64, queues: Arc<Queues>) -> Self {
         Self {
             node_id,
@@ -339,52 +339,52 @@ mod tests {
 
     #[test]
     fn leader_change_shortens_deadline_of_sent_batches() {
-        let progress = Progress::new(1, 7, Arc::new(Queues::new(1 << 20)));
+        let shared = SharedState::new(1, 7, Arc::new(Queues::new(1 << 20)));
         let second = std::time::Duration::from_secs(1);
         let now = Instant::now();
         let register = |sequence| {
             let (sender, caller) = oneshot::channel();
-            progress.register_batch(sequence, vec![Dest::Remote(sender)], now + 7 * second);
+            shared.register_batch(sequence, vec![Dest::Remote(sender)], now + 7 * second);
             caller
         };
         let callers: Vec<_> = (1..=4).map(register).collect();
-        progress.set_leader_index(2, 9);
-        progress.on_leader_change(now + second, |sequence| sequence == 3);
+        shared.set_leader_index(2, 9);
+        shared.on_leader_change(now + second, |sequence| sequence == 3);
         // Batch 4 was rejected, so it was definitely not appended.
-        assert!(progress.reset_deadline(4, now + 7 * second));
-        progress.expire(now + 2 * second);
-        assert_eq!(progress.pending_batches(), 3, "applied, unsent and retried batches remain");
-        assert!(!progress.reset_deadline(1, now + 7 * second), "batch has already failed");
-        progress.on_leader_change(now + 9 * second, |_| false);
-        progress.expire(now + 7 * second);
-        assert_eq!(progress.pending_batches(), 0, "deadlines are never extended");
+        assert!(shared.reset_deadline(4, now + 7 * second));
+        shared.expire(now + 2 * second);
+        assert_eq!(shared.pending_batches(), 3, "applied, unsent and retried batches remain");
+        assert!(!shared.reset_deadline(1, now + 7 * second), "batch has already failed");
+        shared.on_leader_change(now + 9 * second, |_| false);
+        shared.expire(now + 7 * second);
+        assert_eq!(shared.pending_batches(), 0, "deadlines are never extended");
         drop(callers);
     }
 
     #[test]
     fn only_batches_covered_by_snapshot_fail() {
-        let progress = Progress::new(1, 7, Arc::new(Queues::new(1 << 20)));
+        let shared = SharedState::new(1, 7, Arc::new(Queues::new(1 << 20)));
         let deadline = Instant::now() + std::time::Duration::from_secs(60);
         let register = |sequence| {
             let (sender, caller) = oneshot::channel();
-            progress.register_batch(sequence, vec![Dest::Remote(sender)], deadline);
+            shared.register_batch(sequence, vec![Dest::Remote(sender)], deadline);
             caller
         };
         let (mut before, mut within, mut after) = (register(1), register(2), register(3));
-        progress.set_applied(9, &mut Delivery::default());
+        shared.set_applied(9, &mut Delivery::default());
         // Each batch's index is either unknown or not yet applied.
-        progress.set_leader_index(2, 10);
-        progress.set_leader_index(3, 21);
-        progress.fail_skipped_batches();
-        assert_eq!(progress.pending_batches(), 3);
+        shared.set_leader_index(2, 10);
+        shared.set_leader_index(3, 21);
+        shared.fail_skipped_batches();
+        assert_eq!(shared.pending_batches(), 3);
         // Install a snapshot at index 20.
-        progress.set_applied(20, &mut Delivery::default());
-        progress.fail_skipped_batches();
-        assert_eq!(progress.pending_batches(), 2);
+        shared.set_applied(20, &mut Delivery::default());
+        shared.fail_skipped_batches();
+        assert_eq!(shared.pending_batches(), 2);
         assert!(within.try_recv() != Err(oneshot::error::TryRecvError::Empty));
         // The leader's response arrives after the snapshot.
-        progress.set_leader_index(1, 12);
-        assert_eq!(progress.pending_batches(), 1);
+        shared.set_leader_index(1, 12);
+        assert_eq!(shared.pending_batches(), 1);
         assert!(before.try_recv() != Err(oneshot::error::TryRecvError::Empty));
         assert!(after.try_recv() == Err(oneshot::error::TryRecvError::Empty));
     }

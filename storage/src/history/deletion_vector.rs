@@ -1,4 +1,4 @@
-//! Dead sets: the changes that compaction has dropped but that are still stored in a block.
+//! Deletion vectors: the changes that compaction has dropped but that are still stored in a block.
 
 use super::Block;
 use crate::{
@@ -14,11 +14,11 @@ const ENTRY_BYTES: usize = 12;
 
 /// A sorted set of revisions, using 12 bytes per revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DeadSet {
+pub(crate) struct DeletionVector {
     revs: Vec<PackedRev>,
 }
 
-impl DeadSet {
+impl DeletionVector {
     pub(crate) fn len(&self) -> usize {
         self.revs.len()
     }
@@ -51,7 +51,7 @@ impl DeadSet {
         out
     }
 
-    /// Decodes the stored dead set of `block`.
+    /// Decodes the stored deletion vector of `block`.
     pub(crate) fn decode(bytes: &[u8], block: &Block) -> Result<Self, Error> {
         if bytes == ALL_DEAD {
             let revs = (0..block.len()).filter_map(|i| block.rev(i));
@@ -59,7 +59,7 @@ impl DeadSet {
         }
         let (entries, rest) = bytes.as_chunks::<ENTRY_BYTES>();
         if !rest.is_empty() {
-            return Err(corrupt("dead set", "invalid length"));
+            return Err(corrupt("deletion vector", "invalid length"));
         }
         let mut set = Self::default();
         for entry in entries {
