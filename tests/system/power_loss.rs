@@ -218,7 +218,7 @@ macro_rules! power_loss_tests {
     ($($name:ident: $kind:literal, $size:literal;)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $name() -> Result<()> {
-            survives($kind, $size).await
+            run_power_loss_test($kind, $size).await
         }
     )*};
 }
