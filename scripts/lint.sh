@@ -7,5 +7,7 @@ warnings=(-D warnings)
 step() { echo; echo "lint: $*"; "$@"; }
 
 step cargo fmt --all --check
-step cargo clippy --locked --workspace --lib --bins --examples --tests --test '*' --bench '*' -- "${warnings[@]}"
+step cargo clippy --locked --workspace --all-targets -- "${warnings[@]}"
+# --all-targets omits the test tiers that have `test = false`.
+step cargo clippy --locked --workspace --test '*' --bench '*' -- "${warnings[@]}"
 RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --no-deps --quiet
