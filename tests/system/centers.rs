@@ -493,3 +493,34 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     wait_for_preferred_leader(&cluster)?;
     cluster.stop()
 }
+
+/// A power cut is silent, lasts until `restore`, and leaves nothing of the old network state.
+#[test]
+fn failed_site_stays_down_until_restored() -> Result<()> {
+    let _serial = SERIAL.lock();
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let mut cluster = CenterCluster::start(dir.path(), example())?;
+    let ip = |args: &str| -> Result<String> {
+        let output = Command::new("ip").args(args.split(' ')).output()?;
+        ensure!(output.status.success(), "ip {args}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    ip("-n tripod-city-r1 route add blackhole 192.0.2.0/24")?;
+    cluster.run_ok("center fail beijing")?;
+    let remote = "10.81.3.1:2379".parse()?;
+    let error = std::net::TcpStream::connect_timeout(&remote, Duration::from_millis(500)).err();
+    ensure!(error.is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut));
+    eventually_blocking("a write", TIMEOUT, || cluster.run_ok("ctl put while down"))?;
+    ensure!(ip("netns pids tripod-city-r1")?.is_empty(), "the member survived");
+    cluster.run_ok("center restore")?;
+    eventually_blocking("the remote site catches up", TIMEOUT, || {
+        let get = "ctl get while --consistency=s --endpoints https://10.81.3.1:2379";
+        ensure!(cluster.run_ok(get)?.contains("down"), "not replicated");
+        Ok(())
+    })?;
+    ensure!(!ip("-n tripod-city-r1 route")?.contains("blackhole"), "the machine did not reboot");
+    cluster.stop()
+}

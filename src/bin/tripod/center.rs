@@ -5,6 +5,7 @@
 
 mod control;
 mod drill;
+mod faults;
 mod local_cluster;
 mod render;
 mod status;
@@ -71,6 +72,25 @@ pub(crate) enum CenterCommand {
     },
     /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),
+    /// Fail a site, center or member of a cluster started by 'up', until 'restore'
+    Fail {
+        /// Name of a site, center or member; write site/NAME or center/NAME if it is ambiguous
+        target: String,
+        /// Fault to inject
+        #[arg(long, value_enum, default_value = "kill")]
+        fault: control::FaultKind,
+        /// Directory created by 'up'
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
+        dir: PathBuf,
+    },
+    /// Bring back the machines that 'fail' took down
+    Restore {
+        /// Name of a site, center or member [default: all machines]
+        target: Option<String>,
+        /// Directory created by 'up'
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
+        dir: PathBuf,
+    },
     /// Print the JSON schema of the manifest
     Schema,
 }
@@ -89,6 +109,12 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         CenterCommand::Drill(args) => {
             runtime().and_then(|runtime| runtime.block_on(drill::run(&args)))
         }
+        CenterCommand::Fail { target, fault, dir } => {
+            send_to_up(&dir, &control::Request::Fail { target, fault })
+        }
+        CenterCommand::Restore { target, dir } => {
+            send_to_up(&dir, &control::Request::Restore { target })
+        }
         CenterCommand::Schema => {
             output::print_line(&Manifest::schema());
             Ok(())
@@ -101,6 +127,11 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
             ExitCode::from(EXIT_FAILURE)
         }
     }
+}
+
+fn send_to_up(dir: &Path, request: &control::Request) -> anyhow::Result<()> {
+    output::print_line(&runtime()?.block_on(control::send(dir, request))?);
+    Ok(())
 }
 
 /// Returns the parsed manifest and its source text.

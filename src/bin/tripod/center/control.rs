@@ -1,7 +1,7 @@
-//! The control socket over which `tripod center drill` requests temporary faults from `tripod
-//! center up`.
+//! The control socket over which `tripod center drill`, `fail` and `restore` ask `tripod center up`
+//! to inject and clear faults.
 //!
-//! `up` owns the timer, so the center is restored even if the drill process dies.
+//! `up` owns a drill's timer, so the center is restored even if the drill process dies.
 
 use std::{
     io,
@@ -23,22 +23,22 @@ const LINE_BYTES_MAX: u64 = 4_096;
 /// Timeout for serving a request. It is short because members are not supervised in the meantime.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the client waits for a response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The fault to inject into a center.
+/// The fault to inject into a set of machines.
 // The former names remain as CLI aliases and in JSON, so that existing scripts keep working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum FaultKind {
-    /// Partition the center from all others; its members keep running
+pub(crate) enum FaultKind {
+    /// Partition the machines from all others; their members and containers keep running
     #[value(alias = "cut")]
     #[serde(rename = "cut")]
     Partition,
-    /// Pause the center's members (SIGSTOP), leaving their connections open
+    /// Pause the members, nodes and containers (SIGSTOP), leaving their connections open
     #[value(alias = "freeze")]
     #[serde(rename = "freeze")]
     Pause,
-    /// Kill the center's members (SIGKILL)
+    /// Cut the power: kill the members, nodes and containers, and drop their packets in flight
     Kill,
     /// Only transfer leadership out of the center, as before maintenance; also works on real
     /// deployments
@@ -47,17 +47,19 @@ pub(super) enum FaultKind {
     MoveLeader,
 }
 
-/// A request to inject a fault into a center.
+/// A request to `up`. A target is the name of a site, a center or a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Request {
-    pub(super) center: String,
-    #[serde(rename = "how")]
-    pub(super) fault: FaultKind,
-    pub(super) seconds: u64,
+pub(super) enum Request {
+    /// Injects a fault that ends by itself.
+    Drill { center: String, fault: FaultKind, seconds: u64 },
+    /// Injects a fault that lasts until it is restored.
+    Fail { target: String, fault: FaultKind },
+    /// Clears the faults of a target, or all faults.
+    Restore { target: Option<String> },
 }
 
-/// Success, or the reason the request was rejected.
-type Response = Result<(), String>;
+/// A description of the change, or the reason the request was rejected.
+pub(super) type Response = Result<String, String>;
 
 /// The listening socket. Its file is removed on drop.
 pub(super) struct ControlSocket {
@@ -108,11 +110,12 @@ impl ControlSocket {
     }
 }
 
-/// Sends a request to the `up` process that manages `dir`.
+/// Sends a request to the `up` process that manages `dir`, and returns its description of the
+/// change.
 ///
 /// # Errors
 /// Fails if `up` is not running or rejects the request.
-pub(super) async fn send(dir: &Path, request: &Request) -> anyhow::Result<()> {
+pub(super) async fn send(dir: &Path, request: &Request) -> anyhow::Result<String> {
     let exchange = async {
         let stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.with_context(|| {
             format!("'tripod center up' is not running in {}; start it first", dir.display())
@@ -126,7 +129,7 @@ pub(super) async fn send(dir: &Path, request: &Request) -> anyhow::Result<()> {
         .await
         .context("timed out waiting for 'tripod center up'")??
     {
-        Ok(()) => Ok(()),
+        Ok(change) => Ok(change),
         Err(reason) => bail!(reason),
     }
 }

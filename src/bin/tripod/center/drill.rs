@@ -161,8 +161,11 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
             *leader.borrow_mut() = status::find_leader(&manifest, &args.dir).await?;
             return Ok(());
         }
-        let request =
-            Request { center: args.center.clone(), fault: args.fault, seconds: args.seconds };
+        let request = Request::Drill {
+            center: args.center.clone(),
+            fault: args.fault,
+            seconds: args.seconds,
+        };
         control::send(&args.dir, &request).await?;
         if !args.json {
             output::print_line(&format!(

@@ -21,12 +21,13 @@ use tripod::{
     bench::output,
     centers::planning::{
         deploy,
-        manifest::{CLIENT_DIR, Manifest},
+        manifest::{CLIENT_DIR, Center, Manifest, Member},
     },
 };
 
 use super::{
-    control::{ControlSocket, FaultKind, Request},
+    control::{ControlSocket, Request, Response},
+    faults::{Faults, MachineState},
     render, status,
     wan::{self, Wan},
 };
@@ -44,25 +45,17 @@ const SLOW_START_THRESHOLD: Duration = Duration::from_secs(30);
 const LOCK_FILE: &str = "/run/tripod-center-up.lock";
 /// Name of the log file in each member's directory.
 const LOG_FILE: &str = "log";
-/// Maximum duration of an injected fault.
-const FAULT_SECONDS_MAX: u64 = 3_600;
 
 /// One member and its process.
 struct Machine {
     name: String,
-    center: usize,
     dir: PathBuf,
     namespace: String,
     child: Option<Child>,
     /// Earliest time at which the process is restarted.
     restart_at: Instant,
-}
-
-/// An injected fault and its expiry time.
-struct ActiveFault {
-    center: usize,
-    kind: FaultKind,
-    until: Instant,
+    /// The effect of the faults that has been applied.
+    state: MachineState,
 }
 
 /// Runs the cluster until a stop signal arrives.
@@ -92,7 +85,7 @@ pub(super) async fn run(file: &Path, dir: &Path) -> anyhow::Result<()> {
                 result?;
                 is_ready = true;
             }
-            accepted = control.accept() => ControlSocket::serve(accepted, |request| cluster.inject_fault(&request)).await,
+            accepted = control.accept() => ControlSocket::serve(accepted, |request| cluster.handle(&request)).await,
             () = sleep(POLL_INTERVAL) => {}
         }
     }
@@ -154,97 +147,71 @@ struct LocalCluster {
     /// restart.
     binary: PathBuf,
     wan: Wan,
-    centers: Vec<String>,
     machines: Vec<Machine>,
-    faults: Vec<ActiveFault>,
+    faults: Faults,
 }
 
 impl LocalCluster {
     fn new(manifest: &Manifest, dir: &Path, wan: Wan) -> anyhow::Result<Self> {
-        let centers: Vec<String> = manifest.centers().map(|center| center.name.clone()).collect();
-        let machine = |(center, member): (
-            &tripod::centers::planning::manifest::Center,
-            &tripod::centers::planning::manifest::Member,
-        )| Machine {
+        let machine = |(_, member): (&Center, &Member)| Machine {
             name: member.name.clone(),
-            center: centers.iter().position(|name| *name == center.name).unwrap_or_default(),
             dir: dir.join(&member.name),
             namespace: wan::namespace(&manifest.cluster.value, &member.name),
             child: None,
             restart_at: Instant::now(),
+            state: MachineState::default(),
         };
         let machines = manifest.members().map(machine).collect();
         let binary = std::env::current_exe().context("failed to locate the current executable")?;
-        Ok(Self { binary, wan, centers, machines, faults: Vec::new() })
+        Ok(Self { binary, wan, machines, faults: Faults::new(manifest) })
     }
 
-    /// Clears expired faults and starts members that are not running.
+    /// Clears expired faults, boots restored machines and starts members that are not running.
     fn supervise(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
-        let expired: Vec<ActiveFault> =
-            self.faults.extract_if(.., |fault| fault.until <= now).collect();
-        for ActiveFault { center, kind, .. } in expired {
-            match kind {
-                FaultKind::Partition => self.wan.set_partitioned(center, false),
-                FaultKind::Pause => self.signal(center, Signal::CONT),
-                FaultKind::Kill | FaultKind::MoveLeader => {}
-            }
-            output::print_line(&format!("center {} restored", self.centers[center]));
+        for change in self.faults.expire(now.into_std()) {
+            output::print_line(&change);
         }
-        for machine in &mut self.machines {
-            if let Some(child) = &mut machine.child {
-                let Some(status) = child.try_wait()? else { continue };
-                machine.child = None;
-                machine.restart_at = machine.restart_at.max(now + RESTART_DELAY);
-                machine.report_exit(status);
-            } else if machine.restart_at <= now {
-                machine.child = Some(machine.start(&self.binary)?);
+        self.apply_faults();
+        for (index, machine) in self.machines.iter_mut().enumerate() {
+            machine.reap(now)?;
+            if machine.state.is_off && !self.faults.state(index).is_off && machine.is_stopped() {
+                self.wan.power_on(index)?;
+                (machine.state.is_off, machine.restart_at) = (false, now);
+            }
+            if !machine.state.is_off && !machine.state.is_paused {
+                machine.start_missing(&self.binary, now)?;
             }
         }
         Ok(())
     }
 
-    fn inject_fault(&mut self, request: &Request) -> Result<(), String> {
-        let Request { center: name, fault: kind, seconds } = request;
-        let Some(center) = self.centers.iter().position(|center| center == name) else {
-            return Err(format!(
-                "unknown center {name}; expected one of: {}",
-                self.centers.join(", ")
-            ));
-        };
-        if let Some(fault) = self.faults.first() {
-            let name = &self.centers[fault.center];
-            return Err(format!(
-                "center {name} already has an active fault; wait until it is restored"
-            ));
-        }
-        if !(1..=FAULT_SECONDS_MAX).contains(seconds) {
-            return Err(format!(
-                "fault duration must be between 1 and {FAULT_SECONDS_MAX} seconds"
-            ));
-        }
-        let until = Instant::now() + Duration::from_secs(*seconds);
-        match kind {
-            FaultKind::Partition => self.wan.set_partitioned(center, true),
-            FaultKind::Pause => self.signal(center, Signal::STOP),
-            FaultKind::Kill => {
-                for machine in self.machines.iter_mut().filter(|machine| machine.center == center) {
-                    machine.restart_at = until;
-                }
-                self.signal(center, Signal::KILL);
-            }
-            FaultKind::MoveLeader => {
-                return Err("leadership transfer is not an injectable fault".to_owned());
-            }
-        }
-        self.faults.push(ActiveFault { center, kind: *kind, until });
-        output::print_line(&format!("center {name} is unavailable for {seconds} s"));
-        Ok(())
+    fn handle(&mut self, request: &Request) -> Response {
+        let change = self.faults.handle(request, Instant::now().into_std())?;
+        self.apply_faults();
+        output::print_line(&change);
+        Ok(change)
     }
 
-    fn signal(&self, center: usize, signal: Signal) {
-        for machine in self.machines.iter().filter(|machine| machine.center == center) {
-            machine.signal(signal);
+    /// Applies the faults to the network and the processes. Machines boot in [`Self::supervise`],
+    /// once their old processes have exited.
+    fn apply_faults(&mut self) {
+        // Disconnect all machines first, so that none of them sees another one's connections close.
+        for index in 0..self.machines.len() {
+            let state = self.faults.state(index);
+            self.wan.set_partition(index, state.partition);
+            if state.is_off {
+                self.wan.power_off(index);
+            }
+        }
+        for (index, machine) in self.machines.iter_mut().enumerate() {
+            let (old, new) = (machine.state, self.faults.state(index));
+            if new.is_off && !old.is_off {
+                machine.signal(Signal::KILL);
+            } else if new.is_paused != old.is_paused {
+                machine.signal(if new.is_paused { Signal::STOP } else { Signal::CONT });
+            }
+            machine.state = MachineState { is_off: old.is_off || new.is_off, ..new };
         }
     }
 
@@ -268,6 +235,29 @@ impl LocalCluster {
 }
 
 impl Machine {
+    /// Collects the processes that have exited.
+    fn reap(&mut self, now: Instant) -> anyhow::Result<()> {
+        if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
+            (self.child, self.restart_at) = (None, now + RESTART_DELAY);
+            if !self.state.is_off {
+                self.report_exit(status);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.child.is_none()
+    }
+
+    /// Starts the processes that are not running.
+    fn start_missing(&mut self, binary: &Path, now: Instant) -> anyhow::Result<()> {
+        if self.child.is_none() && self.restart_at <= now {
+            self.child = Some(self.start(binary)?);
+        }
+        Ok(())
+    }
+
     /// Runs the systemd unit's command in the member's namespace. The child is killed if this
     /// process dies.
     fn start(&self, binary: &Path) -> anyhow::Result<Child> {

@@ -1,20 +1,26 @@
-//! The simulated WAN of `tripod center up`, which delays each packet by the latency between
-//! centers.
+//! The simulated network of `tripod center up`: one subnet per center, joined by a router that
+//! delays each packet by the latency between centers.
 //!
-//! Each machine is a network namespace whose only external interface is a TUN device. This module
+//! Each machine is a network namespace whose only external interface is a TAP device. This module
 //! reads from all devices, holds each packet for half the round-trip time and forwards it. Members
-//! therefore run unmodified with the addresses and latencies in the manifest, and a center can be
-//! partitioned transparently. The host is attached as an extra port in the preferred center.
+//! therefore run unmodified with the addresses and latencies in the manifest, and any set of
+//! machines can be disconnected transparently. The host is attached as an extra port in the
+//! preferred center.
+//!
+//! Within a subnet, frames are switched by MAC address, so a machine can be the next hop for other
+//! addresses. The router forwards only between the machines' own addresses, like a WAN that has no
+//! routes to pods. Neighbor entries are static, so there is no ARP.
 //!
 //! Each distinct delay has its own queue and thread, so packets with the same delay stay in order.
 
 use std::{
     collections::BTreeMap,
-    net::Ipv4Addr,
-    process::Command,
+    io::Write as _,
+    net::{IpAddr, Ipv4Addr},
+    process::{Command, Stdio},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread,
@@ -23,63 +29,79 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use tripod::centers::planning::manifest::Manifest;
-use tun_rs::{DeviceBuilder, SyncDevice};
+use tun_rs::{DeviceBuilder, Layer, SyncDevice};
 
-/// Large, because each packet crosses between kernel and user space twice.
-const MTU: u16 = 65_000;
+/// MTU without nodes. Large, because each packet crosses between kernel and user space twice.
+const STORE_MTU: u16 = 65_000;
+/// MTU with nodes, so that pods see the MTU that they would on real machines.
+const ETHERNET_MTU: u16 = 1_500;
+const ETHERNET_HEADER_BYTES: usize = 14;
+const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
+/// The first two bytes of every MAC address. The other four are the IPv4 address.
+const MAC_PREFIX: [u8; 2] = [0x02, 0x00];
+/// Prefix length of a center's subnet, unless that would include a machine of another center.
+const SUBNET_BITS_MIN: u32 = 24;
 /// Capacity of each delay queue. Excess packets are dropped, as on a real link.
 const QUEUE_PACKETS_MAX: usize = 8_192;
 /// The host's address, from the unrouted range reserved for benchmarking.
-const HOST_ADDRESS: &str = "198.18.0.1";
+const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+/// The router's address in every subnet.
+const ROUTER_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 /// Name of the TUN device on the host.
 const HOST_DEVICE: &str = "tripod-wan";
-/// Name of the TUN device in each namespace.
+/// Name of the TAP device in each namespace.
 const DEVICE: &str = "wan";
+
+/// Where a port is attached.
+#[derive(Clone, Copy, Debug)]
+struct Location {
+    address: Ipv4Addr,
+    /// Index of the center in the manifest.
+    center: usize,
+}
+
+/// The addresses of all ports: the machines in manifest order, then the host.
+struct Topology {
+    locations: Vec<Location>,
+    by_address: BTreeMap<Ipv4Addr, usize>,
+}
 
 /// A device attached to the network.
 struct Port {
     device: SyncDevice,
-    /// Index of the center it belongs to.
-    center: usize,
+    /// Machines reach each other only if this value is equal.
+    partition: AtomicU64,
+    is_powered: AtomicBool,
 }
 
-/// A packet in flight.
+/// An Ethernet frame in flight.
 struct Packet {
     due: Instant,
+    from: usize,
     to: usize,
-    bytes: Vec<u8>,
+    frame: Vec<u8>,
 }
 
 /// State shared by the forwarding threads.
 struct Shared {
+    topology: Topology,
     ports: Vec<Port>,
-    by_address: BTreeMap<Ipv4Addr, usize>,
     /// One-way delay and queue, indexed by source and destination center.
-    links: Vec<Vec<(Duration, SyncSender<Packet>)>>,
-    /// Whether each center is partitioned from the others.
-    partitioned: Vec<AtomicBool>,
+    links: Links,
 }
 
-/// The simulated network.
+type Links = Vec<Vec<(Duration, SyncSender<Packet>)>>;
+
+/// The simulated network. Machines are identified by their position in the manifest.
 pub(super) struct Wan {
     shared: Arc<Shared>,
-    _namespaces: Namespaces,
+    namespaces: Namespaces,
 }
 
 /// The members' network namespaces. They are deleted on drop, which disconnects any process still
 /// in them.
 #[derive(Default)]
 struct Namespaces(Vec<String>);
-
-impl Namespaces {
-    fn add(&mut self, name: String) -> anyhow::Result<()> {
-        // Remove any stale namespace left by a killed process.
-        let _ = Command::new("ip").args(["netns", "delete", &name]).output();
-        ip(&format!("netns add {name}"))?;
-        self.0.push(name);
-        Ok(())
-    }
-}
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
@@ -101,154 +123,237 @@ impl Wan {
     /// # Errors
     /// Fails without root or TUN support, or if an address is on a directly connected network.
     pub(super) fn new(manifest: &Manifest) -> anyhow::Result<Self> {
-        let mut addresses = Vec::new();
-        for (index, center) in manifest.centers().enumerate() {
-            for member in &center.members {
-                let std::net::IpAddr::V4(address) = member.value.address else {
-                    bail!("member {}: 'up' supports only IPv4 addresses", member.value.name);
-                };
-                check_address_unused(address)?;
-                addresses.push((index, member.value.name.as_str(), address));
-            }
+        let topology = Topology::new(manifest)?;
+        let machines = &topology.locations[..topology.host()];
+        machines.iter().try_for_each(|machine| check_address_unused(machine.address))?;
+        let mtu = if manifest.kubernetes { ETHERNET_MTU } else { STORE_MTU };
+        let mut ports = Vec::new();
+        let mut host_setup =
+            format!("address add {HOST_ADDRESS}/32 dev {HOST_DEVICE}\nlink set {HOST_DEVICE} up\n");
+        for (index, Location { address, .. }) in machines.iter().enumerate() {
+            ports.push(Port::new(&detached_name(index), Layer::L2, mtu)?);
+            host_setup += &format!("route add {address}/32 dev {HOST_DEVICE} src {HOST_ADDRESS}\n");
         }
-        let (cluster, mut namespaces) = (&manifest.cluster.value, Namespaces::default());
-        let (mut ports, mut by_address) = (Vec::new(), BTreeMap::new());
-        for (center, member, address) in &addresses {
-            let namespace = namespace(cluster, member);
-            namespaces.add(namespace.clone())?;
-            let device = create_device(&format!("tripod-w{}", ports.len()))?;
-            let name = device.name()?;
-            ip(&format!("link set {name} netns {namespace} name {DEVICE}"))?;
-            for args in [
-                "link set lo up".to_owned(),
-                format!("address add {address}/32 dev {DEVICE}"),
-                format!("link set {DEVICE} up"),
-                format!("route add default dev {DEVICE}"),
-            ] {
-                ip(&format!("-n {namespace} {args}"))?;
-            }
-            by_address.insert(*address, ports.len());
-            ports.push(Port { device, center: *center });
-        }
-        let preferred =
-            manifest.preference().first().map(|name| (*name).to_owned()).unwrap_or_default();
-        let preferred = manifest.centers().position(|center| center.name == preferred).unwrap_or(0);
-        by_address.insert(HOST_ADDRESS.parse()?, ports.len());
-        let device = create_device(HOST_DEVICE)?;
-        ip(&format!("address add {HOST_ADDRESS}/32 dev {HOST_DEVICE}"))?;
-        ip(&format!("link set {HOST_DEVICE} up"))?;
-        for (_, _, address) in &addresses {
-            ip(&format!("route add {address}/32 dev {HOST_DEVICE} src {HOST_ADDRESS}"))?;
-        }
-        ports.push(Port { device, center: preferred });
-        let shared = Arc::new(Shared {
-            ports,
-            by_address,
-            partitioned: manifest.centers().map(|_| AtomicBool::new(false)).collect(),
-            links: Vec::new(),
-        });
-        Self::start(shared, manifest, namespaces)
-    }
-
-    fn start(
-        shared: Arc<Shared>,
-        manifest: &Manifest,
-        namespaces: Namespaces,
-    ) -> anyhow::Result<Self> {
-        let mut shared = Arc::into_inner(shared).context("network state is already shared")?;
-        let mut queues: Vec<(Duration, SyncSender<Packet>)> = Vec::new();
-        let mut receivers: Vec<Receiver<Packet>> = Vec::new();
-        for a in manifest.centers() {
-            let mut links = Vec::new();
-            for b in manifest.centers() {
-                let one_way = Duration::from_secs_f64(manifest.round_trip_ms(a, b) / 2_000.0);
-                let existing = queues.iter().find(|(delay, _)| *delay == one_way).cloned();
-                links.push(existing.unwrap_or_else(|| {
-                    let (queue, receiver) = sync_channel(QUEUE_PACKETS_MAX);
-                    receivers.push(receiver);
-                    queues.push((one_way, queue.clone()));
-                    (one_way, queue)
-                }));
-            }
-            shared.links.push(links);
-        }
-        let shared = Arc::new(shared);
-        for receiver in receivers {
-            let shared = Arc::clone(&shared);
+        ports.push(Port::new(HOST_DEVICE, Layer::L3, mtu)?);
+        ip(&[], &host_setup)?;
+        let (links, queues) = create_links(manifest);
+        let names =
+            manifest.members().map(|(_, member)| namespace(&manifest.cluster.value, &member.name));
+        let shared = Arc::new(Shared { topology, ports, links });
+        let wan = Self { shared, namespaces: Namespaces(names.collect()) };
+        (0..wan.namespaces.0.len()).try_for_each(|machine| wan.create_namespace(machine))?;
+        for queue in queues {
+            let shared = Arc::clone(&wan.shared);
             thread::Builder::new()
                 .name("tripod-link".into())
-                .spawn(move || shared.deliver(&receiver))?;
+                .spawn(move || shared.deliver(&queue))?;
         }
-        for index in 0..shared.ports.len() {
-            let shared = Arc::clone(&shared);
+        for port in 0..wan.shared.ports.len() {
+            let shared = Arc::clone(&wan.shared);
             thread::Builder::new()
                 .name("tripod-port".into())
-                .spawn(move || shared.receive(index))?;
+                .spawn(move || shared.receive(port))?;
         }
-        Ok(Self { shared, _namespaces: namespaces })
+        Ok(wan)
     }
 
-    /// Partitions a center from all others, or heals the partition.
-    pub(super) fn set_partitioned(&self, center: usize, is_partitioned: bool) {
-        self.shared.partitioned[center].store(is_partitioned, Ordering::Relaxed);
+    /// Moves a machine to a partition. It then reaches only the machines of the same partition, and
+    /// the host. All machines start in partition 0.
+    pub(super) fn set_partition(&self, machine: usize, partition: u64) {
+        self.shared.ports[machine].partition.store(partition, Ordering::Relaxed);
+    }
+
+    /// Drops all packets from and to a machine, including those in flight.
+    pub(super) fn power_off(&self, machine: usize) {
+        self.shared.ports[machine].is_powered.store(false, Ordering::Relaxed);
+    }
+
+    /// Reconnects a machine in a new namespace. The old one would retransmit what its sockets had
+    /// buffered, and would keep its routes and firewall rules.
+    ///
+    /// # Errors
+    /// Fails if the namespace cannot be replaced.
+    pub(super) fn power_on(&self, machine: usize) -> anyhow::Result<()> {
+        let (host, name) = (std::process::id(), detached_name(machine));
+        let detach =
+            format!("link set {DEVICE} down\nlink set {DEVICE} netns {host} name {name}\n");
+        ip(&["-netns", &self.namespaces.0[machine]], &detach)?;
+        self.create_namespace(machine)?;
+        self.shared.ports[machine].is_powered.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Creates a machine's namespace and moves its device there.
+    fn create_namespace(&self, machine: usize) -> anyhow::Result<()> {
+        let (namespace, device) = (&self.namespaces.0[machine], detached_name(machine));
+        // The name is in use after a power cut, or if an earlier process was killed.
+        let _ = Command::new("ip").args(["netns", "delete", namespace]).output();
+        ip(&[], &format!("netns add {namespace}\n"))?;
+        ip(
+            &[],
+            &format!("link set {device} down\nlink set {device} netns {namespace} name {DEVICE}\n"),
+        )?;
+        ip(&["-netns", namespace], &self.shared.topology.setup_script(machine))
+    }
+}
+
+/// Returns the name of a machine's device while it is outside its namespace.
+fn detached_name(machine: usize) -> String {
+    format!("tripod-w{machine}")
+}
+
+/// Returns the links between all centers, and the receiving end of each distinct queue.
+fn create_links(manifest: &Manifest) -> (Links, Vec<Receiver<Packet>>) {
+    let (mut queues, mut receivers) = (BTreeMap::new(), Vec::new());
+    let mut link = |a, b| {
+        let one_way = Duration::from_secs_f64(manifest.round_trip_ms(a, b) / 2_000.0);
+        let queue = queues.entry(one_way).or_insert_with(|| {
+            let (queue, receiver) = sync_channel(QUEUE_PACKETS_MAX);
+            receivers.push(receiver);
+            queue
+        });
+        (one_way, queue.clone())
+    };
+    let links = manifest.centers().map(|a| manifest.centers().map(|b| link(a, b)).collect());
+    (links.collect(), receivers)
+}
+
+impl Topology {
+    fn new(manifest: &Manifest) -> anyhow::Result<Self> {
+        let mut locations = Vec::new();
+        for (index, center) in manifest.centers().enumerate() {
+            for member in &center.members {
+                let IpAddr::V4(address) = member.value.address else {
+                    bail!("member {}: 'up' supports only IPv4 addresses", member.value.name);
+                };
+                locations.push(Location { address, center: index });
+            }
+        }
+        let preferred = manifest.preference().first().copied().unwrap_or_default();
+        let center = manifest.centers().position(|center| center.name == preferred).unwrap_or(0);
+        locations.push(Location { address: HOST_ADDRESS, center });
+        let by_address = locations.iter().map(|location| location.address).zip(0..).collect();
+        Ok(Self { locations, by_address })
+    }
+
+    /// Returns the host's port.
+    fn host(&self) -> usize {
+        self.locations.len() - 1
+    }
+
+    /// Returns the prefix length of a machine's subnet, which contains no other center's machine.
+    fn subnet_bits(&self, machine: usize) -> u32 {
+        let Location { address, center } = self.locations[machine];
+        let foreign = self.locations.iter().filter(|other| other.center != center);
+        let common_bits =
+            foreign.map(|other| (other.address.to_bits() ^ address.to_bits()).leading_zeros());
+        common_bits.map(|bits| bits + 1).fold(SUBNET_BITS_MIN, u32::max)
+    }
+
+    /// Returns the `ip` commands that configure a machine's namespace.
+    fn setup_script(&self, machine: usize) -> String {
+        let Location { address, center } = self.locations[machine];
+        let format_mac = |address| mac(address).map(|byte| format!("{byte:02x}")).join(":");
+        let mut script = format!(
+            "link set lo up\n\
+             link set {DEVICE} address {} up\n\
+             address add {address}/{} dev {DEVICE}\n\
+             route add default via {ROUTER_ADDRESS} dev {DEVICE} onlink\n",
+            format_mac(address),
+            self.subnet_bits(machine),
+        );
+        let neighbors = self.locations[..self.host()].iter().filter(|other| other.center == center);
+        for neighbor in neighbors.map(|other| other.address).chain([ROUTER_ADDRESS]) {
+            let mac = format_mac(neighbor);
+            script += &format!("neighbor add {neighbor} lladdr {mac} dev {DEVICE} nud permanent\n");
+        }
+        script
+    }
+
+    /// Returns the port that receives a frame sent from port `from`, or `None` to drop it.
+    fn next_port(&self, from: usize, frame: &[u8]) -> Option<usize> {
+        let address_at = |offset: usize| {
+            let bytes: [u8; 4] = frame.get(offset..offset + 4)?.try_into().ok()?;
+            Some(Ipv4Addr::from(bytes))
+        };
+        let source = address_at(ETHERNET_HEADER_BYTES + 12)?;
+        let destination = address_at(ETHERNET_HEADER_BYTES + 16)?;
+        let is_ipv4 = frame[12..14] == ETHERTYPE_IPV4 && frame[ETHERNET_HEADER_BYTES] >> 4 == 4;
+        if !is_ipv4 || frame[..2] != MAC_PREFIX {
+            return None;
+        }
+        let (next_hop, sender) = (address_at(MAC_PREFIX.len())?, self.locations[from]);
+        if next_hop == ROUTER_ADDRESS {
+            return self.by_address.get(&destination).copied().filter(|_| source == sender.address);
+        }
+        let neighbor = self.by_address.get(&next_hop).copied();
+        neighbor.filter(|neighbor| self.locations[*neighbor].center == sender.center)
+    }
+}
+
+/// Returns the MAC address of the interface that has `address`.
+fn mac(address: Ipv4Addr) -> [u8; 6] {
+    let [a, b, c, d] = address.octets();
+    [MAC_PREFIX[0], MAC_PREFIX[1], a, b, c, d]
+}
+
+impl Port {
+    fn new(name: &str, layer: Layer, mtu: u16) -> anyhow::Result<Self> {
+        let device = DeviceBuilder::new().name(name).layer(layer).mtu(mtu).build_sync();
+        let device = device.with_context(|| {
+            format!("failed to create network device {name}; 'up' requires root and /dev/net/tun")
+        })?;
+        Ok(Self { device, partition: AtomicU64::new(0), is_powered: AtomicBool::new(true) })
     }
 }
 
 impl Shared {
     /// Reads packets from a port and queues them for delivery.
     fn receive(&self, from: usize) {
-        let mut packet = vec![0; usize::from(MTU)];
-        while let Ok(bytes) = self.ports[from].device.recv(&mut packet) {
-            let packet = &packet[..bytes];
-            let Some(&to) = destination(packet).and_then(|address| self.by_address.get(&address))
-            else {
-                continue;
-            };
-            if self.is_partitioned(from, to) {
-                continue;
-            }
-            let (a, b) = (self.ports[from].center, self.ports[to].center);
-            let (delay, queue) = &self.links[a][b];
-            let packet = Packet { due: Instant::now() + *delay, to, bytes: packet.to_vec() };
+        let mut buffer = vec![0; ETHERNET_HEADER_BYTES + usize::from(STORE_MTU)];
+        let header = [&mac(ROUTER_ADDRESS)[..], &mac(HOST_ADDRESS), &ETHERTYPE_IPV4].concat();
+        buffer[..ETHERNET_HEADER_BYTES].copy_from_slice(&header);
+        let start = self.frame_offset(from);
+        while let Ok(bytes) = self.ports[from].device.recv(&mut buffer[start..]) {
+            let frame = &buffer[..start + bytes];
+            let to = self.topology.next_port(from, frame);
+            let Some(to) = to.filter(|to| self.is_connected(from, *to)) else { continue };
+            let (sender, receiver) = (self.topology.locations[from], self.topology.locations[to]);
+            let mut frame = frame.to_vec();
+            frame[..6].copy_from_slice(&mac(receiver.address));
+            let (delay, queue) = &self.links[sender.center][receiver.center];
             // Drop the packet if the queue is full; the sender retransmits.
-            let _ = queue.try_send(packet);
+            let _ = queue.try_send(Packet { due: Instant::now() + *delay, from, to, frame });
         }
     }
 
-    /// Delivers packets once their delay has elapsed.
+    /// Delivers packets once their delay has elapsed, unless a fault has occurred meanwhile.
     fn deliver(&self, queue: &Receiver<Packet>) {
-        while let Ok(Packet { due, to, bytes }) = queue.recv() {
+        while let Ok(Packet { due, from, to, frame }) = queue.recv() {
             let wait = due.saturating_duration_since(Instant::now());
             if !wait.is_zero() {
                 thread::sleep(wait);
             }
-            // The device may be down or its namespace deleted.
-            let _ = self.ports[to].device.send(&bytes);
+            if self.is_connected(from, to) {
+                // The device may be down or its namespace deleted.
+                let _ = self.ports[to].device.send(&frame[self.frame_offset(to)..]);
+            }
         }
     }
 
-    /// Returns whether traffic between two ports is blocked. The host (the last port) is never
-    /// partitioned.
-    fn is_partitioned(&self, from: usize, to: usize) -> bool {
-        let host = self.ports.len() - 1;
-        let (a, b) = (self.ports[from].center, self.ports[to].center);
-        let either_partitioned = self.partitioned[a].load(Ordering::Relaxed)
-            || self.partitioned[b].load(Ordering::Relaxed);
-        from != host && to != host && a != b && either_partitioned
+    /// Returns where the bytes of a port's device start in a frame. The host's device carries bare
+    /// IP packets.
+    fn frame_offset(&self, port: usize) -> usize {
+        if port == self.topology.host() { ETHERNET_HEADER_BYTES } else { 0 }
     }
-}
 
-/// Returns the destination address of an IPv4 packet.
-fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
-    let bytes: [u8; 4] = packet.get(16..20)?.try_into().ok()?;
-    (packet[0] >> 4 == 4).then(|| Ipv4Addr::from(bytes))
-}
-
-fn create_device(name: &str) -> anyhow::Result<SyncDevice> {
-    let device = DeviceBuilder::new().name(name).mtu(MTU).build_sync();
-    device.with_context(|| {
-        format!("failed to create network device {name}; 'up' requires root and /dev/net/tun")
-    })
+    /// Returns whether traffic between two ports passes. The host is never partitioned.
+    fn is_connected(&self, from: usize, to: usize) -> bool {
+        let is_powered = |port: usize| self.ports[port].is_powered.load(Ordering::Relaxed);
+        let partition = |port: usize| self.ports[port].partition.load(Ordering::Relaxed);
+        let involves_host = [from, to].contains(&self.topology.host());
+        is_powered(from) && is_powered(to) && (involves_host || partition(from) == partition(to))
+    }
 }
 
 /// Rejects addresses that are local or directly connected, to avoid shadowing a real machine.
@@ -266,10 +371,16 @@ fn check_address_unused(address: Ipv4Addr) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn ip(args: &str) -> anyhow::Result<()> {
-    let output = Command::new("ip").args(args.split(' ')).output().context("cannot run 'ip'")?;
+/// Runs a script of `ip` commands, one per line.
+fn ip(options: &[&str], script: &str) -> anyhow::Result<()> {
+    let mut command = Command::new("ip");
+    command.args(options).args(["-batch", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().context("cannot run 'ip'")?;
+    // If 'ip' exits early, its status and message are the better report.
+    let _ = child.stdin.take().map(|mut stdin| stdin.write_all(script.as_bytes()));
+    let output = child.wait_with_output().context("cannot run 'ip'")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "'ip {args}' failed: {}", stderr.trim());
+    ensure!(output.status.success(), "'ip' failed: {}\ncommands:\n{script}", stderr.trim());
     Ok(())
 }
 
@@ -277,14 +388,33 @@ fn ip(args: &str) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
+    const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
+
     #[test]
-    fn parses_ipv4_destination() {
-        let mut packet = [0; 40];
-        packet[0] = 0x45;
-        packet[16..20].copy_from_slice(&[10, 81, 1, 2]);
-        assert_eq!(destination(&packet), Some(Ipv4Addr::new(10, 81, 1, 2)));
-        packet[0] = 0x60;
-        assert_eq!(destination(&packet), None, "IPv6");
-        assert_eq!(destination(&packet[..10]), None);
+    fn only_machine_addresses_are_routed_between_centers() {
+        let topology = Topology::new(&Manifest::parse(CITY).unwrap()).unwrap();
+        let from_p1 = |next_hop: &str, source: &str, destination: &str| {
+            let octets = |address: &str| address.parse::<Ipv4Addr>().unwrap().octets();
+            let link = [&mac(next_hop.parse().unwrap())[..], &[0; 6], &ETHERTYPE_IPV4].concat();
+            let frame = [&link[..], &[0x45; 12], &octets(source), &octets(destination)].concat();
+            assert_eq!(topology.next_port(0, &frame[..20]), None, "truncated");
+            topology.next_port(0, &frame)
+        };
+        let router = "198.18.0.2";
+        assert_eq!(from_p1("10.81.1.2", "10.244.0.2", "10.244.1.2"), Some(1), "switched");
+        assert_eq!(from_p1(router, "10.81.1.1", "10.81.3.1"), Some(4), "routed");
+        assert_eq!(from_p1(router, "10.81.1.1", "10.244.4.2"), None, "no route to pods");
+        assert_eq!(from_p1(router, "10.244.0.2", "10.81.3.1"), None, "foreign source");
+        assert_eq!(from_p1("10.81.3.1", "10.244.0.2", "10.244.4.2"), None, "not a neighbor");
+    }
+
+    #[test]
+    fn subnets_exclude_other_centers() {
+        let bits = |text: &str| {
+            let topology = Topology::new(&Manifest::parse(text).unwrap()).unwrap();
+            [0, 2, 4].map(|machine| topology.subnet_bits(machine))
+        };
+        assert_eq!(bits(CITY), [24, 24, 24]);
+        assert_eq!(bits(&CITY.replace("10.81.2.", "10.81.1.13")), [25, 25, 24]);
     }
 }
