@@ -10,7 +10,6 @@ mod placement;
 pub mod planning;
 mod preference;
 mod remote;
-pub(crate) mod watermark;
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -16,9 +16,8 @@ use bytes::Bytes;
 use tripod_raft::{RaftNode, Status};
 
 use crate::{
-    centers::{
-        planning::durability::{MemberLocation, majority, members_in_other_sites, remote_members},
-        watermark::LastWatermark,
+    centers::planning::durability::{
+        MemberLocation, majority, members_in_other_sites, remote_members,
     },
     config::Config,
     durability::{Durability, WhenSiteLost},
@@ -44,8 +43,6 @@ pub(crate) struct SitePolicy {
     /// Whether site durability has ever been requested. Only then does an unreachable remote site
     /// raise an alarm.
     pub(crate) is_requested: AtomicBool,
-    /// The last replication watermark received from the leader.
-    pub(crate) last_watermark: LastWatermark,
 }
 
 impl SitePolicy {
@@ -55,7 +52,6 @@ impl SitePolicy {
             default_durability: config.default_durability,
             when_lost: config.when_site_lost,
             is_requested: (config.default_durability == Durability::Site).into(),
-            last_watermark: LastWatermark::default(),
         }
     }
 }

@@ -1,8 +1,7 @@
 //! The leader's side of site durability.
 //!
-//! Maintains the set of remote members that acknowledge writes, sends them the replication
-//! watermark, and raises the REMOTE alarm while they are unavailable. [`next_ack_set`] decides how
-//! the set may change.
+//! Maintains the set of remote members that acknowledge writes, and raises the REMOTE alarm while
+//! they are unavailable. [`next_ack_set`] decides how the set may change.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,9 +18,10 @@ use tripod_storage::{
 use crate::centers::{
     durability::{CONFIRM_TIMEOUT, SitePolicy, member_locations, remote_member_ids},
     planning::durability::{majority, members_in_other_sites, next_ack_set},
-    watermark::{INTERVAL, Watermark, send},
 };
 
+/// Interval between checks of the remote members.
+const INTERVAL: Duration = Duration::from_millis(500);
 /// The member ID of a cluster-wide alarm.
 const CLUSTER_WIDE: u64 = 0;
 
@@ -41,10 +41,6 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
             (state.remote_members().to_vec(), is_raised)
         };
         let remote = remote_member_ids(&status, &site_policy.leader_preference);
-        let (before, current) =
-            (tracker.last_index.replace(status.last_log_index), status.last_log_index);
-        let added = node.replication_lag(before.unwrap_or(current), current).writes;
-        send_watermarks(&node, &status, &remote, added);
         if let Some(next) = tracker.next_ack_set(&ack_set, &remote, &status) {
             let ids: Vec<String> = next.iter().map(|id| format!("{id:x}")).collect();
             tracing::info!(
@@ -80,18 +76,6 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
     }
 }
 
-/// Sends each of `remote` the leader's last log index and its own lag.
-fn send_watermarks(node: &RaftNode, status: &Status, remote: &[u64], added: u64) {
-    let local = status.members.get(&status.node_id);
-    let site = local.map(|member| member.peer.site.clone()).unwrap_or_default();
-    let last_log_index = status.last_log_index;
-    for &id in remote.iter().filter(|id| **id != status.node_id) {
-        let matched = status.members.get(&id).and_then(|member| member.match_index).unwrap_or(0);
-        let missing = node.replication_lag(matched, last_log_index).writes;
-        send(node, id, &Watermark { site: site.clone(), last_log_index, missing, added });
-    }
-}
-
 async fn propose(node: &RaftNode, command: Command) {
     if let Err(error) = node.propose(command).await {
         tracing::info!(%error, "failed to propose remote site update; retrying");
@@ -112,8 +96,6 @@ struct RemoteTracker {
     baseline: Option<([Vec<u64>; 2], u64)>,
     /// When the remote site became unavailable.
     unavailable_since: Option<Instant>,
-    /// The last log index at the previous check.
-    last_index: Option<u64>,
 }
 
 impl RemoteTracker {

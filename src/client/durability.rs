@@ -3,8 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use tripod_raft::{CallError, SiteLoss};
+use tripod_raft::CallError;
 use tripod_storage::{
     Revision,
     command::{AlarmKind, Command},
@@ -107,20 +106,5 @@ impl Client {
                 _ => return Err(Error::RemoteSiteUnconfirmed { revision }),
             }
         }
-    }
-
-    /// Returns the data that would be lost with each site, as known to the leader. Without a
-    /// leader, estimates the loss from the last watermark.
-    pub(crate) fn site_losses(&self) -> Vec<SiteLoss> {
-        let losses = self.node.site_losses();
-        if !losses.is_empty() || self.node.live_leader().is_some() {
-            return losses;
-        }
-        let last_log_index = self.node.status().last_log_index;
-        self.site_policy
-            .last_watermark
-            .estimate_loss(last_log_index, Instant::now())
-            .into_iter()
-            .collect()
     }
 }

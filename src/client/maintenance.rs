@@ -138,7 +138,7 @@ impl Client {
             quota_bytes: self.limits.quota_bytes,
             is_learner: raft.is_learner,
             alarms,
-            site_losses: self.site_losses(),
+            site_losses: self.node.site_losses(),
         };
         Ok((self.header(revision), status))
     }

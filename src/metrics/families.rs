@@ -329,10 +329,9 @@ impl MetricsSource {
         }
     }
 
-    /// Reports site RPO. Only the leader of a multi-site cluster, and remote members that have lost
-    /// the primary site, have samples.
+    /// Reports site RPO. Only the leader of a multi-site cluster has samples.
     fn sites(&self, text: &mut TextEncoder) {
-        let losses = self.client.site_losses();
+        let losses = self.client.node().site_losses();
         let help = "Number of acknowledged writes persisted only in this site.";
         let mut family = text.family("tripod_site_loss_writes", "gauge", help);
         losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.writes));

@@ -20,7 +20,7 @@ use crate::{
     auth,
     auth::AuthService,
     centers,
-    centers::{durability, watermark},
+    centers::durability,
     client::{
         Client, Identity, LeaseService, Limits, overview, v2::V2Service,
         watch::dispatcher::Dispatcher,
@@ -133,7 +133,6 @@ impl StartingMember {
             Arc::clone(&site_policy),
         );
         let task_client = client.clone();
-        watermark::register_handler(&node, Arc::clone(&site_policy));
         durability::register_handler(&node, site_policy);
         overview::register_handler(&node);
         let task_v2 = Arc::clone(&v2);

@@ -253,7 +253,7 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
         let output = cluster.tripod("center status")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(!output.status.success(), "cluster still has a leader: {stdout}");
-        ensure!(stdout.contains("site shanghai was last seen"), "{stdout}");
+        ensure!(stdout.contains("unreachable"), "{stdout}");
         Ok(())
     })?;
     cluster.run_documented("tripod snapshot save")?;

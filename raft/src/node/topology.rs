@@ -76,11 +76,6 @@ impl RaftNode {
         tokio::time::timeout(timeout, replicated).await.unwrap_or(false)
     }
 
-    /// Returns the lag of a replica at index `from` relative to index `to`.
-    pub fn replication_lag(&self, from: u64, to: u64) -> ReplicationLag {
-        self.inner.log.lag(from, to)
-    }
-
     /// Returns the potential data loss for each site, sorted by name. Empty unless this member is
     /// the leader of a multi-site cluster.
     pub fn site_losses(&self) -> Vec<SiteLoss> {

@@ -150,16 +150,6 @@ pub(super) async fn show(dir: &Path) -> anyhow::Result<()> {
         &rows,
     ));
     let Some(status) = leader.and_then(|leader| leader.status.as_ref()) else {
-        let survivors = statuses.iter().filter_map(|entry| entry.status.as_ref());
-        // Recovery would start from the member with the highest applied index.
-        let most_recent = survivors.max_by_key(|status| status.raft_applied_index);
-        for loss in most_recent.iter().flat_map(|status| &status.site_losses) {
-            let (site, writes, seconds) = (&loss.site, loss.writes, loss.milliseconds / 1_000);
-            output::print_line(&format!(
-                "\nsite {site} was last seen {seconds} s ago; estimated RPO: up to \
-                 {writes} unreplicated writes"
-            ));
-        }
         bail!(
             "\nthe cluster has no leader and writes are blocked; start the unreachable \
              members or check their logs"
