@@ -1,10 +1,10 @@
-//! Flags that `tripod ctl` adopts from etcdctl 3.6.
+//! Flags that `tripod ctl` adopts from etcdctl 3.6, and its failover between endpoints.
 
-use std::process::Command;
+use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
 use tripod::etcd::proto::etcdserverpb::SnapshotRequest;
-use tripod_test_support::cluster::{Cluster, Options};
+use tripod_test_support::{cluster::{Cluster, Options, START_TIMEOUT}, wait::eventually};
 
 /// Runs the command and returns its exit code and stdout.
 fn run(
@@ -66,5 +66,74 @@ async fn supports_etcdctl_3_6_flags() -> Result<()> {
     ensure!(code == Some(0) && output.lines().count() == 2, "{code:?} {output:?}");
     let (code, _) = ctl("l")?;
     ensure!(code != Some(0), "linearizable read succeeded without quorum");
+    cluster.close()
+}
+
+/// Returns `tripod ctl ARGS`. Its timeouts are too long to be what makes it fail over.
+fn ctl(endpoints: &[String], args: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
+    command.args(["ctl", "--dial-timeout=60s", "--command-timeout=40s", "--endpoints"]);
+    command.arg(endpoints.join(",")).args(args.split(' '));
+    command
+}
+
+fn stdout(output: Output) -> Result<String> {
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skips_paused_and_leaderless_endpoints() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?).await?;
+    // A second cluster provides a paused member, and a member that has lost its quorum.
+    let broken = Cluster::start(Options::candidate(2)?).await?;
+    broken.members[1].client().put("local", "copy").await?;
+    broken.members[0].pause()?;
+    let members = broken.members.iter().chain(&cluster.members);
+    let endpoints: Vec<String> = members.map(|member| member.client_url()).collect();
+
+    stdout(ctl(&endpoints, "put key value").output()?)?;
+    ensure!(cluster.members[0].client().get("key").await?.kvs[0].version == 1);
+    ensure!(stdout(ctl(&endpoints, "get key").output()?)? == "key\nvalue\n");
+    let local = stdout(ctl(&endpoints[..2], "get local --consistency=s").output()?)?;
+    ensure!(local == "local\ncopy\n", "a serializable read needs no quorum: {local}");
+    broken.close()?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn does_not_repeat_write_with_unknown_outcome() -> Result<()> {
+    let options = Options::candidate(3)?.flag("--leader-preference=home");
+    let mut cluster = Cluster::prepare(options.flag("--when-site-lost=block"))?;
+    for (member, location) in cluster.members.iter_mut().zip(["home", "home", "away"]) {
+        member.add_flag(format!("--center={location}"));
+        member.add_flag(format!("--site={location}"));
+    }
+    cluster.start_stopped().await?;
+    let endpoints = [0, 1].map(|index| cluster.members[index].client_url());
+    eventually("a confirmed write", START_TIMEOUT, || async {
+        ensure!(cluster.leader().await? < 2);
+        stdout(ctl(&endpoints, "--durability=site put ready yes").output()?)
+    })
+    .await?;
+    // Without the remote site, the write is applied but not acknowledged.
+    cluster.members[2].pause()?;
+    let mut put = ctl(&endpoints, "--durability=site put key value");
+    let put = tokio::task::spawn_blocking(move || put.output());
+    let client = cluster.members[0].client();
+    eventually("the write is applied", START_TIMEOUT, || async {
+        ensure!(!client.get("key").await?.kvs.is_empty());
+        Ok(())
+    })
+    .await?;
+    // Either endpoint may have received it.
+    cluster.members[0].kill()?;
+    cluster.members[1].kill()?;
+    cluster.members[2].resume()?;
+    cluster.start_stopped().await?;
+    let output = put.await??;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(!output.status.success() && stderr.contains("may have been applied"), "{stderr}");
+    ensure!(cluster.members[1].client().get("key").await?.kvs[0].version == 1, "applied twice");
     cluster.close()
 }

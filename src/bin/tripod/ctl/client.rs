@@ -1,12 +1,14 @@
 //! The gRPC client: dialing, failover, authentication and timeouts.
 //!
-//! Endpoints are tried in order. A read fails over to the next endpoint if one is unavailable. A
-//! write is sent only once, because it may have been applied even if its response was lost.
+//! With several endpoints, the client uses the first that passes a [`Probe`]. They are tried in
+//! order, without waiting for a silent one to time out. A read fails over to the next endpoint if
+//! one is unavailable. A write is sent only once, because it may have been applied even if its
+//! response was lost.
 
 use std::{cell::RefCell, time::Duration};
 
 use bytes::Bytes;
-use futures::future::LocalBoxFuture;
+use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
     Code, Request, Response, Status,
@@ -14,7 +16,7 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
-use tripod::etcd::proto::{etcdserverpb::AuthenticateRequest, unary, unary::Unary};
+use tripod::etcd::proto::{etcdserverpb::{AuthenticateRequest, MemberListRequest, StatusRequest}, unary, unary::Unary};
 
 use super::{
     args::GlobalFlags,
@@ -23,8 +25,11 @@ use super::{
     password,
 };
 
-/// Delay before retrying after all endpoints have failed.
+/// Delay before an endpoint or a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How long an endpoint may stay silent before the next one is tried as well.
+const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(300);
 
 /// Minimum ping interval, as in grpc-go. Servers disconnect clients that ping more often.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
@@ -72,6 +77,36 @@ pub(super) enum Retry {
     Never,
 }
 
+/// What one of several endpoints must prove before it is sent a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Probe {
+    /// It serves a linearizable read. Knowing a leader is not enough, because a member that was just
+    /// partitioned still does.
+    #[default]
+    Quorum,
+    /// It responds. Learners and members without a leader qualify.
+    Liveness,
+}
+
+impl Probe {
+    async fn send(self, connection: Connection) -> Result<(), Status> {
+        match self {
+            Self::Quorum => {
+                unary::send(connection, &MemberListRequest { linearizable: true }).await.map(drop)
+            }
+            Self::Liveness => unary::send(connection, &StatusRequest {}).await.map(drop),
+        }
+    }
+}
+
+/// Why an endpoint cannot be used.
+enum ConnectError {
+    /// Another endpoint, or a later attempt, may succeed.
+    Unavailable(String),
+    /// Authentication failed.
+    Rejected(Status),
+}
+
 /// One endpoint.
 struct Server {
     /// The endpoint as given by the user.
@@ -107,6 +142,7 @@ struct State {
     /// Endpoint to use or try next.
     index: usize,
     connection: Option<Connection>,
+    probe: Probe,
     /// Whether a server rejected the credentials.
     auth_failed: bool,
     /// The most recent endpoint failure, shown to the user on timeout.
@@ -153,6 +189,12 @@ impl Client {
         Self::new(&global)
     }
 
+    /// Also accepts endpoints that have no quorum or are learners, for requests that a member serves
+    /// from its local state.
+    pub(super) fn allow_local_reads(&self) {
+        self.state.borrow_mut().probe = Probe::Liveness;
+    }
+
     /// Sends a request, subject to the command timeout.
     ///
     /// # Errors
@@ -185,9 +227,8 @@ impl Client {
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
     ) -> Result<T, Exit> {
         self.call_status(retry, request).await.map_err(|status| {
-            if let (Code::DeadlineExceeded, Some(reason)) =
-                (status.code(), self.state.borrow_mut().last_error.take())
-            {
+            let reason = self.state.borrow_mut().last_error.take();
+            if let Some(reason) = reason.filter(|_| is_endpoint_failure(&status)) {
                 eprintln!("warning: {reason}");
             }
             self.to_exit(status)
@@ -213,9 +254,19 @@ impl Client {
                 }
             }
         };
-        timeout(self.command_timeout, attempts)
+        let result = timeout(self.command_timeout, attempts)
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")));
+        // The connection exists only if the request was sent.
+        let was_sent = self.state.borrow().connection.is_some();
+        if was_sent && self.servers.len() > 1 && result.as_ref().is_err_and(is_endpoint_failure) {
+            self.fail_over(match retry {
+                Retry::Allowed => "no response".to_owned(),
+                Retry::Never => "the request may have been applied, so it was not sent to another \
+                                 endpoint; check its result before repeating it".to_owned(),
+            });
+        }
+        result
     }
 
     /// Connects within the dial timeout. Used for streams that outlive the command timeout.
@@ -243,31 +294,66 @@ impl Client {
         state.index += 1;
     }
 
-    /// Returns the current connection, or connects to the first reachable endpoint. Retries
+    /// Returns the current connection, or connects to the first usable endpoint. Retries
     /// indefinitely, so the caller must apply a timeout.
     async fn connection(&self) -> Result<Connection, Status> {
         if let Some(connection) = self.state.borrow().connection.clone() {
             return Ok(connection);
         }
-        let mut failures = 0;
+        let (first, count) = (self.state.borrow().index, self.servers.len());
+        let mut untried = (first..first + count).map(|index| index % count);
+        let attempt = async |index: usize, is_retry: bool| {
+            if is_retry {
+                sleep(RETRY_BACKOFF).await;
+            }
+            (index, self.connect(&self.servers[index]).await)
+        };
+        let mut attempts = FuturesUnordered::new();
         loop {
-            let index = self.state.borrow().index % self.servers.len();
-            match self.servers[index].connect().await {
-                Ok(channel) => {
-                    let metadata = self.authenticate(&channel).await?;
-                    let connection = InterceptedService::new(channel, metadata);
-                    self.state.borrow_mut().connection = Some(connection.clone());
+            attempts.extend(untried.next().map(|index| attempt(index, false)));
+            let Ok(Some((index, result))) = timeout(NEXT_ENDPOINT_DELAY, attempts.next()).await
+            else {
+                continue;
+            };
+            let mut state = self.state.borrow_mut();
+            match result {
+                Ok(connection) => {
+                    (state.index, state.connection) = (index, Some(connection.clone()));
                     return Ok(connection);
                 }
-                Err(error) => {
-                    self.fail_over(dial_error_text(&error));
-                    failures += 1;
-                    if failures % self.servers.len() == 0 {
-                        sleep(RETRY_BACKOFF).await;
-                    }
+                Err(ConnectError::Unavailable(reason)) => {
+                    state.last_error = Some(format!("{}: {reason}", self.servers[index].name));
+                    attempts.push(attempt(index, true));
+                }
+                Err(ConnectError::Rejected(status)) => {
+                    state.auth_failed = true;
+                    return Err(status);
                 }
             }
         }
+    }
+
+    /// Connects to `server` and authenticates. If there is a choice of endpoints, also probes it.
+    async fn connect(&self, server: &Server) -> Result<Connection, ConnectError> {
+        let channel = server.connect().await;
+        let channel = channel.map_err(|error| ConnectError::Unavailable(dial_error_text(&error)))?;
+        let has_choice = self.servers.len() > 1;
+        let unavailable = |status: &Status| ConnectError::Unavailable(status_text(status));
+        let metadata = match self.authenticate(&channel).await {
+            Ok(metadata) => metadata,
+            Err(status) if has_choice && is_unavailable(&status) => return Err(unavailable(&status)),
+            Err(status) => return Err(ConnectError::Rejected(status)),
+        };
+        let connection = InterceptedService::new(channel, metadata);
+        let probe = self.state.borrow().probe;
+        // Other errors, such as a missing permission, are left for the request itself to report.
+        if has_choice
+            && let Err(status) = probe.send(connection.clone()).await
+            && is_endpoint_failure(&status)
+        {
+            return Err(unavailable(&status));
+        }
+        Ok(connection)
     }
 
     /// Obtains an auth token, unless authentication is disabled on the server.
@@ -290,10 +376,7 @@ impl Client {
             Err(status) if status.message().contains("authentication is not enabled") => {
                 Ok(metadata)
             }
-            Err(status) => {
-                self.state.borrow_mut().auth_failed = true;
-                Err(status)
-            }
+            Err(status) => Err(status),
         }
     }
 
@@ -310,6 +393,13 @@ impl Client {
 pub(super) fn is_unavailable(status: &Status) -> bool {
     // Only locally created statuses have a source error.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
+}
+
+/// Returns whether the endpoint was unavailable or too slow, rather than rejecting the request. An
+/// unconfirmed site-durable write also has the code `DeadlineExceeded`, but its outcome is known.
+fn is_endpoint_failure(status: &Status) -> bool {
+    is_unavailable(status)
+        || status.code() == Code::DeadlineExceeded && !status.message().starts_with("etcdserver: ")
 }
 
 /// Returns the user name and password from the flags.

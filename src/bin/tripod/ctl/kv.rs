@@ -204,6 +204,9 @@ pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
     if value_only && session.style.format != Format::Simple {
         return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
     }
+    if request.serializable {
+        session.client.allow_local_reads();
+    }
     let response = session.client.call(Retry::Allowed, &request).await?;
     let mut style = session.style;
     style.value_only = value_only;

@@ -36,6 +36,9 @@ pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(),
 
 /// Lists the members with a linearizable or serializable read.
 pub(super) async fn list(client: &Client, linearizable: bool) -> Result<MemberListResponse, Exit> {
+    if !linearizable {
+        client.allow_local_reads();
+    }
     client.call(Retry::Allowed, &MemberListRequest { linearizable }).await
 }
 

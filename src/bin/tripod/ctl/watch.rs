@@ -86,6 +86,8 @@ pub(super) async fn run(
     } else {
         watches.push(build_watch(args, &env, trailing_separator)?);
     }
+    // Learners may serve watches, and the stream itself requires a leader.
+    session.client.allow_local_reads();
     let stream = Stream { session, watches, pending: VecDeque::new(), interactive };
     stream.run(inputs).await
 }
