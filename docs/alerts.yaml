@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: "data is inconsistent across members"
           description: "Compare HashKV of the members, replace the one that differs, then clear the alarm."
+      - alert: RemoteSiteUnavailable
+        expr: tripod_alarms{type="REMOTE"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the remote site is not confirming writes"
+          description: "New writes exist at one site only. Run tripod center status to find the failed members or links."
       - alert: ProposalsFailed
         expr: rate(etcd_server_proposals_failed_total[15m]) * 900 > 5
         labels: {severity: warning}

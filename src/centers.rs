@@ -9,6 +9,7 @@ mod learners;
 mod placement;
 pub mod planning;
 mod preference;
+mod reachability;
 mod remote;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -4,13 +4,7 @@
 //! leader, which tracks replication progress and responds when enough remote members have the
 //! entry. The primary site is the site of the first center in `--leader-preference`.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tripod_raft::{RaftNode, Status};
@@ -40,9 +34,6 @@ pub(crate) struct SitePolicy {
     /// Durability of writes that do not specify one.
     pub(crate) default_durability: Durability,
     pub(crate) when_lost: WhenSiteLost,
-    /// Whether site durability has ever been requested. Only then does an unreachable remote site
-    /// raise an alarm.
-    pub(crate) is_requested: AtomicBool,
 }
 
 impl SitePolicy {
@@ -51,16 +42,14 @@ impl SitePolicy {
             leader_preference: config.leader_preference.clone(),
             default_durability: config.default_durability,
             when_lost: config.when_site_lost,
-            is_requested: (config.default_durability == Durability::Site).into(),
         }
     }
 }
 
 /// Registers the leader's handler for confirmation requests.
-pub(crate) fn register_handler(node: &RaftNode, site_policy: Arc<SitePolicy>) {
+pub(crate) fn register_handler(node: &RaftNode) {
     let weak = node.downgrade();
     node.on_call(CALL_SITE, move |request| {
-        site_policy.is_requested.store(true, Ordering::Relaxed);
         let node = weak.upgrade();
         Box::pin(async move {
             let index = request.as_ref().try_into().map(u64::from_le_bytes);

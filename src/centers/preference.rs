@@ -1,13 +1,14 @@
-//! Transfers leadership to a more preferred center once a member there is stable.
+//! Transfers leadership to a more preferred center once a member there is stable, or to a voter
+//! that reaches the remote site if the leader does not.
 //!
 //! The policy is in [`successor`]. This module tracks follower health and performs the transfer.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
 
-use crate::centers::planning::preference::{Candidate, successor};
+use crate::centers::{planning::preference::{Candidate, Incumbent, rank, successor}, reachability, remote};
 
 /// Interval between follower health checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,23 +17,34 @@ const LAG_MAX: u64 = 1_000;
 
 /// Runs until the member stops. `order` lists the centers from most to least preferred.
 pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String]>) {
+    reachability::register_handlers(&node);
     let mut tracker = StabilityTracker::default();
     let mut last_transfer: Option<Instant> = None;
     while !order.is_empty() && !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        let links = probe_links(&node, &local_center, &order).await;
         if !node.is_leader() {
             tracker = StabilityTracker::default();
             continue;
         }
+        let now = Instant::now();
         let candidates =
-            tracker.observe(&node.status(), node.config().election_timeout(), Instant::now());
-        let since_last = last_transfer.map(|time| time.elapsed());
-        let Some(successor) = successor(&order, &local_center, &candidates, since_last) else {
+            tracker.observe(&node.status(), &links, node.config().election_timeout(), now);
+        let leader = Incumbent {
+            center: &local_center,
+            remote_lost_for: tracker.remote_lost_since.map_or(Duration::ZERO, |since| now - since),
+            since_transfer: last_transfer.map(|time| time.elapsed()),
+        };
+        let Some(successor) = successor(&order, leader, &candidates) else {
             continue;
         };
         last_transfer = Some(Instant::now());
         let successor_id = format!("{successor:x}");
         match node.transfer_leader(successor).await {
+            Ok(()) if links.is_leader_cut_off && links.connected.contains(&successor) => tracing::warn!(
+                successor_id,
+                "cannot reach the remote site; transferred leadership to a voter that can"
+            ),
             Ok(()) => tracing::info!(successor_id, "transferred leadership to preferred center"),
             Err(error) => {
                 tracing::info!(successor_id, %error, "failed to transfer leadership; retrying");
@@ -45,17 +57,62 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
     }
 }
 
-/// Tracks since when each voter has been responsive and caught up.
+/// Which members reach the remote site.
 #[derive(Debug, Default)]
-struct StabilityTracker(BTreeMap<u64, Instant>);
+struct RemoteLinks {
+    /// The remote members that acknowledge writes. Empty in a single-site cluster.
+    ack_set: Vec<u64>,
+    is_leader_cut_off: bool,
+    /// The voters that were asked and reach the remote site.
+    connected: BTreeSet<u64>,
+}
+
+/// Probes the links of the voters that could take over. Sends nothing from a follower, or from a
+/// leader in the preferred center whose remote members respond.
+async fn probe_links(node: &RaftNode, local_center: &str, order: &[String]) -> RemoteLinks {
+    let ack_set = node.state().read().remote_members().to_vec();
+    if ack_set.is_empty() || !node.is_leader() {
+        return RemoteLinks::default();
+    }
+    let (status, timeout) = (node.status(), node.config().election_timeout());
+    let is_suspect = !remote::is_available(&ack_set, &status, timeout);
+    let voters = status.members.iter().filter(|(id, member)| {
+        let is_responsive = member.since_last_ack.is_some_and(|ago| ago < timeout);
+        let is_preferred = rank(order, &member.peer.center) < rank(order, local_center);
+        **id != status.node_id && !member.is_learner && is_responsive && (is_suspect || is_preferred)
+    });
+    let voters: Vec<u64> = voters.map(|(id, _)| *id).collect();
+    // The leader takes the same test as the voters. Otherwise, remote members that answer pings but
+    // do not replicate would make leadership go around in circles.
+    let (is_leader_cut_off, connected) = tokio::join!(
+        async { is_suspect && !reachability::reaches_remote_site(node).await },
+        reachability::voters_reaching_remote_site(node, &voters),
+    );
+    RemoteLinks { ack_set, is_leader_cut_off, connected }
+}
+
+/// Tracks how long the conditions for a transfer have held.
+#[derive(Debug, Default)]
+struct StabilityTracker {
+    /// Since when each voter has been responsive and caught up.
+    healthy_since: BTreeMap<u64, Instant>,
+    /// Since when each voter has reached the remote site.
+    connected_since: BTreeMap<u64, Instant>,
+    /// Since when the leader has not reached the remote site.
+    remote_lost_since: Option<Instant>,
+}
 
 impl StabilityTracker {
     fn observe(
         &mut self,
         status: &Status,
+        links: &RemoteLinks,
         election_timeout: Duration,
         now: Instant,
     ) -> Vec<Candidate> {
+        self.remote_lost_since =
+            links.is_leader_cut_off.then(|| self.remote_lost_since.unwrap_or(now));
+        self.connected_since.retain(|id, _| links.connected.contains(id));
         let is_healthy = |id: &u64| {
             let member = status.members.get(id);
             member.is_some_and(|member| {
@@ -66,13 +123,20 @@ impl StabilityTracker {
                 !member.is_learner && is_responsive && is_caught_up
             })
         };
-        self.0.retain(|id, _| is_healthy(id));
+        self.healthy_since.retain(|id, _| is_healthy(id));
         let others =
             status.members.iter().filter(|(id, _)| **id != status.node_id && is_healthy(id));
         let candidate = |(id, member): (&u64, &tripod_raft::MemberStatus)| {
-            let since = *self.0.entry(*id).or_insert(now);
+            let since = *self.healthy_since.entry(*id).or_insert(now);
             let stable_for = now.duration_since(since);
-            Candidate { id: *id, center: member.peer.center.clone(), stable_for }
+            let reaches_remote_for = if links.ack_set.is_empty() {
+                Some(Duration::MAX)
+            } else {
+                let is_connected = links.connected.contains(id);
+                is_connected.then(|| now - *self.connected_since.entry(*id).or_insert(now))
+            };
+            let (center, is_remote) = (member.peer.center.clone(), links.ack_set.contains(id));
+            Candidate { id: *id, center, stable_for, is_remote, reaches_remote_for }
         };
         others.map(candidate).collect()
     }
@@ -97,7 +161,7 @@ mod tests {
         let mut observe = |match_index, ago_ms, now_s: u32| {
             let members = [(1, member(0, 0)), (2, member(match_index, ago_ms))].into();
             let status = Status { node_id: 1, last_log_index: 5_000, members, ..Status::default() };
-            let candidates = tracker.observe(&status, second, start + now_s * second);
+            let candidates = tracker.observe(&status, &RemoteLinks::default(), second, start + now_s * second);
             candidates.first().map(|candidate| candidate.stable_for.as_secs())
         };
         assert_eq!(observe(5_000, 10, 0), Some(0));

@@ -4,7 +4,7 @@
 //! they are unavailable. [`next_ack_set`] decides how the set may change.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,7 +17,7 @@ use tripod_storage::{
 
 use crate::centers::{
     durability::{CONFIRM_TIMEOUT, SitePolicy, member_locations, remote_member_ids},
-    planning::durability::{majority, members_in_other_sites, next_ack_set},
+    planning::durability::{can_confirm, next_ack_set},
 };
 
 /// Interval between checks of the remote members.
@@ -58,7 +58,7 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
         let is_lost = if is_raised {
             !is_available
         } else {
-            has_timed_out && site_policy.is_requested.load(Ordering::Relaxed)
+            has_timed_out
         };
         if is_lost == is_raised {
             continue;
@@ -132,15 +132,12 @@ impl RemoteTracker {
 
 /// Returns whether a majority of the ack set and at least one member in another site are
 /// responsive.
-fn is_available(ack_set: &[u64], status: &Status, election_timeout: Duration) -> bool {
+pub(super) fn is_available(ack_set: &[u64], status: &Status, election_timeout: Duration) -> bool {
     let is_responsive = |id: u64| {
         let ago = status.members.get(&id).and_then(|member| member.since_last_ack);
-        id == status.node_id || ago.is_some_and(|ago| ago < election_timeout)
+        ago.is_some_and(|ago| ago < election_timeout)
     };
-    let responsive = ack_set.iter().filter(|id| is_responsive(**id)).count();
-    let others = members_in_other_sites(status.node_id, &member_locations(status));
-    ack_set.is_empty()
-        || responsive >= majority(ack_set.len()) && others.into_iter().any(is_responsive)
+    can_confirm(status.node_id, ack_set, &member_locations(status), is_responsive)
 }
 
 #[cfg(test)]

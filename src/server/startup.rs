@@ -130,10 +130,10 @@ impl StartingMember {
             client.identity().member_id,
             config,
             learners,
-            Arc::clone(&site_policy),
+            site_policy,
         );
         let task_client = client.clone();
-        durability::register_handler(&node, site_policy);
+        durability::register_handler(&node);
         overview::register_handler(&node);
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {

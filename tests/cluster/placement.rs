@@ -212,6 +212,37 @@ async fn writes_fall_back_or_block_while_remote_site_is_paused() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn raises_and_clears_remote_alarm_without_any_write() -> Result<()> {
+    let mut cluster = Cluster::prepare(Options::candidate(3)?.flag("--leader-preference=home"))?;
+    for (member, location) in cluster.members.iter_mut().zip(["home", "home", "away"]) {
+        member.add_flag(format!("--center={location}"));
+        member.add_flag(format!("--site={location}"));
+    }
+    cluster.start_stopped().await?;
+    wait::eventually("the remote member joins the ack set", START_TIMEOUT, || async {
+        let mut logs = cluster.members.iter().map(Member::log);
+        ensure!(logs.any(|log| log.contains("updating the members that acknowledge")));
+        ensure!(cluster.leader().await? < 2);
+        Ok(())
+    })
+    .await?;
+    let client = cluster.members[0].client();
+    let wait_for_alarm = async |is_raised: bool| {
+        wait::eventually("the alarm follows the remote site", START_TIMEOUT, || async {
+            let errors = client.status().await?.errors.concat();
+            ensure!(errors.contains("alarm:REMOTE") == is_raised, "{errors:?}");
+            Ok(())
+        })
+        .await
+    };
+    cluster.members[2].pause()?;
+    wait_for_alarm(true).await?;
+    cluster.members[2].resume()?;
+    wait_for_alarm(false).await?;
+    cluster.close()
+}
+
 /// The leader raises the alarm internally, so user permissions do not apply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raises_remote_alarm_with_auth_enabled() -> Result<()> {

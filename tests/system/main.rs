@@ -6,6 +6,7 @@ mod centers;
 mod disk;
 mod interrupted_startup;
 mod leader_faults;
+mod link_faults;
 mod nodes;
 mod overlapping_faults;
 mod power_loss;

@@ -57,6 +57,21 @@ pub fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
+/// Returns whether `leader` can confirm site-durable writes: it must reach a majority of `ack_set`
+/// and a member in another site. True if the ack set is empty, since there is nothing to wait for.
+#[must_use]
+pub fn can_confirm(
+    leader: u64,
+    ack_set: &[u64],
+    members: &[MemberLocation<'_>],
+    is_reachable: impl Fn(u64) -> bool,
+) -> bool {
+    let reachable = ack_set.iter().filter(|id| **id == leader || is_reachable(**id)).count();
+    ack_set.is_empty()
+        || reachable >= majority(ack_set.len())
+            && members_in_other_sites(leader, members).into_iter().any(is_reachable)
+}
+
 /// Returns the next ack set, if `current` differs from `remote` and can safely change now.
 ///
 /// `remote` lists the members outside the primary site. `is_caught_up` reports whether a member has

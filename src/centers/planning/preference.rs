@@ -3,6 +3,9 @@
 //! Elections are not biased and all timeouts are equal, because after a disaster a remote member
 //! may be the only one with the latest write. The elected leader then transfers leadership to a
 //! preferred center, which avoids an election timeout.
+//!
+//! Site-durable writes need a leader that reaches the remote site, so that takes precedence over
+//! the order of the centers.
 
 use std::time::Duration;
 
@@ -10,6 +13,8 @@ use std::time::Duration;
 pub const STABLE_MIN: Duration = Duration::from_secs(5);
 /// Minimum time between transfers, which prevents flapping over an unstable link.
 pub const TRANSFER_COOLDOWN: Duration = Duration::from_secs(30);
+/// How long the leader must be unable to reach the remote site before another voter takes over.
+pub const REMOTE_LOST_MIN: Duration = Duration::from_secs(2);
 
 /// Another voter as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +25,22 @@ pub struct Candidate {
     pub center: String,
     /// How long the member has been continuously responsive and caught up.
     pub stable_for: Duration,
+    /// Whether the member is outside the primary site.
+    pub is_remote: bool,
+    /// How long the member has continuously reached the remote site, or `None` if it does not.
+    /// [`Duration::MAX`] if there is no remote site.
+    pub reaches_remote_for: Option<Duration>,
+}
+
+/// The leader's own situation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Incumbent<'a> {
+    /// The leader's center.
+    pub center: &'a str,
+    /// How long the leader has been unable to reach the remote site; zero if it reaches it.
+    pub remote_lost_for: Duration,
+    /// Time since this member last transferred leadership, if it has.
+    pub since_transfer: Option<Duration>,
 }
 
 /// Returns the position of `center` in the preference order. Unlisted centers rank last.
@@ -30,60 +51,100 @@ pub fn rank(order: &[String], center: &str) -> usize {
 
 /// Returns the voter to transfer leadership to, or `None` if the leader should stay.
 ///
-/// `order` lists the centers from most to least preferred. `since_last` is the time since the last
-/// such transfer, if any.
+/// `order` lists the centers from most to least preferred.
 #[must_use]
-pub fn successor(
-    order: &[String],
-    leader_center: &str,
-    candidates: &[Candidate],
-    since_last: Option<Duration>,
-) -> Option<u64> {
-    if since_last.is_some_and(|since| since < TRANSFER_COOLDOWN) {
+pub fn successor(order: &[String], leader: Incumbent<'_>, candidates: &[Candidate]) -> Option<u64> {
+    let stable = || candidates.iter().filter(|candidate| candidate.stable_for >= STABLE_MIN);
+    let priority = |candidate: &&Candidate| (rank(order, &candidate.center), candidate.id);
+    let is_remote_lost = leader.remote_lost_for >= REMOTE_LOST_MIN;
+    // This transfer ends an outage, so it ignores the cooldown. The transfer back observes it.
+    let connected = stable().filter(|candidate| {
+        is_remote_lost && !candidate.is_remote && candidate.reaches_remote_for.is_some()
+    });
+    if let Some(best) = connected.min_by_key(priority) {
+        return Some(best.id);
+    }
+    if leader.since_transfer.is_some_and(|since| since < TRANSFER_COOLDOWN) {
         return None;
     }
-    let rank = |center: &str| rank(order, center);
-    let stable = candidates.iter().filter(|candidate| candidate.stable_for >= STABLE_MIN);
-    let better = stable.filter(|candidate| rank(&candidate.center) < rank(leader_center));
-    better.min_by_key(|candidate| (rank(&candidate.center), candidate.id)).map(|best| best.id)
+    let preferred = stable().filter(|candidate| {
+        let is_connected = candidate.reaches_remote_for.is_some_and(|time| time >= STABLE_MIN);
+        rank(order, &candidate.center) < rank(order, leader.center)
+            && (is_connected || is_remote_lost)
+    });
+    preferred.min_by_key(priority).map(|best| best.id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn transfers_to_best_stable_center_without_flapping() {
-        let order = ["production", "recovery", "remote"].map(str::to_owned);
-        let second = Duration::from_secs(1);
-        let candidate = |id, center: &str, stable_s| Candidate {
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn order() -> [String; 3] {
+        ["production", "recovery", "remote"].map(str::to_owned)
+    }
+
+    fn candidate(id: u64, center: &str, stable_s: u32) -> Candidate {
+        Candidate {
             id,
             center: center.to_owned(),
-            stable_for: stable_s * second,
-        };
-        let successor = |leader_center: &str, candidates: &[Candidate], since_last| {
-            successor(&order, leader_center, candidates, since_last)
+            stable_for: stable_s * SECOND,
+            is_remote: center == "remote",
+            reaches_remote_for: Some(Duration::MAX),
+        }
+    }
+
+    #[test]
+    fn transfers_to_best_stable_center_without_flapping() {
+        let successor = |center: &str, candidates: &[Candidate], since_transfer| {
+            let leader = Incumbent { center, since_transfer, ..Incumbent::default() };
+            successor(&order(), leader, candidates)
         };
         let (production, recovery) = (candidate(3, "production", 9), candidate(1, "recovery", 9));
-        assert_eq!(successor("remote", &[recovery.clone(), production.clone()], None), Some(3));
-        assert_eq!(
-            successor("remote", &[recovery.clone(), candidate(3, "production", 1)], None),
-            Some(1)
-        );
-        assert_eq!(
-            successor("recovery", &[recovery.clone(), candidate(3, "production", 1)], None),
-            None
-        );
-        assert_eq!(successor("production", &[recovery.clone(), production.clone()], None), None);
-        assert_eq!(
-            successor("recovery", std::slice::from_ref(&production), Some(9 * second)),
-            None
-        );
+        let stable = [recovery.clone(), production.clone()];
+        let returning = [recovery.clone(), candidate(3, "production", 1)];
+        assert_eq!(successor("remote", &stable, None), Some(3));
+        assert_eq!(successor("remote", &returning, None), Some(1));
+        assert_eq!(successor("recovery", &returning, None), None);
+        assert_eq!(successor("production", &stable, None), None);
+        assert_eq!(successor("recovery", &stable, Some(9 * SECOND)), None);
         assert_eq!(successor("recovery", &[production], Some(TRANSFER_COOLDOWN)), Some(3));
-        assert_eq!(
-            successor("nowhere", &[recovery], None),
-            Some(1),
-            "an unlisted center ranks last"
-        );
+        assert_eq!(successor("nowhere", &[recovery], None), Some(1), "unlisted centers rank last");
+    }
+
+    #[test]
+    fn reaching_remote_site_takes_precedence_over_preference() {
+        // The leader's center and outage, how long the voters in production (1) and recovery (2)
+        // have reached the remote site, and the successor. Times are in seconds.
+        let cases = [
+            ("moves to the center with a link", "production", 3, [None, Some(0)], Some(2)),
+            ("stays in its center if it can", "production", 3, [Some(0), Some(0)], Some(1)),
+            ("ignores a short outage", "production", 1, [None, Some(9)], None),
+            ("stays if no voter has a link", "production", 9, [None, None], None),
+            ("does not move back", "recovery", 0, [None, Some(9)], None),
+            ("not even in a short outage", "recovery", 1, [None, None], None),
+            ("waits for a stable link", "recovery", 0, [Some(4), Some(9)], None),
+            ("moves back", "recovery", 0, [Some(5), Some(9)], Some(1)),
+            ("moves back if no voter has a link", "recovery", 3, [None, None], Some(1)),
+        ];
+        for (name, center, lost_s, reaches_s, want) in cases {
+            let mut candidates = [
+                candidate(1, "production", 9),
+                candidate(2, "recovery", 9),
+                candidate(3, "remote", 9),
+            ];
+            for (candidate, seconds) in candidates.iter_mut().zip(reaches_s) {
+                candidate.reaches_remote_for = seconds.map(Duration::from_secs);
+            }
+            let leader = Incumbent { center, remote_lost_for: lost_s * SECOND, since_transfer: None };
+            assert_eq!(successor(&order(), leader, &candidates), want, "{name}");
+        }
+        let leader = Incumbent {
+            center: "production",
+            remote_lost_for: REMOTE_LOST_MIN,
+            since_transfer: Some(SECOND),
+        };
+        assert_eq!(successor(&order(), leader, &[candidate(2, "recovery", 9)]), Some(2), "cooldown");
     }
 }

@@ -150,6 +150,13 @@ impl NetNs {
         Ok(())
     }
 
+    /// Drops or resumes forwarding the packets that this member sends to `peer`.
+    pub fn set_link_down(&self, peer: &Self, is_down: bool) -> Result<()> {
+        let (from, to) = (self.address().to_string(), peer.address().to_string());
+        let verb = if is_down { "add" } else { "del" };
+        run("ip", &["rule", verb, "from", &from, "to", &to, "blackhole"])
+    }
+
     /// Stops dropping packets.
     pub fn heal(&self) -> Result<()> {
         for direction in 0..2 {
