@@ -3,15 +3,20 @@
 //!
 //! The policy is in [`successor`]. This module tracks follower health and performs the transfer.
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
 
-use crate::centers::{planning::preference::{Candidate, Incumbent, rank, successor}, reachability, remote};
+use crate::centers::{
+    planning::preference::{CHECK_INTERVAL, Candidate, Incumbent, rank, successor},
+    reachability, remote,
+};
 
-/// Interval between follower health checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lag, in entries, for a follower to count as caught up.
 const LAG_MAX: u64 = 1_000;
 
@@ -41,10 +46,12 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
         last_transfer = Some(Instant::now());
         let successor_id = format!("{successor:x}");
         match node.transfer_leader(successor).await {
-            Ok(()) if links.is_leader_cut_off && links.connected.contains(&successor) => tracing::warn!(
-                successor_id,
-                "cannot reach the remote site; transferred leadership to a voter that can"
-            ),
+            Ok(()) if links.is_leader_cut_off && links.connected.contains(&successor) => {
+                tracing::warn!(
+                    successor_id,
+                    "cannot reach the remote site; transferred leadership to a voter that can"
+                )
+            }
             Ok(()) => tracing::info!(successor_id, "transferred leadership to preferred center"),
             Err(error) => {
                 tracing::info!(successor_id, %error, "failed to transfer leadership; retrying");
@@ -79,7 +86,10 @@ async fn probe_links(node: &RaftNode, local_center: &str, order: &[String]) -> R
     let voters = status.members.iter().filter(|(id, member)| {
         let is_responsive = member.since_last_ack.is_some_and(|ago| ago < timeout);
         let is_preferred = rank(order, &member.peer.center) < rank(order, local_center);
-        **id != status.node_id && !member.is_learner && is_responsive && (is_suspect || is_preferred)
+        **id != status.node_id
+            && !member.is_learner
+            && is_responsive
+            && (is_suspect || is_preferred)
     });
     let voters: Vec<u64> = voters.map(|(id, _)| *id).collect();
     // The leader takes the same test as the voters. Otherwise, remote members that answer pings but
@@ -161,7 +171,8 @@ mod tests {
         let mut observe = |match_index, ago_ms, now_s: u32| {
             let members = [(1, member(0, 0)), (2, member(match_index, ago_ms))].into();
             let status = Status { node_id: 1, last_log_index: 5_000, members, ..Status::default() };
-            let candidates = tracker.observe(&status, &RemoteLinks::default(), second, start + now_s * second);
+            let candidates =
+                tracker.observe(&status, &RemoteLinks::default(), second, start + now_s * second);
             candidates.first().map(|candidate| candidate.stable_for.as_secs())
         };
         assert_eq!(observe(5_000, 10, 0), Some(0));

@@ -43,7 +43,8 @@ pub(super) async fn reaches_remote_site(node: &RaftNode) -> bool {
         matches!(response, Ok(_) | Err(CallError::UnknownKind(_))).then_some(id)
     };
     let others = status.members.keys().copied().filter(|id| *id != status.node_id);
-    let responsive: BTreeSet<u64> = join_all(others.map(ping)).await.into_iter().flatten().collect();
+    let responsive: BTreeSet<u64> =
+        join_all(others.map(ping)).await.into_iter().flatten().collect();
     can_confirm(status.node_id, &ack_set, &member_locations(&status), |id| responsive.contains(&id))
 }
 

@@ -3,10 +3,7 @@
 //! Maintains the set of remote members that acknowledge writes, and raises the REMOTE alarm while
 //! they are unavailable. [`next_ack_set`] decides how the set may change.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
@@ -55,11 +52,7 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
         let has_timed_out = tracker.has_timed_out(is_available, Instant::now());
         // A new leader has no history, so it keeps an existing alarm until the remote site
         // responds.
-        let is_lost = if is_raised {
-            !is_available
-        } else {
-            has_timed_out
-        };
+        let is_lost = if is_raised { !is_available } else { has_timed_out };
         if is_lost == is_raised {
             continue;
         }

@@ -125,13 +125,8 @@ impl StartingMember {
         corruption::register_handler(&node);
         let checks = corruption::Checks::from_config(config);
         let learners = named_peers(config, &config.initial_learners);
-        let centers = centers::run(
-            &node,
-            client.identity().member_id,
-            config,
-            learners,
-            site_policy,
-        );
+        let centers =
+            centers::run(&node, client.identity().member_id, config, learners, site_policy);
         let task_client = client.clone();
         durability::register_handler(&node);
         overview::register_handler(&node);

@@ -4,7 +4,10 @@ use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
 use tripod::etcd::proto::etcdserverpb::SnapshotRequest;
-use tripod_test_support::{cluster::{Cluster, Options, START_TIMEOUT}, wait::eventually};
+use tripod_test_support::{
+    cluster::{Cluster, Options, START_TIMEOUT},
+    wait::eventually,
+};
 
 /// Runs the command and returns its exit code and stdout.
 fn run(

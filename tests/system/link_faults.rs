@@ -88,7 +88,15 @@ async fn ctl_skips_unreachable_endpoint_and_just_partitioned_leader() -> Result<
     // This namespace does not forward packets, so those for its neighbor address vanish.
     let silent = NetNs::create(3)?;
     run(&mut silent.wrap(Command::new("sh").args(["-c", "echo 0 >/proc/sys/net/ipv4/ip_forward"])))?;
-    run(Command::new("ip").args(["route", "add", "10.77.3.2", "dev", "member3", "via", "10.77.3.1"]))?;
+    run(Command::new("ip").args([
+        "route",
+        "add",
+        "10.77.3.2",
+        "dev",
+        "member3",
+        "via",
+        "10.77.3.1",
+    ]))?;
     let endpoints = format!("http://10.77.3.2:2379,{}", cluster.endpoints());
 
     cluster.members[PRODUCTION].netns()?.drop_packets(PacketLoss::All)?;

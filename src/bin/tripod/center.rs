@@ -163,11 +163,6 @@ fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
         return Ok(());
     }
     output::print_line(plan.to_string().trim_end());
-    output::print_line(
-        "\nWrite latencies exclude disk sync time. Losing a center that holds a majority \
-         of the voters stops all writes.\nThe surviving data can still be read and used to \
-         bootstrap a new cluster (see docs/three-center.md).",
-    );
     Ok(())
 }
 

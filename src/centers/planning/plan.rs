@@ -8,14 +8,20 @@
 
 mod faults;
 mod page;
+mod recovery;
 mod text;
 
 use faults::Topology;
 pub use faults::{FailureDomain, Fault};
+pub use recovery::{PromotionRpo, Rpo, SiteRecovery};
 use serde::Serialize;
 
 use crate::{
-    centers::planning::{deploy, manifest::Manifest},
+    centers::planning::{
+        deploy,
+        manifest::Manifest,
+        preference::{CHECK_INTERVAL, REMOTE_LOST_MIN},
+    },
     durability::{Durability, WhenSiteLost},
 };
 
@@ -48,6 +54,8 @@ pub struct Plan {
     pub rows: Vec<Row>,
     /// A note on site-durable writes, if there are several sites.
     pub site_writes: Option<String>,
+    /// Promotion, partition and cold start of the primary site, if there are several sites.
+    pub site_recovery: Option<SiteRecovery>,
 }
 
 /// A scenario of one or two faults and its outcome.
@@ -102,6 +110,8 @@ pub enum DataLoss {
     Unavailable,
     /// If the failed members never recover, the writes of this many milliseconds are lost.
     LastMs(f64),
+    /// If the failed members never recover, promoting the remote site resumes writes with this RPO.
+    Promotion(PromotionRpo),
     /// If the failed members never recover, all data is lost.
     Everything,
 }
@@ -131,6 +141,7 @@ impl Plan {
             voters: manifest.members().count() - learners,
             learners,
             site_writes: (manifest.sites().len() > 1).then(|| site_writes(manifest, &baseline)),
+            site_recovery: SiteRecovery::new(manifest),
             baseline,
             rows,
         }
@@ -188,8 +199,8 @@ fn site_writes(manifest: &Manifest, baseline: &Outcome) -> String {
     };
     let time = text::format_ms(write_ms);
     format!(
-        "{subject} {time} and are persisted at both sites, but site recovery can still lose \
-         them. While the remote site is unavailable, {behavior}."
+        "{subject} {time} and are persisted at both sites. While the remote site is \
+         unavailable, {behavior}."
     )
 }
 
@@ -198,16 +209,24 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     // A leader that still has a quorum stays in place, with no election.
     let leader =
         baseline.filter(|&baseline| degraded.can_lead(baseline)).or_else(|| degraded.best_leader());
-    let Some(index) = leader else {
+    let Some(elected) = leader else {
         return Outcome {
             leader: None,
             rto_ms: None,
-            data_loss: data_loss(before, degraded),
+            data_loss: data_loss(manifest, before, degraded),
             fault_tolerance: 0,
         };
     };
+    let can_confirm = |leader| {
+        manifest.has_remote_quorum_without(|_, member| !degraded.reaches(leader, &member.name))
+    };
+    // A leader that cannot reach the remote site transfers leadership to a voter that can.
+    let index = recovery::primary_site(manifest)
+        .filter(|_| !can_confirm(elected))
+        .and_then(|site| degraded.best_leader_at(site, can_confirm))
+        .unwrap_or(elected);
     let write_ms = degraded.write_ms(index).unwrap_or_default();
-    let rto_ms = if leader == baseline {
+    let mut rto_ms = if leader == baseline {
         (0.0, 0.0)
     } else {
         let timeout = deploy::election_timeout_ms(manifest) as f64;
@@ -216,6 +235,10 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
         let forwarded = timeout * FAILOVER_GRACE + CONNECT_ROUNDS * degraded.farthest_ms(index);
         (timeout, timeout * ELECTION_TIMEOUTS_MAX + ELECTION_ROUNDS * write_ms + forwarded)
     };
+    if index != elected {
+        let (min, max) = link_failover_ms(manifest);
+        rto_ms = (rto_ms.0 + min, rto_ms.1 + max);
+    }
     let (center, member) =
         manifest.members().nth(index).expect("the topology has the manifest's members");
     let (member, center) = (member.name.clone(), center.name.clone());
@@ -242,11 +265,29 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     }
 }
 
+/// Returns the minimum and maximum write downtime, in milliseconds, when the leader loses its link
+/// to the remote site and another voter takes over.
+fn link_failover_ms(manifest: &Manifest) -> (f64, f64) {
+    let (min, max) = Plan::leader_transfer_ms(manifest);
+    if !manifest.requires_remote_quorum() {
+        return (min, max);
+    }
+    // Site-durable writes also wait for the detection: one election timeout of silence, a check
+    // whose probes take one or two more, and further checks until the outage has lasted long enough.
+    let timeout = deploy::election_timeout_ms(manifest) as f64;
+    let detection = timeout + REMOTE_LOST_MIN.as_secs_f64() * 1e3;
+    let check_max = CHECK_INTERVAL.as_secs_f64() * 1e3 + 2.0 * timeout;
+    (min + detection + timeout, max + detection + 2.0 * check_max)
+}
+
 /// Returns the data loss when no leader can be elected.
-fn data_loss(before: &Topology, degraded: &Topology) -> DataLoss {
+fn data_loss(manifest: &Manifest, before: &Topology, degraded: &Topology) -> DataLoss {
     // Every acknowledged write is on a majority, so it survives unless a majority is lost.
     if !degraded.has_lost_majority() {
         return DataLoss::Unavailable;
+    }
+    if let Some(rpo) = recovery::promotion_rpo(manifest, degraded) {
+        return DataLoss::Promotion(rpo);
     }
     match before.best_leader().and_then(|leader| before.lag_ms(leader, degraded)) {
         Some(ms) => DataLoss::LastMs(ms),
@@ -370,11 +411,53 @@ mod tests {
         let site = |name: &str| Fault::Lost(FailureDomain::Site(name.to_owned()));
         let first = &plan.row(&[site("shanghai")]).unwrap().outcome;
         assert_eq!((&first.leader, first.rto_ms), (&None, None));
-        assert_eq!(first.data_loss, DataLoss::LastMs(15.0), "half a round trip");
+        let promotion = |site| DataLoss::Promotion(PromotionRpo { site, quorum: Rpo::UnknownTail });
+        assert_eq!(first.data_loss, promotion(Rpo::Zero));
+        let without = |members: &[&str]| {
+            let members = members.iter().map(|name| FailureDomain::Member((*name).to_owned()));
+            let faults: Vec<Fault> = members.map(Fault::Lost).chain([site("shanghai")]).collect();
+            Plan::simulate(&example(), &faults).data_loss
+        };
+        assert_eq!(without(&["r1"]), promotion(Rpo::Zero), "learners confirm writes too");
+        assert_eq!(without(&["r1", "r2"]), promotion(Rpo::UnknownTail));
+        assert_eq!(without(&["r1", "r2", "r3"]), DataLoss::Everything);
         assert_eq!(plan.row(&[site("beijing")]).unwrap().outcome.data_loss, DataLoss::Nothing);
         let partition = Fault::partition("production", "recovery");
         let both = plan.row(&[partition, Fault::partition("production", "remote")]).unwrap();
         assert_eq!(both.outcome.leader.as_ref().unwrap().center, "recovery", "fails over");
+    }
+
+    #[test]
+    fn leadership_follows_the_link_to_the_remote_site() {
+        let manifest = Manifest::parse(&format!("{EXAMPLE}durability: site\n")).unwrap();
+        let cut = |center| Fault::partition(center, "remote");
+        let one = Plan::simulate(&manifest, &[cut("production")]);
+        assert_eq!(one.leader.unwrap().center, "recovery");
+        assert!(one.rto_ms.is_some_and(|(min, _)| min > 0.0));
+        let both = Plan::simulate(&manifest, &[cut("production"), cut("recovery")]);
+        assert_eq!((both.leader.unwrap().center.as_str(), both.rto_ms), ("production", None));
+    }
+
+    #[test]
+    fn every_format_shows_promotion_partition_and_cold_start() {
+        let plan = Plan::new(&example());
+        let text = plan.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+        for output in [text, plan.to_html(&example())] {
+            for expected in [
+                "site writes: 0; quorum: unknown",
+                "'tripod center promote remote'",
+                "can still accept quorum writes, even after a promotion, but never site writes",
+                "waits until 2 of the 3 remote members",
+                "'tripod center start --without-remote'",
+            ] {
+                assert!(output.contains(expected), "{expected}: {output}");
+            }
+        }
+        let json = &serde_json::to_value(&plan).unwrap()["siteRecovery"];
+        assert_eq!(json["rpo"], serde_json::json!({ "site": "zero", "quorum": "unknownTail" }));
+        assert_eq!(json["partitionedSiteAccepts"], serde_json::json!(["quorum"]));
+        assert_eq!(json["coldStartNeeds"], 2);
+        assert_eq!(Plan::new(&layout([3, 2, 0])).site_recovery, None);
     }
 
     #[test]

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+/// Interval between the leader's checks of the other voters.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member must be responsive and caught up before it receives leadership.
 pub const STABLE_MIN: Duration = Duration::from_secs(5);
 /// Minimum time between transfers, which prevents flapping over an unstable link.
@@ -137,7 +139,8 @@ mod tests {
             for (candidate, seconds) in candidates.iter_mut().zip(reaches_s) {
                 candidate.reaches_remote_for = seconds.map(Duration::from_secs);
             }
-            let leader = Incumbent { center, remote_lost_for: lost_s * SECOND, since_transfer: None };
+            let leader =
+                Incumbent { center, remote_lost_for: lost_s * SECOND, since_transfer: None };
             assert_eq!(successor(&order(), leader, &candidates), want, "{name}");
         }
         let leader = Incumbent {
@@ -145,6 +148,10 @@ mod tests {
             remote_lost_for: REMOTE_LOST_MIN,
             since_transfer: Some(SECOND),
         };
-        assert_eq!(successor(&order(), leader, &[candidate(2, "recovery", 9)]), Some(2), "cooldown");
+        assert_eq!(
+            successor(&order(), leader, &[candidate(2, "recovery", 9)]),
+            Some(2),
+            "cooldown"
+        );
     }
 }

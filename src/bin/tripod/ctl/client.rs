@@ -16,7 +16,11 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
-use tripod::etcd::proto::{etcdserverpb::{AuthenticateRequest, MemberListRequest, StatusRequest}, unary, unary::Unary};
+use tripod::etcd::proto::{
+    etcdserverpb::{AuthenticateRequest, MemberListRequest, StatusRequest},
+    unary,
+    unary::Unary,
+};
 
 use super::{
     args::GlobalFlags,
@@ -263,7 +267,8 @@ impl Client {
             self.fail_over(match retry {
                 Retry::Allowed => "no response".to_owned(),
                 Retry::Never => "the request may have been applied, so it was not sent to another \
-                                 endpoint; check its result before repeating it".to_owned(),
+                                 endpoint; check its result before repeating it"
+                    .to_owned(),
             });
         }
         result
@@ -336,12 +341,15 @@ impl Client {
     /// Connects to `server` and authenticates. If there is a choice of endpoints, also probes it.
     async fn connect(&self, server: &Server) -> Result<Connection, ConnectError> {
         let channel = server.connect().await;
-        let channel = channel.map_err(|error| ConnectError::Unavailable(dial_error_text(&error)))?;
+        let channel =
+            channel.map_err(|error| ConnectError::Unavailable(dial_error_text(&error)))?;
         let has_choice = self.servers.len() > 1;
         let unavailable = |status: &Status| ConnectError::Unavailable(status_text(status));
         let metadata = match self.authenticate(&channel).await {
             Ok(metadata) => metadata,
-            Err(status) if has_choice && is_unavailable(&status) => return Err(unavailable(&status)),
+            Err(status) if has_choice && is_unavailable(&status) => {
+                return Err(unavailable(&status));
+            }
             Err(status) => return Err(ConnectError::Rejected(status)),
         };
         let connection = InterceptedService::new(channel, metadata);

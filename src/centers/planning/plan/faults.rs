@@ -202,6 +202,21 @@ impl Topology {
         })
     }
 
+    pub(super) fn is_up(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.name == name && member.is_up)
+    }
+
+    /// Returns the most preferred member at `site` that can lead and satisfies `is_eligible`.
+    pub(super) fn best_leader_at(
+        &self,
+        site: &str,
+        is_eligible: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let local = (0..self.members.len()).filter(|&index| self.members[index].site == site);
+        let eligible = local.filter(|&index| self.can_lead(index) && is_eligible(index));
+        eligible.min_by_key(|&index| (self.members[index].rank, index))
+    }
+
     pub(super) fn can_lead(&self, index: usize) -> bool {
         self.members[index].is_up
             && self.members[index].is_voter

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Outcome, Plan, text};
+use super::{Outcome, Plan, SiteRecovery, text};
 use crate::centers::planning::manifest::{Center, Manifest};
 
 const PAGE: &str = include_str!("page.html");
@@ -36,6 +36,7 @@ impl Plan {
             "usual": outcome_json("", &self.baseline),
             "rows": rows,
             "siteWrites": self.site_writes,
+            "scenarios": self.site_recovery.as_ref().map(SiteRecovery::describe),
         });
         // Names are validated, so they cannot close the script element.
         PAGE.replace("PLAN", &plan.to_string())

@@ -2,11 +2,13 @@
 
 use std::fmt::{self, Write as _};
 
-use super::{DataLoss, Outcome, Plan, Row};
+use super::{DataLoss, Outcome, Plan, Row, Rpo, SiteRecovery};
 
 /// Columns of the table.
 pub(super) const HEADINGS: [&str; 6] =
     ["FAILURE", "LEADER", "WRITE LATENCY", "RTO", "RPO", "FAULT TOLERANCE"];
+/// Width of the paragraphs below the table, in characters.
+const PARAGRAPH_WIDTH: usize = 96;
 
 impl fmt::Display for Plan {
     /// Prints the single faults, omitting link faults that have no effect.
@@ -31,14 +33,31 @@ impl fmt::Display for Plan {
             }
             writeln!(f, "{}", line.trim_end())?;
         }
-        writeln!(f, "\nRTO: write downtime. RPO: acknowledged writes lost.")?;
+        writeln!(
+            f,
+            "\nRTO: write downtime. RPO: acknowledged writes lost. Latency excludes disk syncs."
+        )?;
         writeln!(f, "Fault tolerance: additional member failures that the cluster survives.")?;
         writeln!(f, "Links: 'a - b' fails in both directions, 'a > b' only from a to b.")?;
         if let Some(text) = &self.site_writes {
-            writeln!(f, "\n{text}")?;
+            writeln!(f, "\nSite durability:\n{}", indent_and_wrap(text))?;
+        }
+        for (heading, text) in self.site_recovery.iter().flat_map(SiteRecovery::describe) {
+            writeln!(f, "{heading}:\n{}", indent_and_wrap(&text))?;
         }
         Ok(())
     }
+}
+
+fn indent_and_wrap(text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut().filter(|line| line.len() + word.len() < PARAGRAPH_WIDTH) {
+            Some(line) => *line += &format!(" {word}"),
+            None => lines.push(format!("  {word}")),
+        }
+    }
+    lines.join("\n")
 }
 
 impl Row {
@@ -61,11 +80,16 @@ pub(super) fn cells(name: &str, outcome: &Outcome) -> [String; 6] {
         (Some((_, 0.0)), _) => "0".to_owned(),
         (Some((min, max)), _) => format!("{:.1} to {:.1} s", min / 1_000.0, max / 1_000.0),
         (None, DataLoss::Unavailable) => "until recovery".to_owned(),
+        (None, DataLoss::Promotion(_)) => "until promote".to_owned(),
         (None, _) => "until recovery or restore".to_owned(),
     };
     let rpo = match outcome.data_loss {
         DataLoss::Nothing | DataLoss::Unavailable => "0".to_owned(),
         DataLoss::LastMs(ms) => format!("0 if recovered, otherwise {}", format_ms(ms)),
+        DataLoss::Promotion(rpo) => {
+            let amount = |rpo| if rpo == Rpo::Zero { "0" } else { "unknown" };
+            format!("site writes: {}; quorum: {}", amount(rpo.site), amount(rpo.quorum))
+        }
         DataLoss::Everything => "0 if recovered, otherwise all data".to_owned(),
     };
     let tolerance = match &outcome.leader {
