@@ -18,6 +18,7 @@ mod maintenance;
 mod members;
 mod metrics;
 pub(crate) mod overview;
+mod policy;
 mod reserved;
 mod snapshot;
 mod thread;
@@ -39,6 +40,7 @@ pub use list_watch::{ListWatcher, WatchEvent};
 pub(crate) use maintenance::compute_kv_hash;
 pub use maintenance::{KvHash, MemberInfo, Status};
 pub use metrics::{ClientStats, MaintenanceMetrics};
+pub(crate) use policy::AccessPolicy;
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
 pub use tripod_raft::{LeaderState, Leadership};
 use tripod_raft::{ProposeResponse, RaftNode, Submitter};
@@ -144,8 +146,8 @@ pub struct Client {
     durability: Option<Durability>,
     site_policy: Arc<SitePolicy>,
     workloads: overview::Workloads,
-    /// Whether the orchestrator's keys are protected from anonymous callers (see `reserved`).
-    protect_reserved: bool,
+    /// Restrictions in addition to those of `caller`.
+    policy: AccessPolicy,
     /// Whether this is the member's internal client, which also works on a learner.
     is_internal: bool,
     snapshots: snapshot::Slots,
@@ -185,7 +187,7 @@ impl Client {
             durability: Some(Durability::Quorum),
             site_policy: Arc::default(),
             workloads: overview::Workloads::default(),
-            protect_reserved: false,
+            policy: AccessPolicy::Open,
             is_internal: false,
             snapshots,
             metrics,

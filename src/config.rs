@@ -222,6 +222,9 @@ pub struct Config {
     pub client_transport_security: TlsFiles,
     /// TLS settings for peer connections.
     pub peer_transport_security: TlsFiles,
+    /// Restrict each client to the role in its certificate's Organization, and the peer port to
+    /// member certificates. See [`ClientRole`](crate::admin::ClientRole).
+    pub client_cert_roles: bool,
     /// Lifetime of generated certificates, in years.
     #[serde(rename = "self-signed-cert-validity")]
     pub self_signed_cert_validity_years: u32,
@@ -349,6 +352,7 @@ impl Default for Config {
             enable_ui: true,
             client_transport_security: TlsFiles::default(),
             peer_transport_security: TlsFiles::default(),
+            client_cert_roles: false,
             self_signed_cert_validity_years: 1,
             cipher_suites: Vec::new(),
             tls_min_version: TlsVersion::Tls12,

@@ -59,6 +59,7 @@ pub mod etcd;
 pub mod metrics;
 #[doc(hidden)]
 pub mod net;
+mod role;
 #[doc(hidden)]
 pub mod server;
 #[doc(hidden)]
@@ -126,6 +127,7 @@ pub mod admin {
             AuthStatus, DowngradeError, Identity, KvHash, Limits, MemberInfo, MembershipError,
             Snapshot, Status,
         },
+        role::{ClientRole, RoleDenied},
     };
 }
 

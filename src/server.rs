@@ -46,7 +46,7 @@ use tripod_raft::RaftNode;
 pub use tripod_raft::{Platform, SystemPlatform};
 
 use crate::{
-    client::{Client, v2::V2Service},
+    client::{AccessPolicy, Client, v2::V2Service},
     config::Config,
     etcd::{
         gateway::{Gateway, GatewayConfig},
@@ -320,7 +320,8 @@ impl Member {
     ) -> Result<Self, StartError> {
         let Some(frontend) = frontend else { return Ok(self) };
         let serves_kubernetes = !config.orchestrator.listen.is_empty();
-        let base = self.client.with_reserved_keys(serves_kubernetes);
+        let base = self.client.with_policy(AccessPolicy::from_config(config));
+        let enforces_roles = config.client_cert_roles;
         let progress_interval = config.watch_progress_notify_interval;
         let request_bytes = config.max_request_bytes as usize;
         let v2 = config.enable_v2.then(|| Arc::clone(&self.v2));
@@ -347,6 +348,7 @@ impl Member {
                 grpc_gateway,
                 ui,
                 backs_kubernetes: serves_kubernetes,
+                enforces_roles,
                 ..GatewayConfig::default()
             };
             let observer = Rc::new(diagnostics.clone());

@@ -14,8 +14,11 @@ use tripod_storage::{
     command::Command,
 };
 
-use super::{Client, ClientResult, Error, Header, reserved};
-use crate::auth::{Busy, Credentials, TokenError};
+use super::{AccessPolicy, Client, ClientResult, Error, Header, reserved};
+use crate::{
+    auth::{Busy, Credentials, TokenError},
+    role::ClientRole,
+};
 
 /// Maximum password checks per login. A concurrent auth change forces a retry.
 const LOGIN_ATTEMPTS_MAX: usize = 10;
@@ -58,16 +61,14 @@ impl Client {
         Self { caller, ..self.clone() }
     }
 
-    /// Returns a client that protects the orchestrator's keys from anonymous callers if
-    /// `protect_reserved` is set.
+    /// Returns a client that is restricted by `policy` unless it acts as the system.
     #[must_use]
-    pub(crate) fn with_reserved_keys(&self, protect_reserved: bool) -> Self {
-        Self { protect_reserved, ..self.clone() }
+    pub(crate) fn with_policy(&self, policy: AccessPolicy) -> Self {
+        Self { policy, ..self.clone() }
     }
 
-    /// Returns whether reserved keys require a certificate or token.
-    pub(crate) fn protects_reserved_keys(&self) -> bool {
-        self.protect_reserved
+    pub(crate) fn policy(&self) -> AccessPolicy {
+        self.policy
     }
 
     /// Returns the caller that this client acts as.
@@ -90,7 +91,7 @@ impl Client {
     /// Authorizes `access` against this member's current state.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] or [`Error::Reserved`] if access is denied.
+    /// Returns [`Error::Rejected`], [`Error::Reserved`] or [`Error::Role`] if access is denied.
     pub(crate) fn check_permission(&self, access: &AccessRequest<'_>) -> Result<(), Error> {
         self.authorize(&self.node.state().read(), access)
     }
@@ -102,19 +103,27 @@ impl Client {
         access: &AccessRequest<'_>,
     ) -> Result<(), Error> {
         state.authorize(&self.caller, access)?;
-        let lease_has_prefix = |id, prefix: &str| {
-            state.lease_keys(id).iter().any(|key| key.starts_with(prefix.as_bytes()))
-        };
-        if self.protect_reserved && reserved::is_restricted(access, &lease_has_prefix) {
-            self.check_reserved_access()
-        } else {
-            Ok(())
+        self.policy.check(&self.caller, access, &|id, prefix| state.lease_has_prefix(id, prefix))
+    }
+
+    /// Checks only the access policy. Takes the state lock only for requests about a lease.
+    fn check_policy(&self, access: &AccessRequest<'_>) -> Result<(), Error> {
+        let has_prefix = |id, prefix: &str| self.node.state().read().lease_has_prefix(id, prefix);
+        self.policy.check(&self.caller, access, &has_prefix)
+    }
+
+    /// Catches up with the cluster if the policy depends on the keys attached to a lease, because
+    /// a lagging member would miss a reserved key.
+    pub(super) async fn sync_lease_keys(&self) -> Result<(), Error> {
+        if self.policy == AccessPolicy::Role(Some(ClientRole::Application)) {
+            self.submitter.read_index().await?;
         }
+        Ok(())
     }
 
     /// Denies anonymous callers access to reserved keys.
     pub(super) fn check_reserved_access(&self) -> Result<(), Error> {
-        if self.protect_reserved && !reserved::is_authenticated(&self.caller) {
+        if self.policy == AccessPolicy::ReservedKeys && !reserved::is_authenticated(&self.caller) {
             Err(Error::Reserved)
         } else {
             Ok(())
@@ -139,9 +148,7 @@ impl Client {
     pub(super) async fn attach_caller(&self, command: Command) -> Result<Command, Error> {
         if self.caller != Caller::System {
             if !self.auth.is_enabled() {
-                if self.protect_reserved {
-                    self.check_permission(&AccessRequest::Command(&command))?;
-                }
+                self.check_policy(&AccessRequest::Command(&command))?;
                 return Ok(command);
             }
             self.check_permission_synced(&AccessRequest::Command(&command)).await?;
@@ -173,7 +180,7 @@ impl Client {
         self.submitter.read_index().await?;
         let (revision, response) = {
             let state = self.node.state().read();
-            state.authorize(&self.caller, &access)?;
+            self.authorize(&state, &access)?;
             (state.revision(), read(&state))
         };
         Ok((self.header(revision), response?))
@@ -216,6 +223,7 @@ impl Client {
     /// Also fails if the cluster is unavailable.
     pub async fn authenticate(&self, name: &str, password: &str) -> ClientResult<String> {
         self.check_not_learner()?;
+        self.check_policy(&AccessRequest::Authenticated)?;
         self.submitter.read_index().await?;
         let (name, password): (Arc<str>, Arc<str>) = (name.into(), password.into());
         for _ in 0..LOGIN_ATTEMPTS_MAX {

@@ -3,7 +3,7 @@
 use tripod_raft::{CallError, MemberError, ProposeError, ReadError};
 use tripod_storage::{Rejected, Revision, mvcc::validate::ValidationError};
 
-use crate::auth::TokenError;
+use crate::{auth::TokenError, role::RoleDenied};
 
 /// An error from a client call. Errors that etcd also has use etcd's message.
 ///
@@ -42,6 +42,9 @@ pub enum Error {
          or authenticate with a client certificate (--client-cert-auth) or as a user"
     )]
     Reserved,
+    /// The role of the client certificate does not allow the request.
+    #[error(transparent)]
+    Role(#[from] RoleDenied),
     /// The value of `tripod-durability` is not recognized.
     #[error("etcdserver: tripod-durability must be 'quorum' or 'site'; nothing was changed")]
     UnknownDurability,

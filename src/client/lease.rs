@@ -365,6 +365,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejected::LeaseNotFound`], or fails if the cluster is unavailable.
     pub async fn lease_revoke(&self, id: LeaseId) -> ClientResult<()> {
+        self.sync_lease_keys().await?;
         let (header, _) = self.propose(Command::LeaseRevoke { id }).await?;
         Ok((header, ()))
     }

@@ -230,7 +230,7 @@ impl Client {
     /// Returns [`Error::Rejected`] if the caller is not authenticated.
     pub fn alarms(&self, kind: Option<AlarmKind>) -> ClientResult<Vec<(u64, AlarmKind)>> {
         let state = self.node.state().read();
-        state.authorize(&self.caller, &AccessRequest::Authenticated)?;
+        self.authorize(&state, &AccessRequest::Authenticated)?;
         let mut alarms = state.alarms();
         alarms.retain(|(_, alarm)| kind.is_none_or(|kind| kind == *alarm));
         Ok((self.header(state.revision()), alarms))

@@ -7,6 +7,7 @@
 //!
 //! Membership and user management are not protected, so an anonymous caller that can reach the
 //! client port can still add a member or user. Require client certificates on untrusted networks.
+//! Certificate roles replace these rules with stricter ones (see `policy`).
 
 use tripod_storage::{
     LeaseId,
@@ -17,7 +18,7 @@ use tripod_storage::{
 /// Key prefix of Kubernetes Secrets.
 const SECRETS: &str = "/registry/secrets/";
 /// Key prefix of all Kubernetes objects.
-const ROOT: &str = "/registry/";
+pub(super) const ROOT: &str = "/registry/";
 /// Key that holds the cluster CA and the token signing key.
 const CA_KEY: &str = "/registry/tripod.io/authority";
 
@@ -58,8 +59,13 @@ fn is_restricted_command(
     }
 }
 
+/// Returns whether the etcd-style range contains any reserved key.
+pub(super) fn is_reserved(key: &[u8], range_end: &[u8]) -> bool {
+    overlaps(key, range_end, ROOT.as_bytes())
+}
+
 fn deletes_reserved(delete: &DeleteRange) -> bool {
-    overlaps(&delete.key, &delete.range_end, ROOT.as_bytes())
+    is_reserved(&delete.key, &delete.range_end)
 }
 
 fn reads_secret(range: &Range) -> bool {

@@ -147,7 +147,7 @@ impl Client {
     pub fn watch_session(&self, progress_interval: Duration) -> Session {
         let (node, dispatcher) = (self.node.clone(), Arc::clone(&self.dispatcher));
         let mut session = Session::new(node, dispatcher, progress_interval, self.caller.clone());
-        session.set_protect_reserved(self.protect_reserved);
+        session.set_policy(self.policy);
         session
     }
 }

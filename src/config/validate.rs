@@ -92,6 +92,11 @@ pub enum ConfigError {
          --{prefix}trusted-ca-file"
     )]
     NoTrustedCa { port: &'static str, prefix: &'static str, setting: &'static str },
+    #[error(
+        "--client-cert-roles requires --client-cert-auth and --peer-client-cert-auth, and TLS on \
+         every client and peer URL"
+    )]
+    RolesWithoutCertificates,
     #[error("--self-signed-cert-validity must be >0 years, at most {max} (set to {years})")]
     SelfSignedValidity { years: u32, max: u32 },
     #[error(
@@ -247,7 +252,20 @@ impl Config {
             [&self.listen_client_urls, &self.listen_client_http_urls, &self.listen_metrics_urls];
         validate_tls_files("client", "", &self.client_transport_security, &client_urls)?;
         let peer_urls = [&self.listen_peer_urls];
-        validate_tls_files("peer", "peer-", &self.peer_transport_security, &peer_urls)
+        validate_tls_files("peer", "peer-", &self.peer_transport_security, &peer_urls)?;
+        if self.client_cert_roles && !self.requires_certificates() {
+            return Err(ConfigError::RolesWithoutCertificates);
+        }
+        Ok(())
+    }
+
+    /// Returns whether every client and peer must present a certificate.
+    fn requires_certificates(&self) -> bool {
+        let listen =
+            [&self.listen_client_urls, &self.listen_client_http_urls, &self.listen_peer_urls];
+        listen.iter().flat_map(|urls| urls.iter()).all(|url| url.scheme().is_secure())
+            && self.client_transport_security.client_cert_auth
+            && self.peer_transport_security.client_cert_auth
     }
 }
 

@@ -47,7 +47,10 @@ use self::{
     routes::{Route, Routes},
 };
 use super::v2::{self, V2};
-use crate::net::transport::service::{CallContext, HttpBody, HttpHandler, Services};
+use crate::{
+    net::transport::service::{CallContext, HttpBody, HttpHandler, Services},
+    role::ClientRole,
+};
 
 /// Allowance for non-payload bytes on top of the request size limit.
 /// Source: etcd's `grpcOverheadBytes`.
@@ -89,6 +92,9 @@ pub struct GatewayConfig {
     pub ui: bool,
     /// Whether the store backs a Kubernetes cluster. If so, cross-origin requests are rejected.
     pub backs_kubernetes: bool,
+    /// `--client-cert-roles`: restrict `/v2` and `/debug` by certificate role. The services
+    /// restrict everything else.
+    pub enforces_roles: bool,
 }
 
 impl Default for GatewayConfig {
@@ -101,6 +107,7 @@ impl Default for GatewayConfig {
             grpc_gateway: true,
             ui: true,
             backs_kubernetes: false,
+            enforces_roles: false,
         }
     }
 }
@@ -180,9 +187,11 @@ impl Gateway {
         if path.starts_with("/kv/") {
             return self.kv(request, context).await;
         }
+        let role =
+            if self.config.enforces_roles { context.role() } else { Some(ClientRole::Operator) };
         if let Some(v2) = &self.v2 {
             if let Some(path) = v2::match_path(request.uri()) {
-                return v2.serve(&path, request, self.health.auth_enabled()).await;
+                return v2.serve(&path, request, self.health.auth_enabled(), role).await;
             }
             if path.starts_with("/v2/") {
                 // The path has an invalid escape.
@@ -204,6 +213,11 @@ impl Gateway {
         if let Some(observer) = &self.observer {
             if path == "/metrics" {
                 return observe::metrics(&**observer, request.headers()).await;
+            }
+            if path.starts_with("/debug/")
+                && let Err(denied) = ClientRole::Operator.require(role)
+            {
+                return response::text(StatusCode::FORBIDDEN, &denied.to_string());
             }
             if let Some(response) = observe::debug(&**observer, path).await {
                 return response;

@@ -32,13 +32,14 @@ use self::methods::{Call, Handler, Method};
 use super::proto::etcdserverpb as pb;
 use crate::{
     auth::Credentials,
-    client::{Budgeted, Client, Header},
+    client::{AccessPolicy, Budgeted, Client, Header},
     durability::Durability,
     etcd::error::adapt_for_client,
     metrics::calls::{CallMetrics, InFlightCall, ThreadCallMetrics},
     net::transport::service::{
         CallContext, Code, MethodKind, Services, SharedMessageCounter, Status,
     },
+    role::ClientRole,
 };
 
 /// Settings of the gRPC services.
@@ -61,6 +62,8 @@ pub struct Rpc {
 #[derive(Clone, Debug)]
 struct Shared {
     client: Client,
+    /// One client per certificate role if roles are enforced, so that a call need not clone one.
+    role_clients: Vec<Client>,
     options: Options,
     calls: ThreadCallMetrics,
     slow_log: Rc<RefCell<SlowLogLimiter>>,
@@ -72,9 +75,14 @@ impl Rpc {
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
         let client = client.with_caller(Caller::Anonymous);
+        let role_client = |role| client.with_policy(AccessPolicy::Role(Some(role)));
+        let role_clients = match client.policy() {
+            AccessPolicy::Role(_) => ClientRole::ALL.map(role_client).into(),
+            AccessPolicy::Open | AccessPolicy::ReservedKeys => Vec::new(),
+        };
         let calls = CallMetrics::new(Vec::new(), false).register_thread();
         let slow_log = Rc::new(RefCell::new(SlowLogLimiter::new(options.slow_request)));
-        Self { shared: Rc::new(Shared { client, options, calls, slow_log }) }
+        Self { shared: Rc::new(Shared { client, role_clients, options, calls, slow_log }) }
     }
 
     /// Records call metrics in `calls`.
@@ -205,11 +213,20 @@ impl Shared {
     /// Identifies the caller by certificate while authentication is disabled. This only matters if
     /// reserved keys are protected from clients without a certificate.
     fn certificate_caller(&self, context: &CallContext) -> Option<Caller> {
-        let subject =
-            context.certificate.as_ref().filter(|_| self.client.protects_reserved_keys())?;
+        let protects_reserved_keys = self.client.policy() == AccessPolicy::ReservedKeys;
+        let subject = context.certificate.as_ref().filter(|_| protects_reserved_keys)?;
         let name = subject.common_name.as_deref().unwrap_or_default().into();
         // Revision 0 is rejected as stale if authentication is enabled in the meantime.
         Some(Caller::User { name, auth_revision: 0 })
+    }
+
+    /// Returns the anonymous client that is restricted to the role of the call's certificate.
+    fn shared_client(&self, context: &CallContext) -> &Client {
+        if self.role_clients.is_empty() {
+            return &self.client;
+        }
+        let policy = AccessPolicy::Role(context.role());
+        self.role_clients.iter().find(|client| client.policy() == policy).unwrap_or(&self.client)
     }
 
     /// Returns a client with the call's identity and durability, or `None` if the shared client
@@ -219,7 +236,7 @@ impl Shared {
         if context.durability.unwrap_or(self.client.default_durability()) == Durability::Quorum {
             return client;
         }
-        let client = client.as_deref().unwrap_or(&self.client);
+        let client = client.as_deref().unwrap_or_else(|| self.shared_client(context));
         Some(Box::new(match context.durability {
             Some(durability) => client.with_durability(durability),
             None => client.with_default_durability(),
@@ -233,7 +250,7 @@ impl Shared {
                 .map(|caller| Box::new(self.client.with_caller(caller)));
         }
         let caller = Box::pin(self.caller(context)).await;
-        Some(Box::new(self.client.with_caller(caller)))
+        Some(Box::new(self.shared_client(context).with_caller(caller)))
     }
 
     /// Rejects methods that a learner does not serve, and calls that require a leader (`hasleader`

@@ -29,6 +29,7 @@ use crate::{
     client::{Client, v2::V2Service},
     etcd::gateway::form,
     net::transport::service::HttpBody,
+    role::ClientRole,
 };
 
 /// The v2 API handler. There is one per front-end thread.
@@ -55,6 +56,18 @@ fn v2_allowed(auth_enabled: bool) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the lowest certificate role that may use `method` on `/v2/RESOURCE`. The v2 store has no
+/// reserved keys.
+fn required_role(method: &Method, resource: &[u8]) -> ClientRole {
+    let is_read = method == Method::GET || method == Method::HEAD;
+    match (resource, is_read) {
+        (b"keys", true) => ClientRole::Viewer,
+        (b"keys", false) => ClientRole::Application,
+        (b"members" | b"machines" | b"stats", true) => ClientRole::Member,
+        _ => ClientRole::Operator,
+    }
+}
+
 /// Returns the decoded path if the request is for the v2 API, whether or not the path is canonical.
 pub(super) fn match_path(uri: &Uri) -> Option<Vec<u8>> {
     let path = form::unescape(uri.path().as_bytes(), false).ok()?;
@@ -78,12 +91,13 @@ impl V2 {
         Self { client, service, max_request_bytes }
     }
 
-    /// Serves a request. `path` is the result of [`match_path`].
+    /// Serves a request. `path` is the result of [`match_path`], and `role` limits the client.
     pub(super) async fn serve(
         &self,
         path: &[u8],
         request: Request<HttpBody>,
         auth_enabled: bool,
+        role: Option<ClientRole>,
     ) -> Response<HttpBody> {
         let clean = clean(path);
         if clean != path {
@@ -98,6 +112,9 @@ impl V2 {
                 b"keys" => response::error(&error, Some(self.client.identity().cluster_id)),
                 _ => response::message(StatusCode::UNAUTHORIZED, "Insufficient credentials"),
             };
+        }
+        if let Err(denied) = required_role(head.method, first).require(role) {
+            return response::message(StatusCode::FORBIDDEN, &denied.to_string());
         }
         match (first, rest) {
             (b"keys", rest) => self.keys(&head, rest.unwrap_or_default(), body).await,

@@ -17,10 +17,13 @@ use tripod_raft::{
     Error, Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport, RaftNode,
 };
 
-use crate::net::{
-    frontend::UnixSocketGuard,
-    tls,
-    tls::{Acceptor, CertInfo, ClientStream, Connector, Settings},
+use crate::{
+    net::{
+        frontend::UnixSocketGuard,
+        tls,
+        tls::{Acceptor, CertInfo, ClientStream, Connector, Settings},
+    },
+    role::ClientRole,
 };
 
 /// Default port of a peer URL, as in etcd.
@@ -93,6 +96,7 @@ pub struct PeerTls {
     acceptor: Arc<Acceptor>,
     connector: Arc<Connector>,
     checks_membership: bool,
+    enforces_roles: bool,
 }
 
 impl PeerTls {
@@ -106,8 +110,22 @@ impl PeerTls {
             acceptor: Arc::new(Acceptor::new(settings.clone())?),
             connector: Arc::new(Connector::for_peers(settings)?),
             checks_membership,
+            enforces_roles: false,
         })
     }
+
+    /// Sets whether only member certificates are accepted (`--client-cert-roles`).
+    #[must_use]
+    pub fn with_roles_enforced(self, enforces_roles: bool) -> Self {
+        Self { enforces_roles, ..self }
+    }
+}
+
+/// Returns whether a certificate was issued to a member. A server certificate without a role
+/// counts, so that a running cluster can turn roles on one member at a time.
+fn is_member_certificate(certificate: &CertInfo) -> bool {
+    let role = ClientRole::from_organizations(&certificate.organizations);
+    role.map_or(certificate.server_auth, |role| role == ClientRole::Member)
 }
 
 impl PeerSecurity for PeerTls {
@@ -125,8 +143,14 @@ impl PeerSecurity for PeerTls {
 
     fn accept(&self, stream: TcpStream) -> BoxFuture<'static, io::Result<Accepted>> {
         let (acceptor, checks_membership) = (Arc::clone(&self.acceptor), self.checks_membership);
+        let enforces_roles = self.enforces_roles;
         Box::pin(async move {
             let session = acceptor.accept(stream).await.map_err(io::Error::other)?;
+            if enforces_roles && !session.client.as_ref().is_some_and(is_member_certificate) {
+                let subject = session.client.map(|certificate| certificate.subject);
+                tracing::warn!(?subject, "rejected peer connection: not a member certificate");
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
             let certificate = session.client.filter(|_| checks_membership);
             let certificate =
                 certificate.map(|info| Arc::new(Certificate(info)) as Arc<dyn PeerCertificate>);

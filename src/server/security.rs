@@ -65,7 +65,8 @@ pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>,
              can act as any member"
         );
     }
-    Ok(Some(Arc::new(PeerTls::new(settings, !files.skip_client_san_verification)?)))
+    let tls = PeerTls::new(settings, !files.skip_client_san_verification)?;
+    Ok(Some(Arc::new(tls.with_roles_enforced(config.client_cert_roles))))
 }
 
 /// Logs etcd's warnings about TLS settings that have no effect on cleartext URLs.

@@ -101,6 +101,13 @@ impl LeaseTable {
         self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter().map(|key| &**key))
     }
 
+    /// Returns whether a key attached to the lease starts with `prefix`.
+    pub(crate) fn has_prefix(&self, id: LeaseId, prefix: &[u8]) -> bool {
+        let from = (std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded);
+        let first = self.leases.get(&id).and_then(|lease| lease.keys.range::<[u8], _>(from).next());
+        first.is_some_and(|key| key.starts_with(prefix))
+    }
+
     /// Like [`Self::keys`], but returns copies.
     pub(crate) fn keys_owned(&self, id: LeaseId) -> Vec<Bytes> {
         self.keys(id).map(Bytes::copy_from_slice).collect()

@@ -20,6 +20,7 @@ mod placement;
 mod recovery;
 mod rendered_config;
 mod reserved_keys;
+mod roles;
 mod rollout;
 mod security;
 mod snapshots;

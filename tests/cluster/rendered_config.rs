@@ -16,13 +16,13 @@ use tripod::centers::planning::{deploy, manifest::Manifest};
 use tripod_test_support::{cluster::START_TIMEOUT, port::Port, wait::eventually_blocking};
 
 /// A running member. Dropping it kills the process and adds its log to the test output.
-struct Server {
+pub(super) struct Server {
     process: Child,
     log: PathBuf,
 }
 
 impl Server {
-    fn start(dir: &Path) -> Result<Self> {
+    pub(super) fn start(dir: &Path) -> Result<Self> {
         let log = dir.join("server.log");
         let process =
             tripod(dir, "serve --config-file tripod.yaml").stderr(File::create(&log)?).spawn()?;
@@ -38,13 +38,13 @@ impl Drop for Server {
     }
 }
 
-fn tripod(dir: &Path, args: &str) -> Command {
+pub(super) fn tripod(dir: &Path, args: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
     command.current_dir(dir).args(args.split(' '));
     command
 }
 
-fn run(command: &mut Command) -> Result<String> {
+pub(super) fn run(command: &mut Command) -> Result<String> {
     let output = command.output()?;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)

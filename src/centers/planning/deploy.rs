@@ -176,6 +176,7 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         text += &format!("orchestrator:\n  listen: \"{listen}\"\n");
     }
     if manifest.tls {
+        text += "client-cert-roles: true\n";
         for section in ["client-transport-security", "peer-transport-security"] {
             text += &format!(
                 "{section}:\n  cert-file: {CERT_FILE}\n  key-file: {KEY_FILE}\n  \

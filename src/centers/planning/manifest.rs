@@ -16,11 +16,12 @@ use crate::{
 
 /// Subdirectory for the cluster CA. Its key is sufficient to join the cluster.
 pub const CA_DIR: &str = "authority";
-/// Subdirectory for the client certificate and the environment variables for `etcdctl` and `tripod
-/// ctl`.
+/// Subdirectory for the operator's certificate and the environment variables for `etcdctl` and
+/// `tripod ctl`.
 pub const CLIENT_DIR: &str = "client";
-/// Subdirectory for the browser and curl certificate. It has no common name because, as in etcd,
-/// the HTTP gateway rejects one when authentication is enabled.
+/// Subdirectory for the application certificate and its environment variables.
+pub const APPLICATION_DIR: &str = "application";
+/// Subdirectory for the read-only viewer certificate, for browsers.
 pub const BROWSER_DIR: &str = "browser";
 
 /// Maximum length of a cluster, center, site or member name. Names are used as labels and host
@@ -274,7 +275,9 @@ impl Manifest {
             }
             for Spanned { value: member, referenced: location, .. } in &center.members {
                 validate_name("a member", &member.name, *location)?;
-                if [CA_DIR, CLIENT_DIR, BROWSER_DIR].contains(&member.name.as_str()) {
+                if [CA_DIR, CLIENT_DIR, APPLICATION_DIR, BROWSER_DIR]
+                    .contains(&member.name.as_str())
+                {
                     let reason = "the name is reserved for a subdirectory: choose another name";
                     return invalid(*location, format!("member {}: {reason}", member.name));
                 }

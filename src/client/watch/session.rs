@@ -27,7 +27,7 @@ use tripod_storage::{
 };
 
 use super::{
-    super::reserved,
+    super::{AccessPolicy, Error},
     dispatcher::{Dispatcher, Filters, WatchOptions, WatcherKey},
     mailbox::{Delivery, DirectSender, Mailbox, MailboxItem, SharedEvent, SharedEvents},
 };
@@ -162,8 +162,8 @@ pub struct Session {
     last_read: i64,
     /// The identity used to authorize new watchers.
     caller: Caller,
-    /// Whether reserved keys are protected. See [`reserved`].
-    protect_reserved: bool,
+    /// Restrictions on new watchers in addition to those of `caller`.
+    policy: AccessPolicy,
 }
 
 impl Session {
@@ -191,13 +191,13 @@ impl Session {
             reported_watchers: 0,
             last_read: i64::MIN,
             caller,
-            protect_reserved: false,
+            policy: AccessPolicy::Open,
         }
     }
 
-    /// Sets whether anonymous callers are denied new watches on the orchestrator's secrets.
-    pub(crate) fn set_protect_reserved(&mut self, protect_reserved: bool) {
-        self.protect_reserved = protect_reserved;
+    /// Sets the restrictions on new watchers.
+    pub(crate) fn set_policy(&mut self, policy: AccessPolicy) {
+        self.policy = policy;
     }
 
     /// Installs the fast path used while the stream is idle.
@@ -222,9 +222,9 @@ impl Session {
         if request.key.is_empty() {
             request.key = Bytes::from_static(b"\0");
         }
+        let access = AccessRequest::Watch { key: &request.key, range_end: &request.range_end };
         let (revision, compact_revision, permitted) = {
             let state = self.node.state().read();
-            let access = AccessRequest::Watch { key: &request.key, range_end: &request.range_end };
             let permitted = state.authorize(&self.caller, &access);
             (state.revision(), state.compact_revision(), permitted)
         };
@@ -232,11 +232,9 @@ impl Session {
             let reason = denial_reason(&rejected);
             return self.enqueue(Message::Rejected { revision, reason });
         }
-        if self.protect_reserved && !reserved::is_authenticated(&self.caller) {
-            let access = AccessRequest::Watch { key: &request.key, range_end: &request.range_end };
-            if reserved::is_restricted(&access, &|_, _| false) {
-                return self.enqueue(Message::Rejected { revision, reason: RESERVED_REASON });
-            }
+        if let Err(error) = self.policy.check(&self.caller, &access, &|_, _| false) {
+            let reason = if error == Error::Reserved { RESERVED_REASON } else { ROLE_REASON };
+            return self.enqueue(Message::Rejected { revision, reason });
         }
         let range = match watch_range(&request) {
             Ok(range) => range,
@@ -544,11 +542,13 @@ fn watch_range(request: &WatchRequest) -> Result<KeyRange, &'static str> {
     Ok(KeyRange { key: request.key.clone(), end: request.range_end.clone() })
 }
 
-/// The cancel reason for [`Error::Reserved`](crate::client::Error::Reserved), formatted like a
-/// grpc-go error.
+/// The cancel reason for [`Error::Reserved`], formatted like a grpc-go error.
 const RESERVED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: the range \
  contains Kubernetes secrets; use kubectl, or authenticate with a client certificate or as \
  a user";
+/// The cancel reason for [`Error::Role`].
+const ROLE_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: a watch \
+ requires a client certificate with the viewer role, or with the operator role if the range overlaps /registry/";
 
 fn denial_reason(rejected: &Rejected) -> &'static str {
     match rejected {

@@ -74,7 +74,7 @@ pub(super) async fn observe(
     drop(requests);
     let request: LeaderRequest = decode(request)?;
     let call_client = rpc.client_for_call(&context).await;
-    let client = call_client.as_deref().unwrap_or(&rpc.client);
+    let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
     let mut observer = client.observe(&request.name);
     loop {
         let changes = tokio::select! {

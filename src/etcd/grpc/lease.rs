@@ -80,7 +80,7 @@ pub(super) async fn keep_alive(
         // etcd builds the header before renewing.
         let head = rpc.client.current_header();
         let call_client = rpc.client_for_call(&context).await;
-        let client = call_client.as_deref().unwrap_or(&rpc.client);
+        let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
         let ttl = client.lease_keep_alive(request.id).await?.unwrap_or(0);
         Ok::<_, Status>(pb::LeaseKeepAliveResponse { header: header(head), id: request.id, ttl })
     };

@@ -129,7 +129,7 @@ pub(super) async fn snapshot(
     drop(requests);
     let _: pb::SnapshotRequest = decode(request)?;
     let call_client = rpc.client_for_call(&context).await;
-    let client = call_client.as_deref().unwrap_or(&rpc.client);
+    let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
     let mut snapshot = tokio::select! {
         snapshot = client.snapshot() => snapshot?,
         () = responses.closed() => return Ok(()),

@@ -101,7 +101,7 @@ macro_rules! call {
                 let result = async {
                     rpc.admit(method, &context)?;
                     let call_client = rpc.client_for_call(&context).await;
-                    let client = call_client.as_deref().unwrap_or(&rpc.client);
+                    let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
                     let response = $handler(client, $decode(request)?, size).await?;
                     Ok(response.into_wire())
                 };

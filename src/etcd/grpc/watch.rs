@@ -49,7 +49,7 @@ pub(super) async fn run(
     context: CallContext,
 ) -> Result<(), Status> {
     let interval = rpc.options.watch_progress_interval;
-    let mut session = rpc.client.watch_session(interval);
+    let mut session = rpc.shared_client(&context).watch_session(interval);
     if let Some(writer) = context.direct_writer.clone() {
         session.set_direct_sender(Box::new(OutboxSender {
             writer,

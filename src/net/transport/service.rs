@@ -18,7 +18,7 @@ use tokio::{
 };
 
 pub use super::outbox::OutboxWriter;
-use crate::durability::Durability;
+use crate::{durability::Durability, role::ClientRole};
 
 /// gRPC status codes, with their wire values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -138,6 +138,12 @@ impl CertificateIdentity {
     pub fn with_common_name(common_name: &str) -> Option<Rc<Self>> {
         Some(Rc::new(Self { common_name: Some(common_name.to_owned()), ..Self::default() }))
     }
+
+    /// Returns the role that the organizations grant, if any.
+    #[must_use]
+    pub fn role(&self) -> Option<ClientRole> {
+        ClientRole::from_organizations(&self.organizations)
+    }
 }
 
 /// Per-call information provided by the transport. Cheap to clone.
@@ -177,6 +183,12 @@ impl CallContext {
     #[must_use]
     pub fn common_name(&self) -> Option<&str> {
         self.certificate.as_ref()?.common_name.as_deref()
+    }
+
+    /// Returns the role of the caller's certificate. It is binding only with `--client-cert-roles`.
+    #[must_use]
+    pub fn role(&self) -> Option<ClientRole> {
+        self.certificate.as_ref()?.role()
     }
 }
 

@@ -180,6 +180,12 @@ impl StateMachine {
         self.store.leases.keys_owned(id)
     }
 
+    /// Returns whether a key attached to the lease starts with `prefix`. Cost: O(log keys).
+    #[must_use]
+    pub fn lease_has_prefix(&self, id: LeaseId, prefix: &str) -> bool {
+        self.store.leases.has_prefix(id, prefix.as_bytes())
+    }
+
     /// Returns all leases, sorted by ID.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseInfo> {

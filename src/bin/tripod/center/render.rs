@@ -1,4 +1,4 @@
-//! Writes the output of `tripod center render`: one directory per machine and one for clients.
+//! Writes the output of `tripod center render`: one directory per machine and one per client role.
 //!
 //! Rendering again updates the output in place. Configuration files follow the manifest,
 //! certificates are reused until they no longer match or are close to expiry, and the CA is never
@@ -13,10 +13,11 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use tripod::{
+    admin::ClientRole,
     centers::planning::{
         deploy,
         deploy::{CA_FILE, CERT_FILE, KEY_FILE},
-        manifest::{BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
+        manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
     },
     net::tls::{CertificateAuthority, Subject, read_cert_info},
 };
@@ -25,9 +26,14 @@ use tripod::{
 const MANIFEST_FILE: &str = "manifest.yaml";
 /// Environment variables for clients, one per line.
 pub(super) const ENV_FILE: &str = "env";
-/// Common name of the client certificate. This user has full permissions once authentication is
-/// enabled.
-const CLIENT_USER: &str = "root";
+/// The subdirectory, role and common name of each client certificate. Once authentication is
+/// enabled, the operator is the `root` user. The others have no common name and log in with a
+/// password because, as in etcd, the JSON gateway then rejects certificates that have one.
+const CLIENTS: [(&str, ClientRole, &str); 3] = [
+    (CLIENT_DIR, ClientRole::Operator, "root"),
+    (APPLICATION_DIR, ClientRole::Application, ""),
+    (BROWSER_DIR, ClientRole::Viewer, ""),
+];
 
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
@@ -64,18 +70,21 @@ pub(super) fn write(
         }
         if let Some(ca) = &ca {
             let hosts = vec![machine.address.to_string()];
-            ensure_certificate(ca, &member_dir, &machine.member, hosts)?;
+            ensure_certificate(ca, &member_dir, ClientRole::Member, &machine.member, hosts)?;
         }
     }
-    let client_dir = dir.join(CLIENT_DIR);
-    create_private_dir(&client_dir)?;
-    if let Some(ca) = &ca {
-        ensure_certificate(ca, &client_dir, CLIENT_USER, Vec::new())?;
-        let browser_dir = dir.join(BROWSER_DIR);
-        create_private_dir(&browser_dir)?;
-        ensure_certificate(ca, &browser_dir, "", Vec::new())?;
+    for (name, role, common_name) in CLIENTS {
+        // Without TLS there are no roles, and all clients share one environment.
+        if ca.is_none() && role != ClientRole::Operator {
+            continue;
+        }
+        let client_dir = dir.join(name);
+        create_private_dir(&client_dir)?;
+        if let Some(ca) = &ca {
+            ensure_certificate(ca, &client_dir, role, common_name, Vec::new())?;
+        }
+        write_atomic(&client_dir.join(ENV_FILE), &client_env(manifest, &client_dir)?)?;
     }
-    write_atomic(&client_dir.join(ENV_FILE), &client_env(manifest, &client_dir)?)?;
     // Written last, to mark the directory as complete.
     write_atomic(&dir.join(MANIFEST_FILE), text)
 }
@@ -105,6 +114,13 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
         dir.display(),
     );
     if manifest.tls {
+        text += &format!(
+            "\n\nClient certificates:\n  {}  operator: unrestricted\n  {}  applications: read and \
+             write keys outside /registry/\n  {}  viewers: read those keys",
+            dir.join(CLIENT_DIR).display(),
+            dir.join(APPLICATION_DIR).display(),
+            dir.join(BROWSER_DIR).display(),
+        );
         let ca_dir = dir.join(CA_DIR);
         text += &format!(
             "\n\nStore {} offline and restore it before rendering again. Anyone with the \
@@ -243,6 +259,7 @@ fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Certifi
 fn ensure_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
+    role: ClientRole,
     name: &str,
     hosts: Vec<String>,
 ) -> anyhow::Result<()> {
@@ -254,7 +271,9 @@ fn ensure_certificate(
         && read_cert_info(&cert).is_ok_and(|certs| {
             let leaf = certs.first();
             leaf.is_some_and(|leaf| {
-                leaf.not_after > min_expiry && hosts.iter().all(|host| leaf.matches_host(host))
+                leaf.not_after > min_expiry
+                    && leaf.organizations == [role.organization()]
+                    && hosts.iter().all(|host| leaf.matches_host(host))
             })
         });
     if !is_reusable {
@@ -266,7 +285,7 @@ fn ensure_certificate(
         }
         let issued = ca.issue(&Subject {
             common_name: name.to_owned(),
-            organization: String::new(),
+            organization: role.organization().to_owned(),
             server_auth: !hosts.is_empty(),
             client_auth: true,
             hosts,
@@ -326,6 +345,29 @@ mod tests {
         );
         let mode = |file: &str| fs::metadata(out.join(file)).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(""), mode("p1/member-key.pem")), (0o700, 0o600));
+    }
+
+    #[test]
+    fn rerender_reissues_certificates_without_a_role() {
+        let dir = tempfile::tempdir().unwrap();
+        let manifest = Manifest::parse(CITY).unwrap();
+        write(&manifest, CITY, dir.path(), &[]).unwrap();
+        let ca = load_or_create_ca(&manifest, dir.path()).unwrap();
+        let roles = [
+            ("p1", ClientRole::Member),
+            (CLIENT_DIR, ClientRole::Operator),
+            (BROWSER_DIR, ClientRole::Viewer),
+        ];
+        for (name, _) in roles {
+            let (hosts, not_after) = (vec!["10.81.1.1".to_owned()], now() + CERT_DAYS * DAY_SECS);
+            let old = ca.issue(&Subject { hosts, not_after, ..Subject::default() }).unwrap();
+            fs::write(dir.path().join(name).join(CERT_FILE), old.cert_pem).unwrap();
+        }
+        write(&manifest, CITY, dir.path(), &[]).unwrap();
+        for (name, role) in roles {
+            let issued = read_cert_info(&dir.path().join(name).join(CERT_FILE)).unwrap();
+            assert_eq!(issued[0].organizations, [role.organization()], "{name}");
+        }
     }
 
     #[test]

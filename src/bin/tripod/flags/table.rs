@@ -112,12 +112,13 @@ static CLUSTERING: [Flag; 12] = [
 ];
 
 #[rustfmt::skip]
-static SECURITY: [Flag; 25] = [
+static SECURITY: [Flag; 26] = [
     set(&["cert-file"], "client-transport-security.cert-file", Str, "", "Server certificate for client connections."),
     set(&["key-file"], "client-transport-security.key-file", Str, "", "Private key for --cert-file."),
     set(&["client-cert-file"], "client-transport-security.client-cert-file", Str, "", "Client certificate for the member's connections to itself; defaults to --cert-file."),
     set(&["client-key-file"], "client-transport-security.client-key-file", Str, "", "Private key for --client-cert-file."),
     set(&["client-cert-auth"], "client-transport-security.client-cert-auth", Bool, "false", "Require client certificates."),
+    set(&["client-cert-roles"], "client-cert-roles", Bool, "false", "Restrict clients to the role in their certificate's Organization: tripod:operators, tripod:applications, tripod:viewers or tripod:members."),
     set(&["client-crl-file"], "client-transport-security.crl-file", Str, "", "Certificate revocation list for client certificates."),
     set(&["client-cert-allowed-hostname"], "client-transport-security.allowed-hostname", List, "", "Allowed host names in client certificates."),
     set(&["trusted-ca-file"], "client-transport-security.trusted-ca-file", Str, "", "CA bundle for verifying client certificates."),

@@ -358,6 +358,7 @@ fn rejects_conflicting_tls_settings() {
         (&[&secure, &pair, &["--client-cert-auth"]], "--trusted-ca-file"),
         (&[&secure, &pair, &["--client-crl-file=c.pem"]], "--trusted-ca-file"),
         (&[&peer, &["--peer-cert-allowed-cn=m"]], "--peer-trusted-ca-file"),
+        (&[&secure, &pair, &["--client-cert-roles"]], "requires --client-cert-auth"),
         (
             &[&["--peer-cert-allowed-cn=m", "--peer-cert-allowed-hostname=h"]],
             "AllowedCN and AllowedHostname are mutually exclusive",

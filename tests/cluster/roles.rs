@@ -1,0 +1,310 @@
+//! What each certificate from `tripod center render` may do, on every protocol.
+
+use std::{fs, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{SinkExt as _, StreamExt as _};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_tungstenite::{client_async, tungstenite::Message};
+use tripod::{
+    centers::planning::deploy::{
+        CA_FILE, CERT_FILE, CLIENT_PORT, CONFIG_FILE, KEY_FILE, PEER_PORT,
+    },
+    net::{
+        peer::{PeerTimeouts, PeerTls, TcpTransport},
+        tls::{CertificateAuthority, Connector, Settings, Subject},
+    },
+};
+use tripod_raft::ClusterInfo;
+use tripod_test_support::{
+    cluster::START_TIMEOUT, port::Port, tls::now, wait::eventually_blocking, websocket::base64,
+};
+
+use super::rendered_config::{Server, run, tripod};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CA_KEY: &str = "/registry/tripod.io/authority";
+
+/// Certificate directories. `legacy` has a certificate from the same CA without a role.
+const LEGACY: &str = "legacy";
+const MEMBER: &str = "m1";
+const VIEWER: &str = "browser";
+const APPLICATION: &str = "application";
+const OPERATOR: &str = "client";
+/// In ascending order of privilege.
+const HOLDERS: [&str; 5] = [LEGACY, MEMBER, VIEWER, APPLICATION, OPERATOR];
+
+/// One member with the Kubernetes API, started from rendered files.
+struct Deployment {
+    _server: Server,
+    out: PathBuf,
+    address: Ipv4Addr,
+    _claim: Port,
+    _dir: tempfile::TempDir,
+}
+
+impl Deployment {
+    fn start() -> Result<Self> {
+        // A claimed port number is unique among concurrent tests, so it also serves as a subnet ID.
+        let claim = Port::claim()?;
+        let [high, low] = claim.number.to_be_bytes();
+        let address = Ipv4Addr::new(127, high, low, 1);
+        let members = [json!({ "name": MEMBER, "address": address })];
+        let center = json!({ "name": "a", "site": "a", "role": "production", "members": members });
+        let mut manifest = json!({ "cluster": "roles", "kubernetes": true, "centers": [center] });
+        manifest["round-trip-ms"] =
+            json!({ "within-center": 0.2, "within-site": 1, "between-sites": 30 });
+        let dir = tempfile::tempdir()?;
+        fs::write(dir.path().join("manifest.yaml"), manifest.to_string())?;
+        run(&mut tripod(dir.path(), "center render manifest.yaml --out deploy"))?;
+        let out = dir.path().join("deploy");
+        // Without the check of peer host names, only the role keeps clients off the peer port.
+        let config = out.join(MEMBER).join(CONFIG_FILE);
+        let section = "peer-transport-security:\n";
+        let skip = format!("{section}  skip-client-san-verification: true\n");
+        let text = fs::read_to_string(&config)?.replace(section, &skip);
+        fs::write(&config, text + "enable-pprof: true\nbcrypt-cost: 4\n")?;
+        let server = Server::start(&out.join(MEMBER))?;
+        let this = Self { _server: server, out, address, _claim: claim, _dir: dir };
+        this.issue_legacy_certificate()?;
+        eventually_blocking("the Kubernetes CA", START_TIMEOUT, || {
+            ensure!(this.ctl(OPERATOR, &format!("get {CA_KEY}"))?.contains(CA_KEY));
+            Ok(())
+        })?;
+        Ok(this)
+    }
+
+    fn issue_legacy_certificate(&self) -> Result<()> {
+        let (authority, dir) = (self.out.join("authority"), self.out.join(LEGACY));
+        let ca =
+            CertificateAuthority::read(&authority.join(CA_FILE), &authority.join("ca-key.pem"))?;
+        let (not_before, not_after) = (now() - 3600, now() + 3600);
+        let subject = Subject { client_auth: true, not_before, not_after, ..Subject::default() };
+        fs::create_dir(&dir)?;
+        fs::copy(authority.join(CA_FILE), dir.join(CA_FILE))?;
+        Ok(ca.issue(&subject)?.write(&dir.join(CERT_FILE), &dir.join(KEY_FILE))?)
+    }
+
+    /// Runs `tripod ctl`, which uses gRPC.
+    fn ctl(&self, holder: &str, args: &str) -> Result<String> {
+        let endpoint = format!("https://{}:{CLIENT_PORT}", self.address);
+        let flags = format!("--cacert {CA_FILE} --cert {CERT_FILE} --key {KEY_FILE}");
+        let args = format!("ctl --endpoints {endpoint} --command-timeout 30s {flags} {args}");
+        run(&mut tripod(&self.out.join(holder), &args))
+    }
+
+    fn settings(&self, holder: &str) -> Settings {
+        let dir = self.out.join(holder);
+        Settings {
+            cert_file: dir.join(CERT_FILE),
+            key_file: dir.join(KEY_FILE),
+            trusted_ca_file: dir.join(CA_FILE),
+            ..Settings::default()
+        }
+    }
+
+    async fn connect(&self, holder: &str) -> Result<impl tripod_raft::PeerStream> {
+        let connector = Connector::for_peers(self.settings(holder))?;
+        let socket = TcpStream::connect((self.address, CLIENT_PORT)).await?;
+        Ok(connector.connect(socket, &self.address.to_string()).await?)
+    }
+
+    /// Sends `request`, such as `GET /path`, and returns the start of the response, which includes
+    /// the first message of a stream.
+    async fn http(&self, holder: &str, request: &str, body: &str) -> Result<String> {
+        let mut stream = self.connect(holder).await?;
+        let head = "host: a\r\nconnection: close\r\ncontent-type: application/json";
+        let text =
+            format!("{request} HTTP/1.1\r\n{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(text.as_bytes()).await?;
+        stream.flush().await?;
+        let (mut response, mut chunk) = (String::new(), [0; 4096]);
+        let is_complete = |text: &str| text.contains("}\n") || text.contains("text/event-stream");
+        while !is_complete(&response) {
+            // Tolerate a close without close_notify.
+            let count = timeout(TIMEOUT, stream.read(&mut chunk)).await?.unwrap_or(0);
+            if count == 0 {
+                break;
+            }
+            response += &String::from_utf8_lossy(&chunk[..count]);
+        }
+        ensure!(response.starts_with("HTTP/1.1 "), "{holder}: {request}: no response");
+        Ok(response)
+    }
+
+    /// Returns the first response to `message` on a WebSocket.
+    async fn websocket(&self, holder: &str, path: &str, message: &Value) -> Result<String> {
+        let (url, stream) = (format!("ws://{}{path}", self.address), self.connect(holder).await?);
+        let (mut socket, _) = timeout(TIMEOUT, client_async(url, stream)).await??;
+        socket.send(Message::text(message.to_string())).await?;
+        Ok(timeout(TIMEOUT, socket.next()).await?.context("no response")??.to_string())
+    }
+}
+
+/// Checks that `holder` was denied if and only if it ranks below `lowest`.
+fn check(holder: &str, lowest: &str, request: &str, response: &str) -> Result<()> {
+    let rank = |name| HOLDERS.iter().position(|holder| *holder == name);
+    let is_denied = response.contains("permission denied") && response.contains(" role");
+    ensure!(is_denied == (rank(holder) < rank(lowest)), "{holder}: {request}: {response}");
+    Ok(())
+}
+
+/// Returns gateway paths under `/v3/`, their requests, and the lowest holder that may send them.
+fn gateway_calls() -> Vec<(&'static str, Value, &'static str)> {
+    let key = |key: &str| json!({ "key": base64(key) });
+    let all = json!({ "key": base64("\0"), "range_end": base64("\0") });
+    let txn =
+        |operation: Value| json!({ "failure": [{ "request_txn": { "success": [operation] } }] });
+    let name = |name: &str| json!({ "name": base64(name) });
+    vec![
+        ("maintenance/status", json!({}), MEMBER),
+        ("maintenance/overview", json!({}), MEMBER),
+        ("maintenance/alarm", json!({ "action": "GET" }), MEMBER),
+        ("cluster/member/list", json!({}), MEMBER),
+        ("auth/authenticate", json!({ "name": "a" }), MEMBER),
+        ("kv/range", key("a"), VIEWER),
+        ("kv/txn", json!({ "success": [{ "request_range": key("a") }] }), VIEWER),
+        ("watch", json!({ "create_request": key("a") }), VIEWER),
+        ("lease/leases", json!({}), VIEWER),
+        ("election/leader", name("election"), VIEWER),
+        ("kv/put", key("a"), APPLICATION),
+        ("kv/deleterange", key("a"), APPLICATION),
+        ("kv/txn", txn(json!({ "request_put": key("a") })), APPLICATION),
+        ("lease/grant", json!({ "TTL": 600 }), APPLICATION),
+        ("lease/keepalive", json!({ "ID": 1 }), APPLICATION),
+        ("lease/revoke", json!({ "ID": 1 }), APPLICATION),
+        ("lock/unlock", key("lock/1"), APPLICATION),
+        ("kv/range", key(CA_KEY), OPERATOR),
+        ("kv/range", all.clone(), OPERATOR),
+        ("kv/txn", json!({ "compare": [key(CA_KEY)] }), OPERATOR),
+        ("kv/txn", txn(json!({ "request_range": key(CA_KEY) })), OPERATOR),
+        ("kv/txn", txn(json!({ "request_delete_range": all })), OPERATOR),
+        ("kv/put", key("/registry/a"), OPERATOR),
+        ("watch", json!({ "create_request": all }), OPERATOR),
+        // Lease 7 has a key under /registry/.
+        ("lease/timetolive", json!({ "ID": 7, "keys": true }), OPERATOR),
+        ("lease/keepalive", json!({ "ID": 7 }), OPERATOR),
+        ("lease/revoke", json!({ "ID": 7 }), OPERATOR),
+        ("lock/lock", name("/registry/lock"), OPERATOR),
+        ("lock/unlock", key("/registry/a"), OPERATOR),
+        ("election/leader", name("/registry/tripod.io"), OPERATOR),
+        ("election/observe", name("/registry/tripod.io"), OPERATOR),
+        ("kv/compaction", json!({ "revision": 1 }), OPERATOR),
+        ("maintenance/snapshot", json!({}), OPERATOR),
+        ("maintenance/hash", json!({}), OPERATOR),
+        ("maintenance/hashkv", json!({}), OPERATOR),
+        ("maintenance/defragment", json!({}), OPERATOR),
+        ("maintenance/transfer-leadership", json!({ "targetID": 1 }), OPERATOR),
+        ("maintenance/alarm", json!({ "action": "DEACTIVATE", "alarm": "NOSPACE" }), OPERATOR),
+        ("maintenance/downgrade", json!({ "action": "CANCEL" }), OPERATOR),
+        ("cluster/member/remove", json!({ "ID": 1 }), OPERATOR),
+        ("cluster/member/update", json!({ "ID": 1 }), OPERATOR),
+        ("cluster/member/promote", json!({ "ID": 1 }), OPERATOR),
+        ("auth/enable", json!({}), OPERATOR),
+        ("auth/user/list", json!({}), OPERATOR),
+        ("auth/user/get", json!({ "name": "a" }), OPERATOR),
+        ("auth/role/add", json!({ "name": "a" }), OPERATOR),
+    ]
+}
+
+/// Requests outside the gateway, and the lowest holder that may send them.
+const HTTP_REQUESTS: [(&str, &str); 16] = [
+    ("GET /health", LEGACY),
+    ("GET /metrics", LEGACY),
+    ("GET /ui", LEGACY),
+    ("GET /v2/members", MEMBER),
+    ("GET /v2/keys/a", VIEWER),
+    ("GET /kv/a", VIEWER),
+    ("GET /kv/a?watch", VIEWER),
+    ("PUT /v2/keys/a?value=1", APPLICATION),
+    ("DELETE /v2/keys/a", APPLICATION),
+    ("PUT /kv/a", APPLICATION),
+    ("GET /kv//registry/tripod.io/authority", OPERATOR),
+    ("GET /kv/?prefix&keys_only", OPERATOR),
+    ("GET /kv/?prefix&watch", OPERATOR),
+    ("DELETE /v2/members/1", OPERATOR),
+    ("GET /debug/vars", OPERATOR),
+    ("GET /debug/pprof/", OPERATOR),
+];
+
+#[tokio::test]
+async fn roles_limit_every_http_protocol() -> Result<()> {
+    let deployment = Deployment::start()?;
+    deployment.http(OPERATOR, "POST /v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await?;
+    deployment.ctl(OPERATOR, "put --lease 7 /registry/leased 1")?;
+    let watch = |key: &str| json!({ "create_request": { "key": base64(key) } });
+    let websockets = [
+        ("/v3/watch", watch("a"), VIEWER),
+        ("/v3/kv/put", json!({ "key": base64("a") }), APPLICATION),
+        ("/v3/watch", watch(CA_KEY), OPERATOR),
+    ];
+    for holder in HOLDERS {
+        for (path, body, lowest) in gateway_calls() {
+            let (request, body) = (format!("POST /v3/{path}"), body.to_string());
+            let response = deployment.http(holder, &request, &body).await?;
+            check(holder, lowest, &format!("{request} {body}"), &response)?;
+        }
+        for (request, lowest) in HTTP_REQUESTS {
+            check(holder, lowest, request, &deployment.http(holder, request, "").await?)?;
+        }
+        for (path, message, lowest) in &websockets {
+            check(holder, lowest, path, &deployment.websocket(holder, path, message).await?)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn roles_limit_grpc_with_and_without_authentication() -> Result<()> {
+    let deployment = Deployment::start()?;
+    let commands = [
+        ("member list".to_owned(), MEMBER),
+        ("get a".to_owned(), VIEWER),
+        ("put a 1".to_owned(), APPLICATION),
+        (format!("get {CA_KEY}"), OPERATOR),
+        ("snapshot save copy.db".to_owned(), OPERATOR),
+        ("user list".to_owned(), OPERATOR),
+    ];
+    // The password of root does not raise the role of a certificate.
+    for login in ["", " --user root:secret"] {
+        if !login.is_empty() {
+            for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+                deployment.ctl(OPERATOR, command)?;
+            }
+        }
+        for holder in HOLDERS {
+            for (command, lowest) in &commands {
+                let result = deployment.ctl(holder, &format!("{command}{login}"));
+                let error = result.err().map(|error| error.to_string()).unwrap_or_default();
+                check(holder, lowest, command, &error)?;
+                ensure!(error.is_empty() || error.contains(" role"), "{holder}: {error}");
+            }
+        }
+    }
+    let add = deployment
+        .ctl(APPLICATION, "member add m2 --peer-urls https://127.0.0.1:1 --user root:secret");
+    check(APPLICATION, OPERATOR, "member add", &format!("{add:?}"))
+}
+
+#[tokio::test]
+async fn peer_port_accepts_only_member_certificates() -> Result<()> {
+    let deployment = Deployment::start()?;
+    let urls = [format!("https://{}:{PEER_PORT}", deployment.address)];
+    for holder in HOLDERS.into_iter().filter(|holder| *holder != MEMBER).chain([MEMBER]) {
+        let tls = Arc::new(PeerTls::new(deployment.settings(holder), false)?);
+        let transport = TcpTransport::new(Some(tls), PeerTimeouts::default());
+        let fetch = || ClusterInfo::fetch(&transport, &urls);
+        if holder == MEMBER {
+            let fetch = || async { Ok(fetch().await?) };
+            tripod_test_support::wait::eventually("a member connects", TIMEOUT, fetch).await?;
+        } else {
+            ensure!(fetch().await.is_err(), "the peer port accepted {holder}");
+        }
+    }
+    Ok(())
+}
