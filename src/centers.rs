@@ -1,9 +1,8 @@
 //! Background tasks for multi-center clusters.
 //!
-//! Every member publishes its location. The leader also applies leader preference, demotes the
-//! voters of failed centers, adds the configured learners and maintains the remote ack set.
+//! Every member publishes its location. The leader also applies leader preference, adds the
+//! configured learners and maintains the remote ack set.
 
-mod demotion;
 pub(crate) mod durability;
 mod learners;
 mod placement;
@@ -29,11 +28,10 @@ pub(super) fn run(
     let (center, site) = (config.center.clone(), config.site.clone());
     let leader_preference: Arc<[String]> = config.leader_preference.clone().into();
     let preference = preference::run(node.clone(), center.clone(), leader_preference);
-    let demotion = demotion::run(node.clone(), config.lost_center_timeout);
     let learners = learners::add(node.clone(), initial_learners);
     let placement = placement::publish(node.clone(), member_id, center, site);
     let remote = remote::run(node.clone(), site_policy);
     async move {
-        tokio::join!(preference, demotion, learners, placement, remote);
+        tokio::join!(preference, learners, placement, remote);
     }
 }

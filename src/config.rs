@@ -169,10 +169,6 @@ pub struct Config {
     pub site: String,
     /// Preferred centers for the leader, in descending priority. Empty means no preference.
     pub leader_preference: Vec<String>,
-    /// How long all voters of a center may be unreachable before they are demoted to learners until
-    /// it recovers. Zero disables demotion.
-    #[serde(with = "go_duration")]
-    pub lost_center_timeout: Duration,
     /// Durability of writes that do not specify one.
     pub default_durability: Durability,
     /// How site-durable writes behave while the other site is unavailable.
@@ -330,7 +326,6 @@ impl Default for Config {
             center: String::new(),
             site: String::new(),
             leader_preference: Vec::new(),
-            lost_center_timeout: Duration::ZERO,
             default_durability: Durability::Quorum,
             when_site_lost: WhenSiteLost::Fail,
             orchestrator: Orchestrator::default(),

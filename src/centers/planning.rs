@@ -10,11 +10,9 @@
 //! | [`deploy`] | per-machine configuration and systemd units |
 //! | [`durability`] | the members that acknowledge site-durable writes |
 //! | [`preference`] | leader preference |
-//! | [`demotion`] | demotion of the voters of a failed center |
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
 
-pub mod demotion;
 #[cfg(feature = "cli")]
 pub mod deploy;
 pub mod durability;

@@ -122,6 +122,30 @@ fn members_start_from_rendered_files() -> Result<()> {
     Ok(())
 }
 
+/// Manifests and configurations from before its removal must keep working.
+#[test]
+fn vote_suspension_settings_only_warn() -> Result<()> {
+    let claim = Port::claim()?;
+    let [mut manifest, ..] = manifests(claim.number);
+    let dir = tempfile::tempdir()?;
+    for (seconds, warns) in [(0, false), (300, true)] {
+        manifest["lost-center-seconds"] = seconds.into();
+        fs::write(dir.path().join("manifest.yaml"), manifest.to_string())?;
+        let output = tripod(dir.path(), "center render manifest.yaml --out deploy").output()?;
+        let stderr = String::from_utf8(output.stderr)?;
+        ensure!(output.status.success() && stderr.contains("has no effect") == warns, "{stderr}");
+    }
+    let member = dir.path().join("deploy/m1");
+    let config = member.join(deploy::CONFIG_FILE);
+    fs::write(&config, fs::read_to_string(&config)? + "lost-center-timeout: 300s\n")?;
+    let server = Server::start(&member)?;
+    eventually_blocking("a warning and a start", START_TIMEOUT, || {
+        let log = fs::read_to_string(&server.log)?;
+        ensure!(log.contains("vote suspension was removed") && log.contains("leader elected"));
+        Ok(())
+    })
+}
+
 #[test]
 fn every_manifest_option_is_covered() -> Result<()> {
     let schema: Value = serde_json::from_str(&Manifest::schema())?;

@@ -430,57 +430,15 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     Ok(())
 }
 
-/// Demotion lets the cluster tolerate one more failure. A center that other members can still reach
-/// is not lost, even if the leader cannot reach it.
 #[test]
-fn lost_center_is_demoted_until_it_returns() -> Result<()> {
-    const DEMOTION_DELAY: Duration = Duration::from_secs(5);
+fn center_returns_when_the_drill_is_killed() -> Result<()> {
     let _serial = SERIAL.lock();
     if !namespaces::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let manifest = dir.path().join("demotion.yaml");
-    let text = fs::read_to_string(example())?
-        + &format!("lost-center-seconds: {}\n", DEMOTION_DELAY.as_secs());
-    fs::write(&manifest, text)?;
-    let mut cluster = CenterCluster::start(dir.path(), manifest)?;
-    let wait_for_write = |address: &str| {
-        eventually_blocking("a write", TIMEOUT, || {
-            cluster.run_ok(&format!("ctl put more words --endpoints https://{address}:2379"))
-        })
-    };
+    let mut cluster = CenterCluster::start(dir.path(), example())?;
     wait_for_preferred_leader(&cluster)?;
-    // Partition only the two centers of the primary site, then fail production. The others still
-    // hold three of five votes.
-    let blackhole = |verb: &str| -> Result<()> {
-        for from in ["p1", "p2"] {
-            for to in ["10.81.2.1", "10.81.2.2"] {
-                let namespace = format!("tripod-city-{from}");
-                let route = ["-n", &namespace, "route", verb, "blackhole", to];
-                ensure!(Command::new("ip").args(route).status()?.success(), "ip {route:?}");
-            }
-        }
-        Ok(())
-    };
-    blackhole("add")?;
-    std::thread::sleep(3 * DEMOTION_DELAY);
-    signal(&["p1", "p2"], Signal::STOP)?;
-    wait_for_write("10.81.2.1")?;
-    signal(&["p1", "p2"], Signal::CONT)?;
-    blackhole("delete")?;
-    wait_for_preferred_leader(&cluster)?;
-    // Fail a center until it is demoted, then one more member. Two of three votes remain.
-    let mut drill = cluster.command("center drill recovery --fault kill --seconds 25");
-    let mut drill = drill.stdout(Stdio::null()).spawn()?;
-    std::thread::sleep(3 * DEMOTION_DELAY);
-    signal(&["r1"], Signal::STOP)?;
-    let written = cluster.run_ok("ctl put two members");
-    signal(&["r1"], Signal::CONT)?;
-    written.context("with recovery and one more member lost")?;
-    ensure!(drill.wait()?.success(), "the drill failed");
-    wait_for_preferred_leader(&cluster)?;
-    // The center must come back even if the drill command is killed.
     let mut drill = cluster.command("center drill recovery --fault kill --seconds 8");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     eventually_blocking("a lost center", TIMEOUT, || {

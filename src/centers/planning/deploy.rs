@@ -147,7 +147,6 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
          initial-advertise-peer-urls: {peer}\n\
          initial-cluster: {voters}\n\
          initial-cluster-token: \"{cluster}\"\n\
-         lost-center-timeout: {lost}s\n\
          heartbeat-interval: {heartbeat}\n\
          election-timeout: {election}\n",
         cluster = manifest.cluster.value,
@@ -156,7 +155,6 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         site = center.site,
         preference = preference.join(", "),
         voters = peers(manifest, false),
-        lost = manifest.lost_center_seconds,
         heartbeat = heartbeat_ms(manifest),
         election = election_timeout_ms(manifest),
     );
@@ -313,7 +311,6 @@ mod tests {
             "leader-preference: [\"production\", \"recovery\", \"remote\"]",
             "listen-client-urls: https://10.81.2.1:2379",
             "initial-learners: r2=https://10.81.3.2:2380,r3=https://10.81.3.3:2380",
-            "lost-center-timeout: 0s",
             "election-timeout: 1000",
             "  client-cert-auth: true",
         ] {
@@ -356,14 +353,5 @@ mod tests {
         let endpoints = endpoints(&Manifest::parse(EXAMPLE).unwrap());
         assert_eq!(endpoints[0], "https://10.81.1.1:2379");
         assert_eq!(endpoints.len(), 7);
-    }
-
-    #[test]
-    fn voter_demotion_is_opt_in() {
-        for (option, timeout) in [("", "0s"), ("lost-center-seconds: 300\n", "300s")] {
-            let manifest = Manifest::parse(&format!("{EXAMPLE}{option}")).unwrap();
-            let config = file(&machines(&manifest, &[])[0], CONFIG_FILE);
-            assert!(config.contains(&format!("lost-center-timeout: {timeout}\n")), "{config}");
-        }
     }
 }

@@ -47,10 +47,7 @@ pub struct Manifest {
     /// Network round-trip times.
     #[schemars(with = "RoundTrips")]
     pub round_trip_ms: Spanned<RoundTrips>,
-    /// Seconds after which the voters of an unreachable center are demoted to learners until it
-    /// recovers, which restores fault tolerance. 0 disables demotion.
-    /// Disabled by default, because it can leave the cluster without a quorum after a second
-    /// failure.
+    /// Deprecated and ignored: vote suspension was removed.
     #[serde(default)]
     pub lost_center_seconds: u32,
     /// Default write durability: `quorum`, or `site` to also wait for the remote site.

@@ -56,7 +56,7 @@ pub(super) static GROUPS: [Group; 9] = [
 ];
 
 #[rustfmt::skip]
-static MEMBER: [Flag; 36] = [
+static MEMBER: [Flag; 35] = [
     set(&["name"], "name", Str, "default", "Name of this member, unique in the cluster."),
     set(&["data-dir"], "data-dir", Str, "${name}.etcd", "Data directory."),
     set(&["wal-dir"], "wal-dir", Str, "", "Dedicated WAL directory; by default the WAL is in the data directory."),
@@ -84,7 +84,6 @@ static MEMBER: [Flag; 36] = [
     set(&["center"], "center", Str, "", "Data center of this member, used for placement and shown by 'member list'."),
     set(&["site"], "site", Str, "", "Site (city) of this member's data center."),
     set(&["leader-preference"], "leader-preference", List, "", "Preferred centers for the leader, in descending priority."),
-    set(&["lost-center-timeout"], "lost-center-timeout", Dur, "0s", "Time after which an unreachable center's voters are demoted to learners until it recovers (0: disabled)."),
     set(&["default-durability"], "default-durability", Str, "quorum", "Default write durability: 'quorum', or 'site' to also wait for the other site."),
     set(&["when-site-lost"], "when-site-lost", Str, "fail", "Handling of site-durable writes while the other site is unavailable: 'fail', 'block' or 'fall-back' (to quorum)."),
     set(&["orchestrator-listen"], "orchestrator.listen", Str, "", "HOST:PORT to serve the Kubernetes API on; the orchestrator is disabled if unset."),
@@ -196,7 +195,8 @@ const ROTATION: &str = "log rotation is not built in; use logrotate with copytru
 const DEFRAG: &str = "the store reclaims space online";
 
 #[rustfmt::skip]
-static COMPAT: [Flag; 43] = [
+static COMPAT: [Flag; 44] = [
+    ignored(&["lost-center-timeout"], Dur, "vote suspension was removed; the voters of an unreachable center keep their votes"),
     ignored(&["unsafe-no-fsync"], Bool, "writes are always synced; for disposable data, put --data-dir on tmpfs"),
     unsupported(&["discovery"], Str, &[""], DISCOVERY),
     unsupported(&["discovery-endpoints"], List, &[""], V3_DISCOVERY),
