@@ -146,7 +146,7 @@ impl ApiServer {
         }
         let target = match Target::parse(path) {
             Some(target) => target?,
-            None => return self.handle_non_resource(path, &ctx),
+            None => return self.handle_non_resource(path, &ctx).await,
         };
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &action, &target)?;
@@ -189,13 +189,17 @@ impl ApiServer {
     }
 
     /// Handles non-resource URLs.
-    fn handle_non_resource(&self, path: &str, ctx: &RequestContext) -> Result<Reply, Status> {
+    async fn handle_non_resource(&self, path: &str, ctx: &RequestContext) -> Result<Reply, Status> {
         let verb = ctx.method.as_str().to_lowercase();
         if !self.shared.authorizer.allows_path(&self.registry.cache, &ctx.user, &verb, path) {
             return Err(Status::forbidden_path(&ctx.user.name, &verb, path));
         }
         if ctx.method != Method::GET && ctx.method != Method::HEAD {
             return Err(Status::method_not_allowed());
+        }
+        if path == "/readyz" {
+            // Agents and load balancers must leave a member that has no leader.
+            self.read_revision().await?;
         }
         discovery::handle(path, ctx, &self.shared.version)
     }

@@ -267,10 +267,15 @@ impl ApiServer {
         }
     }
 
+    /// Returns the store's revision with a linearizable read, which fails without a leader.
+    pub(super) async fn read_revision(&self) -> Result<Revision, Status> {
+        let range = Range { key: "/registry".into(), ..Range::default() };
+        Ok(self.registry.store().range(range, true).await?.0)
+    }
+
     /// Waits briefly for this member to reach a revision that the client saw on another member.
     async fn wait_for_revision(&self, revision: Revision) -> Result<(), Status> {
-        let range = Range { key: "/registry".into(), ..Range::default() };
-        let (current_revision, _) = self.registry.store().range(range, true).await?;
+        let current_revision = self.read_revision().await?;
         if current_revision >= revision
             || tokio::time::timeout(
                 REVISION_WAIT_TIMEOUT,
