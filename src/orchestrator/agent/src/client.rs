@@ -1,5 +1,9 @@
 //! API server client with failover between members.
 
+mod connection;
+#[cfg(test)]
+mod tests;
+
 use std::{
     collections::HashMap,
     fmt,
@@ -10,29 +14,24 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::lock::Mutex;
 use http_body_util::{BodyExt as _, Full};
-use hyper::{
-    Method, Request, Response,
-    body::Incoming,
-    client::conn::http2::{self, SendRequest},
-    header,
-};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper::{Method, Request, Response, body::Incoming, header};
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, time::timeout};
 use tripod_kube_api::meta::{items, text};
 
+use self::connection::Connection;
 use crate::{ClientConfig, Stream, TlsProvider};
 
 /// Timeout for the response headers, and again for the body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Connect timeout per member. Kept short because all requests wait for the connection.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// HTTP/2 keepalive ping interval and timeout.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of Events cached for deduplication. The cache is cleared when full.
 const EVENT_CACHE_MAX: usize = 1024;
 /// Delay before retrying a failed list or watch.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// How many lists in a row are refused for being older than what the watch has already seen. Such
+/// a list comes from a site that was replaced and is not fenced yet. If no member has a newer one,
+/// the cluster was restored from a snapshot.
+const OLDER_LISTS_MAX: u32 = 10;
 /// Maximum number of watch events buffered for the consumer.
 const WATCH_QUEUE_MAX: usize = 64;
 /// Maximum number of Events queued for the API server. Further Events are dropped.
@@ -91,7 +90,7 @@ impl ApiError {
 struct Inner {
     tls: Arc<dyn TlsProvider>,
     config: std::sync::RwLock<ClientConfig>,
-    connection: Mutex<Option<SendRequest<Full<Bytes>>>>,
+    connection: Mutex<Option<Arc<Connection>>>,
     /// Queue of Events to write, each with its request path.
     events: OnceLock<mpsc::Sender<(String, Value)>>,
 }
@@ -124,8 +123,8 @@ impl Client {
         let known_servers = self.config().servers;
         *self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner) = config;
         self.add_servers(&known_servers);
-        if let Some(mut connection) = self.0.connection.try_lock() {
-            *connection = None;
+        if let Some(connection) = self.0.connection.try_lock().and_then(|mut held| held.take()) {
+            connection.retire();
         }
     }
 
@@ -139,48 +138,26 @@ impl Client {
         self.0.tls.dial_insecure(server).await
     }
 
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, ApiError> {
-        let mut connection = self.0.connection.lock().await;
-        if let Some(sender) = connection.as_ref().filter(|sender| !sender.is_closed()) {
-            return Ok(sender.clone());
+    /// Returns the current connection, or connects to the next member that is ready.
+    async fn connect(&self) -> Result<Arc<Connection>, ApiError> {
+        let mut current = self.0.connection.lock().await;
+        if let Some(previous) = current.take_if(|connection| !connection.is_usable()) {
+            self.rotate_servers(&previous.server, 1);
         }
-        let config = self.config();
-        let mut last_error = ApiError::unreachable("no servers configured");
-        for server in &config.servers {
-            let open = async {
-                let io =
-                    self.0.tls.dial(server, &config, true).await.map_err(ApiError::unreachable)?;
-                let mut builder = http2::Builder::new(TokioExecutor::new());
-                builder
-                    .timer(TokioTimer::new())
-                    .keep_alive_interval(KEEPALIVE_INTERVAL)
-                    .keep_alive_timeout(KEEPALIVE_INTERVAL);
-                builder.keep_alive_while_idle(true);
-                builder.handshake(TokioIo::new(io)).await.map_err(ApiError::unreachable)
-            };
-            match timeout(DIAL_TIMEOUT, open).await {
-                Ok(Ok((sender, driver))) => {
-                    tokio::spawn(driver);
-                    self.prefer(server);
-                    *connection = Some(sender.clone());
-                    return Ok(sender);
-                }
-                Ok(Err(error)) => last_error = error,
-                Err(_) => {
-                    last_error = ApiError::unreachable(format!(
-                        "connecting to {server} timed out after {DIAL_TIMEOUT:?}"
-                    ))
-                }
-            }
+        if let Some(connection) = &*current {
+            return Ok(Arc::clone(connection));
         }
-        Err(last_error)
+        let connection = Connection::open(&*self.0.tls, &self.config()).await?;
+        tracing::info!(server = connection.server, "connected to member");
+        self.rotate_servers(&connection.server, 0);
+        Ok(Arc::clone(current.insert(connection)))
     }
 
-    /// Moves `server` to the front so that it is tried first.
-    fn prefer(&self, server: &str) {
+    /// Rotates the server list so that it starts `offset` (0 or 1) places after `server`.
+    fn rotate_servers(&self, server: &str, offset: usize) {
         let mut config = self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(index) = config.servers.iter().position(|candidate| candidate == server) {
-            config.servers.rotate_left(index);
+            config.servers.rotate_left(index + offset);
         }
     }
 
@@ -196,16 +173,16 @@ impl Client {
         config.servers.len() > previous_count
     }
 
+    /// Sends a request. Leaves the member if it does not respond or returns a server error.
     async fn send(
         &self,
+        connection: &Connection,
         method: &Method,
         path: &str,
         content_type: &str,
         body: Bytes,
     ) -> Result<Response<Incoming>, ApiError> {
-        let mut sender = self.connect().await?;
-        let config = self.config();
-        let host = config.servers.first().map_or("localhost", String::as_str);
+        let (config, host) = (self.config(), &connection.server);
         let mut request = Request::builder()
             .method(method)
             .uri(format!("https://{host}{path}"))
@@ -218,27 +195,18 @@ impl Client {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(Full::new(body)).map_err(ApiError::unreachable)?;
-        match timeout(REQUEST_TIMEOUT, sender.send_request(request)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => {
-                self.fail_over().await;
-                Err(ApiError::unreachable(error))
+        let timed_out = |_| Err(format!("{method} {path} timed out after {REQUEST_TIMEOUT:?}"));
+        match timeout(REQUEST_TIMEOUT, connection.send(request)).await.unwrap_or_else(timed_out) {
+            Ok(response) => {
+                if response.status().is_server_error() {
+                    connection.leave(&format!("{method} {path}: HTTP {}", response.status()));
+                }
+                Ok(response)
             }
-            Err(_) => {
-                self.fail_over().await;
-                Err(ApiError::unreachable(format!(
-                    "{method} {path} timed out after {REQUEST_TIMEOUT:?}"
-                )))
+            Err(reason) => {
+                connection.leave(&reason);
+                Err(ApiError::unreachable(format!("{host}: {reason}")))
             }
-        }
-    }
-
-    /// Drops the connection so that the next request tries the next member, if any.
-    async fn fail_over(&self) {
-        *self.0.connection.lock().await = None;
-        let mut config = self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if config.servers.len() > 1 {
-            config.servers.rotate_left(1);
         }
     }
 
@@ -249,9 +217,20 @@ impl Client {
         content_type: &str,
         body: Option<&Value>,
     ) -> Result<Value, ApiError> {
+        self.call_on(&*self.connect().await?, method, path, content_type, body).await
+    }
+
+    async fn call_on(
+        &self,
+        connection: &Connection,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, ApiError> {
         let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         let content_type = if body.is_some() { content_type } else { "" };
-        let response = self.send(&method, path, content_type, bytes).await?;
+        let response = self.send(connection, &method, path, content_type, bytes).await?;
         let code = response.status().as_u16();
         let limited = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
         let collected = timeout(REQUEST_TIMEOUT, limited.collect()).await;
@@ -268,20 +247,35 @@ impl Client {
         Err(ApiError { code, reason: text(&value, "reason").to_owned(), message })
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Result<Value, ApiError> {
+    /// Reads an object or a list.
+    ///
+    /// # Errors
+    /// Fails if no member is ready or the API server rejects the request.
+    pub async fn get(&self, path: &str) -> Result<Value, ApiError> {
         self.call(Method::GET, path, "", None).await
     }
 
-    pub(crate) async fn create(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
+    /// Creates an object in the collection at `path`.
+    ///
+    /// # Errors
+    /// Fails if no member is ready or the API server rejects the request.
+    pub async fn create(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
         self.call(Method::POST, path, "application/json", Some(object)).await
     }
 
     /// Applies a JSON merge patch to an object.
-    pub(crate) async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
+    ///
+    /// # Errors
+    /// Fails if no member is ready or the API server rejects the request.
+    pub async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
         self.call(Method::PATCH, path, "application/merge-patch+json", Some(patch)).await
     }
 
-    pub(crate) async fn delete(&self, path: &str, options: &Value) -> Result<Value, ApiError> {
+    /// Deletes an object, with `DeleteOptions`.
+    ///
+    /// # Errors
+    /// Fails if no member is ready or the API server rejects the request.
+    pub async fn delete(&self, path: &str, options: &Value) -> Result<Value, ApiError> {
         self.call(Method::DELETE, path, "application/json", Some(options)).await
     }
 
@@ -364,7 +358,13 @@ impl Client {
     /// Lists a collection and then watches it. [`Watch::next`] is cancel safe.
     pub(crate) fn watch(&self, path: &str) -> Watch {
         let (sender, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
-        let mut reflector = Reflector { client: self.clone(), path: path.to_owned(), stream: None };
+        let mut reflector = Reflector {
+            client: self.clone(),
+            path: path.to_owned(),
+            stream: None,
+            revision: 0,
+            older_lists: 0,
+        };
         tokio::spawn(async move {
             loop {
                 let event = tokio::select! {
@@ -398,6 +398,7 @@ pub(crate) enum WatchEvent {
 }
 
 struct WatchStream {
+    connection: Arc<Connection>,
     body: Incoming,
     buffer: BytesMut,
     resource_version: String,
@@ -421,6 +422,10 @@ struct Reflector {
     client: Client,
     path: String,
     stream: Option<WatchStream>,
+    /// Resource version of the last list.
+    revision: u64,
+    /// Number of consecutive lists that were older than `revision`.
+    older_lists: u32,
 }
 
 impl Reflector {
@@ -456,8 +461,17 @@ impl Reflector {
     }
 
     async fn list_and_watch(&mut self) -> Result<Vec<Value>, ApiError> {
-        let list = self.client.get(&self.path).await?;
+        let connection = self.client.connect().await?;
+        let list = self.client.call_on(&connection, Method::GET, &self.path, "", None).await?;
         let resource_version = text(&list, "metadata.resourceVersion").to_owned();
+        let revision = resource_version.parse().unwrap_or(self.revision);
+        if revision < self.revision && self.older_lists < OLDER_LISTS_MAX {
+            self.older_lists += 1;
+            let reason = format!("resource version {revision} is older than {}", self.revision);
+            connection.leave(&reason);
+            return Err(ApiError::unreachable(reason));
+        }
+        (self.revision, self.older_lists) = (revision, 0);
         self.resume(&resource_version).await?;
         Ok(items(&list, "items").cloned().collect())
     }
@@ -468,7 +482,8 @@ impl Reflector {
             "{}{separator}watch=1&allowWatchBookmarks=true&resourceVersion={resource_version}",
             self.path
         );
-        let response = self.client.send(&Method::GET, &path, "", Bytes::new()).await?;
+        let connection = self.client.connect().await?;
+        let response = self.client.send(&connection, &Method::GET, &path, "", Bytes::new()).await?;
         if !response.status().is_success() {
             let code = response.status().as_u16();
             return Err(ApiError {
@@ -479,6 +494,7 @@ impl Reflector {
         }
         let resource_version = resource_version.to_owned();
         self.stream = Some(WatchStream {
+            connection,
             body: response.into_body(),
             buffer: BytesMut::new(),
             resource_version,
@@ -488,8 +504,8 @@ impl Reflector {
 }
 
 impl WatchStream {
-    /// Returns the next event, an error if a relist is required, or `None` at the end of the
-    /// stream.
+    /// Returns the next event, an error if a relist is required, or `None` if the stream has ended
+    /// or must move to another connection.
     async fn next(&mut self) -> Option<Result<WatchEvent, ()>> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -512,7 +528,11 @@ impl WatchStream {
             if self.buffer.len() > RESPONSE_BYTES_MAX {
                 return Some(Err(()));
             }
-            match self.body.frame().await? {
+            let frame = tokio::select! {
+                frame = self.body.frame() => frame?,
+                () = self.connection.retired() => return None,
+            };
+            match frame {
                 Ok(frame) => {
                     if let Ok(data) = frame.into_data() {
                         self.buffer.extend_from_slice(&data);
