@@ -82,8 +82,15 @@ fn members_file(options: &Options) -> PathBuf {
     options.dir.join("members")
 }
 
-/// Persists the member list, because the bootstrap member may be gone by the next start.
-pub(crate) fn save_members(options: &Options, servers: &[String]) {
+/// Maximum number of members that are saved.
+const SAVED_MEMBERS_MAX: usize = 32;
+
+/// Persists the member list, because the bootstrap member may be gone by the next start. Members
+/// that are `known` but not `current` are kept too: their site may be the one that survives.
+pub(crate) fn save_members(options: &Options, current: &[String], known: &[String]) {
+    let absent = known.iter().filter(|server| !current.contains(server));
+    let servers: Vec<&str> =
+        current.iter().chain(absent).map(String::as_str).take(SAVED_MEMBERS_MAX).collect();
     let file = members_file(options);
     if let Err(error) = write_file(&file, servers.join("\n").as_bytes(), 0o600) {
         tracing::warn!(%error, file = %file.display(), "failed to save member list");

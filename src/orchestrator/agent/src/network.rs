@@ -6,6 +6,7 @@
 
 mod dns;
 mod proxy;
+mod routes;
 mod services;
 
 use std::{
@@ -96,6 +97,7 @@ struct NetworkConfig {
     /// Address of the DNS server and the API server proxy.
     dns: Ipv4Addr,
     domain: String,
+    underlay: routes::Underlay,
 }
 
 /// Manages this node's pod network. Cheap to clone.
@@ -115,10 +117,15 @@ async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<S
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| format!("cannot run {program}: {error}"))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        let _ = stdin.write_all(input.as_bytes()).await;
-    }
-    let output = child.wait_with_output().await.map_err(|error| error.to_string())?;
+    let stdin = child.stdin.take();
+    let feed = async {
+        if let Some(mut stdin) = stdin {
+            let _ = stdin.write_all(input.as_bytes()).await;
+        }
+    };
+    // Read while writing: a long batch can fill the output pipes before it has been consumed.
+    let ((), output) = tokio::join!(feed, child.wait_with_output());
+    let output = output.map_err(|error| error.to_string())?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -127,6 +134,12 @@ async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<S
         arguments.join(" "),
         String::from_utf8_lossy(&output.stderr).trim()
     ))
+}
+
+/// Runs `ip -json` and returns the entries that it lists.
+async fn ip_json(arguments: &[&str]) -> Result<Vec<Value>, String> {
+    let output = run_command("ip", &[&["-json"], arguments].concat(), "").await?;
+    serde_json::from_str(&output).map_err(|error| format!("ip {}: {error}", arguments.join(" ")))
 }
 
 fn set_sysctl(path: &str, value: &str) -> bool {
@@ -160,20 +173,24 @@ impl Network {
             let annotation = node["metadata"]["annotations"][name].as_str();
             annotation.map_or_else(|| enclosing_cidr(fallback_address, 16), str::to_owned)
         };
+        // With `-4`, the output would lack the link types.
+        let links = ip_json(&["address", "show"]).await.map_err(Error::Preflight)?;
         let config = NetworkConfig {
+            underlay: routes::Underlay::find(&links, agent.address),
             cluster_cidr: annotated_cidr("tripod.io/pod-network", base),
             service_cidr: annotated_cidr("tripod.io/service-network", api_address),
             node_cidr: node_cidr.clone(),
             dns,
             domain: "cluster.local".to_owned(),
         };
-        check_cidr_overlap(&config).await?;
+        check_cidr_overlap(&config, &links)?;
         let is_managed = agent.options.dir.join("containerd.toml").exists();
         let dir = cni_config_dir(&agent.options, is_managed);
         std::fs::create_dir_all(&dir).map_err(io_error(format!("create {}", dir.display())))?;
         let conflist = json!({
             "cniVersion": "1.0.0", "name": "tripod", "plugins": [
                 { "type": "bridge", "bridge": BRIDGE, "isDefaultGateway": true, "ipMasq": false, "hairpinMode": true,
+                  "mtu": config.underlay.pod_mtu(),
                   "ipam": { "type": "host-local", "ranges": [[{ "subnet": node_cidr }]],
                             "dataDir": agent.options.dir.join("addresses").display().to_string() } },
                 { "type": "portmap", "capabilities": { "portMappings": true } },
@@ -233,6 +250,7 @@ impl Network {
         ];
         let [services, slices, nodes] = &mut watches;
         let (mut applied_rules, mut synced) = (String::new(), [false; 3]);
+        let mut router = routes::Router::default();
         let sync_loop = async {
             let mut next_sync = Instant::now() + RESYNC_INTERVAL;
             loop {
@@ -242,7 +260,7 @@ impl Network {
                     event = nodes.next() => (2, event),
                     () = sleep_until(next_sync) => {
                         if synced == [true; 3] {
-                            self.apply(&mut applied_rules).await;
+                            self.apply(&mut applied_rules, &mut router).await;
                         }
                         self.discover_servers();
                         next_sync = Instant::now() + RESYNC_INTERVAL;
@@ -279,27 +297,30 @@ impl Network {
         let servers: Vec<String> = servers.collect();
         drop(state);
         if self.agent.client.add_servers(&servers) {
-            identity::save_members(&self.agent.options, &servers);
+            identity::save_members(
+                &self.agent.options,
+                &servers,
+                &self.agent.client.config().servers,
+            );
         }
     }
 
     /// Applies the rules and routes that have changed.
-    async fn apply(&self, applied_rules: &mut String) {
+    async fn apply(&self, applied_rules: &mut String, router: &mut routes::Router) {
         // Without this sysctl, bridged traffic bypasses netfilter.
         let has_bridge_netfilter = set_sysctl("/proc/sys/net/bridge/bridge-nf-call-iptables", "1");
-        let (rules, routes) = {
+        let (rules, peers) = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            let peers = routes::peers(&state, &self.agent.options.name, &self.config);
             let input = services::RulesetInput {
+                peers: &peers,
                 state: &state,
                 config: &self.config,
                 node_ip: self.agent.address,
                 node_name: &self.agent.options.name,
                 has_bridge_netfilter,
             };
-            (
-                services::render_table(&input),
-                services::routes(&state, &self.agent.options.name, &self.config),
-            )
+            (services::render_table(&input), peers)
         };
         let table_exists =
             run_command("nft", &["list", "chain", "ip", "tripod", "services"], "").await.is_ok();
@@ -313,15 +334,8 @@ impl Network {
             }
         }
         self.allow_forwarding().await;
+        router.apply(peers, &self.config).await;
         let route_table = run_command("ip", &["-4", "route", "show"], "").await.unwrap_or_default();
-        for (cidr, via) in routes {
-            if !route_table.contains(&format!("{cidr} via {via} "))
-                && let Err(reason) =
-                    run_command("ip", &["route", "replace", &cidr, "via", &via], "").await
-            {
-                tracing::warn!(error = reason, "failed to add route to another node's pod CIDR");
-            }
-        }
         if !route_table.contains("default ") && !route_table.contains(&self.config.service_cidr) {
             // Without a route, packets to Services are dropped before DNAT.
             let _ = run_command(
@@ -358,18 +372,14 @@ impl Network {
 }
 
 /// Fails if the pod or Service CIDR overlaps a host network.
-async fn check_cidr_overlap(config: &NetworkConfig) -> Result<(), Error> {
-    let links = run_command("ip", &["-4", "-json", "address", "show"], "")
-        .await
-        .map_err(Error::Preflight)?;
-    let links: Value = serde_json::from_str(&links).unwrap_or_default();
+fn check_cidr_overlap(config: &NetworkConfig, links: &[Value]) -> Result<(), Error> {
     let overlaps = |a: &str, b: &str| {
         let (Ok(a), Ok(b)) = (a.parse::<Ipv4Net>(), b.parse::<Ipv4Net>()) else { return false };
         a.contains(&b) || b.contains(&a)
     };
-    for link in links.as_array().into_iter().flatten() {
+    for link in links {
         let name = text(link, "ifname");
-        if name == BRIDGE || name == "lo" {
+        if [BRIDGE, routes::VXLAN_DEVICE, "lo"].contains(&name) {
             continue;
         }
         for address in items(link, "addr_info") {
@@ -432,6 +442,20 @@ fn service_env_vars(service: &Value) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the settings of a node at 192.168.0.1/24.
+    pub(super) fn config() -> NetworkConfig {
+        let addresses = json!([{ "local": "192.168.0.1", "prefixlen": 24 }]);
+        let link = json!({ "link_type": "ether", "mtu": 1500, "addr_info": addresses });
+        NetworkConfig {
+            node_cidr: "10.244.1.0/24".into(),
+            cluster_cidr: "10.244.0.0/16".into(),
+            service_cidr: "10.96.0.0/16".into(),
+            dns: Ipv4Addr::new(10, 96, 0, 10),
+            domain: "cluster.local".into(),
+            underlay: routes::Underlay::find(&[link], Ipv4Addr::new(192, 168, 0, 1)),
+        }
+    }
 
     #[test]
     fn builds_service_env_vars() {

@@ -6,19 +6,24 @@ use std::{
     net::Ipv4Addr,
 };
 
-use ipnet::Ipv4Net;
 use serde_json::Value;
 use tripod_kube_api::meta::{items, text};
 
-use super::{BRIDGE, NetworkConfig, State, proxy};
+use super::{
+    BRIDGE, NetworkConfig, State, proxy,
+    routes::{Peer, VXLAN_DEVICE, VXLAN_ID, VXLAN_PORT},
+};
 
-/// Marks packets to masquerade so that replies return through this node.
+/// Marks packets to masquerade so that replies return through this node. The mark is cleared on
+/// use, because the enclosing VXLAN packet would inherit it.
 const MASQUERADE_MARK: &str = "0x4000";
 
 /// Inputs to the ruleset.
 pub(super) struct RulesetInput<'a> {
     pub(super) state: &'a State,
     pub(super) config: &'a NetworkConfig,
+    /// The other nodes.
+    pub(super) peers: &'a [Peer],
     /// This node's address.
     pub(super) node_ip: Ipv4Addr,
     /// This node's name.
@@ -165,6 +170,7 @@ pub(super) fn render_table(input: &RulesetInput<'_>) -> String {
             format!("{address} . {protocol} . {port} : goto {chain}, ")
         })
         .collect();
+    chains += &overlay_chains(input);
     let elements = |list: &str| {
         if list.is_empty() { String::new() } else { format!("elements = {{ {list} }}\n") }
     };
@@ -187,7 +193,7 @@ pub(super) fn render_table(input: &RulesetInput<'_>) -> String {
          {chains}\
          chain services {{\n type nat hook prerouting priority -100;\n{hook}\
          chain own {{\n type nat hook output priority -100;\n{hook}\
-         chain leave {{\n type nat hook postrouting priority 100;\n meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK} masquerade\n{same_bridge}\
+         chain leave {{\n type nat hook postrouting priority 100;\n meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK} meta mark set meta mark xor {MASQUERADE_MARK} masquerade\n{same_bridge}\
          \x20ip saddr {cluster_cidr} ip daddr != {cluster_cidr} ip daddr != {dns} oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade\n}}\n\
          chain refuse {{\n type filter hook forward priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
          chain refuse_own {{\n type filter hook output priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
@@ -226,39 +232,27 @@ fn write_chain(
     );
 }
 
-/// Returns the first and last address of a CIDR.
-fn cidr_bounds(cidr: &str) -> Option<(u32, u32)> {
-    let cidr: Ipv4Net = cidr.parse().ok()?;
-    Some((cidr.network().into(), cidr.broadcast().into()))
-}
-
-/// Returns whether another node's pod CIDR may be routed. Agents write their own Node objects, so
-/// the range must be a strict subset of the cluster CIDR and must not overlap this node's.
-fn is_valid_peer_cidr(cidr: &str, config: &NetworkConfig) -> bool {
-    let (Some(candidate), Some(cluster), Some(local)) =
-        (cidr_bounds(cidr), cidr_bounds(&config.cluster_cidr), cidr_bounds(&config.node_cidr))
-    else {
-        return false;
-    };
-    let is_inside = cluster.0 <= candidate.0 && candidate.1 <= cluster.1 && candidate != cluster;
-    is_inside && (candidate.1 < local.0 || local.1 < candidate.0)
-}
-
-/// Returns the routes to other nodes' pods as (CIDR, gateway).
-pub(super) fn routes(
-    state: &State,
-    node_name: &str,
-    config: &NetworkConfig,
-) -> Vec<(String, String)> {
-    let route = |node: &Value| {
-        let cidr = text(node, "spec.podCIDR").to_owned();
-        let mut addresses = items(node, "status.addresses");
-        let via = addresses.find(|address| text(address, "type") == "InternalIP")?;
-        let is_other =
-            text(node, "metadata.name") != node_name && is_valid_peer_cidr(&cidr, config);
-        is_other.then(|| (cidr, text(via, "address").to_owned()))
-    };
-    state.nodes.values().filter_map(route).collect()
+/// Renders the rules for the overlay, if any node needs it.
+///
+/// VXLAN has no authentication, so only other nodes may send it. Pods may not, because masquerading
+/// would give their packets a node's address. Traffic from the host itself enters the tunnel with
+/// the tunnel's address, so that the reply comes back the same way.
+fn overlay_chains(input: &RulesetInput<'_>) -> String {
+    let tunneled = input.peers.iter().filter(|peer| peer.is_tunneled);
+    let senders: BTreeSet<String> = tunneled.map(|peer| peer.address.to_string()).collect();
+    if senders.is_empty() {
+        return String::new();
+    }
+    let senders = Vec::from_iter(senders).join(", ");
+    // The network identifier is the 24 bits that start 12 bytes into the UDP datagram.
+    let is_overlay = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");
+    format!(
+        "chain overlay_in {{\n type filter hook input priority 0;\n {is_overlay} ip saddr != {{ {senders} }} drop\n}}\n\
+         chain overlay_forward {{\n type filter hook forward priority 0;\n iifname \"{BRIDGE}\" {is_overlay} drop\n}}\n\
+         chain overlay_out {{\n type nat hook postrouting priority 101;\n \
+         oifname \"{VXLAN_DEVICE}\" ip saddr != {} fib saddr type local masquerade\n}}\n",
+        input.config.cluster_cidr
+    )
 }
 
 #[cfg(test)]
@@ -266,27 +260,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    fn config() -> NetworkConfig {
-        NetworkConfig {
-            node_cidr: "10.244.1.0/24".into(),
-            cluster_cidr: "10.244.0.0/16".into(),
-            service_cidr: "10.96.0.0/16".into(),
-            dns: Ipv4Addr::new(10, 96, 0, 10),
-            domain: "cluster.local".into(),
-        }
-    }
-
-    #[test]
-    fn rejects_invalid_peer_cidrs() {
-        let config = config();
-        assert!(is_valid_peer_cidr("10.244.2.0/24", &config));
-        for cidr in
-            ["0.0.0.0/0", "10.244.0.0/16", "10.244.0.0/17", "10.244.1.7/32", "192.0.2.1/32", "x"]
-        {
-            assert!(!is_valid_peer_cidr(cidr, &config), "{cidr}");
-        }
-    }
+    use crate::network::tests::config;
 
     #[test]
     fn routes_to_ready_endpoints_or_rejects() {
@@ -316,6 +290,7 @@ mod tests {
         let input = RulesetInput {
             state: &state,
             config: &config,
+            peers: &[],
             node_ip: Ipv4Addr::new(192, 168, 0, 1),
             node_name: "a",
             has_bridge_netfilter: true,
