@@ -54,6 +54,10 @@ pub(crate) struct NodeArgs {
     /// HOST/hosts.toml
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
     registries: PathBuf,
+    /// OCI or 'docker save' archive to import at startup, for use without a registry; may be
+    /// repeated
+    #[arg(long = "image-archive", value_name = "FILE")]
+    image_archives: Vec<PathBuf>,
     /// Disk usage (%) above which unused images are garbage-collected
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u64).range(0..=100))]
     image_gc_high_threshold: u64,
@@ -134,6 +138,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         dir: args.data_dir,
         socket: args.containerd,
         registries: args.registries,
+        image_archives: args.image_archives,
         address: args.node_ip,
         labels: args.labels,
         image_gc_threshold_percent: args.image_gc_high_threshold,
@@ -144,7 +149,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
 
 /// Provides the agent's key generation and TLS dialing, using the store's TLS stack.
 #[derive(Debug)]
-struct AgentTls;
+pub(crate) struct AgentTls;
 
 impl TlsProvider for AgentTls {
     fn dial(

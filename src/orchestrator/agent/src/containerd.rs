@@ -98,6 +98,23 @@ pub(crate) async fn connect_or_start(
     Ok((runtime, Some(child)))
 }
 
+/// Imports the images of an OCI or `docker save` archive into containerd.
+pub(crate) async fn import_images(socket: &Path, archive: &Path) -> Result<(), Error> {
+    let output = Command::new("ctr")
+        .arg("--address")
+        .arg(socket)
+        .args(["--namespace", "k8s.io", "images", "import"])
+        .arg(archive)
+        .output()
+        .await
+        .map_err(io_error("run ctr, which comes with containerd"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let (archive, stderr) = (archive.display(), String::from_utf8_lossy(&output.stderr));
+    Err(Error::Preflight(format!("failed to import {archive} into containerd: {}", stderr.trim())))
+}
+
 /// Renders the managed containerd's configuration. Containers cannot get a lower OOM score
 /// adjustment than the agent.
 fn render_config(options: &Options, plugin_dir: &str) -> String {

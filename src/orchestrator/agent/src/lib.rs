@@ -17,7 +17,8 @@
 //! | `network` | addresses, routes, services, DNS |
 //! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
 //!
-//! The agent never reads the store and needs no open port: all traffic goes through the API server.
+//! The agent never reads the store and needs no open TCP port: all control traffic goes through the
+//! API server. Pod traffic between subnets uses VXLAN.
 
 mod client;
 mod containerd;
@@ -94,6 +95,8 @@ pub struct Options {
     pub socket: PathBuf,
     /// Directory with containerd's registry host configuration.
     pub registries: PathBuf,
+    /// OCI or `docker save` archives to import before the node registers.
+    pub image_archives: Vec<PathBuf>,
     /// The node address advertised to other nodes. Detected if `None`.
     pub address: Option<Ipv4Addr>,
     /// Labels to set on the node.
@@ -178,6 +181,9 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         })?,
     };
     let (runtime, _process) = containerd::connect_or_start(&options).await?;
+    for archive in &options.image_archives {
+        containerd::import_images(&options.socket, archive).await?;
+    }
     let agent = AgentContext { options: Arc::new(options), client, runtime, address };
     let node = node::register(&agent, "").await?;
     let network = network::Network::start(&agent, &node).await?;

@@ -7,7 +7,6 @@ use std::{io::Write as _, path::Path};
 
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
-use tokio::process::Command;
 
 use crate::{Error, io_error};
 
@@ -125,19 +124,7 @@ pub(super) async fn import(socket: &Path, dir: &Path) -> Result<(), Error> {
     let mut file =
         std::fs::File::create(&path).map_err(io_error(format!("write {}", path.display())))?;
     file.write_all(&image()).map_err(io_error(format!("write {}", path.display())))?;
-    let output = Command::new("ctr")
-        .arg("--address")
-        .arg(socket)
-        .args(["--namespace", "k8s.io", "images", "import"])
-        .arg(&path)
-        .output()
-        .await
-        .map_err(io_error("run ctr, which comes with containerd"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(Error::Preflight(format!("failed to import the pause image into containerd: {stderr}")))
+    super::import_images(socket, &path).await
 }
 
 #[cfg(test)]
