@@ -25,6 +25,8 @@ pub const CONFIG_FILE: &str = "tripod.yaml";
 pub const UNIT_FILE: &str = "tripod.service";
 /// The node agent's systemd unit, rendered if the manifest enables Kubernetes.
 pub const NODE_UNIT_FILE: &str = "tripod-node.service";
+/// The admin kubeconfig that the member writes, from which the node agent bootstraps.
+pub const KUBECONFIG_FILE: &str = "data/kubernetes/admin.kubeconfig";
 /// The install script.
 pub const INSTALL_FILE: &str = "install.sh";
 /// The CA certificate.
@@ -191,18 +193,32 @@ fn variant_name(variant: &impl Serialize) -> String {
     value.as_ref().and_then(|value| value.as_str()).unwrap_or_default().to_owned()
 }
 
+/// Returns the arguments of `tripod` that run a machine's node agent in the member's directory.
+#[must_use]
+pub fn node_arguments(center: &Center, member: &Member) -> Vec<String> {
+    let Member { name, address, .. } = member;
+    let node_ip = if address.is_ipv4() { format!("--node-ip {address}") } else { String::new() };
+    let line = format!(
+        "node --kubeconfig {KUBECONFIG_FILE} --name {name} {node_ip} \
+         --label topology.kubernetes.io/region={} --label topology.kubernetes.io/zone={}",
+        center.site, center.name
+    );
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
 /// Renders the node agent's systemd unit.
 fn node_unit(center: &Center, member: &Member) -> String {
     format!(
         "# /etc/systemd/system/{NODE_UNIT_FILE}\n\
          [Unit]\n\
          Description=Tripod node agent on {name} ({center}, {site})\n\
-         After=tripod.service network-online.target\n\
+         # Not after tripod.service: a fenced member never becomes ready, and the agent uses the others.\n\
+         After=network-online.target\n\
          Wants=network-online.target\n\
          \n\
          [Service]\n\
-         ExecStart=/usr/local/bin/tripod node --kubeconfig /var/lib/tripod/data/kubernetes/admin.kubeconfig \\\n  \
-           --name {name} --label topology.kubernetes.io/region={site} --label topology.kubernetes.io/zone={center}\n\
+         WorkingDirectory=/var/lib/tripod\n\
+         ExecStart=/usr/local/bin/tripod {arguments}\n\
          Restart=on-failure\n\
          RestartSec=5\n\
          # Keep containers running while the agent restarts.\n\
@@ -210,6 +226,7 @@ fn node_unit(center: &Center, member: &Member) -> String {
          \n\
          [Install]\n\
          WantedBy=multi-user.target\n",
+        arguments = node_arguments(center, member).join(" "),
         name = member.name,
         center = center.name,
         site = center.site,
@@ -328,6 +345,8 @@ mod tests {
         assert!(config.contains("orchestrator:\n  listen: \"10.81.2.1:6443\"\n"), "{config}");
         let zone = "--label topology.kubernetes.io/zone=recovery\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(zone));
+        let order = "\nAfter=network-online.target\n";
+        assert!(file(machine, NODE_UNIT_FILE).contains(order), "must not wait for the member");
         assert!(file(machine, INSTALL_FILE).contains("enable tripod tripod-node\n"));
         let plain = Manifest::parse(&format!("{EXAMPLE}\ntls: false\n")).unwrap();
         let machine = &super::machines(&plain, &[])[0];
