@@ -6,7 +6,9 @@
 mod control;
 mod drill;
 mod faults;
+mod kubernetes;
 mod local_cluster;
+mod local_node;
 mod render;
 mod status;
 mod wan;
@@ -56,10 +58,14 @@ pub(crate) enum CenterCommand {
         #[arg(long, value_name = "NAMES", value_delimiter = ',')]
         joining: Vec<String>,
     },
-    /// Run all members locally, simulating the latencies in the manifest (requires root)
+    /// Run all members and nodes locally, simulating the latencies in the manifest (requires root)
     Up {
         /// Path to the manifest
         file: PathBuf,
+        /// OCI or 'docker save' archive to import on every node, since the simulated machines
+        /// reach no registry; may be repeated
+        #[arg(long = "image-archive", value_name = "FILE")]
+        image_archives: Vec<PathBuf>,
         /// Directory for member configuration and data
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
@@ -100,9 +106,8 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
     let result = match command {
         CenterCommand::Plan { file, json, html } => plan(&file, json, html.as_deref()),
         CenterCommand::Render { file, out, joining } => render(&file, &out, &joining),
-        CenterCommand::Up { file, dir } => {
-            runtime().and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir)))
-        }
+        CenterCommand::Up { file, image_archives, dir } => runtime()
+            .and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir, &image_archives))),
         CenterCommand::Status { dir } => {
             runtime().and_then(|runtime| runtime.block_on(status::show(&dir)))
         }

@@ -1,6 +1,8 @@
 //! `tripod center drill`: fails a center, measures the RTO and RPO seen by clients of the other
 //! centers, and compares them with the plan.
 
+mod application;
+
 use std::{
     cell::RefCell,
     path::PathBuf,
@@ -9,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use tripod::{
@@ -21,6 +23,7 @@ use tripod::{
     },
 };
 
+use self::application::{Application, ApplicationReport};
 use super::{
     control::{self, FaultKind, Request},
     render, status,
@@ -51,6 +54,9 @@ pub(crate) struct DrillArgs {
     /// Duration of the fault (5 to 3600)
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(5..=3_600))]
     seconds: u64,
+    /// Service to call from the other centers; may be repeated [default: all with ready endpoints]
+    #[arg(long = "service", value_name = "NAMESPACE/NAME")]
+    services: Vec<String>,
     /// Directory created by 'up' or 'render'
     #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
@@ -82,6 +88,9 @@ struct Report {
     /// Time from the center's recovery until leadership returned to the preferred center.
     #[serde(rename = "homeMs")]
     failback_ms: Option<f64>,
+    /// Absent unless `up` runs nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    application: Option<ApplicationReport>,
 }
 
 /// A client that repeatedly writes an increasing counter to its own key.
@@ -139,6 +148,9 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let survivors = manifest.members().filter(|(center, member)| {
         center.name != args.center && !member.learner && serving.contains(&member.name)
     });
+    let survivors: Vec<_> = survivors.collect();
+    let mut application =
+        Application::prepare(&manifest, &args.dir, &survivors, &args.services).await?;
     let client = RemoteClient::new(&render::read_client_env(&args.dir)?)?;
     let started = Instant::now();
     let fault_duration = Duration::from_secs(args.seconds);
@@ -186,7 +198,13 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
         join_all(writers.iter_mut().map(|writer| writer.run(end))).await;
         Ok(())
     };
-    tokio::try_join!(fault, workload)?;
+    let application_workload = async {
+        match &mut application {
+            Some(application) => application.run(end.into_std()).await,
+            None => Ok(()),
+        }
+    };
+    tokio::try_join!(fault, workload, application_workload)?;
     let failback = wait_for_preferred_leader(&manifest, args, preferred_center).await?;
     let mut lost = 0;
     for writer in &writers {
@@ -194,7 +212,18 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
         lost += writer.acknowledged.saturating_sub(stored.unwrap_or(0));
     }
     let rto = writers.iter().map(|writer| writer.longest_gap).max().unwrap_or_default();
+    let planned_application_rto_ms = if args.fault == FaultKind::MoveLeader {
+        (0.0, 0.0)
+    } else {
+        let (min, max) = application::PLANNED_RTO_MS;
+        (min, max + outcome.rto_ms.unwrap_or_default().1)
+    };
+    let fault_start = (started + WARMUP).into_std();
+    let application = application.as_ref().map(|application| {
+        application.report(fault_start, fault_duration, planned_application_rto_ms)
+    });
     let report = Report {
+        application: OptionFuture::from(application).await.transpose()?,
         center: args.center.clone(),
         fault: args.fault,
         seconds: args.seconds,
@@ -214,6 +243,7 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     client.put(&format!("{REPORT_PREFIX}{now}"), &text).await?;
     output::print_line(&if args.json { text } else { report.table() });
+    let lost = lost + report.application.as_ref().map_or(0, |application| application.lost);
     ensure!(
         lost == 0,
         "{lost} acknowledged writes were lost; please report this bug and include the \
@@ -284,11 +314,12 @@ async fn wait_for_preferred_leader(
 impl Report {
     fn table(&self) -> String {
         let seconds = |ms: f64| format!("{:.2} s", ms / 1e3);
-        let (min, max) = self.planned_rto_ms;
-        let planned = if max == 0.0 {
-            "0 s".to_owned()
-        } else {
-            format!("{} to {}", seconds(min), seconds(max))
+        let range = |(min, max): (f64, f64)| {
+            if max == 0.0 {
+                "0 s".to_owned()
+            } else {
+                format!("{} to {}", seconds(min), seconds(max))
+            }
         };
         let leader = self.leader.as_ref().map_or("none".to_owned(), |(_, center)| center.clone());
         let failback =
@@ -296,19 +327,29 @@ impl Report {
         let row = |name: &str, planned: String, measured: String| {
             vec![name.to_owned(), planned, measured]
         };
-        output::table(
-            &["", "planned", "measured"],
-            &[
-                row("RTO (write downtime)", planned, seconds(self.rto_ms)),
-                row(
-                    "RPO (acknowledged writes lost)",
-                    "0".into(),
-                    format!("{} of {}", self.lost, self.written),
-                ),
-                row("leader center during fault", self.planned_leader.clone(), leader),
-                row("leader failback", "automatic".into(), failback),
-            ],
-        )
+        let lost_of = |lost: u64, written: u64| format!("{lost} of {written}");
+        let mut rows = vec![
+            row("store RTO (write downtime)", range(self.planned_rto_ms), seconds(self.rto_ms)),
+            row(
+                "store RPO (acknowledged writes lost)",
+                "0".into(),
+                lost_of(self.lost, self.written),
+            ),
+        ];
+        if let Some(application) = &self.application {
+            for service in &application.services {
+                let rto = service.rto_ms.map_or("longer than the fault".to_owned(), seconds);
+                let measured =
+                    format!("{rto} ({} of {} calls failed)", service.failed, service.calls);
+                let name = format!("application RTO ({})", service.name);
+                rows.push(row(&name, range(application.planned_rto_ms), measured));
+            }
+            let measured = lost_of(application.lost, application.written);
+            rows.push(row("application RPO (object updates lost)", "0".into(), measured));
+        }
+        rows.push(row("leader center during fault", self.planned_leader.clone(), leader));
+        rows.push(row("leader failback", "automatic".into(), failback));
+        output::table(&["", "planned", "measured"], &rows)
     }
 }
 
@@ -325,7 +366,14 @@ mod tests {
             let serving: Vec<_> =
                 serving.filter(|name| !missing.contains(&name.as_str())).collect();
             let center = center.to_owned();
-            let args = DrillArgs { center, fault, seconds: 30, dir: PathBuf::new(), json: false };
+            let args = DrillArgs {
+                center,
+                fault,
+                seconds: 30,
+                services: Vec::new(),
+                dir: PathBuf::new(),
+                json: false,
+            };
             check_drill(&manifest, &args, &serving).map(drop).map_err(|error| error.to_string())
         };
         assert_eq!(check("", "remote", FaultKind::Partition, &[]), Ok(()));

@@ -2,7 +2,8 @@
 //!
 //! The output of `render` is used unmodified: each member runs in its own directory with the same
 //! configuration, certificates and command line as in production. Members that exit are restarted
-//! after a delay, as their systemd units would be.
+//! after a delay, as their systemd units would be. With `kubernetes: true`, each machine also runs a
+//! node.
 
 use std::{
     fs::{File, OpenOptions},
@@ -28,6 +29,8 @@ use tripod::{
 use super::{
     control::{ControlSocket, Request, Response},
     faults::{Faults, MachineState},
+    kubernetes,
+    local_node::{self, LocalNode},
     render, status,
     wan::{self, Wan},
 };
@@ -46,23 +49,33 @@ const LOCK_FILE: &str = "/run/tripod-center-up.lock";
 /// Name of the log file in each member's directory.
 const LOG_FILE: &str = "log";
 
-/// One member and its process.
+/// One member and its process, and the node on the same machine.
 struct Machine {
     name: String,
     dir: PathBuf,
     namespace: String,
     child: Option<Child>,
+    node: Option<LocalNode>,
     /// Earliest time at which the process is restarted.
     restart_at: Instant,
     /// The effect of the faults that has been applied.
     state: MachineState,
 }
 
-/// Runs the cluster until a stop signal arrives.
-pub(super) async fn run(file: &Path, dir: &Path) -> anyhow::Result<()> {
+/// Runs the cluster until a stop signal arrives. Each node imports the archives in `images`.
+pub(super) async fn run(file: &Path, dir: &Path, images: &[PathBuf]) -> anyhow::Result<()> {
     let (manifest, text) = super::read_manifest(file)?;
     let is_root = rustix::process::geteuid().is_root();
     ensure!(is_root, "'tripod center up' creates network namespaces and must be run as root");
+    ensure!(
+        manifest.kubernetes || images.is_empty(),
+        "--image-archive needs nodes; set 'kubernetes: true' in the manifest"
+    );
+    if manifest.kubernetes {
+        local_node::check_prerequisites()?;
+    }
+    let images: Vec<PathBuf> =
+        images.iter().map(|file| absolute(file)).collect::<Result<_, _>>()?;
     let mut signals = StopSignals::new()?;
     // Lock first, since two instances would use the same network devices.
     let lock = File::create(LOCK_FILE).with_context(|| format!("cannot write {LOCK_FILE}"))?;
@@ -73,73 +86,98 @@ pub(super) async fn run(file: &Path, dir: &Path) -> anyhow::Result<()> {
     let wan = Wan::new(&manifest)?;
     render::write(&manifest, &text, dir, &[])?;
     let control = ControlSocket::bind(dir)?;
-    let mut cluster = LocalCluster::new(&manifest, dir, wan)?;
-    let startup = report_startup(&manifest, dir);
-    tokio::pin!(startup);
-    let mut is_ready = false;
-    loop {
-        cluster.supervise()?;
-        tokio::select! {
-            _ = signals.wait() => break,
-            result = &mut startup, if !is_ready => {
-                result?;
-                is_ready = true;
-            }
-            accepted = control.accept() => ControlSocket::serve(accepted, |request| cluster.handle(&request)).await,
-            () = sleep(POLL_INTERVAL) => {}
-        }
-    }
+    let mut cluster = LocalCluster::new(&manifest, &absolute(dir)?, wan, &images)?;
+    let result = tokio::select! {
+        _ = signals.wait() => Ok(()),
+        Err(error) = report_startup(&manifest, dir) => Err(error),
+        Err(error) = cluster.serve(&control) => Err(error),
+    };
     output::print_line("stopping the members");
     signals.abortable(cluster.stop()).await;
-    Ok(())
+    result
 }
 
-/// Prints startup progress, then usage hints once all members are ready.
+fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
+    path.canonicalize().with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Prints startup progress, then usage hints once all members and nodes are ready.
 async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     let count = manifest.members().count();
     output::print_line(&format!(
         "starting {count} members in separate network namespaces, with data in {}",
         dir.display()
     ));
-    let started = Instant::now();
-    let mut ready = 0;
-    let mut has_warned = false;
-    while ready < count {
-        let serving = status::serving_members(manifest, dir).await?;
-        if serving.len() > ready {
-            ready = serving.len();
-            output::print_line(&format!(
-                "[{:.1} s] {ready} of {count} members ready",
-                started.elapsed().as_secs_f64()
-            ));
+    let progress = Progress { manifest, dir, started: Instant::now() };
+    progress.wait_for_all("members", LOG_FILE, || status::serving_members(manifest, dir)).await?;
+    let mut kubectl_hint = String::new();
+    if manifest.kubernetes {
+        while !kubernetes::export_kubeconfig(manifest, dir)? {
+            sleep(POLL_INTERVAL).await;
         }
-        if started.elapsed() > SLOW_START_THRESHOLD && !has_warned {
-            has_warned = true;
-            let missing = manifest.members().find(|(_, member)| !serving.contains(&member.name));
-            if let Some((_, member)) = missing {
-                let log = dir.join(&member.name).join(LOG_FILE);
-                output::print_line(&format!(
-                    "{} is not ready yet; check its log: {}",
-                    member.name,
-                    log.display()
-                ));
-            }
-        }
-        sleep(POLL_INTERVAL).await;
+        let client = kubernetes::client(dir, manifest.members().map(|(_, member)| member))?;
+        let ready_nodes = || async { Ok(kubernetes::ready_nodes(&client).await) };
+        progress.wait_for_all("nodes", local_node::LOG_FILE, ready_nodes).await?;
+        kubectl_hint = format!(
+            "\n  export KUBECONFIG={}\n  \
+             kubectl get nodes -o wide             # --context CENTER selects a center",
+            absolute(&kubernetes::kubeconfig_path(dir))?.display()
+        );
     }
     let env = dir.join(CLIENT_DIR).join(render::ENV_FILE);
     let preferred_center =
         manifest.preference().first().map(|name| (*name).to_owned()).unwrap_or_default();
     output::print_line(&format!(
-        "\nAll members are ready. In another shell, run from this directory:\n\n  \
+        "\nAll members are ready. In another shell, run as root from this directory:\n\n  \
          tripod center status                  # roles, replication lag and RPO\n  \
          tripod center drill {preferred_center}        # partition that center for 30 s\n  \
          set -a; . {}; set +a   # for tripod ctl and etcdctl\n  \
-         tripod ctl put hello world\n\nPress Ctrl-C to stop. Data is kept in {}.",
+         tripod ctl put hello world{kubectl_hint}\n\nPress Ctrl-C to stop. Data is kept in {}.",
         env.display(),
         dir.display()
     ));
     Ok(())
+}
+
+/// Reports how many machines have started.
+struct Progress<'a> {
+    manifest: &'a Manifest,
+    dir: &'a Path,
+    started: Instant,
+}
+
+impl Progress<'_> {
+    /// Waits until `ready` returns the names of all members. `what` and `log` are for messages.
+    async fn wait_for_all<F>(
+        &self,
+        what: &str,
+        log: &str,
+        ready: impl Fn() -> F,
+    ) -> anyhow::Result<()>
+    where
+        F: Future<Output = anyhow::Result<Vec<String>>>,
+    {
+        let count = self.manifest.members().count();
+        let (mut reported, mut has_warned) = (0, false);
+        loop {
+            let ready = ready().await?;
+            let names = self.manifest.members().map(|(_, member)| &member.name);
+            let missing: Vec<&String> = names.filter(|name| !ready.contains(name)).collect();
+            if count - missing.len() > reported {
+                reported = count - missing.len();
+                let seconds = self.started.elapsed().as_secs_f64();
+                output::print_line(&format!("[{seconds:.1} s] {reported} of {count} {what} ready"));
+            }
+            let Some(name) = missing.first() else { return Ok(()) };
+            if self.started.elapsed() > SLOW_START_THRESHOLD && !has_warned {
+                has_warned = true;
+                let log = self.dir.join(name).join(log);
+                let log = log.display();
+                output::print_line(&format!("{name} is not ready yet; check its log: {log}"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
 }
 
 struct LocalCluster {
@@ -152,18 +190,32 @@ struct LocalCluster {
 }
 
 impl LocalCluster {
-    fn new(manifest: &Manifest, dir: &Path, wan: Wan) -> anyhow::Result<Self> {
-        let machine = |(_, member): (&Center, &Member)| Machine {
+    fn new(manifest: &Manifest, dir: &Path, wan: Wan, images: &[PathBuf]) -> anyhow::Result<Self> {
+        let machine = |(center, member): (&Center, &Member)| Machine {
             name: member.name.clone(),
             dir: dir.join(&member.name),
             namespace: wan::namespace(&manifest.cluster.value, &member.name),
             child: None,
+            node: manifest.kubernetes.then(|| {
+                let arguments = deploy::node_arguments(center, member);
+                LocalNode::new(dir.join(&member.name), arguments, images)
+            }),
             restart_at: Instant::now(),
             state: MachineState::default(),
         };
         let machines = manifest.members().map(machine).collect();
         let binary = std::env::current_exe().context("failed to locate the current executable")?;
         Ok(Self { binary, wan, machines, faults: Faults::new(manifest) })
+    }
+
+    /// Supervises the machines and serves the control socket. Returns only on failure.
+    async fn serve(&mut self, control: &ControlSocket) -> anyhow::Result<()> {
+        loop {
+            self.supervise()?;
+            if let Ok(accepted) = timeout(POLL_INTERVAL, control.accept()).await {
+                ControlSocket::serve(accepted, |request| self.handle(&request)).await;
+            }
+        }
     }
 
     /// Clears expired faults, boots restored machines and starts members that are not running.
@@ -207,15 +259,20 @@ impl LocalCluster {
         for (index, machine) in self.machines.iter_mut().enumerate() {
             let (old, new) = (machine.state, self.faults.state(index));
             if new.is_off && !old.is_off {
-                machine.signal(Signal::KILL);
+                machine.signal_all(Signal::KILL);
             } else if new.is_paused != old.is_paused {
-                machine.signal(if new.is_paused { Signal::STOP } else { Signal::CONT });
+                machine.signal_all(if new.is_paused { Signal::STOP } else { Signal::CONT });
             }
             machine.state = MachineState { is_off: old.is_off || new.is_off, ..new };
         }
     }
 
     async fn stop(mut self) {
+        for node in self.machines.iter_mut().filter_map(|machine| machine.node.as_mut()) {
+            if let Err(error) = node.stop().await {
+                output::print_line(&format!("failed to clean up after a node: {error:#}"));
+            }
+        }
         for machine in &self.machines {
             // A paused process cannot handle SIGTERM.
             machine.signal(Signal::CONT);
@@ -243,17 +300,28 @@ impl Machine {
                 self.report_exit(status);
             }
         }
+        let has_node_stopped = self.node.as_mut().map_or(Ok(false), LocalNode::reap)?;
+        // Its init process restarts the agent, so this is a problem with the namespaces or mounts.
+        ensure!(
+            !has_node_stopped || self.state.is_off,
+            "node {} has stopped; see {}",
+            self.name,
+            self.dir.join(local_node::LOG_FILE).display()
+        );
         Ok(())
     }
 
     fn is_stopped(&self) -> bool {
-        self.child.is_none()
+        self.child.is_none() && !self.node.as_ref().is_some_and(LocalNode::is_running)
     }
 
     /// Starts the processes that are not running.
     fn start_missing(&mut self, binary: &Path, now: Instant) -> anyhow::Result<()> {
         if self.child.is_none() && self.restart_at <= now {
             self.child = Some(self.start(binary)?);
+        }
+        if let Some(node) = self.node.as_mut().filter(|node| !node.is_running()) {
+            node.start(binary, &self.namespace)?;
         }
         Ok(())
     }
@@ -278,6 +346,15 @@ impl Machine {
             .context("cannot run 'ip netns exec'")
     }
 
+    /// Signals the member and all processes of the node.
+    fn signal_all(&self, signal: Signal) {
+        self.signal(signal);
+        if let Some(node) = &self.node {
+            node.signal(signal);
+        }
+    }
+
+    /// Signals the member.
     fn signal(&self, signal: Signal) {
         let pid = self.child.as_ref().and_then(Child::id).and_then(|pid| i32::try_from(pid).ok());
         if let Some(pid) = pid.and_then(Pid::from_raw) {

@@ -17,6 +17,7 @@ use std::{
     collections::BTreeMap,
     io::Write as _,
     net::{IpAddr, Ipv4Addr},
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{
         Arc,
@@ -115,6 +116,11 @@ impl Drop for Namespaces {
 /// Returns the name of a member's network namespace.
 pub(super) fn namespace(cluster: &str, member: &str) -> String {
     format!("tripod-{cluster}-{member}")
+}
+
+/// Returns the file that represents a network namespace.
+pub(super) fn namespace_path(namespace: &str) -> PathBuf {
+    Path::new("/run/netns").join(namespace)
 }
 
 impl Wan {

@@ -1,0 +1,30 @@
+# The topology of city.yaml, with a Kubernetes node on every machine.
+# The walkthrough is in docs/three-center.md.
+cluster: city
+kubernetes: true
+durability: site              # what kubectl reports as created survives the loss of a site
+
+centers:
+  - name: production
+    site: shanghai
+    role: production
+    members:
+      - { name: p1, address: 10.81.1.1 }
+      - { name: p2, address: 10.81.1.2 }
+
+  - name: recovery
+    site: shanghai
+    role: local-recovery
+    members:
+      - { name: d1, address: 10.81.2.1 }
+      - { name: d2, address: 10.81.2.2 }
+
+  - name: remote
+    site: beijing
+    role: remote-recovery
+    members:
+      - { name: r1, address: 10.81.3.1 }
+      - { name: r2, address: 10.81.3.2, learner: true }
+      - { name: r3, address: 10.81.3.3, learner: true }
+
+round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }
