@@ -62,13 +62,22 @@ pub(crate) fn register_handler(node: &RaftNode) {
 }
 
 /// Waits until `index` is persisted by a majority of the remote members, and in two sites.
+///
+/// Like a commit, a confirmation must cover an entry of the leader's own term. Promotion could
+/// otherwise prefer a log that has a higher last term but lacks the write (Raft paper, figure 8).
 async fn wait_confirmed(node: &RaftNode, index: u64) {
     let remote_ids = || node.state().read().remote_members().to_vec();
+    let (mut term, mut index) = (None, index);
     loop {
+        let status = node.status();
+        let leader_term = (status.leader == Some(status.node_id)).then_some(status.term);
+        if leader_term != term {
+            (term, index) = (leader_term, index.max(status.last_log_index));
+        }
         let members = remote_ids();
         // The remote member list may change in an earlier entry or while waiting.
         let is_persisted = !members.is_empty()
-            && node.status().applied_index >= index
+            && status.applied_index >= index
             && node
                 .wait_replicated(index, &members, majority(members.len()), CONFIRM_TIMEOUT)
                 .await;
@@ -77,7 +86,9 @@ async fn wait_confirmed(node: &RaftNode, index: u64) {
             let status = node.status();
             let other_site_members =
                 members_in_other_sites(status.node_id, &member_locations(&status));
-            if node.wait_replicated(index, &other_site_members, 1, CONFIRM_TIMEOUT).await {
+            if node.wait_replicated(index, &other_site_members, 1, CONFIRM_TIMEOUT).await
+                && term == Some(node.term())
+            {
                 return;
             }
         }
