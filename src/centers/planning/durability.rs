@@ -88,6 +88,12 @@ pub fn next_ack_set(
         let replacement: Vec<u64> = remote.iter().copied().filter(|id| is_caught_up(*id)).collect();
         return (!replacement.is_empty()).then_some(replacement);
     }
+    // A promotion finds the latest set only if each change reaches a majority of the set that it
+    // made current before the next one starts. Removed members can no longer be told.
+    let informed = current.iter().filter(|id| !remote.contains(id) || is_caught_up(**id));
+    if informed.count() < majority(current.len()) {
+        return None;
+    }
     let departed = current.iter().find(|id| !remote.contains(id));
     let shrunk =
         departed.map(|departed| current.iter().copied().filter(|id| id != departed).collect());
@@ -148,6 +154,7 @@ mod tests {
         assert_eq!(next(&[1], &[1, 2, 3], &[1]), None);
         assert_eq!(next(&[1], &[1, 2, 3], &[1, 2, 3]), Some(vec![1, 2]), "one at a time");
         assert_eq!(next(&[1, 2], &[1, 2, 3], &[3]), None, "no caught-up majority");
+        assert_eq!(next(&[1, 2], &[1, 2, 3], &[2, 3]), None, "member 1 lacks the current set");
         assert_eq!(next(&[1, 2, 3], &[1, 2, 3], &[]), None, "lagging members stay in the set");
         assert_eq!(next(&[1, 2, 3], &[2, 3], &[3]), None, "member 2 is not caught up");
         assert_eq!(next(&[1, 2, 3], &[2, 3], &[2, 3]), Some(vec![2, 3]));
