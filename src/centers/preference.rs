@@ -28,7 +28,8 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
     while !order.is_empty() && !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let links = probe_links(&node, &local_center, &order).await;
-        if !node.is_leader() {
+        // On a promoted site, failback decides when leadership returns.
+        if !node.is_leader() || node.state().read().promoted_site().is_some() {
             tracker = StabilityTracker::default();
             continue;
         }

@@ -28,8 +28,16 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
     while !site_policy.leader_preference.is_empty() && !node.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let status = node.status();
+        if tracker.term != status.term {
+            tracker = RemoteTracker { term: status.term, ..RemoteTracker::default() };
+        }
         if status.leader != Some(status.node_id) {
-            tracker = RemoteTracker::default();
+            continue;
+        }
+        // Compute a change only from the latest ack set: an earlier leader's or a timed-out change
+        // may still be in the log.
+        if !tracker.is_current {
+            tracker.is_current = node.propose(Command::Noop).await.is_ok();
             continue;
         }
         let (ack_set, is_raised) = {
@@ -44,11 +52,14 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
                 members = ids.join(" "),
                 "updating the members that acknowledge site-durable writes"
             );
-            propose(&node, fenced(status.term, Command::RemoteMembers { ids: next })).await;
+            let change = fenced(status.term, Command::RemoteMembers { ids: next });
+            tracker.is_current = propose(&node, change).await;
         }
-        // Without a remote site, there is nothing to wait for.
-        let is_available =
-            remote.is_empty() || is_available(&ack_set, &status, node.config().election_timeout());
+        // Without a remote site, or on a promoted one, there is nothing to wait for.
+        let is_promoted = node.state().read().promoted_site().is_some();
+        let is_available = remote.is_empty()
+            || is_promoted
+            || is_available(&ack_set, &status, node.config().election_timeout());
         let has_timed_out = tracker.has_timed_out(is_available, Instant::now());
         // A new leader has no history, so it keeps an existing alarm until the remote site
         // responds.
@@ -69,10 +80,13 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
     }
 }
 
-async fn propose(node: &RaftNode, command: Command) {
-    if let Err(error) = node.propose(command).await {
+/// Returns whether `command` was applied. Otherwise, it may still be.
+async fn propose(node: &RaftNode, command: Command) -> bool {
+    let result = node.propose(command).await;
+    if let Err(error) = &result {
         tracing::info!(%error, "failed to propose remote site update; retrying");
     }
+    result.is_ok()
 }
 
 /// Fences `command` to `term`, so that a stalled, deposed leader cannot change what its successor
@@ -84,6 +98,10 @@ fn fenced(term: u64, command: Command) -> Command {
 /// The state that the leader keeps between checks.
 #[derive(Debug, Default)]
 struct RemoteTracker {
+    /// The term that the other fields refer to.
+    term: u64,
+    /// Whether every change of the ack set in the log is applied.
+    is_current: bool,
     /// The ack set and the remote members, with the last log index at which either changed. A
     /// member at that index has all earlier committed entries.
     baseline: Option<([Vec<u64>; 2], u64)>,

@@ -39,6 +39,12 @@ impl Client {
         self.site_policy.default_durability
     }
 
+    /// Returns the promoted site, from its promotion until failback.
+    #[must_use]
+    pub fn promoted_site(&self) -> Option<String> {
+        self.node.state().read().promoted_site().map(str::to_owned)
+    }
+
     /// Returns whether a leader preference is configured.
     pub(crate) fn is_multi_center(&self) -> bool {
         !self.site_policy.leader_preference.is_empty()
@@ -58,6 +64,9 @@ impl Client {
             Some(Durability::Quorum) => return Ok(Durability::Quorum),
             Some(Durability::Unknown) => return Err(Error::UnknownDurability),
             None | Some(Durability::Site) => {}
+        }
+        if self.node.state().read().promoted_site().is_some() {
+            return self.durability.map_or(Ok(Durability::Quorum), |_| Err(Error::Promoted));
         }
         let falls_back = self.site_policy.when_lost == WhenSiteLost::FallBack;
         if self.is_single_site() {

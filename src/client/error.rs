@@ -67,6 +67,12 @@ pub enum Error {
          --durability quorum)"
     )]
     RemoteSiteLost,
+    /// Site durability was requested while the cluster runs on a promoted site.
+    #[error(
+        "etcdserver: cannot provide site durability until failback (alarm PROMOTED); nothing \
+         was changed; write with 'tripod-durability: quorum' or run 'tripod center failback'"
+    )]
+    Promoted,
     /// The write was applied, but could be lost if the primary site fails.
     #[error(
         "etcdserver: the write has taken effect at revision {revision}, but the remote \

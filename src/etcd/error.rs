@@ -120,9 +120,10 @@ impl From<client::Error> for Status {
             Error::Reserved | Error::Role(_) => Code::PermissionDenied,
             Error::Invalid(_) | Error::TooLarge | Error::UnknownDurability => Code::InvalidArgument,
             // Client libraries retry neither of the following two codes.
-            Error::NoRemoteSite | Error::RemoteSiteNotReady | Error::RemoteSiteLost => {
-                Code::FailedPrecondition
-            }
+            Error::NoRemoteSite
+            | Error::RemoteSiteNotReady
+            | Error::RemoteSiteLost
+            | Error::Promoted => Code::FailedPrecondition,
             Error::RemoteSiteUnconfirmed { .. } => Code::DeadlineExceeded,
             Error::TooManyRequests => Code::ResourceExhausted,
             Error::NoLeader

@@ -323,6 +323,7 @@ impl MetricsSource {
             ("NOSPACE", AlarmKind::NoSpace),
             ("CORRUPT", AlarmKind::Corrupt),
             ("REMOTE", AlarmKind::Remote),
+            ("PROMOTED", AlarmKind::Promoted),
         ] {
             let raised = status.alarms.iter().filter(|(_, alarm)| *alarm == kind).count();
             alarms.sample(&[("type", name)], raised);

@@ -11,6 +11,7 @@
 
 mod flush;
 mod open;
+mod promotion;
 mod read;
 mod tables;
 
@@ -24,6 +25,7 @@ use bytes::Bytes;
 pub(crate) use self::open::{FORMAT, encode_last_applied};
 pub use self::{
     flush::Flush,
+    promotion::{Promotion, REVISION_JUMP},
     read::{HashKv, HistoryPage},
 };
 use self::{flush::Maintenance, tables::Tables};
@@ -222,6 +224,14 @@ impl StateMachine {
                 self.tables.set_remote_members(ids);
                 Ok(Ok(Response::Done))
             }
+            Command::Promote(promote) => {
+                self.promote(*promote, index);
+                Ok(Ok(Response::Done))
+            }
+            Command::CompleteFailback { epoch } => {
+                self.complete_failback(epoch);
+                Ok(Ok(Response::Done))
+            }
             Command::Noop => Ok(Ok(Response::Done)),
             Command::Auth(change) => Ok(self.apply_auth(change, index)),
             // `authorize_and_apply` has unwrapped the outer `As` and rejected a nested one.
@@ -315,6 +325,7 @@ impl StateMachine {
         alarm: AlarmKind,
     ) -> Vec<(u64, AlarmKind)> {
         let is_affected = match action {
+            _ if alarm == AlarmKind::Promoted => false,
             AlarmAction::Activate => {
                 self.tables.raise_alarm(member_id, alarm);
                 true

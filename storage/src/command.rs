@@ -105,6 +105,26 @@ pub enum Command {
         /// Raft node IDs.
         ids: Vec<u64>,
     },
+    /// Start a new epoch. Never proposed: promotion appends it to the log of a stopped member.
+    Promote(Box<Promote>),
+    /// Record that the layout from before a promotion has been restored.
+    CompleteFailback {
+        /// The epoch that the promotion started. Ignored unless it is the current one.
+        epoch: u64,
+    },
+}
+
+/// The arguments of [`Command::Promote`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promote {
+    /// The new epoch.
+    pub epoch: u64,
+    /// The promoted site.
+    pub site: String,
+    /// Raft term of the preceding log entry.
+    pub fork_term: u64,
+    /// The last revision that the previous epoch is known to have committed.
+    pub committed_revision: Revision,
 }
 
 impl Command {
@@ -268,7 +288,7 @@ pub enum AlarmAction {
     Deactivate,
 }
 
-/// etcd's alarm types, plus the Tripod-specific `Remote`.
+/// etcd's alarm types, plus the Tripod-specific `Remote` and `Promoted`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
     /// The database is over its quota.
@@ -277,9 +297,23 @@ pub enum AlarmKind {
     Corrupt,
     /// The remote site is not acknowledging writes.
     Remote,
+    /// The cluster runs on a promoted site. Derived from the promotion, so it is never stored and
+    /// only failback clears it.
+    Promoted,
 }
 
 impl AlarmKind {
+    /// Returns the name that `etcdctl alarm list` prints.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoSpace => "NOSPACE",
+            Self::Corrupt => "CORRUPT",
+            Self::Remote => "REMOTE",
+            Self::Promoted => "PROMOTED",
+        }
+    }
+
     /// Returns the numeric value used on the wire and on disk.
     #[must_use]
     pub fn number(self) -> u8 {
@@ -287,10 +321,11 @@ impl AlarmKind {
             Self::NoSpace => 1,
             Self::Corrupt => 2,
             Self::Remote => 3,
+            Self::Promoted => 4,
         }
     }
 
-    /// Returns the alarm type with this numeric value, if any.
+    /// Returns the stored alarm type with this numeric value, if any.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         match number {

@@ -9,7 +9,7 @@
 //! | `n` + member id (u64 BE) | attributes of a member |
 //! | `u` + name | a user |
 //! | `r` + name | a role |
-//! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, incomplete import |
+//! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, promotions, incomplete import |
 //! | `2` + path | a node of the v2 tree |
 //! | `3` + index (u64 BE) | an event of the v2 tree |
 //!
@@ -39,6 +39,7 @@ pub(crate) const COMPACT_ROW: &[u8] = b"mcompact";
 pub(crate) const AUTH_ROW: &[u8] = b"mauth";
 pub(crate) const IMPORTING_ROW: &[u8] = b"mimporting";
 pub(crate) const V2_ROW: &[u8] = b"mv2";
+pub(crate) const PROMOTIONS_ROW: &[u8] = b"mpromotions";
 pub(crate) const REMOTE_MEMBERS_ROW: &[u8] = b"mremote";
 
 /// Returns the key of a row that belongs to one revision.

@@ -36,7 +36,7 @@ pub(super) async fn status(
     for (member_id, alarm) in &status.alarms {
         // Match etcd's text format: zero fields are omitted and there is a trailing space.
         let member = if *member_id == 0 { String::new() } else { format!("memberID:{member_id} ") };
-        errors.push(format!("{member}alarm:{} ", alarm_name(*alarm)));
+        errors.push(format!("{member}alarm:{} ", alarm.name()));
     }
     Ok(pb::StatusResponse {
         header: header(head),
@@ -210,6 +210,7 @@ pub(super) async fn alarm(
         1 => Some(AlarmKind::NoSpace),
         2 => Some(AlarmKind::Corrupt),
         3 => Some(AlarmKind::Remote),
+        4 => Some(AlarmKind::Promoted),
         _ => None,
     };
     let is_known = pb::AlarmType::try_from(request.alarm).is_ok();
@@ -225,12 +226,12 @@ pub(super) async fn alarm(
             let (head, alarms) = client.alarms(kind)?;
             (head, if is_known { alarms } else { Vec::new() })
         }
-        (Some(action), Some(kind)) => client.set_alarm(action, request.member_id, kind).await?,
-        // Activating or deactivating alarm `NONE` is a no-op.
-        (Some(_), None) => {
+        // Changing these alarms is a no-op. An error would stop `alarm disarm` before the others.
+        (Some(_), None | Some(AlarmKind::Promoted)) => {
             client.check_permission(&AccessRequest::Admin)?;
             (client.current_header(), Vec::new())
         }
+        (Some(action), Some(kind)) => client.set_alarm(action, request.member_id, kind).await?,
     };
     let alarms = alarms
         .into_iter()
@@ -244,13 +245,6 @@ fn alarm_number(alarm: AlarmKind) -> i32 {
         AlarmKind::NoSpace => pb::AlarmType::Nospace as i32,
         AlarmKind::Corrupt => pb::AlarmType::Corrupt as i32,
         AlarmKind::Remote => pb::AlarmType::Remote as i32,
-    }
-}
-
-fn alarm_name(alarm: AlarmKind) -> &'static str {
-    match alarm {
-        AlarmKind::NoSpace => "NOSPACE",
-        AlarmKind::Corrupt => "CORRUPT",
-        AlarmKind::Remote => "REMOTE",
+        AlarmKind::Promoted => pb::AlarmType::Promoted as i32,
     }
 }

@@ -52,6 +52,9 @@ impl StateMachine {
         if let Some(row) = engine.get(keys::REMOTE_MEMBERS_ROW)? {
             tables.load_remote_members(&row)?;
         }
+        if let Some(row) = engine.get(keys::PROMOTIONS_ROW)? {
+            tables.load_promotions(&row)?;
+        }
         let mut auth = Auth::default();
         for_each_row(&*engine, keys::USER, |key, row| auth.load(key, row))?;
         for_each_row(&*engine, keys::ROLE, |key, row| auth.load(key, row))?;

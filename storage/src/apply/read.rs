@@ -195,7 +195,8 @@ impl StateMachine {
     /// Returns the active alarms, sorted by member ID.
     #[must_use]
     pub fn alarms(&self) -> Vec<(u64, AlarmKind)> {
-        self.tables.alarms().collect()
+        let promoted = self.promoted_site().map(|_| (0, AlarmKind::Promoted));
+        promoted.into_iter().chain(self.tables.alarms()).collect()
     }
 
     /// Checks whether `caller` is permitted to perform `request`.

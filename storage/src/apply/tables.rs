@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::MemberAttributes;
+use super::{MemberAttributes, Promotion};
 use crate::{
     Error, LeaseId, Revision, codec,
     command::AlarmKind,
@@ -20,6 +20,7 @@ pub(super) struct Tables {
     alarms: BTreeSet<(u64, AlarmKind)>,
     members: BTreeMap<u64, MemberAttributes>,
     remote_members: Vec<u64>,
+    promotions: Vec<Promotion>,
     dirty: Rows,
     dirty_bytes: u64,
 }
@@ -78,6 +79,21 @@ impl Tables {
         Ok(())
     }
 
+    pub(super) fn set_promotions(&mut self, promotions: Vec<Promotion>) {
+        self.set(keys::PROMOTIONS_ROW.to_vec(), Some(codec::encode(&promotions)));
+        self.promotions = promotions;
+    }
+
+    pub(super) fn promotions(&self) -> &[Promotion] {
+        &self.promotions
+    }
+
+    pub(super) fn load_promotions(&mut self, row: &[u8]) -> Result<(), Error> {
+        let promotions = codec::decode(row);
+        self.promotions = promotions.map_err(|error| corrupt("promotions", error.to_string()))?;
+        Ok(())
+    }
+
     pub(super) fn raise_alarm(&mut self, member_id: u64, alarm: AlarmKind) {
         if self.alarms.insert((member_id, alarm)) {
             self.set(keys::alarm_key(member_id, alarm.number()), Some(Vec::new()));
@@ -112,6 +128,9 @@ impl Tables {
         );
         if !self.remote_members.is_empty() {
             rows.push((keys::REMOTE_MEMBERS_ROW.to_vec(), codec::encode(&self.remote_members)));
+        }
+        if !self.promotions.is_empty() {
+            rows.push((keys::PROMOTIONS_ROW.to_vec(), codec::encode(&self.promotions)));
         }
         if compact_revision > NEVER_COMPACTED {
             rows.push((keys::COMPACT_ROW.to_vec(), compact_revision.to_le_bytes().to_vec()));

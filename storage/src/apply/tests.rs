@@ -1,5 +1,6 @@
 mod crash;
 mod model;
+mod promotion;
 mod ranges;
 mod response_size;
 mod rules;

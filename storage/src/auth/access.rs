@@ -119,6 +119,8 @@ fn is_internal(command: &Command) -> bool {
         | Command::LeaseCheckpoint { .. }
         | Command::MemberAttributes { .. }
         | Command::RemoteMembers { .. }
+        | Command::Promote(_)
+        | Command::CompleteFailback { .. }
         | Command::Noop => true,
         Command::V2(change) => matches!(**change, v2::Change::Expire { .. }),
         _ => false,

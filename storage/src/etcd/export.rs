@@ -163,6 +163,7 @@ impl<W: Write + Seek> BackupWriter<W> {
         let mut alarms: Vec<_> = backup
             .alarms
             .iter()
+            .filter(|(_, alarm)| *alarm != AlarmKind::Promoted)
             .map(|&(member_id, alarm)| wire::encode_alarm(member_id, alarm.number()))
             .collect();
         alarms.sort_unstable();

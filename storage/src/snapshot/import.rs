@@ -88,6 +88,7 @@ impl Importer {
                     keys::COMPACT_ROW,
                     keys::AUTH_ROW,
                     keys::V2_ROW,
+                    keys::PROMOTIONS_ROW,
                     keys::REMOTE_MEMBERS_ROW,
                 ]
                 .contains(&key) => {}

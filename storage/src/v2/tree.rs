@@ -100,12 +100,14 @@ pub(super) fn ttl_s(expires_ns: Option<i64>, now_ns: i64) -> i64 {
 pub(super) struct Dirty {
     pub(super) nodes: BTreeSet<Bytes>,
     pub(super) events: BTreeSet<u64>,
+    /// Whether the index changed without an event.
+    pub(super) has_skipped: bool,
     pub(super) bytes: u64,
 }
 
 impl Dirty {
     pub(super) fn is_empty(&self) -> bool {
-        self.nodes.is_empty() && self.events.is_empty()
+        self.nodes.is_empty() && self.events.is_empty() && !self.has_skipped
     }
 }
 
@@ -168,6 +170,29 @@ impl Tree {
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Advances the index by `count` and clears the history, so that watches of earlier indexes
+    /// fail instead of missing events.
+    pub(crate) fn skip_indexes(&mut self, count: u64) {
+        self.index = self.index.saturating_add(count);
+        let cleared = std::mem::take(&mut self.history);
+        self.history.start = self.index.saturating_add(1);
+        self.dirty.events.extend(cleared.events.into_keys());
+        self.dirty.has_skipped = true;
+    }
+
+    /// Returns the nodes that changed after `index`, without their children, in path order.
+    pub fn modified_after(&self, index: u64) -> impl Iterator<Item = NodeView> + '_ {
+        let changed = self.nodes.iter().filter(move |(_, node)| node.modified > index);
+        changed.map(|(path, node)| node.view(path, 0))
+    }
+
+    /// Returns the retained events after `index`, oldest first, and whether none has been evicted.
+    pub fn events_after(&self, index: u64) -> (impl Iterator<Item = &Event>, bool) {
+        let next = index.saturating_add(1);
+        let events = self.history.events.range(next..).map(|(_, event)| &**event);
+        (events, self.history.start <= next || self.index <= index)
     }
 
     /// Returns the approximate size of all paths and values.
