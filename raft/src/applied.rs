@@ -67,13 +67,15 @@ impl AppliedState {
         self.encoded = codec::encode(&(&self.membership, &self.removed)).into();
     }
 
-    /// Sets the applied membership and records the members it drops as permanently removed.
+    /// Sets the applied membership and records the members it drops as removed.
     pub(crate) fn set_membership(&mut self, membership: StoredMembership) {
         for (id, _) in self.membership.membership().nodes() {
             if membership.membership().get_node(id).is_none() {
                 self.removed.insert(*id);
             }
         }
+        // Only a promotion can bring an ID back, by superseding a removal in the log's tail.
+        self.removed.retain(|id| membership.membership().get_node(id).is_none());
         self.membership = membership;
         self.encode();
     }

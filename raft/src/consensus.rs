@@ -247,6 +247,10 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         mut stop,
     } = inputs;
     let settings = match config.to_openraft() {
+        // See `enable_elections`.
+        Ok(settings) if log.epoch_term() > 0 => {
+            Arc::new(openraft::Config { enable_elect: false, ..(*settings).clone() })
+        }
         Ok(settings) => settings,
         Err(error) => {
             let _ = ready.send(Err(error));
@@ -267,6 +271,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         }
     };
     wait_for_recovery(&raft).await;
+    tokio::spawn(enable_elections(raft.clone(), log.epoch_term()));
     warn_if_moved(&config, &raft);
     shared.set_running();
     let initial_peer_urls = match &bootstrap {
@@ -379,7 +384,6 @@ fn spawn_tasks(
             strict: config.strict_reconfiguration,
         },
         paused: paused.clone(),
-        last_demotion: parking_lot::Mutex::default(),
         last_step_down: parking_lot::Mutex::default(),
     };
     tokio::spawn(worker.run(changes));
@@ -395,6 +399,7 @@ fn spawn_tasks(
         is_new,
         fatal.clone(),
         initial_peer_urls,
+        log.abandoned(),
         snapshots,
         state.clone(),
     ));
@@ -413,6 +418,21 @@ fn spawn_tasks(
     watcher.update_voter_status(raft.metrics().borrow_watched().membership_config.membership());
     tokio::spawn(watcher.run());
     (routes, server, members)
+}
+
+/// Lets a promoted member campaign once it has a membership from `epoch_term` or later. The previous
+/// epoch's voters could elect a leader that lacks the promotion.
+async fn enable_elections(raft: Raft, epoch_term: u64) {
+    let mut metrics = raft.server_metrics();
+    loop {
+        let log_id = *metrics.borrow_and_update().membership_config.log_id();
+        if log_id.map_or(0, |log_id| log_id.leader_id.term) >= epoch_term {
+            return raft.runtime_config().elect(true);
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Warns if the advertised peer URLs differ from the membership's. Peers fall back to the

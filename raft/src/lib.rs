@@ -17,6 +17,7 @@
 //! | `addresses` | peer address table |
 //! | `info` | cluster discovery for joining members |
 //! | `repair` | replaces a corrupt state with a peer's snapshot |
+//! | `stopped` | promotion and replay of a stopped member's log |
 //! | `platform` | operating system abstraction |
 //! | `lifecycle`, `consensus`, `node` | startup and shutdown; the consensus thread and its handle |
 //! | `counters`, `metrics` | counters and histograms |
@@ -62,6 +63,7 @@ mod sole_voter;
 mod spin;
 mod state_machine;
 mod status;
+mod stopped;
 #[cfg(test)]
 mod storage_suite;
 mod submitter;
@@ -89,6 +91,7 @@ pub use restored::bootstrap_restored;
 pub use server::CallHandler;
 pub use slow_log::SlowLogLimiter;
 pub use status::{MemberStatus, Metrics, Status};
+pub use stopped::{LogPosition, LogSummary, NewEpoch, StoppedLog};
 pub use submitter::Submitter;
 pub use transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};
 pub use types::{NodeId, Peer};

@@ -19,6 +19,7 @@
 
 mod lag;
 mod records;
+mod recovery;
 
 use std::{
     collections::BTreeMap,
@@ -67,6 +68,10 @@ const META_OWNER: u8 = 3;
 /// Meta record: the membership at the purge point. It lets a member that lost its state find peers
 /// to recover from.
 const META_MEMBERS: u8 = 4;
+/// Meta record: the first term of the epoch that this member was promoted into.
+const META_EPOCH_TERM: u8 = 8;
+/// Meta record: the members that were dropped when this member forced a new cluster.
+const META_ABANDONED: u8 = 9;
 
 /// Maximum bytes of entries that `limited_get_log_entries` returns, and so per AppendEntries
 /// request.
@@ -398,13 +403,15 @@ impl LogStore {
     }
 
     /// Appends, in a new term, a membership that contains only `node_id`. Earlier uncommitted
-    /// entries commit with it, since no peer remains that could contradict them.
+    /// entries commit with it, since no peer remains that could contradict them. The other members
+    /// are recorded as [abandoned](LogStore::abandoned).
     pub(crate) fn force_new_cluster(
         &self,
         node_id: NodeId,
         applied: &AppliedState,
     ) -> Result<(), crate::Error> {
         let reject = |message: &str| Err(crate::Error::Bootstrap(message.into()));
+        let mut abandoned = self.abandoned();
         let mut inner = self.shared.inner.lock();
         let Some(last) = inner.last else { return reject("the log is empty") };
         let membership = inner.last_membership(applied).map_err(|error| {
@@ -431,6 +438,8 @@ impl LogStore {
             crate::types::Payload::Membership(single_member),
         );
         let vote = Vote::new(term, node_id);
+        abandoned.extend(membership.nodes().map(|(id, _)| *id).filter(|id| *id != node_id));
+        inner.wal()?.set_meta(META_ABANDONED, &codec::encode(&abandoned))?;
         inner.wal()?.set_meta(META_VOTE, &codec::encode(&vote))?;
         inner.append([entry])?;
         inner.wal()?.sync()?;

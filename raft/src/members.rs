@@ -63,7 +63,7 @@ pub(crate) enum Change {
     Transfer(NodeId),
     /// Sets a member's center and site.
     SetLocation(NodeId, String, String),
-    /// Demotes unreachable voters to learners. They are promoted again once they catch up.
+    /// Demotes voters to learners.
     Demote(BTreeSet<NodeId>),
 }
 
@@ -125,8 +125,6 @@ pub(crate) struct Worker {
     pub(crate) limits: Limits,
     /// Pauses proposals so that the target of a leadership transfer can catch up.
     pub(crate) paused: Arc<AtomicBool>,
-    /// When voters were last demoted.
-    pub(crate) last_demotion: Mutex<Option<Instant>>,
     /// When this member last stepped down because its store stalled.
     pub(crate) last_step_down: Mutex<Option<Instant>>,
 }
@@ -254,15 +252,6 @@ impl Worker {
         Some(acked.elapsed())
     }
 
-    /// Returns whether the follower has responded since `instant`. An earlier response does not
-    /// show that it has recovered.
-    fn has_acked_since(&self, id: NodeId, instant: Option<Instant>) -> bool {
-        let is_newer = |instant: Instant| {
-            self.time_since_ack(id).is_some_and(|elapsed| elapsed < instant.elapsed())
-        };
-        instant.is_none_or(is_newer)
-    }
-
     /// Returns the health of current and pending voters. A voter is active if it responds within
     /// the next half election timeout; it may have failed since any earlier response.
     async fn voter_health(&self, membership: &Membership) -> VoterHealth {
@@ -349,15 +338,18 @@ impl Worker {
         self.change(ChangeMembers::SetNodes([(id, peer)].into())).await
     }
 
-    /// Demotes voters to learners. [`Worker::maintain`] promotes them once they are in sync again.
+    /// Demotes voters to learners. If the leader fails midway, [`Worker::maintain`] promotes them
+    /// again, and the caller must retry.
     async fn demote(&self, ids: BTreeSet<NodeId>) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
         if !ids.is_subset(&voters(membership)) || ids.contains(&self.node_id) {
             return Err(MemberError::NotFound);
         }
-        *self.last_demotion.lock() = Some(Instant::now());
-        self.remove_voters(membership, ids, true).await
+        let learner = |(id, peer): (&NodeId, &Peer)| (*id, Peer { promote: false, ..peer.clone() });
+        let learners = membership.nodes().filter(|(id, _)| ids.contains(id)).map(learner).collect();
+        self.remove_voters(membership, ids, true).await?;
+        self.change(ChangeMembers::SetNodes(learners)).await
     }
 
     /// Removes voters through joint consensus. The first step stores `retain` in each peer's
@@ -419,9 +411,7 @@ impl Worker {
             self.sole_voter.try_enable(self.node_id, &self.raft, &self.shared).await;
         }
         let ready = membership.learner_ids().find(|id| {
-            membership.get_node(id).is_some_and(|peer| peer.promote)
-                && self.in_sync(*id)
-                && self.has_acked_since(*id, *self.last_demotion.lock())
+            membership.get_node(id).is_some_and(|peer| peer.promote) && self.in_sync(*id)
         });
         if let Some(id) = ready {
             let result = self.change(ChangeMembers::AddVoterIds([id].into())).await;

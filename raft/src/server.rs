@@ -6,7 +6,7 @@
 pub(crate) mod snapshots;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     io,
     sync::{
         Arc,
@@ -101,6 +101,9 @@ pub(crate) struct PeerServer {
     fatal: Fatal,
     /// Peer URLs of the initial cluster.
     initial_peer_urls: Vec<String>,
+    /// The members that were dropped when this member forced a new cluster. They may still have a
+    /// quorum, so they are treated as another cluster instead of being told to stop.
+    abandoned: BTreeSet<NodeId>,
     snapshots: SnapshotDir,
     /// Limits incoming snapshots to one at a time.
     incoming: Semaphore,
@@ -148,6 +151,7 @@ impl PeerServer {
         is_new: bool,
         fatal: Fatal,
         initial_peer_urls: Vec<String>,
+        abandoned: BTreeSet<NodeId>,
         snapshots: SnapshotDir,
         state: Arc<RwLock<StateMachine>>,
     ) -> Self {
@@ -165,6 +169,7 @@ impl PeerServer {
             is_new: AtomicBool::new(is_new),
             fatal,
             initial_peer_urls,
+            abandoned,
             snapshots,
             incoming: Semaphore::new(1),
             state,
@@ -249,7 +254,7 @@ impl PeerServer {
         } else if hello.lane == Lane::Info {
             // A joining member has no IDs yet.
             Status::Accepted
-        } else if hello.cluster_id != self.cluster_id {
+        } else if hello.cluster_id != self.cluster_id || self.abandoned.contains(&hello.from) {
             Status::WrongCluster
         } else if hello.to != self.node_id {
             Status::WrongMember

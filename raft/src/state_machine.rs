@@ -129,10 +129,13 @@ impl StateStore {
     /// Stops this removed member after a grace period, so that it can respond to the removal
     /// request.
     fn stop_after_removal(&self) {
-        let fatal = self.log.fatal().clone();
+        let (fatal, shared) = (self.log.fatal().clone(), self.shared.clone());
         tokio::spawn(async move {
             tokio::time::sleep(REMOVAL_GRACE).await;
-            fatal.report_message(REMOVED);
+            // A promotion overrides a removal that the previous epoch had not completed.
+            if shared.is_removed(shared.node_id) {
+                fatal.report_message(REMOVED);
+            }
         });
     }
 
@@ -366,7 +369,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 /// Lease expiries and TTL reductions are dropped, because a new leader refreshes all leases.
 /// `InTerm` commands are unwrapped if the terms match, and rejected at apply otherwise. Both terms
 /// are in the log, so this is deterministic.
-fn fence_by_term(commands: &mut [Command], entry_term: u64) {
+pub(crate) fn fence_by_term(commands: &mut [Command], entry_term: u64) {
     for command in commands {
         match command {
             Command::As { command, .. } => fence_by_term(std::slice::from_mut(command), entry_term),

@@ -208,9 +208,18 @@ async fn force_new_cluster_recovers_from_one_member() -> Result<()> {
     add_with_retry(&cluster.members[1], url, false).await?;
     cluster.members[index].start()?;
     cluster.wait_healthy().await?;
-    // The old members are rejected.
-    let log = start_expecting_exit(&mut cluster.members[0])?;
-    ensure!(log.contains("permanently removed from the cluster"), "{log}");
+    // The old members still have a quorum. They keep running, as a separate cluster.
+    cluster.members[0].start()?;
+    cluster.members[2].start()?;
+    wait::eventually("the old members contact the forced one", START_TIMEOUT, || async {
+        let log = cluster.members[1].log();
+        ensure!(log.contains("WrongCluster"), "{log}");
+        Ok(())
+    })
+    .await?;
+    cluster.wait_healthy().await?;
+    cluster.members[0].client().put("old", "v").await?;
+    assert_eq!(cluster.members[1].client().range_all(0).await?.count, 50);
     cluster.close()
 }
 

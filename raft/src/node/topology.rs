@@ -39,7 +39,7 @@ impl RaftNode {
         self.change(Change::SetLocation(id, center, site)).await
     }
 
-    /// Demotes unreachable voters to learners. They are promoted again once they catch up.
+    /// Demotes voters other than the leader to learners.
     ///
     /// # Errors
     /// See [`MemberError`].

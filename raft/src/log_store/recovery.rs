@@ -1,0 +1,88 @@
+//! Log access for disaster recovery, while Raft is not running.
+
+use std::collections::BTreeSet;
+
+use serde::de::DeserializeOwned;
+use tripod_storage::codec;
+
+use super::{LogStore, META_ABANDONED, META_EPOCH_TERM, META_OWNER, META_VOTE};
+use crate::{
+    Error,
+    types::{Entry, LogId, NodeId, Vote},
+};
+
+/// Bytes of entries read at a time.
+const SCAN_BYTES: usize = 4 << 20;
+
+impl LogStore {
+    /// Returns the ID of the last entry, even if it is purged.
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        self.shared.inner.lock().last
+    }
+
+    /// Returns the term of the stored vote, and the last entry known to be committed.
+    pub(crate) fn term_and_committed(&self) -> (u64, Option<LogId>) {
+        let inner = self.shared.inner.lock();
+        (inner.vote.map_or(0, |vote| vote.leader_id.term), inner.committed.min(inner.last))
+    }
+
+    /// Returns the term of the entry at `index`, if the log has it.
+    pub(crate) fn term_at(&self, index: u64) -> Result<Option<u64>, Error> {
+        let entry = self.read(index, index.saturating_add(1))?.pop();
+        let log_id = entry.map(|entry| entry.log_id).or(self.purged());
+        Ok(log_id.filter(|log_id| log_id.index == index).map(|log_id| log_id.leader_id.term))
+    }
+
+    /// Passes each entry after `applied` to `visit`, in order.
+    pub(crate) fn scan_after(
+        &self,
+        applied: Option<LogId>,
+        mut visit: impl FnMut(Entry) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut next = applied.map_or(0, |log_id| log_id.index + 1);
+        loop {
+            let entries = self.read(next, u64::MAX)?;
+            let Some(last) = entries.last() else { return Ok(()) };
+            next = last.log_id.index + 1;
+            entries.into_iter().try_for_each(&mut visit)?;
+        }
+    }
+
+    /// Durably gives the log a new `(cluster, member)` owner and a vote for `(term, candidate)`,
+    /// and appends `entries`.
+    pub(crate) fn enter_cluster(
+        &self,
+        owner: (u64, NodeId),
+        (term, candidate): (u64, NodeId),
+        entries: Vec<Entry>,
+    ) -> Result<(), Error> {
+        let mut inner = self.shared.inner.lock();
+        let vote = Vote::new(term, candidate);
+        inner.wal()?.set_meta(META_EPOCH_TERM, &codec::encode(&term))?;
+        inner.wal()?.set_meta(META_OWNER, &codec::encode(&owner))?;
+        inner.wal()?.set_meta(META_VOTE, &codec::encode(&vote))?;
+        inner.vote = Some(vote);
+        inner.append(entries)?;
+        Ok(inner.wal()?.sync()?)
+    }
+
+    /// Returns the first term of the epoch that this member was promoted into, or 0.
+    pub(crate) fn epoch_term(&self) -> u64 {
+        self.meta(META_EPOCH_TERM)
+    }
+
+    /// Returns the members that were left behind when this member forced a new cluster.
+    pub(crate) fn abandoned(&self) -> BTreeSet<NodeId> {
+        self.meta(META_ABANDONED)
+    }
+
+    fn meta<T: DeserializeOwned + Default>(&self, kind: u8) -> T {
+        let bytes = self.shared.inner.lock().wal.as_ref().and_then(|wal| wal.meta(kind));
+        bytes.and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
+    }
+
+    fn read(&self, from: u64, to: u64) -> Result<Vec<Entry>, Error> {
+        let entries = self.shared.inner.lock().entries(from, to, SCAN_BYTES);
+        entries.map_err(|error| Error::Bootstrap(format!("failed to read the log: {error}")))
+    }
+}
