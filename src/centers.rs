@@ -9,6 +9,7 @@ mod placement;
 pub mod planning;
 mod preference;
 mod reachability;
+pub mod recovery;
 mod remote;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -41,6 +41,7 @@ pub(crate) use maintenance::compute_kv_hash;
 pub use maintenance::{KvHash, MemberInfo, Status};
 pub use metrics::{ClientStats, MaintenanceMetrics};
 pub(crate) use policy::AccessPolicy;
+pub(crate) use reserved::is_secret_key;
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
 pub use tripod_raft::{LeaderState, Leadership};
 use tripod_raft::{ProposeResponse, RaftNode, Submitter};

@@ -12,6 +12,7 @@
 //! Source: etcd `--help` of 3.5.1 and 3.6 (`server/embed`, `server/etcdmain`).
 
 mod auth_token;
+mod center_member;
 mod cluster;
 mod compaction;
 #[cfg(feature = "dns-discovery")]
@@ -33,6 +34,7 @@ use std::{
 };
 
 pub use auth_token::{AuthToken, AuthTokenError, JwtOptions};
+pub use center_member::CenterMember;
 pub use cluster::{ClusterError, InitialCluster};
 pub use compaction::{AutoCompaction, CompactionMode};
 use duration::serde_go as go_duration;
@@ -169,6 +171,8 @@ pub struct Config {
     pub site: String,
     /// Preferred centers for the leader, in descending priority. Empty means no preference.
     pub leader_preference: Vec<String>,
+    /// Every member of a multi-center deployment. Enables fencing, promotion and failback.
+    pub center_members: Vec<CenterMember>,
     /// Durability of writes that do not specify one.
     pub default_durability: Durability,
     /// How site-durable writes behave while the other site is unavailable.
@@ -326,6 +330,7 @@ impl Default for Config {
             center: String::new(),
             site: String::new(),
             leader_preference: Vec::new(),
+            center_members: Vec::new(),
             default_durability: Durability::Quorum,
             when_site_lost: WhenSiteLost::Fail,
             orchestrator: Orchestrator::default(),

@@ -27,6 +27,7 @@ pub mod restore;
 mod security;
 mod startup;
 mod store;
+mod supervisor;
 
 use std::{net::SocketAddr, rc::Rc, sync::Arc};
 
@@ -39,6 +40,7 @@ pub use join::JoinError;
 pub use orchestrator::kubeconfig_path;
 use publish::publish;
 use startup::StartingMember;
+pub use supervisor::Supervisor;
 use tokio::sync::watch;
 #[cfg(feature = "kubernetes")]
 use tripod_control_plane::{registry::Registry, runtime::controller::ControllerFactory};
@@ -142,13 +144,34 @@ impl Member {
         config: Config,
         dependencies: Dependencies,
     ) -> Result<Self, StartError> {
+        if !config.center_members.is_empty() {
+            return Err(StartError::Unsupported(
+                "center-members requires 'tripod serve', which restarts the member on promotion",
+            ));
+        }
+        supervisor::check_not_fenced(&config)?;
+        Self::launch(config, dependencies, None).await
+    }
+
+    /// Starts a member. A `supervisor` keeps the client port until the member is ready, and can
+    /// interrupt the waits for other members.
+    async fn launch(
+        config: Config,
+        dependencies: Dependencies,
+        supervisor: Option<&mut Supervisor>,
+    ) -> Result<Self, StartError> {
         let Dependencies { engine, platform, .. } = dependencies;
+        let recovery = supervisor.as_ref().map(|supervisor| Arc::clone(&supervisor.recovery));
+        let fenced = async || match &recovery {
+            Some(recovery) => recovery.interrupted().await,
+            None => std::future::pending().await,
+        };
         check_features(&config)?;
         // An embedding application may have skipped validation. Never serve with incomplete
         // settings.
         config.validate_tls()?;
         config.auto_compaction()?;
-        let frontend = bind_clients(&config)?;
+        let mut frontend = if supervisor.is_none() { bind_clients(&config)? } else { None };
         let tls = security::peer_tls(&config)?;
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
         #[cfg(feature = "dns-discovery")]
@@ -168,7 +191,10 @@ impl Member {
             None
         } else {
             dirs::reject_etcd_data(&config, &member_dir)?;
-            join::first_start(&config, &*transport).await?
+            tokio::select! {
+                joined = join::first_start(&config, &*transport) => joined?,
+                error = fenced() => return Err(error),
+            }
         };
         let metrics_frontend = observe::bind(&config)?;
         let io =
@@ -188,6 +214,9 @@ impl Member {
         });
         let opened = opened.await;
         let opened = opened.map_err(|_| StartError::Stopped)??;
+        if let Some(recovery) = &recovery {
+            recovery.attach(opened.node.clone(), Arc::clone(&opened.engine));
+        }
         let mut member = opened.start_services(&config).await?;
         if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
@@ -205,14 +234,23 @@ impl Member {
         let ready = tokio::select! {
             ready = member.wait_ready(&config) => ready,
             reason = member.failed() => Err(StartError::Failed(reason)),
+            error = fenced() => Err(error),
         };
         if let Err(error) = ready {
             member.shutdown().await;
             return Err(error);
         }
-        let member = member.serve_clients(&config, frontend)?;
+        if let Some(supervisor) = supervisor {
+            supervisor.close_standby().await;
+            frontend = bind_clients(&config)?;
+        }
+        let member = member.serve_clients(&config, frontend, recovery.clone())?;
+        // Loading the cluster CA needs a quorum. Dropping the member stops it.
         #[cfg(feature = "kubernetes")]
-        let member = member.start_orchestrator(&config, dependencies.controllers).await?;
+        let member = tokio::select! {
+            member = member.start_orchestrator(&config, dependencies.controllers) => member?,
+            error = fenced() => return Err(error),
+        };
         Ok(member)
     }
 
@@ -283,12 +321,23 @@ impl Member {
     }
 
     /// Stops serving requests and shuts down. All acknowledged writes are on disk.
-    pub async fn shutdown(mut self) {
+    pub async fn shutdown(self) {
+        self.stop(FrontendHandle::begin_shutdown).await;
+    }
+
+    /// Like [`Member::shutdown`], but fails pending requests instead of draining them.
+    pub async fn abort(self) {
+        self.node.shutdown().await;
+        self.stop(FrontendHandle::abort).await;
+    }
+
+    async fn stop(mut self, close: fn(&FrontendHandle)) {
         #[cfg(feature = "kubernetes")]
         if let Some(orchestrator) = self.orchestrator.take() {
             self.frontends.extend(orchestrator.stop_serving());
         }
         while let Some(frontend) = self.frontends.pop() {
+            close(&frontend);
             let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
             if let Ok(Err(error)) = joined {
                 tracing::error!(%error, "failed to stop the front end cleanly");
@@ -317,6 +366,7 @@ impl Member {
         mut self,
         config: &Config,
         frontend: Option<frontend::BoundFrontend>,
+        recovery: Option<Arc<supervisor::Recovery>>,
     ) -> Result<Self, StartError> {
         let Some(frontend) = frontend else { return Ok(self) };
         let serves_kubernetes = !config.orchestrator.listen.is_empty();
@@ -355,7 +405,11 @@ impl Member {
             let http = Gateway::new(services.clone(), health, gateway);
             let http = http.with_v2(v2).with_observer(observer);
             let connections = source.connections.clone();
-            Handlers { services, http: Rc::new(http), connections }
+            let http = match &recovery {
+                Some(recovery) => supervisor::with_recovery_api(recovery, Rc::new(http)),
+                None => Rc::new(http),
+            };
+            Handlers { services, http, connections }
         });
         let handle = frontend.with_preferred_thread(consensus_executor(&self.node)).run(factory)?;
         self.client_addrs = handle.addresses().to_vec();

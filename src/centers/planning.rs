@@ -10,6 +10,7 @@
 //! | [`deploy`] | per-machine configuration and systemd units |
 //! | [`durability`] | the members that acknowledge site-durable writes |
 //! | [`preference`] | leader preference |
+//! | [`promotion`] | the safety rules of site promotion and fencing |
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
 
@@ -21,3 +22,4 @@ pub mod manifest;
 #[cfg(feature = "cli")]
 pub mod plan;
 pub mod preference;
+pub mod promotion;

@@ -85,6 +85,11 @@ fn is_restricted_txn(txn: &Txn) -> bool {
         })
 }
 
+/// Returns whether the value of `key` is a Secret or a private key of the cluster.
+pub(crate) fn is_secret_key(key: &[u8]) -> bool {
+    is_secret(key, &[])
+}
+
 fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
     overlaps(key, range_end, SECRETS.as_bytes()) || overlaps(key, range_end, CA_KEY.as_bytes())
 }

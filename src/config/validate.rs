@@ -108,6 +108,11 @@ pub enum ConfigError {
     UnixSocket { flag: &'static str, url: String },
     #[error("{0}")]
     Orchestrator(String),
+    #[error(
+        "--center-members must list each member once, including {name:?} with its --site and \
+         --center, and a member of the first center in --leader-preference"
+    )]
+    CenterMembers { name: String },
 }
 
 impl Config {
@@ -126,6 +131,9 @@ impl Config {
             if !is_valid_location(name) {
                 return Err(ConfigError::InvalidLocation { flag, name: name.clone() });
             }
+        }
+        if !self.has_valid_center_members() {
+            return Err(ConfigError::CenterMembers { name: self.name.clone() });
         }
         self.orchestrator.validate().map_err(ConfigError::Orchestrator)?;
         self.validate_urls()?;

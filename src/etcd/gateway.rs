@@ -40,7 +40,7 @@ use std::{rc::Rc, time::Duration};
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode, header};
 
-pub(crate) use self::access::reject_cross_origin;
+pub(crate) use self::{access::reject_cross_origin, ui::serve as serve_ui};
 pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
 use self::{
     path::Target,

@@ -304,6 +304,7 @@ impl BoundFrontend {
         let admission = Admission::new(connections_max, per_source_max);
         let mut handle = FrontendHandle {
             shutdown,
+            abort: watch::Sender::new(false),
             threads: Vec::new(),
             preferred_done: None,
             addresses: self.addresses,
@@ -373,9 +374,13 @@ impl BoundFrontend {
     }
 }
 
+/// Time for responses that are ready to be sent after [`FrontendHandle::abort`].
+const ABORT_GRACE: Duration = Duration::from_millis(100);
+
 /// Handle to a running frontend. Dropping it starts shutdown without waiting.
 pub struct FrontendHandle {
     shutdown: watch::Sender<bool>,
+    abort: watch::Sender<bool>,
     threads: Vec<(String, thread::JoinHandle<()>)>,
     /// Signaled when the preferred thread has drained its connections, and the timeout for that.
     preferred_done: Option<(std::sync::mpsc::Receiver<()>, Duration)>,
@@ -394,6 +399,13 @@ impl FrontendHandle {
     /// Stops accepting and starts draining all connections. Returns immediately.
     pub fn begin_shutdown(&self) {
         self.shutdown.send_replace(true);
+    }
+
+    /// Like [`FrontendHandle::begin_shutdown`], but the worker threads close their connections
+    /// after a brief grace period, without waiting for clients that may be unreachable.
+    pub fn abort(&self) {
+        self.begin_shutdown();
+        self.abort.send_replace(true);
     }
 
     /// Shuts down and blocks until the workers exit, which takes at most about the drain timeout.
@@ -427,6 +439,13 @@ impl FrontendHandle {
         // A local runtime is `!Send`, so the new thread builds it and reports the result. Unlike a
         // `LocalSet`, it wakes tasks without a system call.
         let (started, result) = std::sync::mpsc::sync_channel(1);
+        let mut abort = self.abort.subscribe();
+        let aborted = async move {
+            if abort.wait_for(|is_aborted| *is_aborted).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            tokio::time::sleep(ABORT_GRACE).await;
+        };
         let thread = thread::Builder::new().name(name.clone()).spawn(move || {
             let runtime = Builder::new_current_thread()
                 .enable_all()
@@ -436,7 +455,7 @@ impl FrontendHandle {
                     let _ = started.send(Ok(()));
                     runtime.block_on(async {
                         tokio::spawn(release_idle_memory());
-                        work().await;
+                        futures::future::select(work(), Box::pin(aborted)).await;
                     });
                 }
                 Err(error) => drop(started.send(Err(error))),

@@ -3,6 +3,7 @@
 use std::{
     io,
     net::{SocketAddr, ToSocketAddrs as _},
+    num::NonZeroUsize,
     time::Duration,
 };
 
@@ -12,7 +13,7 @@ use crate::{
     net::{
         frontend,
         frontend::{Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
-        transport::h2,
+        transport::{connection::Http1Limits, h2},
     },
 };
 
@@ -77,6 +78,20 @@ pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFron
     let reuse_port = config.socket_options.reuse_port;
     let frontend = Frontend { listen, distribution, limits, reuse_port, ..Frontend::default() };
     Ok(Some(frontend.bind()?))
+}
+
+/// Binds the client port of a member that is not serving. It refuses HTTP/2, so that gRPC load
+/// balancers skip the member instead of sending it a share of their requests.
+pub(super) fn bind_standby(config: &Config) -> Result<frontend::BoundFrontend, StartError> {
+    let listen = client_listeners(config, security::standby_tls(config)?.as_ref())?;
+    let frontend = Frontend {
+        listen,
+        workers: Some(NonZeroUsize::MIN),
+        http1: Http1Limits { refuses_http2: true, ..Http1Limits::default() },
+        reuse_port: config.socket_options.reuse_port,
+        ..Frontend::default()
+    };
+    Ok(frontend.bind()?)
 }
 
 #[cfg(test)]

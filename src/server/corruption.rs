@@ -135,6 +135,17 @@ async fn fetch_peer_hashes(node: &RaftNode, revision: Revision) -> BTreeMap<Node
     join_all(others.map(fetch)).await.into_iter().flatten().collect()
 }
 
+/// Returns the current revision, and the hash at it of every member that has a comparable one.
+pub(super) async fn hash_all_members(
+    node: &RaftNode,
+) -> Result<(Revision, BTreeMap<NodeId, u32>), Error> {
+    let local = compute_kv_hash(node, 0).await?;
+    let mut hashes = fetch_peer_hashes(node, local.revision).await;
+    hashes.insert(node.config().node_id, local);
+    hashes.retain(|_, other| are_comparable(&local, other));
+    Ok((local.revision, hashes.into_iter().map(|(id, other)| (id, other.hash)).collect()))
+}
+
 /// Compares this member's data with that of all reachable peers before it serves clients.
 ///
 /// # Errors

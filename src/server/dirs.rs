@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tripod_storage::disk::sync_ancestors;
+use tripod_storage::disk::{Disk, sync_ancestors};
 
 use super::StartError;
 use crate::config::Config;
@@ -26,6 +26,20 @@ pub(super) fn create_private(dir: &Path) -> io::Result<()> {
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     sync_ancestors(dir)
+}
+
+/// Replaces the file `name` atomically and durably.
+pub(super) fn write_atomic(disk: &dyn Disk, name: &str, contents: &[u8]) -> io::Result<()> {
+    let part = Path::new(name).with_extension("tmp").to_string_lossy().into_owned();
+    match disk.remove(&part) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let file = disk.create(&part)?;
+    file.write_at(contents, 0)?;
+    file.sync()?;
+    disk.rename(&part, name)?;
+    disk.sync()
 }
 
 /// Creates the member directory if necessary and locks it until the returned file is closed. Like

@@ -99,6 +99,15 @@ pub enum StartError {
     /// This member's data is inconsistent with a peer's.
     #[error(transparent)]
     Corrupt(#[from] Mismatch),
+    /// A promotion has superseded this member's data.
+    #[error(
+        "this member is fenced by the promotion to epoch {epoch}: start it with its rendered \
+         configuration and run 'tripod center failback'"
+    )]
+    Fenced {
+        /// The newer epoch.
+        epoch: u64,
+    },
     /// The requested feature is not supported.
     #[error("{0}")]
     Unsupported(&'static str),

@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tripod_raft::{Config as RaftConfig, Platform, log_owner};
-use tripod_storage::disk::{Disk, FileCursor};
+use tripod_storage::disk::{DirDisk, Disk, FileCursor};
 
 use super::{StartError, dirs, join::Joined};
 use crate::{
@@ -19,8 +19,6 @@ use crate::{
 
 /// Name of the identity file in the member directory.
 pub(super) const FILE: &str = "identity.json";
-/// Temporary file for atomic writes.
-const PART_FILE: &str = "identity.tmp";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityFile {
@@ -146,6 +144,34 @@ fn check_moved(file: &Path, old: Option<&Path>, new: Option<&Path>) -> Result<()
     Ok(())
 }
 
+/// Returns the stored cluster and member IDs, or `None` before the first start.
+pub(super) fn stored_ids(member_dir: &Path) -> Result<Option<(u64, u64)>, StartError> {
+    let path = member_dir.join(FILE);
+    match fs::read(&path) {
+        Ok(bytes) => {
+            let stored: IdentityFile = serde_json::from_slice(&bytes)
+                .map_err(|error| StartError::CorruptIdentity { path, detail: error.to_string() })?;
+            Ok(Some((stored.cluster_id, stored.member_id)))
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(StartError::Io { action: format!("read {}", path.display()), source }),
+    }
+}
+
+/// Writes the identity of a member that receives its membership from the log or the leader.
+pub(super) fn write_joined(
+    config: &Config,
+    member_dir: &Path,
+    (cluster_id, member_id): (u64, u64),
+) -> Result<(), StartError> {
+    let wal_dir = config.separate_wal_dir().map(Path::to_owned);
+    let stored = IdentityFile { cluster_id, member_id, joined: true, wal_dir };
+    let action = format!("write {}", member_dir.join(FILE).display());
+    dirs::create_private(member_dir)
+        .and_then(|()| write(&DirDisk::open(member_dir)?, &stored))
+        .map_err(|source| StartError::Io { action, source })
+}
+
 /// Writes the identity of a member of a restored cluster.
 pub(super) fn write_restored(
     config: &Config,
@@ -175,21 +201,11 @@ fn read(disk: &dyn Disk) -> std::io::Result<Vec<u8>> {
 
 /// Writes the file atomically and durably. This must precede all other data of the member.
 fn write(disk: &dyn Disk, stored: &IdentityFile) -> std::io::Result<()> {
-    match disk.remove(PART_FILE) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let file = disk.create(PART_FILE)?;
-    file.write_at(&serde_json::to_vec(stored)?, 0)?;
-    file.sync()?;
-    disk.rename(PART_FILE, FILE)?;
-    disk.sync()
+    dirs::write_atomic(disk, FILE, &serde_json::to_vec(stored)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use tripod_storage::disk::DirDisk;
-
     use super::*;
 
     fn disk(dir: &Path) -> DirDisk {

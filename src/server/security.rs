@@ -14,7 +14,7 @@ use crate::{
         frontend::ListenerTls,
         peer::{PeerSecurity, PeerTls},
         tls,
-        tls::{Acceptor, Endpoint, Settings, Versions},
+        tls::{Acceptor, Connector, Endpoint, Settings, Versions},
     },
 };
 
@@ -27,22 +27,40 @@ const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 pub(super) fn client_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
     warn_if_cleartext("client", &config.client_transport_security, &listen);
-    listener_tls(config, &listen)
+    listener_tls(config, &listen, CLIENT_PROTOCOLS)
+}
+
+/// Like [`client_tls`], but offers only HTTP/1.1.
+pub(super) fn standby_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
+    let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
+    listener_tls(config, &listen, &[b"http/1.1"])
+}
+
+/// Returns a connector for the other members' client ports, or `None` if this member's has no TLS.
+pub(super) fn client_connector(config: &Config) -> Result<Option<Arc<Connector>>, StartError> {
+    let (files, listen) = (&config.client_transport_security, [&config.listen_client_urls]);
+    let advertised = [&config.listen_client_urls, &config.advertise_client_urls];
+    let settings = settings(config, Endpoint::Client, files, &listen, &advertised)?;
+    Ok(settings.map(Connector::for_peers).transpose()?.map(Arc::new))
 }
 
 /// Returns the TLS settings of the metrics listeners, or `None` if no metrics URL uses TLS. As in
 /// etcd, they use the client TLS configuration even if the client port is cleartext.
 pub(super) fn metrics_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
-    listener_tls(config, &[&config.listen_metrics_urls])
+    listener_tls(config, &[&config.listen_metrics_urls], CLIENT_PROTOCOLS)
 }
 
-fn listener_tls(config: &Config, listen: &[&Urls]) -> Result<Option<ListenerTls>, StartError> {
+fn listener_tls(
+    config: &Config,
+    listen: &[&Urls],
+    protocols: &'static [&'static [u8]],
+) -> Result<Option<ListenerTls>, StartError> {
     let files = &config.client_transport_security;
     let advertised = [&config.listen_client_urls, &config.advertise_client_urls];
     let Some(settings) = settings(config, Endpoint::Client, files, listen, &advertised)? else {
         return Ok(None);
     };
-    let settings = Settings { protocols: CLIENT_PROTOCOLS, ..settings };
+    let settings = Settings { protocols, ..settings };
     Ok(Some(ListenerTls {
         acceptor: Arc::new(Acceptor::new(settings)?),
         common_name_is_user: files.client_cert_auth,

@@ -34,8 +34,8 @@ use crate::{
 
 /// A member whose Raft node is running but that does not serve clients yet.
 pub(super) struct StartingMember {
-    node: RaftGuard,
-    engine: Arc<dyn Engine>,
+    pub(super) node: RaftGuard,
+    pub(super) engine: Arc<dyn Engine>,
     identity: Arc<Identity>,
     failed: watch::Receiver<Option<String>>,
 }
@@ -181,7 +181,9 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.compact_keys = config.compaction_batch_limit as usize;
     raft.compact_interval = config.compaction_sleep_interval;
     raft.slow_apply = config.warning_apply_duration;
-    raft.learners_max = config.initial_learners.len().max(config.max_learners as usize);
+    // During a failback, all members of a site are learners at once.
+    let learners = config.initial_learners.len().max(config.center_members.len());
+    raft.learners_max = learners.max(config.max_learners as usize);
     raft.strict_reconfiguration = config.strict_reconfig_check;
     raft.wal_dir = config.separate_wal_dir().map(PathBuf::from);
     // Do not advertise the default URL, which peers cannot use to reach this member.

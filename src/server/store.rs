@@ -66,7 +66,7 @@ impl RaftStarter {
     }
 }
 
-fn open(member_dir: &Path) -> Result<Arc<dyn Engine>, RaftError> {
+pub(super) fn open(member_dir: &Path) -> Result<Arc<dyn Engine>, RaftError> {
     let opened = DiskEngine::open(&member_dir.join(DIR)).map(Arc::new);
     match opened {
         Ok(engine) => Ok(engine),

@@ -7,10 +7,11 @@ use std::{
     process::ExitCode,
 };
 
+use futures::future::OptionFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tripod::{
     config::Config,
-    server::{Member, StartError},
+    server::{Member, StartError, Supervisor},
 };
 
 use super::{
@@ -117,18 +118,49 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         .filter(|url| !url.scheme().is_unix())
         .map(|url| url.scheme().is_secure())
         .collect();
-    let member = tokio::select! {
-        member = Box::pin(Member::start(config)) => member?,
-        signal = signals.wait() => {
-            tracing::info!(signal, "stopped before serving");
-            return Ok(());
+    let is_supervised = !config.center_members.is_empty();
+    let mut supervisor = is_supervised.then(|| Supervisor::new(config.clone())).transpose()?;
+    let member = loop {
+        let start = async {
+            match &mut supervisor {
+                Some(supervisor) => Box::pin(supervisor.start()).await,
+                None => Box::pin(Member::start(config.clone())).await,
+            }
+        };
+        let member = tokio::select! {
+            member = start => member?,
+            signal = signals.wait() => {
+                tracing::info!(signal, "stopped before serving");
+                return Ok(());
+            }
+        };
+        announce_ready(&member, &name, &secure);
+        let fenced = OptionFuture::from(supervisor.as_ref().map(Supervisor::fenced));
+        tokio::select! {
+            signal = signals.wait() => {
+                tracing::info!(signal, "stopping");
+                break member;
+            }
+            error = member.failed() => anyhow::bail!(error),
+            Some(()) = fenced => member.abort().await,
         }
     };
+    let stop = async {
+        member.transfer_leadership().await;
+        member.shutdown().await;
+    };
+    signals.abortable(stop).await;
+    tracing::info!(name, "stopped");
+    Ok(())
+}
+
+/// Reports readiness to the log and to systemd. `secure` tells which client listeners use TLS.
+fn announce_ready(member: &Member, name: &str, secure: &[bool]) {
     // Scripts wait for these two etcd log lines; those written for 3.4 wait for the first.
     tracing::info!(cluster_version = version::ETCD_VERSION, "enabled capabilities for version");
     tracing::info!(name, "ready to serve client requests");
     systemd::notify_ready();
-    for (address, secure) in member.client_addrs().iter().zip(secure) {
+    for (address, &secure) in member.client_addrs().iter().zip(secure) {
         if secure {
             tracing::info!(%address, "serving client traffic securely");
         } else {
@@ -138,15 +170,4 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             );
         }
     }
-    tokio::select! {
-        signal = signals.wait() => tracing::info!(signal, "stopping"),
-        error = member.failed() => anyhow::bail!(error),
-    }
-    let stop = async {
-        member.transfer_leadership().await;
-        member.shutdown().await;
-    };
-    signals.abortable(stop).await;
-    tracing::info!(name, "stopped");
-    Ok(())
 }

@@ -10,7 +10,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 
-use crate::centers::planning::manifest::{Center, Manifest, Member};
+use crate::{
+    centers::planning::manifest::{Center, Manifest, Member},
+    config::CenterMember,
+};
 
 /// The client port, as in etcd.
 pub const CLIENT_PORT: u16 = 2379;
@@ -96,6 +99,18 @@ pub fn client_url(manifest: &Manifest, member: &Member) -> String {
     url(manifest, member, CLIENT_PORT)
 }
 
+/// Returns the name, location and client URL of every member, in file order.
+#[must_use]
+pub fn center_members(manifest: &Manifest) -> Vec<CenterMember> {
+    let member = |(center, member): (&Center, &Member)| CenterMember {
+        name: member.name.clone(),
+        site: center.site.clone(),
+        center: center.name.clone(),
+        client_url: client_url(manifest, member).parse().expect("built from an IP address"),
+    };
+    manifest.members().map(member).collect()
+}
+
 /// Renders the files of every machine. Members in `joining` join an existing cluster; the others
 /// bootstrap a new one.
 #[must_use]
@@ -160,6 +175,10 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         heartbeat = heartbeat_ms(manifest),
         election = election_timeout_ms(manifest),
     );
+    text += "center-members:\n";
+    for member in center_members(manifest) {
+        text += &format!("  - \"{member}\"\n");
+    }
     let learners = peers(manifest, true);
     if !learners.is_empty() {
         text += &format!("initial-learners: {learners}\n");

@@ -14,7 +14,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 );
 
 /// Serves the dashboard page.
-pub(super) fn serve(method: &Method) -> Response<HttpBody> {
+pub(crate) fn serve(method: &Method) -> Response<HttpBody> {
     if method != Method::GET {
         return response::only_get();
     }

@@ -37,6 +37,8 @@ pub struct Http1Limits {
     /// Idle time before a WebSocket client is pinged. The connection is closed after a second idle
     /// period.
     pub websocket_idle: Duration,
+    /// Whether to close connections that start with the HTTP/2 preface.
+    pub refuses_http2: bool,
 }
 
 impl Default for Http1Limits {
@@ -47,6 +49,7 @@ impl Default for Http1Limits {
             header_bytes_max: 64 << 10,
             headers_max: 100,
             websocket_idle: Duration::from_secs(30),
+            refuses_http2: false,
         }
     }
 }
@@ -204,6 +207,7 @@ impl Drop for DrainSignal {
 pub async fn serve(mut io: Box<dyn Duplex>, info: ConnectionInfo, environment: Rc<Environment>) {
     let sniffed = environment.drain.run_until_draining(sniff(&mut io, &environment.http1)).await;
     match sniffed {
+        Some(Ok(Sniffed { is_http2: true, .. })) if environment.http1.refuses_http2 => {}
         Some(Ok(Sniffed { received, is_http2: true })) => {
             h2::serve(io, received, info, environment).await;
         }

@@ -56,7 +56,7 @@ pub(super) static GROUPS: [Group; 9] = [
 ];
 
 #[rustfmt::skip]
-static MEMBER: [Flag; 35] = [
+static MEMBER: [Flag; 36] = [
     set(&["name"], "name", Str, "default", "Name of this member, unique in the cluster."),
     set(&["data-dir"], "data-dir", Str, "${name}.etcd", "Data directory."),
     set(&["wal-dir"], "wal-dir", Str, "", "Dedicated WAL directory; by default the WAL is in the data directory."),
@@ -84,6 +84,7 @@ static MEMBER: [Flag; 35] = [
     set(&["center"], "center", Str, "", "Data center of this member, used for placement and shown by 'member list'."),
     set(&["site"], "site", Str, "", "Site (city) of this member's data center."),
     set(&["leader-preference"], "leader-preference", List, "", "Preferred centers for the leader, in descending priority."),
+    set(&["center-members"], "center-members", List, "", "All members of a multi-center deployment, as NAME=SITE/CENTER@CLIENT_URL; enables fencing, promotion and failback."),
     set(&["default-durability"], "default-durability", Str, "quorum", "Default write durability: 'quorum', or 'site' to also wait for the other site."),
     set(&["when-site-lost"], "when-site-lost", Str, "fail", "Handling of site-durable writes while the other site is unavailable: 'fail', 'block' or 'fall-back' (to quorum)."),
     set(&["orchestrator-listen"], "orchestrator.listen", Str, "", "HOST:PORT to serve the Kubernetes API on; the orchestrator is disabled if unset."),

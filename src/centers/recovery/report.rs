@@ -1,0 +1,195 @@
+//! What a member reports about itself. Reports contain no keys or values.
+//!
+//! Missing fields take their defaults, so that members of different versions can read each other's
+//! reports. IDs are 64-bit integers, which JavaScript rounds.
+
+use serde::{Deserialize, Serialize};
+use tripod_raft::LogSummary;
+use tripod_storage::{Revision, apply::Promotion};
+
+use super::Decision;
+
+/// The lifecycle phase of a member's process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Phase {
+    /// Waiting for the remote site to confirm that it has not been promoted.
+    #[default]
+    Waiting,
+    /// Loading its data, or waiting for a quorum.
+    Starting,
+    /// Serving clients. It may have lost its leader since.
+    Serving,
+    /// Stopped for a newer epoch, with its data intact.
+    Fenced,
+}
+
+impl Phase {
+    /// Returns the lowercase name, as in JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Starting => "starting",
+            Self::Serving => "serving",
+            Self::Fenced => "fenced",
+        }
+    }
+}
+
+/// The state of one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MemberReport {
+    /// The cluster's name in the manifest.
+    pub cluster: String,
+    /// The member's name.
+    pub name: String,
+    /// Its center.
+    pub center: String,
+    /// Its site.
+    pub site: String,
+    /// Its advertised peer URLs.
+    pub peer_urls: Vec<String>,
+    /// Its phase.
+    pub phase: Phase,
+    /// The cluster ID, or 0 before the first start.
+    pub cluster_id: u64,
+    /// The member ID, or 0 before the first start.
+    pub member_id: u64,
+    /// Whether its data is readable, and it has served since that data was created.
+    pub has_data: bool,
+    /// The epoch of the cluster that it belongs to. Each promotion starts a higher one.
+    pub epoch: u64,
+    /// The member is fenced while this exceeds `epoch`.
+    pub fenced_epoch: u64,
+    /// The highest epoch that it knows to have started, on any member.
+    pub newest_epoch: u64,
+    /// The promotion that it has accepted, until it serves in that epoch.
+    pub decision: Option<Decision>,
+    /// Its Raft state, while Raft runs.
+    pub raft: Option<RaftReport>,
+    /// Its log, once it is fenced and has read it.
+    pub log: Option<LogSummary>,
+    /// The reason that a fenced member failed to read its data.
+    pub error: Option<String>,
+    /// The data directories that it set aside when it rejoined.
+    pub archives: Vec<Archive>,
+    /// Its contact with each other member of the manifest.
+    pub peers: Vec<PeerContact>,
+}
+
+impl MemberReport {
+    /// Returns the ID of the leader that this member currently hears, which may be itself.
+    #[must_use]
+    pub fn leader(&self) -> Option<u64> {
+        self.raft.as_ref()?.leader
+    }
+
+    /// Returns whether this member is the leader and in contact with a quorum.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.leader() == Some(self.member_id)
+    }
+
+    /// Returns whether this member has stopped for a newer epoch, or is about to.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.fenced_epoch > self.epoch
+    }
+
+    /// Returns whether this member's last poll of member `name` succeeded.
+    #[must_use]
+    pub fn reaches(&self, name: &str) -> bool {
+        self.peers.iter().any(|peer| peer.name == name && peer.is_reachable)
+    }
+}
+
+/// The local view of a running Raft member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct RaftReport {
+    /// The leader, if it was heard from within two election timeouts.
+    pub leader: Option<u64>,
+    /// The current term.
+    pub term: u64,
+    /// The index of the last log entry.
+    pub last_log_index: u64,
+    /// The index of the last applied entry.
+    pub applied_index: u64,
+    /// The store's revision.
+    pub revision: Revision,
+    /// The names of the active alarms.
+    pub alarms: Vec<String>,
+    /// The IDs of the members that confirm site-durable writes.
+    pub ack_set: Vec<u64>,
+    /// The applied promotions, oldest first.
+    pub promotions: Vec<Promotion>,
+    /// The membership.
+    pub members: Vec<MembershipEntry>,
+}
+
+impl RaftReport {
+    /// Returns the promoted site, from its promotion until failback.
+    #[must_use]
+    pub fn promoted_site(&self) -> Option<&str> {
+        let promotion = self.promotions.last().filter(|promotion| !promotion.is_failed_back)?;
+        Some(&promotion.site)
+    }
+}
+
+/// One member of the Raft membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MembershipEntry {
+    /// The member ID.
+    pub id: u64,
+    /// The published name. Empty until the member has served.
+    pub name: String,
+    /// Whether it is a learner.
+    pub is_learner: bool,
+}
+
+/// The result of polling another member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PeerContact {
+    /// The other member's name.
+    pub name: String,
+    /// Its center.
+    pub center: String,
+    /// Its site.
+    pub site: String,
+    /// Whether the last poll succeeded.
+    pub is_reachable: bool,
+    /// Milliseconds since the last successful poll, or `None` if this process has had none.
+    pub last_contact_ms: Option<u64>,
+    /// Duration of the last successful poll in microseconds.
+    pub round_trip_us: Option<u64>,
+}
+
+/// A data directory that a member set aside when it rejoined.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Archive {
+    /// The directory's name, inside the data directory.
+    pub dir: String,
+    /// The ID that the member had.
+    pub member_id: u64,
+    /// The epoch that the member rejoined.
+    pub rejoined_epoch: u64,
+    /// The log in the directory, unless it is empty or unreadable.
+    pub log: Option<LogSummary>,
+}
+
+/// All members, as one of them sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ClusterReport {
+    /// The site of the most preferred center.
+    pub primary_site: String,
+    /// The member that responded. Its `peers` show how recent the other reports are.
+    pub local: MemberReport,
+    /// The last report received from each other member.
+    pub peers: Vec<MemberReport>,
+}

@@ -1,0 +1,203 @@
+//! Runs a member of a multi-center deployment through fencing, promotion and failback.
+//!
+//! The supervisor outlives the [`Member`], which it stops when the member is fenced and starts again
+//! in a new epoch. While no member serves, a standby front end answers the
+//! [recovery API](crate::centers::recovery) on the client port.
+//!
+//! ```text
+//! waiting --> starting --> serving
+//!    ^  \         |           |
+//!    |   +--------+-----------+--> fenced
+//!    +------ activate or rejoin -----+
+//! ```
+//!
+//! Invariants:
+//! - a promise is on disk before it is acknowledged;
+//! - a log summary is published only while Raft is stopped and the member is fenced;
+//! - a change of the data directory is journaled first, and completed before the next start.
+
+mod actions;
+mod api;
+mod data;
+mod divergence;
+mod leader;
+mod peers;
+mod state;
+
+use std::{sync::Arc, time::Duration};
+
+pub(super) use api::with_recovery_api;
+use parking_lot::RwLock;
+pub(super) use state::{Recovery, check_not_fenced};
+use tokio::task::JoinSet;
+use tripod_raft::LogSummary;
+use tripod_storage::{apply::StateMachine, engine::Engine};
+
+use super::{Dependencies, Member, StartError};
+use crate::{
+    centers::{planning::promotion::may_start, recovery::Phase},
+    config::Config,
+    net::frontend::FrontendHandle,
+};
+
+/// Interval between checks of the conditions that the supervisor waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between reminders of why the member is not starting.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the threads of a stopped member may take to release its store.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The supervisor of one member. Dropping it closes the standby front end.
+pub struct Supervisor {
+    pub(super) recovery: Arc<Recovery>,
+    standby: Option<FrontendHandle>,
+    /// `--force-new-cluster`, which applies only to the first start.
+    force_new_cluster: bool,
+    _polling: JoinSet<()>,
+}
+
+impl std::fmt::Debug for Supervisor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Supervisor").finish_non_exhaustive()
+    }
+}
+
+impl Supervisor {
+    /// Loads the member's promises and starts polling the other `center_members`. `config` must be
+    /// completed and validated.
+    ///
+    /// # Errors
+    /// Fails if the data directory or the certificates cannot be used.
+    pub fn new(config: Config) -> Result<Self, StartError> {
+        let force_new_cluster = config.force_new_cluster;
+        let recovery = Arc::new(Recovery::load(config)?);
+        let polling = peers::poll(&recovery)?;
+        Ok(Self { recovery, standby: None, force_new_cluster, _polling: polling })
+    }
+
+    /// Returns a serving member. Waits for as long as the member is fenced or has no quorum.
+    ///
+    /// # Errors
+    /// See [`Member::start`].
+    pub async fn start(&mut self) -> Result<Member, StartError> {
+        loop {
+            if self.standby.is_none() {
+                self.standby = Some(api::serve_standby(&self.recovery)?);
+            }
+            self.release().await?;
+            self.wait_until_startable().await?;
+            self.recovery.blocking(Recovery::begin_start).await?;
+            let force_new_cluster = std::mem::take(&mut self.force_new_cluster);
+            let config = Config { force_new_cluster, ..self.recovery.config.clone() };
+            match Box::pin(Member::launch(config, Dependencies::default(), Some(self))).await {
+                Ok(member) => {
+                    self.recovery.blocking(Recovery::finish_start).await?;
+                    return Ok(member);
+                }
+                Err(StartError::Fenced { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Resolves once the member must be [aborted](Member::abort) and started again.
+    pub async fn fenced(&self) {
+        self.recovery.interrupted().await;
+    }
+
+    /// Frees the client port for the member.
+    pub(super) async fn close_standby(&mut self) {
+        if let Some(standby) = self.standby.take() {
+            standby.abort();
+            // A panic has already been printed, and the port is closed either way.
+            let _ = tokio::task::spawn_blocking(move || standby.join()).await;
+        }
+    }
+
+    /// Closes the store of a stopped member. Its log is summarized first, which saves loading the
+    /// store again in the middle of a promotion.
+    async fn release(&self) -> Result<(), StartError> {
+        let Some(state::Running { node, engine }) = self.recovery.detach() else { return Ok(()) };
+        // An interrupted installation leaves the state in memory behind the one on disk.
+        let is_current = !node.is_installing_snapshot();
+        let state = node.state_handle();
+        drop(node);
+        wait_until_unique(&state).await?;
+        let summarize = move |recovery: &Recovery| {
+            let state = Arc::<RwLock<StateMachine>>::into_inner(state).filter(|_| is_current);
+            if let Some(state) = state.filter(|_| recovery.needs_summary()) {
+                recovery.set_summary(data::summarize(&recovery.config, Some(&state.read())));
+            }
+            Ok::<_, StartError>(())
+        };
+        self.recovery.blocking(summarize).await?;
+        wait_until_unique::<dyn Engine>(&engine).await?;
+        let close = move |_: &Recovery| {
+            drop(engine);
+            Ok(())
+        };
+        self.recovery.blocking(close).await
+    }
+
+    /// Completes journaled changes, and waits while the member is fenced or must not start.
+    async fn wait_until_startable(&self) -> Result<(), StartError> {
+        let recovery = &self.recovery;
+        let mut reminded = tokio::time::Instant::now();
+        let mut has_logged_fence = false;
+        loop {
+            let state = recovery.state();
+            if state.stored.pending.is_some() {
+                recovery.blocking(data::complete_pending).await?;
+                continue;
+            }
+            if state.stored.promise.is_fenced() {
+                if !std::mem::replace(&mut has_logged_fence, true) {
+                    tracing::warn!(
+                        epoch = state.stored.promise.epoch,
+                        fenced_epoch = state.stored.promise.fenced_epoch,
+                        "member is fenced by a promotion; keeping its data and not serving until \
+                         'tripod center promote' or 'tripod center failback' includes it"
+                    );
+                }
+                if recovery.needs_summary() {
+                    recovery.blocking(data::load_summary).await?;
+                }
+            } else if self.may_start() {
+                return Ok(());
+            } else if reminded.elapsed() >= REMINDER_INTERVAL {
+                reminded = tokio::time::Instant::now();
+                tracing::warn!(
+                    "waiting for the remote site to confirm that it has not been promoted; if it \
+                     is down and was not promoted, run 'tripod center start --without-remote'"
+                );
+            }
+            recovery.changed(&state).await;
+        }
+    }
+
+    fn may_start(&self) -> bool {
+        let recovery = &self.recovery;
+        let (local, peers) = (recovery.report(), recovery.reachable_peers());
+        debug_assert_ne!(local.phase, Phase::Serving);
+        // An empty member may have forgotten a promise, so it first hears from its peers.
+        let is_informed = local.member_id != 0 || recovery.has_polled_all();
+        self.force_new_cluster
+            || recovery.state().start_without_remote
+            || is_informed && may_start(recovery.sites(), &local, &peers)
+    }
+}
+
+/// The outcome of reading a fenced member's log. `None` means that it has no data directory.
+type Summary = Result<Option<LogSummary>, String>;
+
+/// Waits until the other holders of `value` have dropped it.
+async fn wait_until_unique<T: ?Sized>(value: &Arc<T>) -> Result<(), StartError> {
+    let released = async {
+        while Arc::strong_count(value) > 1 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(RELEASE_TIMEOUT, released).await.map_err(|_| {
+        StartError::Failed("timed out closing the store after fencing; restart the member".into())
+    })
+}

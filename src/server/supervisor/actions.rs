@@ -1,0 +1,108 @@
+//! The steps of promotion and failback that change this member.
+
+use std::sync::Arc;
+
+use super::{
+    Recovery,
+    api::ApiError,
+    leader,
+    state::{State, Transition},
+};
+use crate::centers::{
+    planning::promotion::Conflict,
+    recovery::{Action, ActionResult, Archive, Decision, Phase},
+};
+
+/// Upper bound for the first term of an epoch, well below the peer protocol's limit.
+const TERM_MAX: u64 = 1 << 48;
+
+/// Performs `action`. Changes to the member are persisted before this returns.
+pub(super) async fn perform(
+    recovery: &Arc<Recovery>,
+    action: Action,
+) -> Result<ActionResult, ApiError> {
+    tracing::info!(?action, "recovery action");
+    let hears_leader = recovery.report().leader().is_some();
+    let change: Box<dyn FnOnce(&mut State) -> Result<(), ApiError> + Send> = match action {
+        Action::Fence { ignore_leader: false, .. } if hears_leader => {
+            return Err(ApiError::conflict("this member still hears a leader"));
+        }
+        Action::Fence { epoch, .. } => {
+            Box::new(move |state| Ok(state.stored.promise.fence(epoch)?))
+        }
+        Action::Decide(decision) => Box::new(move |state| decide(state, &decision)),
+        Action::Activate { epoch } => Box::new(move |state| activate(state, epoch)),
+        Action::Rejoin { epoch, cluster_id, member_id } => {
+            Box::new(move |state| rejoin(state, epoch, (cluster_id, member_id)))
+        }
+        Action::StartWithoutRemote => Box::new(start_without_remote),
+        action => return leader::perform(recovery, action).await,
+    };
+    recovery.blocking(|recovery| recovery.update(change)).await?;
+    Ok(ActionResult::Done)
+}
+
+fn decide(state: &mut State, decision: &Decision) -> Result<(), ApiError> {
+    let has_seed = decision.voters.iter().any(|voter| voter.id == decision.seed);
+    if !has_seed || decision.term > TERM_MAX || decision.term <= decision.fork.term {
+        return Err(ApiError::invalid("the decision's seed or term is invalid"));
+    }
+    Ok(state.stored.promise.accept(decision)?)
+}
+
+fn activate(state: &mut State, epoch: u64) -> Result<(), ApiError> {
+    if state.stored.promise.epoch == epoch {
+        return Ok(());
+    }
+    let decision = state.stored.promise.decision_for(epoch)?.clone();
+    let (Some((_, id)), Some(summary)) = (state.ids, &state.summary) else {
+        return Err(ApiError::unavailable("this member has not read its log yet"));
+    };
+    // The transition must not fail once it is journaled.
+    let is_voter = decision.voters.iter().any(|voter| voter.id == id);
+    let fits = summary
+        .iter()
+        .flatten()
+        .any(|log| log.term < decision.term && (id != decision.seed || log.last == decision.fork));
+    if !is_voter || !fits || state.stored.is_catching_up {
+        return Err(ApiError::conflict("this member's log is not part of the decision"));
+    }
+    state.stored.promise.epoch = epoch;
+    state.stored.promise.learn(epoch);
+    state.stored.pending = Some(Transition::Activate(decision));
+    Ok(())
+}
+
+fn rejoin(state: &mut State, epoch: u64, ids: (u64, u64)) -> Result<(), ApiError> {
+    let (cluster_id, member_id) = ids;
+    if cluster_id == 0 || member_id == 0 {
+        return Err(ApiError::invalid("the cluster and member IDs must not be 0"));
+    }
+    let promise = &mut state.stored.promise;
+    match (&state.stored.pending, state.ids) {
+        (Some(_), _) => return Err(ApiError::unavailable("this member is changing clusters")),
+        (None, Some(current)) if current == ids && !promise.is_fenced() => return Ok(()),
+        (None, Some(current)) if current == ids => return Err(Conflict::OutOfOrder(epoch).into()),
+        (None, Some(_)) if promise.is_fenced() && state.summary.is_none() => {
+            return Err(ApiError::unavailable("this member has not read its log yet"));
+        }
+        (None, current) => promise.rejoin(epoch, current.is_none())?,
+    }
+    let archive = state.ids.map(|(_, old_id)| {
+        let log = state.summary.clone().and_then(Result::ok).flatten();
+        let dir = format!("diverged-{}-{member_id:x}", log.as_ref().map_or(0, |log| log.epoch));
+        let log = log.filter(|_| !state.stored.is_catching_up);
+        Archive { dir, member_id: old_id, rejoined_epoch: epoch, log }
+    });
+    state.stored.is_catching_up = true;
+    state.stored.pending = Some(Transition::Rejoin { cluster_id, member_id, archive });
+    Ok(())
+}
+
+fn start_without_remote(state: &mut State) -> Result<(), ApiError> {
+    if state.stored.promise.is_fenced() {
+        return Err(ApiError::conflict("this member is fenced; run 'tripod center failback'"));
+    }
+    state.start_without_remote |= state.phase == Phase::Waiting;
+    Ok(())
+}

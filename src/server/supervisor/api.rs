@@ -1,0 +1,215 @@
+//! Serves the [recovery API](crate::centers::recovery), beside a member or on standby.
+
+use std::{io, rc::Rc, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, future::LocalBoxFuture, stream};
+use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
+use hyper::{
+    Method, Request, Response, StatusCode,
+    body::Frame,
+    header::{self, HeaderValue},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::mpsc;
+use tripod_raft::MemberError;
+
+use super::{Recovery, actions, divergence};
+use crate::{
+    centers::{
+        planning::promotion::Conflict,
+        recovery::{
+            ACTION_PATH, CLUSTER_PATH, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH, PATH_PREFIX,
+        },
+    },
+    etcd::gateway::{BODY_TIMEOUT, serve_ui},
+    net::{
+        frontend::{FrontendHandle, Handlers},
+        transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
+    },
+    role::ClientRole,
+    server::{StartError, clients},
+};
+
+/// Maximum size of a request body.
+const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Lines of a divergence report that are buffered for the client.
+const LINES_BUFFERED: usize = 64;
+/// How long a divergence report waits for its client. It blocks promotion and failback meanwhile.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An error response.
+#[derive(Debug)]
+pub(super) struct ApiError(StatusCode, String);
+
+impl ApiError {
+    pub(super) fn invalid(message: impl ToString) -> Self {
+        Self(StatusCode::BAD_REQUEST, message.to_string())
+    }
+
+    pub(super) fn conflict(message: impl ToString) -> Self {
+        Self(StatusCode::CONFLICT, message.to_string())
+    }
+
+    /// A condition that may pass, so the client retries.
+    pub(super) fn unavailable(message: impl ToString) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, message.to_string())
+    }
+}
+
+impl From<Conflict> for ApiError {
+    fn from(conflict: Conflict) -> Self {
+        Self::conflict(conflict)
+    }
+}
+
+impl From<MemberError> for ApiError {
+    fn from(error: MemberError) -> Self {
+        Self::unavailable(error)
+    }
+}
+
+impl From<StartError> for ApiError {
+    fn from(error: StartError) -> Self {
+        Self(StatusCode::INTERNAL_SERVER_ERROR, describe(&error))
+    }
+}
+
+/// Formats an error and its causes on one line.
+pub(super) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// Adds the recovery API to the HTTP handler of a serving member.
+pub(in crate::server) fn with_recovery_api(
+    recovery: &Arc<Recovery>,
+    member: Rc<dyn HttpHandler>,
+) -> Rc<dyn HttpHandler> {
+    Rc::new(Handler { recovery: Arc::clone(recovery), member: Some(member) })
+}
+
+/// Serves only the recovery API and `/ui` on the client port.
+pub(super) fn serve_standby(recovery: &Arc<Recovery>) -> Result<FrontendHandle, StartError> {
+    let frontend = clients::bind_standby(&recovery.config)?;
+    let recovery = Arc::clone(recovery);
+    Ok(frontend.run(Arc::new(move || Handlers {
+        services: Rc::new(NoServices("this member is not serving")),
+        http: Rc::new(Handler { recovery: Arc::clone(&recovery), member: None }),
+        connections: Arc::default(),
+    }))?)
+}
+
+struct Handler {
+    recovery: Arc<Recovery>,
+    /// Handles all other paths while the member serves.
+    member: Option<Rc<dyn HttpHandler>>,
+}
+
+impl HttpHandler for Handler {
+    fn handle(
+        &self,
+        request: Request<HttpBody>,
+        context: CallContext,
+    ) -> LocalBoxFuture<'static, Response<HttpBody>> {
+        if let Some(member) = &self.member
+            && !request.uri().path().starts_with(PATH_PREFIX)
+        {
+            return member.handle(request, context);
+        }
+        let recovery = Arc::clone(&self.recovery);
+        Box::pin(async move {
+            route(recovery, request, context).await.unwrap_or_else(|ApiError(status, message)| {
+                let mut response = respond("text/plain; charset=utf-8", full(message + "\n"));
+                *response.status_mut() = status;
+                response
+            })
+        })
+    }
+}
+
+async fn route(
+    recovery: Arc<Recovery>,
+    request: Request<HttpBody>,
+    context: CallContext,
+) -> Result<Response<HttpBody>, ApiError> {
+    match (request.method(), request.uri().path()) {
+        (&Method::GET, MEMBER_PATH) => json(&recovery.report()),
+        (&Method::GET, CLUSTER_PATH) => json(&recovery.cluster_report()),
+        (&Method::POST, ACTION_PATH) => {
+            let action = read_operator_request(request, &context).await?;
+            json(&actions::perform(&recovery, action).await?)
+        }
+        (&Method::POST, DIVERGENCE_PATH) => {
+            stream_divergence(recovery, read_operator_request(request, &context).await?).await
+        }
+        (method, "/ui") if recovery.config.enable_ui => Ok(serve_ui(method)),
+        (_, path) if path.starts_with(PATH_PREFIX) => {
+            Err(ApiError(StatusCode::NOT_FOUND, "unknown method or path".to_owned()))
+        }
+        _ => Err(ApiError::unavailable(format!(
+            "this member is {} and does not serve clients; see 'tripod center status'",
+            recovery.report().phase.name()
+        ))),
+    }
+}
+
+/// Authorizes a request and parses its body. Without TLS there are no identities, as on the peer
+/// port. Browsers always send `Origin` with a POST, and no page has a reason to send one.
+async fn read_operator_request<T: DeserializeOwned>(
+    request: Request<HttpBody>,
+    context: &CallContext,
+) -> Result<T, ApiError> {
+    let is_operator = !context.is_tls || context.role() == Some(ClientRole::Operator);
+    if !is_operator || request.headers().contains_key(header::ORIGIN) {
+        let message = "permission denied: this request requires the operator certificate";
+        return Err(ApiError(StatusCode::FORBIDDEN, message.to_owned()));
+    }
+    let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
+    let body = tokio::time::timeout(BODY_TIMEOUT, body).await.map_err(ApiError::invalid)?;
+    serde_json::from_slice(&body.map_err(ApiError::invalid)?.to_bytes()).map_err(ApiError::invalid)
+}
+
+/// Responds once the first line is ready, so that early errors get a status. A later error aborts
+/// the body before its summary line.
+async fn stream_divergence(
+    recovery: Arc<Recovery>,
+    request: DivergenceRequest,
+) -> Result<Response<HttpBody>, ApiError> {
+    let (sender, mut lines) = mpsc::channel(LINES_BUFFERED);
+    let runtime = tokio::runtime::Handle::current();
+    tokio::task::spawn_blocking(move || {
+        let send = |line| runtime.block_on(sender.send_timeout(line, STALL_TIMEOUT)).is_ok();
+        let mut emit = |line| send(encode(&line));
+        if let Err(error) = divergence::report(&recovery, &request, &mut emit) {
+            send(Err(error));
+        }
+    });
+    let first = lines.recv().await.ok_or(StartError::Stopped)??;
+    let rest = stream::poll_fn(move |context| lines.poll_recv(context));
+    let frames = stream::iter([Ok(first)]).chain(rest).map(|line| match line {
+        Ok(line) => Ok(Frame::data(Bytes::from(line))),
+        Err(ApiError(_, message)) => Err(io::Error::other(message)),
+    });
+    Ok(respond("application/jsonl", StreamBody::new(frames).boxed_unsync()))
+}
+
+fn encode(value: &impl Serialize) -> Result<String, ApiError> {
+    Ok(serde_json::to_string(value).map_err(ApiError::invalid)? + "\n")
+}
+
+fn json(value: &impl Serialize) -> Result<Response<HttpBody>, ApiError> {
+    Ok(respond("application/json", full(encode(value)?)))
+}
+
+fn full(text: String) -> HttpBody {
+    Full::from(text).map_err(|never| match never {}).boxed_unsync()
+}
+
+fn respond(content_type: &'static str, body: HttpBody) -> Response<HttpBody> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}

@@ -1,0 +1,143 @@
+//! Reads and changes the data directory of a stopped member. All functions block.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use tripod_raft::{NewEpoch, Peer, StoppedLog};
+use tripod_storage::{apply::StateMachine, command::Promote, disk::sync_ancestors};
+
+use super::{Recovery, Summary, state::Transition};
+use crate::{
+    centers::recovery::{Decision, Voter},
+    client::Identity,
+    config::{Config, member_id},
+    server::{MEMBER_DIR, StartError, dirs, identity, startup::raft_config, store},
+};
+
+/// Number of archives that a member keeps track of. It never deletes their directories.
+const ARCHIVES_MAX: usize = 4;
+
+/// Returns the ID of the cluster that `decision` starts. It differs for any two decisions.
+pub(super) fn cluster_id(decision: &Decision) -> u64 {
+    let voters: Vec<u64> = decision.voters.iter().map(|voter| voter.id).collect();
+    member_id::restored_cluster_id(&voters, &tripod_storage::codec::encode(decision))
+}
+
+/// The log of the member directory or of an archive.
+pub(super) struct StoppedMember {
+    dir: PathBuf,
+    pub(super) log: StoppedLog,
+}
+
+impl StoppedMember {
+    /// Opens `archive`, or the member directory. Returns `None` if it has no identity.
+    pub(super) fn open(config: &Config, archive: Option<&str>) -> Result<Option<Self>, StartError> {
+        let dir = config.data_dir.join(archive.unwrap_or(MEMBER_DIR));
+        let Some((cluster_id, member_id)) = identity::stored_ids(&dir)? else { return Ok(None) };
+        let identity = Identity { cluster_id, member_id, name: config.name.clone() };
+        let mut raft = raft_config(config, &identity, dir.clone());
+        if let (Some(wal_dir), Some(archive)) = (&mut raft.wal_dir, archive) {
+            wal_dir.push(archive);
+        }
+        Ok(Some(Self { dir, log: StoppedLog::open(raft)? }))
+    }
+
+    /// Loads the stored state. Reads the entire store.
+    pub(super) fn load_state(&self) -> Result<StateMachine, StartError> {
+        Ok(self.log.load_state(store::open(&self.dir)?)?)
+    }
+}
+
+/// Summarizes the member's log on top of `state`, or of the stored state.
+pub(super) fn summarize(config: &Config, state: Option<&StateMachine>) -> Summary {
+    let summarize = || {
+        let Some(member) = StoppedMember::open(config, None)? else { return Ok(None) };
+        Ok(Some(match state {
+            Some(state) => member.log.summarize(state)?,
+            None => member.log.summarize(&member.load_state()?)?,
+        }))
+    };
+    summarize().map_err(|error: StartError| super::api::describe(&error))
+}
+
+pub(super) fn load_summary(recovery: &Recovery) -> Result<(), StartError> {
+    let _files = recovery.files.lock();
+    recovery.set_summary(summarize(&recovery.config, None));
+    Ok(())
+}
+
+/// Completes the journaled transition. Every step can be repeated after a crash.
+pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
+    let (config, _files) = (&recovery.config, recovery.files.lock());
+    let member_dir = config.data_dir.join(MEMBER_DIR);
+    let current = identity::stored_ids(&member_dir)?;
+    let (ids, archive) = match recovery.state().stored.pending {
+        None => return Ok(()),
+        Some(Transition::Activate(decision)) => {
+            let missing = || StartError::Failed("the data of this promoted member is gone".into());
+            let member = StoppedMember::open(config, None)?.ok_or_else(missing)?;
+            member.log.start_epoch(new_epoch(&decision))?;
+            tracing::warn!(decision.epoch, decision.site, "starting in the promoted cluster");
+            ((cluster_id(&decision), current.ok_or_else(missing)?.1), None)
+        }
+        Some(Transition::Rejoin { cluster_id, member_id, archive }) => {
+            let ids = (cluster_id, member_id);
+            if let Some(archive) =
+                archive.as_ref().filter(|_| current.is_some_and(|old| old != ids))
+            {
+                let action = format!("move {} aside", member_dir.display());
+                set_aside(config, &archive.dir)
+                    .map_err(|source| StartError::Io { action, source })?;
+                tracing::warn!(
+                    dir = archive.dir,
+                    "moved the old data aside; rejoining the cluster"
+                );
+            }
+            (ids, archive)
+        }
+    };
+    identity::write_joined(config, &member_dir, ids)?;
+    recovery.update(|state| {
+        (state.ids, state.stored.pending) = (Some(ids), None);
+        let archives = &mut state.stored.archives;
+        archives.extend(archive);
+        archives.drain(..archives.len().saturating_sub(ARCHIVES_MAX));
+        Ok(())
+    })
+}
+
+fn new_epoch(decision: &Decision) -> NewEpoch {
+    let Decision { epoch, site, seed, fork, committed_revision, term, voters } = decision.clone();
+    let peer = |Voter { id, peer_urls, center, site, .. }| {
+        (id, Peer { peer_urls, center, site, promote: false })
+    };
+    NewEpoch {
+        cluster_id: cluster_id(decision),
+        seed,
+        fork,
+        term,
+        voters: voters.into_iter().map(peer).collect(),
+        promote: Promote { epoch, site, fork_term: fork.term, committed_revision },
+    }
+}
+
+/// Renames the member directory to `archive`. A separate log directory may be a mount point, so its
+/// files move into a subdirectory of that name.
+fn set_aside(config: &Config, archive: &str) -> io::Result<()> {
+    let sync = |dir: &Path| fs::File::open(dir)?.sync_all().and_then(|()| sync_ancestors(dir));
+    if let Some(wal_dir) = config.separate_wal_dir() {
+        let target = wal_dir.join(archive);
+        dirs::create_private(&target)?;
+        for entry in fs::read_dir(wal_dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() {
+                fs::rename(entry.path(), target.join(entry.file_name()))?;
+            }
+        }
+        sync(&target)?;
+    }
+    fs::rename(config.data_dir.join(MEMBER_DIR), config.data_dir.join(archive))?;
+    sync(&config.data_dir)
+}

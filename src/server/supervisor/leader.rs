@@ -1,0 +1,67 @@
+//! The steps of failback that run on the leader.
+
+use tripod_raft::{MemberError, Peer, RaftNode};
+use tripod_storage::command::Command;
+
+use super::{Recovery, api::ApiError};
+use crate::{
+    centers::recovery::{Action, ActionResult},
+    config::{Url, member_id},
+    server::corruption,
+};
+
+pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<ActionResult, ApiError> {
+    let node = recovery.node().filter(RaftNode::is_leader);
+    let node = node.ok_or_else(|| ApiError::unavailable("this member is not the leader"))?;
+    let is_learner = |id| node.status().members.get(&id).map(|member| member.is_learner);
+    match action {
+        // A repeated step has nothing left to do.
+        Action::Remove(id) if is_learner(id).is_none() => {}
+        Action::PromoteLearner(id) if is_learner(id) == Some(false) => {}
+        Action::DemoteVoter(id) if is_learner(id) == Some(true) => {}
+        Action::AddLearner { previous_id, peer_urls, center, site } => {
+            if peer_urls.is_empty() || peer_urls.iter().any(|url| url.parse::<Url>().is_err()) {
+                return Err(ApiError::invalid("the peer URLs are invalid"));
+            }
+            let peer = Peer { peer_urls, center, site, promote: false };
+            return Ok(ActionResult::MemberId(add_learner(&node, peer, previous_id).await?));
+        }
+        Action::Remove(id) => node.remove(id).await?,
+        Action::PromoteLearner(id) => node.promote(id).await?,
+        Action::DemoteVoter(id) => node.demote_voters([id].into()).await?,
+        Action::TransferLeader(id) => node.transfer_leader(id).await?,
+        Action::Hash => {
+            let hashes = corruption::hash_all_members(&node).await;
+            let (revision, hashes) = hashes.map_err(ApiError::unavailable)?;
+            return Ok(ActionResult::Hashes { revision, hashes });
+        }
+        Action::CompleteFailback { epoch } => {
+            node.propose(Command::CompleteFailback { epoch })
+                .await
+                .map_err(ApiError::unavailable)?;
+        }
+        _ => return Err(ApiError::invalid("this action does not run on the leader")),
+    }
+    Ok(ActionResult::Done)
+}
+
+/// Adds `peer` with an ID that has no history. A repeated request returns the same ID.
+async fn add_learner(node: &RaftNode, peer: Peer, previous_id: u64) -> Result<u64, MemberError> {
+    let members = node.status().members;
+    let has_url = |urls: &[String]| urls.iter().any(|url| peer.peer_urls.contains(url));
+    if let Some((&id, member)) = members.iter().find(|(_, member)| has_url(&member.peer.peer_urls))
+    {
+        let timeout = node.config().election_timeout();
+        let is_running = member.since_last_ack.is_some_and(|ago| ago < timeout);
+        let has_served = node.state().read().member_attributes(id).is_some();
+        if id == node.config().node_id
+            || id != previous_id && (is_running || member.is_learner && !has_served)
+        {
+            return Ok(id);
+        }
+        node.remove(id).await?;
+    }
+    let id = member_id::added_member_id(&peer.peer_urls, node.config().platform.random());
+    node.add_learner(id, peer).await?;
+    Ok(id)
+}

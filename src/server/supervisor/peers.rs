@@ -1,0 +1,125 @@
+//! Polls the other members' reports, and fences this member when one shows a newer epoch.
+//!
+//! Polls use the client port, because a fenced or waiting member has no peer port.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::task::JoinSet;
+
+use super::{Recovery, state::State};
+use crate::{
+    centers::recovery::{MemberReport, RecoveryClient},
+    config::{ClusterState, Config},
+    server::{StartError, security},
+};
+
+/// Interval between polls of a peer.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts one task per peer. They run until the set is dropped.
+pub(super) fn poll(recovery: &Arc<Recovery>) -> Result<JoinSet<()>, StartError> {
+    let tls = security::client_connector(&recovery.config)?;
+    let mut tasks = JoinSet::new();
+    for peer in recovery.other_members() {
+        let client = RecoveryClient::new(peer.client_url.clone(), tls.clone());
+        tasks.spawn(poll_peer(Arc::clone(recovery), peer.name.clone(), client));
+    }
+    Ok(tasks)
+}
+
+async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryClient) {
+    let timeout = Duration::from_millis(2 * recovery.config.election_timeout_ms);
+    loop {
+        let started = Instant::now();
+        let report = client.report(timeout).await;
+        let round_trip = started.elapsed();
+        if let Err(error) = &report {
+            tracing::debug!(name, %error, "failed to fetch the report of a member");
+        }
+        let cluster = &recovery.config.initial_cluster_token;
+        let report = report.ok().filter(|peer| peer.name == name && peer.cluster == *cluster);
+        // A report is recorded only after its epoch, so the member cannot start in between.
+        if let Some(peer) = &report {
+            record_epoch(&recovery, peer).await;
+        }
+        recovery.record_poll(&name, report.map(|report| (report, round_trip)));
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn record_epoch(recovery: &Arc<Recovery>, peer: &MemberReport) {
+    let mut state = recovery.state();
+    let before = state.stored.promise.clone();
+    observe(&recovery.config, &mut state, peer);
+    if state.stored.promise == before {
+        return;
+    }
+    let peer = peer.clone();
+    let update = move |recovery: &Recovery| {
+        recovery.update(|state| {
+            observe(&recovery.config, state, &peer);
+            Ok::<_, StartError>(())
+        })
+    };
+    if let Err(error) = recovery.blocking(update).await {
+        tracing::error!(%error, "failed to persist a newer epoch");
+        // The member must stop serving even if its disk is failing.
+        if let Some(node) = recovery.node() {
+            let source = std::io::Error::other(error);
+            node.fail(&tripod_storage::Error::Io {
+                action: "persist a newer epoch".into(),
+                source,
+            });
+        }
+    }
+}
+
+/// Updates the member's epochs from a peer's report.
+fn observe(config: &Config, state: &mut State, peer: &MemberReport) {
+    let promise = &mut state.stored.promise;
+    promise.learn(peer.newest_epoch);
+    match state.ids {
+        _ if state.stored.pending.is_some() => {}
+        Some((cluster_id, _)) if cluster_id == peer.cluster_id => {
+            promise.epoch = promise.epoch.max(peer.epoch);
+        }
+        Some(_) => {}
+        // It can only join, and only a running cluster that has added it.
+        None if config.initial_cluster_state == ClusterState::Existing => {
+            promise.epoch = promise.newest_epoch;
+        }
+        // It would bootstrap the original cluster, and may have lost a promise with its disk.
+        None => promise.fenced_epoch = promise.fenced_epoch.max(peer.fenced_epoch),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_epoch_fences_every_member_that_could_serve_the_old_one() {
+        let is_fenced = |ids, initial_cluster_state, newest_epoch| {
+            let mut state = State { ids, ..State::default() };
+            let (cluster_id, epoch, fenced_epoch) = (9, newest_epoch, 1);
+            let peer = MemberReport {
+                cluster_id,
+                epoch,
+                fenced_epoch,
+                newest_epoch,
+                ..Default::default()
+            };
+            observe(&Config { initial_cluster_state, ..Config::default() }, &mut state, &peer);
+            state.stored.promise.is_fenced()
+        };
+        assert!(is_fenced(Some((8, 1)), ClusterState::Existing, 1), "the old cluster");
+        assert!(!is_fenced(Some((9, 1)), ClusterState::New, 1), "the peer's cluster");
+        assert!(!is_fenced(Some((8, 1)), ClusterState::New, 0), "the promotion has not started");
+        assert!(is_fenced(None, ClusterState::New, 1), "a new machine at the lost site");
+        assert!(is_fenced(None, ClusterState::New, 0), "a disk lost during the promotion");
+        assert!(!is_fenced(None, ClusterState::Existing, 1), "a joining member");
+    }
+}

@@ -1,0 +1,374 @@
+//! The state that a supervised member keeps across epochs, and its report.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tripod_raft::RaftNode;
+use tripod_storage::{disk::DirDisk, engine::Engine};
+
+use super::{Summary, data};
+use crate::{
+    centers::{
+        planning::promotion::{Promise, Sites},
+        recovery::{
+            Archive, ClusterReport, Decision, MemberReport, MembershipEntry, PeerContact, Phase,
+            RaftReport,
+        },
+    },
+    config::{CenterMember, Config},
+    server::{MEMBER_DIR, StartError, dirs, identity},
+};
+
+/// Name of the file in the data directory. It is outside the member directory, so it stays when
+/// that is set aside.
+const FILE: &str = "recovery.json";
+/// Longest wait for a state change before the peers' reports are checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The contents of [`FILE`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Stored {
+    pub(super) promise: Promise,
+    /// Set from the creation of a member directory until the member first serves. Until then, it
+    /// may lack writes that were confirmed under its ID.
+    pub(super) is_catching_up: bool,
+    /// A change of the data directory that is not known to be complete.
+    pub(super) pending: Option<Transition>,
+    pub(super) archives: Vec<Archive>,
+}
+
+/// A move into another cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub(super) enum Transition {
+    /// Keep the data and become a voter of the new epoch.
+    Activate(Decision),
+    /// Set the data aside and join with a new ID.
+    Rejoin { cluster_id: u64, member_id: u64, archive: Option<Archive> },
+}
+
+/// Everything that changes together, so that reports are consistent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct State {
+    pub(super) stored: Stored,
+    /// The cluster and member IDs, if there is a member directory.
+    pub(super) ids: Option<(u64, u64)>,
+    /// The phase, unless the member is fenced.
+    pub(super) phase: Phase,
+    /// The frozen log of a fenced member, once it has been read.
+    pub(super) summary: Option<Summary>,
+    pub(super) start_without_remote: bool,
+}
+
+impl State {
+    fn is_interrupted(&self) -> bool {
+        self.stored.promise.is_fenced() || self.stored.pending.is_some()
+    }
+}
+
+/// The parts of a member whose Raft node has started.
+#[derive(Clone)]
+pub(super) struct Running {
+    pub(super) node: RaftNode,
+    pub(super) engine: Arc<dyn Engine>,
+}
+
+/// The result of polling one peer.
+#[derive(Debug, Default)]
+struct Polled {
+    is_reachable: bool,
+    /// The last report, its arrival time and its round-trip time.
+    last: Option<(MemberReport, Instant, Duration)>,
+}
+
+/// State shared by the supervisor, the peer pollers and the recovery API.
+pub(in crate::server) struct Recovery {
+    pub(super) config: Config,
+    state: watch::Sender<State>,
+    /// Serializes updates. Readers never wait for the disk.
+    writer: Mutex<()>,
+    running: Mutex<Option<Running>>,
+    peers: Mutex<BTreeMap<String, Polled>>,
+    /// Held while the files of a stopped member are open.
+    pub(super) files: Mutex<()>,
+}
+
+impl Recovery {
+    pub(super) fn load(config: Config) -> Result<Self, StartError> {
+        let member_dir = config.data_dir.join(MEMBER_DIR);
+        identity::recover(&config, &member_dir, Arc::new(tripod_raft::SystemPlatform))?;
+        let (mut stored, ids) = (read(&config)?, identity::stored_ids(&member_dir)?);
+        if ids.is_none() && stored.pending.is_none() {
+            // The member directory was deleted, so the member belongs to no epoch.
+            stored.promise.epoch = 0;
+        }
+        Ok(Self {
+            config,
+            state: watch::Sender::new(State { stored, ids, ..State::default() }),
+            writer: Mutex::default(),
+            running: Mutex::default(),
+            peers: Mutex::default(),
+            files: Mutex::default(),
+        })
+    }
+
+    pub(super) fn state(&self) -> State {
+        self.state.borrow().clone()
+    }
+
+    /// Applies `change` and persists the result, or leaves the state unchanged on an error. Blocks.
+    pub(super) fn update<E: From<StartError>>(
+        &self,
+        change: impl FnOnce(&mut State) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let _writer = self.writer.lock();
+        let before = self.state();
+        let mut state = before.clone();
+        change(&mut state)?;
+        if state.stored != before.stored {
+            write(&self.config, &state.stored)?;
+        }
+        if !state.stored.promise.is_fenced() || state.stored.pending.is_some() {
+            state.summary = None;
+        }
+        self.state.send_replace(state);
+        Ok(())
+    }
+
+    /// Runs `work` on a thread that may block. It completes even if the caller is canceled.
+    pub(super) async fn blocking<T: Send + 'static, E: From<StartError> + Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E> {
+        let recovery = Arc::clone(self);
+        let task = tokio::task::spawn_blocking(move || work(&recovery));
+        task.await.map_err(|_| StartError::Stopped)?
+    }
+
+    /// Resolves once the running member must stop, with the error that says why.
+    pub(in crate::server) async fn interrupted(&self) -> StartError {
+        // The sender lives as long as `self`.
+        let _ = self.state.subscribe().wait_for(State::is_interrupted).await;
+        StartError::Fenced { epoch: self.state.borrow().stored.promise.fenced_epoch }
+    }
+
+    /// Waits until the state differs from `known`, or briefly.
+    pub(super) async fn changed(&self, known: &State) {
+        let mut state = self.state.subscribe();
+        let changed = async { drop(state.wait_for(|state| state != known).await) };
+        let _ = tokio::time::timeout(RECHECK_INTERVAL, changed).await;
+    }
+
+    pub(super) fn begin_start(&self) -> Result<(), StartError> {
+        self.update(|state| {
+            state.stored.is_catching_up |= state.ids.is_none();
+            state.phase = Phase::Starting;
+            Ok(())
+        })
+    }
+
+    /// Makes a started Raft node available to reports and actions.
+    pub(in crate::server) fn attach(&self, node: RaftNode, engine: Arc<dyn Engine>) {
+        let ids = (node.config().cluster_id, node.config().node_id);
+        let _writer = self.writer.lock();
+        self.state.send_modify(|state| state.ids = Some(ids));
+        *self.running.lock() = Some(Running { node, engine });
+    }
+
+    pub(super) fn finish_start(&self) -> Result<(), StartError> {
+        let epoch = self.node().map_or(0, |node| node.state().read().epoch());
+        self.update(|state| {
+            state.phase = Phase::Serving;
+            if state.stored.pending.is_none() {
+                let promise = &mut state.stored.promise;
+                promise.epoch = promise.epoch.max(epoch);
+                promise.learn(epoch);
+                promise.decision.take_if(|decision| decision.epoch <= epoch);
+                state.stored.is_catching_up = false;
+            }
+            Ok(())
+        })
+    }
+
+    /// Takes the parts of a member that has stopped.
+    pub(super) fn detach(&self) -> Option<Running> {
+        let _writer = self.writer.lock();
+        self.state.send_modify(|state| state.phase = Phase::Waiting);
+        self.running.lock().take()
+    }
+
+    pub(super) fn node(&self) -> Option<RaftNode> {
+        self.running.lock().as_ref().map(|running| running.node.clone())
+    }
+
+    pub(super) fn needs_summary(&self) -> bool {
+        let state = self.state.borrow();
+        state.stored.promise.is_fenced()
+            && state.stored.pending.is_none()
+            && state.summary.is_none()
+    }
+
+    pub(super) fn set_summary(&self, summary: Summary) {
+        if let Err(error) = &summary {
+            tracing::error!(error, "failed to read the data of the fenced member");
+        }
+        // Nothing is written, so this cannot fail.
+        let _ = self.update(|state| {
+            state.summary = Some(summary);
+            Ok::<_, StartError>(())
+        });
+    }
+
+    pub(super) fn sites(&self) -> Sites<'_> {
+        let primary = self.config.primary_site().unwrap_or_default();
+        let remote = self.config.center_members.iter().filter(|member| member.site != primary);
+        Sites { primary, remote_members: remote.count() }
+    }
+
+    pub(super) fn other_members(&self) -> impl Iterator<Item = &CenterMember> {
+        self.config.center_members.iter().filter(|member| member.name != self.config.name)
+    }
+
+    /// Records the report and round-trip time of a poll, or its failure.
+    pub(super) fn record_poll(&self, name: &str, result: Option<(MemberReport, Duration)>) {
+        let mut peers = self.peers.lock();
+        let polled = peers.entry(name.to_owned()).or_default();
+        polled.is_reachable = result.is_some();
+        if let Some((report, round_trip)) = result {
+            polled.last = Some((report, Instant::now(), round_trip));
+        }
+    }
+
+    pub(super) fn has_polled_all(&self) -> bool {
+        self.peers.lock().len() == self.other_members().count()
+    }
+
+    pub(super) fn reachable_peers(&self) -> Vec<MemberReport> {
+        self.peer_reports(|polled| polled.is_reachable)
+    }
+
+    fn peer_reports(&self, include: impl Fn(&Polled) -> bool) -> Vec<MemberReport> {
+        let peers = self.peers.lock();
+        let included = peers.values().filter(|polled| include(polled));
+        included.filter_map(|polled| Some(polled.last.as_ref()?.0.clone())).collect()
+    }
+
+    pub(super) fn cluster_report(&self) -> ClusterReport {
+        ClusterReport {
+            primary_site: self.sites().primary.to_owned(),
+            local: self.report(),
+            peers: self.peer_reports(|_| true),
+        }
+    }
+
+    pub(super) fn report(&self) -> MemberReport {
+        let State { stored, ids, phase, summary, .. } = self.state();
+        let Stored { promise, is_catching_up, pending, archives } = stored;
+        let (cluster_id, member_id) = match (&pending, ids.unwrap_or_default()) {
+            (Some(Transition::Activate(decision)), (_, id)) => (data::cluster_id(decision), id),
+            (Some(Transition::Rejoin { cluster_id, member_id, .. }), _) => {
+                (*cluster_id, *member_id)
+            }
+            (None, ids) => ids,
+        };
+        let node = self.node().filter(|_| !promise.is_fenced() && pending.is_none());
+        let config = &self.config;
+        MemberReport {
+            cluster: config.initial_cluster_token.clone(),
+            name: config.name.clone(),
+            center: config.center.clone(),
+            site: config.site.clone(),
+            peer_urls: config.initial_advertise_peer_urls.iter_strs().map(str::to_owned).collect(),
+            phase: match pending {
+                _ if promise.is_fenced() => Phase::Fenced,
+                Some(_) => Phase::Starting,
+                None => phase,
+            },
+            cluster_id,
+            member_id,
+            has_data: ids.is_some() && !is_catching_up && !matches!(summary, Some(Err(_))),
+            epoch: promise.epoch,
+            fenced_epoch: promise.fenced_epoch,
+            newest_epoch: promise.newest_epoch,
+            decision: promise.decision,
+            raft: node.as_ref().map(raft_report),
+            log: summary.clone().and_then(Result::ok).flatten(),
+            error: summary.and_then(Result::err),
+            archives,
+            peers: self.other_members().map(|member| self.contact(member)).collect(),
+        }
+    }
+
+    fn contact(&self, member: &CenterMember) -> PeerContact {
+        let peers = self.peers.lock();
+        let polled = peers.get(&member.name);
+        let last = polled.and_then(|polled| polled.last.as_ref());
+        let number = |value: u128| u64::try_from(value).unwrap_or(u64::MAX);
+        PeerContact {
+            name: member.name.clone(),
+            center: member.center.clone(),
+            site: member.site.clone(),
+            is_reachable: polled.is_some_and(|polled| polled.is_reachable),
+            last_contact_ms: last.map(|(_, at, _)| number(at.elapsed().as_millis())),
+            round_trip_us: last.map(|(.., round_trip)| number(round_trip.as_micros())),
+        }
+    }
+}
+
+fn raft_report(node: &RaftNode) -> RaftReport {
+    let (status, leader) = (node.status(), node.live_leader());
+    let state = node.state().read();
+    let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
+        id: *id,
+        name: state.member_attributes(*id).map(|member| member.name.clone()).unwrap_or_default(),
+        is_learner: member.is_learner,
+    };
+    RaftReport {
+        leader,
+        term: status.term,
+        last_log_index: status.last_log_index,
+        applied_index: status.applied_index,
+        revision: state.revision(),
+        alarms: state.alarms().iter().map(|(_, alarm)| alarm.name().to_owned()).collect(),
+        ack_set: state.remote_members().to_vec(),
+        promotions: state.promotions().to_vec(),
+        members: status.members.iter().map(member).collect(),
+    }
+}
+
+/// Fails if the data directory is fenced, so that removing `--center-members` does not revive it.
+pub(in crate::server) fn check_not_fenced(config: &Config) -> Result<(), StartError> {
+    let state = State { stored: read(config)?, ..State::default() };
+    if state.is_interrupted() {
+        return Err(StartError::Fenced { epoch: state.stored.promise.fenced_epoch });
+    }
+    Ok(())
+}
+
+fn read(config: &Config) -> Result<Stored, StartError> {
+    let path = config.data_dir.join(FILE);
+    let parsed = match fs::read(&path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+        Err(error) => Err(error),
+    };
+    parsed.map_err(|source| StartError::Io { action: format!("read {}", path.display()), source })
+}
+
+fn write(config: &Config, stored: &Stored) -> Result<(), StartError> {
+    let dir = &config.data_dir;
+    let write = || {
+        dirs::create_private(dir)?;
+        dirs::write_atomic(&DirDisk::open(dir)?, FILE, &serde_json::to_vec(stored)?)
+    };
+    let action = format!("write {}", dir.join(FILE).display());
+    write().map_err(|source| StartError::Io { action, source })
+}
