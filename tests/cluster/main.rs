@@ -17,6 +17,7 @@ mod kubernetes_api;
 mod membership;
 mod namespaces;
 mod placement;
+mod promotion;
 mod recovery;
 mod rendered_config;
 mod reserved_keys;

@@ -4,11 +4,15 @@
 //! members.
 
 mod control;
+mod deployment;
+mod divergence;
 mod drill;
+mod failback;
 mod faults;
 mod kubernetes;
 mod local_cluster;
 mod local_node;
+mod promote;
 mod render;
 mod status;
 mod wan;
@@ -78,6 +82,12 @@ pub(crate) enum CenterCommand {
     },
     /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),
+    /// Serve from the remote site after the primary site is lost
+    Promote(promote::PromoteArgs),
+    /// Report the writes that a promotion lost, resync the primary site and restore the layout
+    Failback(failback::FailbackArgs),
+    /// Start a primary site that waits because the remote site is unreachable
+    Start(failback::StartArgs),
     /// Fail a site, center or member of a cluster started by 'up', until 'restore'
     Fail {
         /// Name of a site, center or member; write site/NAME or center/NAME if it is ambiguous
@@ -113,6 +123,15 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         }
         CenterCommand::Drill(args) => {
             runtime().and_then(|runtime| runtime.block_on(drill::run(&args)))
+        }
+        CenterCommand::Promote(args) => {
+            runtime().and_then(|runtime| runtime.block_on(promote::run(&args)))
+        }
+        CenterCommand::Failback(args) => {
+            runtime().and_then(|runtime| runtime.block_on(failback::run(&args)))
+        }
+        CenterCommand::Start(args) => {
+            runtime().and_then(|runtime| runtime.block_on(failback::start(&args)))
         }
         CenterCommand::Fail { target, fault, dir } => {
             send_to_up(&dir, &control::Request::Fail { target, fault })

@@ -1,0 +1,277 @@
+//! Promotion, fencing and failback with real members. Members are killed here; `tests/system` adds
+//! packet loss, partitions and power failures.
+
+mod sites;
+
+use std::{fs, io::Write as _, process::Stdio, sync::Arc};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
+use tripod::{
+    centers::recovery::{Action, Phase, RecoveryClient, RequestError},
+    net::tls::{Connector, Settings, Trust},
+};
+use tripod_test_support::wait::eventually_blocking;
+
+fn keys(writes: &[Value]) -> Vec<&str> {
+    writes.iter().filter_map(|write| write["key"].as_str()).collect()
+}
+
+/// Loses the primary site after it has acknowledged writes that the remote site never received.
+fn write_and_lose_primary_site(sites: &mut Sites) -> Result<()> {
+    sites.ctl("p1", "put --durability site kept confirmed")?;
+    sites.http("p1").form("PUT", "/v2/keys/old", "value=v2")?;
+    sites.ctl("p1", "role add reader")?;
+    sites.ctl("p1", "put deleted-later value")?;
+    sites.kill(&WEST)?;
+    for write in ["put lost plain", "put /registry/secrets/a/b hunter2", "del deleted-later"] {
+        sites.ctl("p1", &format!("{write} --durability quorum"))?;
+    }
+    let quorum = [("Tripod-Durability", "quorum")];
+    sites.http("p1").request("PUT", "/v2/keys/lost?value=v2", &quorum, b"")?;
+    sites.kill(&EAST)
+}
+
+fn check_promoted_cluster(sites: &Sites, old_cluster_id: u64) -> Result<()> {
+    let report = sites.report("r2")?;
+    ensure!(report.epoch == 1 && report.cluster_id != old_cluster_id, "{report:?}");
+    ensure!(sites.get("r2", "kept")? == "confirmed" && sites.get("r2", "lost")?.is_empty());
+    ensure!(sites.ctl("r2", "role list")?.contains("reader"));
+    ensure!(sites.http("r2").get("/v2/keys/old")?.json()?["node"]["value"] == "v2");
+    ensure!(sites.ctl("r2", "alarm list")?.contains("alarm:PROMOTED"));
+    sites.refuse(&sites.ctl_args("r2", "watch kept --rev 3"), "compacted")?;
+    sites.refuse(&sites.ctl_args("r2", "put --durability site a b"), "until failback")?;
+    // The manifest's default durability is `site`.
+    sites.ctl("r2", "put promoted yes").map(drop)
+}
+
+#[test]
+fn promotes_restarted_members_and_fails_back() -> Result<()> {
+    let mut sites = Sites::up(&json!({ "durability": "site" }))?;
+    let old_cluster_id = sites.report("p1")?.cluster_id;
+    sites.refuse(PROMOTE, "still hears a leader")?;
+    sites.refuse("center promote recovery", "expected one of: remote")?;
+    sites.refuse("center failback", "no site was promoted")?;
+    sites.refuse("center start --without-remote", "no member is waiting")?;
+    write_and_lose_primary_site(&mut sites)?;
+
+    // The only voter stays down, so the learners have to do.
+    sites.start(&["r2"])?;
+    sites.wait_leaderless(&["r2"])?;
+    sites.refuse(PROMOTE, "--accept-data-loss")?;
+    sites.start(&["r3"])?;
+    sites.wait_leaderless(&["r3"])?;
+    ensure!(sites.run("center promote remote --dry-run")?.contains("none is lost"));
+    sites.refuse("center promote remote", "not confirmed")?;
+    sites.refuse("center promote remote --confirm east", "not confirmed")?;
+    sites.wait(&WEST[1..], "refusals changed nothing", |report| report.fenced_epoch == 0)?;
+    let mut promote = sites.command("center promote remote").stdin(Stdio::piped()).spawn()?;
+    promote.stdin.take().context("piped")?.write_all(b"west\n")?;
+    ensure!(promote.wait()?.success(), "promotion failed");
+    check_promoted_cluster(&sites, old_cluster_id)?;
+    sites.refuse("center failback", "some members are unreachable")?;
+
+    sites.start(&["r1"])?;
+    sites.wait_phase(&["r1"], Phase::Fenced)?;
+    ensure!(sites.run(PROMOTE)?.contains("already promoted"));
+    ensure!(sites.get("r1", "promoted")? == "yes");
+
+    sites.start(&EAST)?;
+    sites.wait_phase(&EAST, Phase::Fenced)?;
+    let response = sites.http("p1").post("/v3/kv/put", &json!({ "key": "YQ==" }))?;
+    ensure!(response.status == 503 && response.text().contains("fenced"), "{}", response.text());
+    ensure!(sites.run("center failback --dry-run")?.contains("4 lost writes"));
+    ensure!(!sites.path("divergence-1.jsonl").exists() && sites.report("p1")?.is_fenced());
+
+    // The second run reads the archived data, and is the only one to ask for values.
+    for (flags, value) in [("", Value::Null), (" --values", json!("cGxhaW4="))] {
+        sites.run(&format!("center failback{flags}"))?;
+        let (writes, summary) = sites.divergence(1)?;
+        let expected = ["lost", "/registry/secrets/a/b", "deleted-later", "/lost"];
+        ensure!(
+            keys(&writes) == expected && summary["incomplete"] == json!([]),
+            "{writes:?} {summary}"
+        );
+        ensure!(
+            writes[0]["valueBase64"] == value && writes[1]["valueBase64"].is_null(),
+            "{writes:?}"
+        );
+    }
+    sites.wait_healthy()?;
+    ensure!(sites.get("p1", "promoted")? == "yes");
+    let archive = sites.report("p1")?.archives.pop().context("no archive")?;
+    ensure!(sites.path("p1/data").join(archive.dir).join("wal").is_dir());
+
+    sites.kill(&ALL)?;
+    sites.start(&ALL)?;
+    sites.wait_healthy()
+}
+
+#[test]
+fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
+    let mut sites = Sites::up(&json!({ "kubernetes": true }))?;
+    sites.kill(&WEST)?;
+    sites.ctl("d1", "put only-in-east kept")?;
+    sites.kill(&["p1", "p2", "d2"])?;
+    sites.start(&WEST)?;
+    sites.wait_leaderless(&["d1", "r1", "r2", "r3"])?;
+    sites.wait(&WEST, "contact with the survivor", |report| report.reaches("d1"))?;
+    eventually_blocking("the survivor responds in time", TIMEOUT, || {
+        ensure!(sites.run("center promote remote --dry-run")?.contains("serving"));
+        Ok(())
+    })?;
+    ensure!(sites.run(PROMOTE)?.contains("chose the log of d1"));
+    ensure!(sites.get("r3", "only-in-east")? == "kept");
+
+    // The promoted cluster does not depend on the survivor, and can be promoted again.
+    sites.kill(&["d1", "r1"])?;
+    sites.ctl("r2", "put second epoch")?;
+    sites.kill(&["r2"])?;
+    sites.wait_leaderless(&["r3"])?;
+    sites.refuse(PROMOTE, "--accept-data-loss")?;
+    ensure!(sites.run(&format!("{PROMOTE} --accept-data-loss"))?.contains("MAY BE LOST"));
+    ensure!(sites.report("r3")?.epoch == 2 && sites.get("r3", "only-in-east")? == "kept");
+
+    sites.start(&["p1", "p2", "d1", "r1", "r2"])?;
+    sites.wait_phase(&["p1", "p2", "d1", "r1", "r2"], Phase::Fenced)?;
+    sites.run("center failback --without d2")?;
+    sites.start(&["d2"])?;
+    sites.wait_phase(&["d2"], Phase::Fenced)?;
+    sites.run("center failback")?;
+    sites.wait_healthy()
+}
+
+#[test]
+fn primary_site_waits_for_the_remote_site_after_a_cold_start() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    // One member restarts without the remote site, because its peers have a leader.
+    sites.kill(&["r1", "r2", "r3", "d2"])?;
+    sites.start(&["d2"])?;
+    sites.wait_phase(&["d2"], Phase::Serving)?;
+
+    sites.kill(&EAST)?;
+    sites.start(&["p1", "p2", "d1", "d2", "r2"])?;
+    // One remote member cannot rule out that the other two were promoted.
+    sites.wait(&EAST, "contact with r2", |report| report.reaches("r2"))?;
+    sites.refuse(&sites.ctl_args("p1", "put a b"), "Error")?;
+    ensure!(sites.report("p1")?.phase == Phase::Waiting);
+    sites.run("center start --without-remote")?;
+    sites.ctl("p1", "put a b").map(drop)
+}
+
+#[test]
+fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.ctl("p1", "put --durability site kept confirmed")?;
+    sites.kill(&ALL)?;
+    for name in ["p1", "p2", "d1", "d2", "r1"] {
+        fs::remove_dir_all(sites.path(name).join("data"))?;
+    }
+    // With no peer to ask, r1 starts again under its old ID. It must not count.
+    sites.start(&["r1"])?;
+    sites.wait_leaderless(&["r1"])?;
+    sites.start(&["r2"])?;
+    sites.wait_leaderless(&["r2"])?;
+    sites.refuse(PROMOTE, "only 1 of the 2 required")?;
+    sites.start(&["r3"])?;
+    sites.wait_leaderless(&["r3"])?;
+    sites.run(PROMOTE)?;
+    sites.start(&EAST)?;
+    sites.wait_phase(&EAST, Phase::Fenced)?;
+    ensure!(sites.run("center failback")?.contains("INCOMPLETE: no member has returned"));
+    sites.wait_healthy()?;
+    ensure!(sites.get("p1", "kept")? == "confirmed");
+    Ok(())
+}
+
+/// Kills the command after each of its progress lines in turn, until one run gets through.
+fn run_with_kills(sites: &Sites, args: &str) -> Result<()> {
+    use std::io::BufRead as _;
+    for steps in 1..40 {
+        let mut command = sites.command(args).stdout(Stdio::piped()).spawn()?;
+        let lines = std::io::BufReader::new(command.stdout.take().context("piped")?).lines();
+        let mut progress = lines.map_while(Result::ok).filter(|line| line.starts_with('['));
+        if progress.nth(steps - 1).is_some() {
+            command.kill()?;
+        }
+        if command.wait()?.success() {
+            return Ok(());
+        }
+    }
+    anyhow::bail!("tripod {args} never completed")
+}
+
+#[test]
+fn killed_commands_resume_and_report_compaction() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.kill(&WEST)?;
+    sites.ctl("p1", "put lost first")?;
+    sites.ctl("p1", "put lost second")?;
+    let last: Value = serde_json::from_str(&sites.ctl("p1", "put other value -w json")?)?;
+    sites.run(&sites.ctl_args("p1", &format!("compact {}", last["header"]["revision"])))?;
+    sites.kill(&EAST)?;
+    sites.start(&WEST)?;
+    sites.wait_leaderless(&WEST)?;
+    run_with_kills(&sites, PROMOTE)?;
+    sites.start(&EAST)?;
+    sites.wait_phase(&EAST, Phase::Fenced)?;
+    run_with_kills(&sites, "center failback")?;
+    sites.wait_healthy()?;
+    let (writes, summary) = sites.divergence(sites.report("p1")?.epoch)?;
+    ensure!(keys(&writes).starts_with(&["lost"]) && keys(&writes).contains(&"other"), "{writes:?}");
+    ensure!(summary["incomplete"].to_string().contains("compacted"), "{summary}");
+    Ok(())
+}
+
+#[test]
+fn failback_repairs_a_promotion_that_was_abandoned_after_fencing() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    let fence = |ignore_leader| serde_json::to_value(Action::Fence { epoch: 1, ignore_leader });
+    ensure!(sites.http("r1").post("/tripod/action", &fence(false)?)?.status == 409);
+    ensure!(sites.http("r1").post("/tripod/action", &fence(true)?)?.status == 200);
+    sites.kill(&["r1"])?;
+    // The fence outlives the process, and the setting that enables fencing.
+    let config = fs::read_to_string(sites.path("r1/tripod.yaml"))?;
+    let is_kept = |line: &&str| !line.starts_with("center-members") && !line.contains('@');
+    let without: Vec<&str> = config.lines().filter(is_kept).collect();
+    fs::write(sites.path("r1/unsupervised.yaml"), without.join("\n"))?;
+    let mut serve = sites.command("serve --config-file unsupervised.yaml");
+    let output = serve.current_dir(sites.path("r1")).output()?;
+    ensure!(String::from_utf8(output.stderr)?.contains("fenced by the promotion to epoch 1"));
+    sites.start(&["r1"])?;
+    sites.wait_phase(&["r1"], Phase::Fenced)?;
+
+    sites.ctl("p1", "put still serving")?;
+    sites.refuse(PROMOTE, "still hears a leader")?;
+    sites.run("center failback")?;
+    sites.wait_healthy()
+}
+
+#[tokio::test]
+async fn actions_need_the_operator_certificate_of_the_right_cluster() -> Result<()> {
+    let mut sites = Sites::render(&json!({ "tls": true }))?;
+    sites.start(&["r1"])?;
+    let client = |dir: &str| {
+        let path = |file: &str| sites.path(dir).join(file);
+        let (cert_file, key_file) = (path("member.pem"), path("member-key.pem"));
+        let settings = Settings { cert_file, key_file, ..Settings::default() };
+        let tls = Connector::new(settings, Trust::File(path("ca.pem")))?;
+        let url = format!("https://{}:2379", sites.address("r1")).parse()?;
+        anyhow::Ok(RecoveryClient::new(url, Some(Arc::new(tls))))
+    };
+    let report = async || Ok(client("browser")?.report(TIMEOUT).await?);
+    tripod_test_support::wait::eventually("a report", TIMEOUT, report).await?;
+    let fence = Action::Fence { epoch: 1, ignore_leader: false };
+    for dir in ["browser", "application", "p1"] {
+        let result = client(dir)?.act(&fence, TIMEOUT).await;
+        ensure!(matches!(result, Err(RequestError::Rejected { status: 403, .. })), "{result:?}");
+    }
+    let manifest = fs::read_to_string(sites.path("manifest.yaml"))?;
+    fs::write(sites.path("manifest.yaml"), manifest.replace("city", "other"))?;
+    sites.refuse(PROMOTE, "is member r1 of cluster city")?;
+    ensure!(!report().await?.is_fenced());
+    client("client")?.act(&fence, TIMEOUT).await?;
+    ensure!(report().await?.is_fenced());
+    Ok(())
+}
