@@ -168,15 +168,16 @@ fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> 
     for name in ["p1", "p2", "d1", "d2", "r1"] {
         fs::remove_dir_all(sites.path(name).join("data"))?;
     }
-    // With no peer to ask, r1 starts again under its old ID. It must not count.
+    // With no peer to ask, r1 must not start again under its old ID.
     sites.start(&["r1"])?;
-    sites.wait_leaderless(&["r1"])?;
-    sites.start(&["r2"])?;
-    sites.wait_leaderless(&["r2"])?;
-    sites.refuse(PROMOTE, "only 1 of the 2 required")?;
-    sites.start(&["r3"])?;
-    sites.wait_leaderless(&["r3"])?;
+    sites.wait_phase(&["r1"], Phase::Waiting)?;
+    sites.refuse(PROMOTE, "no remote member is reachable with its data")?;
+    ensure!(sites.report("r1")?.member_id == 0);
+    sites.kill(&["r1"])?;
+    sites.start(&["r2", "r3"])?;
+    sites.wait_leaderless(&["r2", "r3"])?;
     sites.run(PROMOTE)?;
+    sites.start(&["r1"])?;
     sites.start(&EAST)?;
     sites.wait_phase(&EAST, Phase::Fenced)?;
     ensure!(sites.run("center failback")?.contains("INCOMPLETE: no member has returned"));

@@ -291,10 +291,18 @@ pub fn decide(
 /// A member of the primary site could form a quorum there that knows nothing of a promotion. It
 /// therefore needs a peer of its epoch that already has a leader, or enough unfenced remote members
 /// to intersect every majority. Empty members count only when the cluster is first started.
+///
+/// An empty remote member needs a running peer, which can tell it that it has lost its disk. It
+/// would otherwise return under its old ID without the promises that it made.
 #[must_use]
 pub fn may_start(sites: Sites<'_>, local: &MemberReport, peers: &[MemberReport]) -> bool {
-    if sites.is_remote(local) || sites.remote_members == 0 {
+    let is_activated =
+        local.decision.as_ref().is_some_and(|decision| decision.epoch == local.epoch);
+    if sites.remote_members == 0 || is_activated {
         return true;
+    }
+    if sites.is_remote(local) {
+        return local.member_id != 0 || peers.iter().any(|peer| peer.raft.is_some());
     }
     let current = peers.iter().filter(|peer| peer.fenced_epoch <= local.epoch);
     let has_leader = |peer: &MemberReport| peer.epoch == local.epoch && peer.leader().is_some();
@@ -303,4 +311,95 @@ pub fn may_start(sites: Sites<'_>, local: &MemberReport, peers: &[MemberReport])
     };
     current.clone().any(has_leader)
         || current.filter(confirms).count() > sites.remote_members - majority(sites.remote_members)
+}
+
+#[cfg(test)]
+mod tests {
+    use tripod_raft::LogPosition;
+
+    use super::*;
+    use crate::centers::recovery::RaftReport;
+
+    const SITES: Sites<'_> = Sites { primary: "east", remote_members: 3 };
+
+    /// Members 1 to 3 are remote.
+    fn member(member_id: u64) -> MemberReport {
+        let site = if member_id <= 3 { "west" } else { "east" }.to_owned();
+        let name = member_id.to_string();
+        MemberReport { name, site, member_id, has_data: true, ..MemberReport::default() }
+    }
+
+    fn with_log(member_id: u64, epoch: u64, (term, index): (u64, u64)) -> MemberReport {
+        let last = LogPosition { term, index };
+        let log =
+            LogSummary { epoch, last, term, term_starts: vec![last], ..LogSummary::default() };
+        MemberReport { log: Some(log), ..member(member_id) }
+    }
+
+    #[test]
+    fn fence_needs_a_majority_of_every_known_ack_set() {
+        let is_enough = |fenced: &[u64], sets: &[&[u64]], is_ack_set_applied| {
+            let members: Vec<_> = fenced.iter().copied().map(member).collect();
+            let ack_sets = sets.iter().map(|set| set.to_vec()).collect();
+            let log = LogSummary { ack_sets, is_ack_set_applied, ..LogSummary::default() };
+            check_fence(SITES, &members, &log).is_ok()
+        };
+        assert!(is_enough(&[2, 3], &[&[1, 2, 3]], true));
+        assert!(!is_enough(&[3, 4], &[&[1, 2, 3]], true), "the primary site does not count");
+        assert!(!is_enough(&[2, 3], &[&[1, 2], &[1, 2, 3]], true), "the change may be uncommitted");
+        assert!(!is_enough(&[2, 3], &[&[3]], false), "another leader may have chosen member 1");
+        assert!(is_enough(&[1, 2, 3], &[], false));
+    }
+
+    #[test]
+    fn seed_has_the_newest_epoch_and_voters_have_committed_nothing_else() {
+        let mut members = [with_log(1, 0, (2, 9)), with_log(2, 0, (3, 8)), with_log(3, 0, (2, 7))];
+        let outcome = |members: &[MemberReport]| {
+            let decision = decide(SITES, "west", 2, members).unwrap();
+            (decision.seed, decision.term, decision.voters.len())
+        };
+        assert_eq!(outcome(&members), (2, 4, 3));
+        members[0].log.as_mut().unwrap().committed = LogPosition { term: 2, index: 8 };
+        assert_eq!(outcome(&members), (2, 4, 2), "member 1 committed another entry 8");
+        members[2] = with_log(3, 1, (2, 5));
+        assert_eq!(outcome(&members), (3, 4, 1));
+    }
+
+    #[test]
+    fn member_accepts_one_decision_per_epoch_and_none_below_its_promise() {
+        let decision = |epoch, seed| Decision { epoch, seed, ..Decision::default() };
+        let mut promise = Promise::default();
+        assert!(promise.accept(&decision(1, 1)).is_err() && promise.rejoin(0, false).is_err());
+        promise.fence(1).unwrap();
+        promise.accept(&decision(1, 1)).unwrap();
+        assert!(promise.accept(&decision(1, 2)).is_err() && promise.rejoin(0, false).is_err());
+        promise.fence(2).unwrap();
+        assert!(promise.fence(1).is_err() && promise.decision_for(1).is_err());
+    }
+
+    #[test]
+    fn start_needs_confirmation_that_no_promotion_happened() {
+        let running = |member_id, leader| MemberReport {
+            raft: Some(RaftReport { leader, ..RaftReport::default() }),
+            ..member(member_id)
+        };
+        let fenced = MemberReport { fenced_epoch: 1, ..member(2) };
+        let empty = MemberReport { has_data: false, member_id: 0, ..member(2) };
+        let decision = Some(Decision { epoch: 1, ..Decision::default() });
+        let seed = MemberReport { epoch: 1, decision, ..member(4) };
+        let cases = [
+            ("two remote members", member(4), vec![member(1), member(2)], true),
+            ("one remote member", member(4), vec![member(1), running(5, None)], false),
+            ("one is fenced", member(4), vec![member(1), fenced], false),
+            ("one is empty", member(4), vec![member(1), empty.clone()], false),
+            ("a peer has a leader", member(4), vec![running(5, Some(5))], true),
+            ("the seed of a promotion", seed, vec![], true),
+            ("a remote member", member(1), vec![], true),
+            ("an empty remote member", empty.clone(), vec![member(1)], false),
+            ("which has a peer to ask", empty, vec![running(1, None)], true),
+        ];
+        for (name, local, peers, expected) in cases {
+            assert_eq!(may_start(SITES, &local, &peers), expected, "{name}");
+        }
+    }
 }

@@ -35,6 +35,9 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
             let (revision, hashes) = hashes.map_err(ApiError::unavailable)?;
             return Ok(ActionResult::Hashes { revision, hashes });
         }
+        Action::CompleteFailback { .. } if node.state().read().remote_members().is_empty() => {
+            return Err(ApiError::unavailable("no remote member confirms writes yet"));
+        }
         Action::CompleteFailback { epoch } => {
             node.propose(Command::CompleteFailback { epoch })
                 .await

@@ -88,7 +88,11 @@ fn choose<'a>(
         };
         let (known, voters) =
             (best.log.voters.iter().filter(is_known).count(), best.log.voters.len());
-        if known < majority(voters) {
+        // A log from before a failback predates that epoch's last membership.
+        let is_failed_back = raft.promotions.iter().any(|p| p.epoch == epoch && p.is_failed_back);
+        if is_failed_back && best.log.is_promoted {
+            incomplete.push(format!("no member has returned with recent data from epoch {epoch}"));
+        } else if known < majority(voters) {
             incomplete.push(format!(
                 "only {known} of the {voters} voters of epoch {epoch} have their data, which is no \
                  majority"

@@ -32,7 +32,7 @@ pub(crate) struct FailbackArgs {
     /// Path of the divergence report [default: DIR/divergence-EPOCH.jsonl, or none in a dry run]
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Unreachable members to leave out of the cluster; run failback again when they return
+    /// Unreachable members to leave out of the cluster; run failback again as soon as they return
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     without: Vec<String>,
     /// Show the lost writes and the steps, and change nothing
