@@ -105,7 +105,10 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
              scp \"$(command -v tripod)\" {scp_host}:tripod-{name}/ && ssh {address} sh tripod-{name}/install.sh"
         )
     };
-    text += &manifest.members().map(line).collect::<Vec<_>>().join(" && \\\n");
+    // Least preferred first: the primary site needs the remote one in order to start.
+    let (mut members, order) = (manifest.members().collect::<Vec<_>>(), manifest.preference());
+    members.sort_by_key(|(center, _)| order.iter().rev().position(|name| *name == center.name));
+    text += &members.into_iter().map(line).collect::<Vec<_>>().join(" && \\\n");
     text += "\n";
     text += &format!(
         "\nClient endpoints:\n  {}\n\nTo check the cluster:\n  set -a; . {}; set +a; tripod ctl member list; tripod center status --dir {}",
