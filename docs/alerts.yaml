@@ -99,6 +99,12 @@ groups:
         annotations:
           summary: "the remote site is not confirming writes"
           description: "New writes exist at one site only. Run tripod center status to find the failed members or links."
+      - alert: SitePromoted
+        expr: tripod_alarms{type="PROMOTED"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster runs on the promoted remote site"
+          description: "New writes exist at one site only. Run tripod center failback once the primary site is back."
       - alert: ProposalsFailed
         expr: rate(etcd_server_proposals_failed_total[15m]) * 900 > 5
         labels: {severity: warning}

@@ -248,6 +248,13 @@ fn wait_for_preferred_leader(cluster: &CenterCluster) -> Result<()> {
 /// snapshot must bootstrap a new cluster.
 fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
     cluster.run_ok("ctl put last words")?;
+    // A snapshot holds only applied entries.
+    eventually_blocking("the remote voter applies the write", TIMEOUT, || {
+        let value =
+            cluster.run_ok("ctl get last --consistency=s --endpoints https://10.81.3.1:2379")?;
+        ensure!(value.contains("words"), "{value}");
+        Ok(())
+    })?;
     signal(&["p1", "p2", "d1", "d2"], Signal::STOP)?;
     eventually_blocking("status reports the lost site", TIMEOUT, || {
         let output = cluster.tripod("center status")?;
@@ -256,7 +263,8 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
         ensure!(stdout.contains("unreachable"), "{stdout}");
         Ok(())
     })?;
-    cluster.run_documented("tripod snapshot save")?;
+    cluster.run_ok("snapshot save city.db --endpoints https://10.81.3.1:2379")?;
+    cluster.run_ok("snapshot restore city.db --data-dir new")?;
     let mut new = cluster.command("serve --data-dir new").stderr(Stdio::null()).spawn()?;
     let found = eventually_blocking("a new cluster", TIMEOUT, || {
         let get = Command::new(env!("CARGO_BIN_EXE_tripod"))
