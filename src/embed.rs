@@ -99,7 +99,8 @@ impl Tripod {
         }
     }
 
-    /// Returns the in-process client, which is cheap to clone.
+    /// Returns the in-process client, which is cheap to clone. Its writes have the durability in
+    /// [`Config::default_durability`]; see [`Client::with_durability`].
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
@@ -293,7 +294,7 @@ impl Builder {
             );
             return Err(StartError::Failed(reason));
         }
-        match member.client().spawn_thread() {
+        match member.client().with_default_durability().spawn_thread() {
             Ok((client, client_thread)) => {
                 #[cfg(feature = "kubernetes")]
                 let registry = member.registry(&client);

@@ -138,6 +138,7 @@ pub mod orchestrator {
     pub use tripod_control_plane::{
         cache, object, objects, registry, resources,
         runtime::controller,
+        store::WriteDurability,
         strategy::{DeleteOptions, Subresource},
     };
 }

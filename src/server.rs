@@ -317,7 +317,7 @@ impl Member {
     #[must_use]
     #[cfg(feature = "kubernetes")]
     pub fn registry(&self, client: &Client) -> Option<Registry> {
-        self.orchestrator.as_ref().map(|handle| handle.registry(client.clone()))
+        self.orchestrator.as_ref().map(|handle| handle.registry(client))
     }
 
     /// Stops serving requests and shuts down. All acknowledged writes are on disk.

@@ -207,6 +207,18 @@ impl Client {
         self.with_durability(Durability::Quorum)
     }
 
+    /// Returns the durability of a whole lock or election call. For the same reason, only an
+    /// explicit request counts, and not the configured default.
+    fn queue_durability(&self) -> Result<Durability, Error> {
+        self.durability.map_or(Ok(Durability::Quorum), |_| self.operation_durability())
+    }
+
+    /// Waits until the outcome of a lock or election call has the requested durability. That
+    /// includes the release by the previous holder.
+    async fn confirm_queue(&self, requested: Durability, header: Header) -> Result<Header, Error> {
+        Ok(Header { durability: self.confirm_applied(requested).await?, ..header })
+    }
+
     /// Deletes `key` if its create revision matches.
     async fn delete_if_created_at(
         &self,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tripod_raft::CallError;
 use tripod_storage::{
     Revision,
-    command::{AlarmKind, Command},
+    command::{AlarmKind, Command, Txn},
 };
 
 use super::{Client, Error};
@@ -17,6 +17,23 @@ use crate::{
 
 /// Backoff between leader RPCs when writes block indefinitely.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Returns whether the configured default durability applies to `command`.
+///
+/// Compaction and alarms must work without the remote site. So must leases, which sessions and
+/// locks depend on: a grant is confirmed with the first site-durable key attached to it, and a
+/// lease whose revocation is lost expires.
+fn follows_default(command: &Command) -> bool {
+    match command {
+        Command::InTerm { command, .. } => follows_default(command),
+        Command::Put(_)
+        | Command::DeleteRange(_)
+        | Command::Txn(_)
+        | Command::V2(_)
+        | Command::Auth(_) => true,
+        _ => false,
+    }
+}
 
 impl Client {
     /// Returns a client whose writes wait for `durability`.
@@ -53,11 +70,8 @@ impl Client {
     /// Returns the durability to wait for, or rejects the write before it is proposed if that
     /// cannot be reached.
     pub(super) fn effective_durability(&self, command: &Command) -> Result<Durability, Error> {
-        let is_data =
-            matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_));
+        let is_data = follows_default(command);
         match self.durability {
-            // The default applies only to data. Compaction, auth changes and alarms must work
-            // without the remote site.
             None if self.site_policy.default_durability == Durability::Quorum || !is_data => {
                 return Ok(Durability::Quorum);
             }
@@ -81,6 +95,22 @@ impl Client {
             WhenSiteLost::FallBack if is_lost || !is_ready => Ok(Durability::Quorum),
             _ => Ok(Durability::Site),
         }
+    }
+
+    /// Like [`Client::effective_durability`], for an operation that writes at quorum in several
+    /// steps and then calls [`Client::confirm_applied`].
+    pub(crate) fn operation_durability(&self) -> Result<Durability, Error> {
+        self.effective_durability(&Command::Txn(Txn::default()))
+    }
+
+    /// Waits until everything that this member has applied has the requested durability, and
+    /// returns the level reached. That covers every write and read that has returned on it.
+    pub(crate) async fn confirm_applied(&self, requested: Durability) -> Result<Durability, Error> {
+        let (index, revision) = {
+            let state = self.node.state().read();
+            (state.last_applied().map_or(0, |applied| applied.index), state.revision())
+        };
+        self.wait_for_durability(requested, index, revision).await
     }
 
     fn is_single_site(&self) -> bool {

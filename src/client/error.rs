@@ -141,6 +141,17 @@ pub enum Error {
     Token(TokenError),
 }
 
+impl Error {
+    /// Returns whether a write was refused, and had no effect, because the cluster cannot provide
+    /// site durability.
+    pub(crate) fn is_site_refusal(&self) -> bool {
+        matches!(
+            self,
+            Self::NoRemoteSite | Self::RemoteSiteNotReady | Self::RemoteSiteLost | Self::Promoted
+        )
+    }
+}
+
 /// The reason a downgrade request was rejected. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

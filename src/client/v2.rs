@@ -16,6 +16,7 @@ use tripod_storage::{
 };
 
 use super::{Client, Error};
+use crate::durability::Durability;
 
 /// Interval between checks for expired keys, as in etcd.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -54,6 +55,8 @@ pub struct V2Position {
     pub raft_index: u64,
     /// Raft term.
     pub raft_term: u64,
+    /// Durability level that a write reached before it was acknowledged.
+    pub durability: Durability,
 }
 
 impl Client {
@@ -80,17 +83,32 @@ impl Client {
             return Err(self.raise_no_space().await.into());
         }
         let command = Command::V2(Box::new(Change::Write(write)));
+        let requested = self.effective_durability(&command)?;
         // No caller is attached. While authentication is enabled, apply rejects the write
         // regardless of earlier checks.
         let response = self.submitter.propose(command).await.map_err(Error::from)?;
         let ProposeResponse { applied, term, index } = response;
         match applied.outcome.map_err(Error::from)? {
             Response::V2(outcome) => {
-                let event = (*outcome)?;
-                let index_after = event.node.modified;
-                let position =
-                    V2Position { index: index_after, raft_index: index, raft_term: term };
-                Ok((event, position))
+                // A retry of an unconfirmed create or delete is rejected, and its client concludes
+                // that the first attempt succeeded. So rejections wait too.
+                let index_after = (*outcome).as_ref().map_or(0, |event| event.node.modified);
+                let reached =
+                    self.wait_for_durability(requested, index, index_after.cast_signed()).await;
+                let durability = match reached {
+                    // Do not report that a rejected write has taken effect.
+                    Err(Error::RemoteSiteUnconfirmed { .. }) if outcome.is_err() => {
+                        Err(Error::Timeout)
+                    }
+                    reached => reached,
+                }?;
+                let position = V2Position {
+                    index: index_after,
+                    raft_index: index,
+                    raft_term: term,
+                    durability,
+                };
+                Ok(((*outcome)?, position))
             }
             other => {
                 tracing::error!(?other, "state machine returned an unexpected response type");
@@ -151,7 +169,12 @@ impl Client {
 
     fn v2_position(&self, index: u64) -> V2Position {
         let raft = self.node.status();
-        V2Position { index, raft_index: raft.committed_index, raft_term: raft.term }
+        V2Position {
+            index,
+            raft_index: raft.committed_index,
+            raft_term: raft.term,
+            durability: Durability::Quorum,
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 //! PUT     the body becomes the value; ?lease=ID
 //! DELETE  the key; ?prefix: all keys with that prefix
 //! If-Match: "N" and If-None-Match: * make PUT and DELETE conditional on mod_revision
+//! Tripod-Durability: site or quorum overrides the default durability of PUT and DELETE
 //! ```
 //!
 //! Invariants:
@@ -65,6 +66,8 @@ impl From<Status> for KvError {
     fn from(status: Status) -> Self {
         let http = match status.message.as_str() {
             "etcdserver: request is too large" => StatusCode::PAYLOAD_TOO_LARGE,
+            // Of the calls that `/kv` makes, only a refused site-durable write has this code.
+            _ if status.code == Code::FailedPrecondition => StatusCode::SERVICE_UNAVAILABLE,
             _ => http_status(status.code),
         };
         Self(http, status.message)

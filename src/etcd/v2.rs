@@ -88,7 +88,7 @@ impl V2 {
     /// Creates a handler on top of `client`.
     #[must_use]
     pub fn new(client: Client, service: Arc<V2Service>, max_request_bytes: usize) -> Self {
-        Self { client, service, max_request_bytes }
+        Self { client: client.with_default_durability(), service, max_request_bytes }
     }
 
     /// Serves a request. `path` is the result of [`match_path`], and `role` limits the client.

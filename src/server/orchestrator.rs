@@ -83,7 +83,7 @@ impl OrchestratorHandle {
     }
 
     /// Returns in-process access to Kubernetes objects.
-    pub(super) fn registry(&self, client: Client) -> Registry {
+    pub(super) fn registry(&self, client: &Client) -> Registry {
         self.shared_state.registry(client)
     }
 
@@ -140,7 +140,7 @@ pub(super) async fn start(
     let settings =
         Arc::new(Settings { pods: pods.into(), services: services.into(), ..Settings::default() });
     let client = &client.internal();
-    let store = StoreClient::new(client.clone());
+    let store = StoreClient::new(client);
     let ca = store::load_or_create_ca(&store, env.now())
         .await
         .map_err(|reason| start_error("load the cluster CA", reason))?;
@@ -197,7 +197,7 @@ pub(super) async fn start(
     let signing_ca = ca.clone();
     let (base, thread_state) = (client.clone(), shared_state.clone());
     let factory = Arc::new(move || {
-        let registry = thread_state.registry(thread_local_client(&base));
+        let registry = thread_state.registry(&thread_local_client(&base));
         Handlers {
             services: Rc::new(NoServices("the Kubernetes API does not support gRPC")),
             http: Rc::new(ApiHandler(ApiServer::new(registry, Arc::clone(&shared)))),
@@ -276,7 +276,7 @@ struct SharedState {
 
 impl SharedState {
     /// Creates a registry on top of `client`, which should be local to the calling thread.
-    fn registry(&self, client: Client) -> Registry {
+    fn registry(&self, client: &Client) -> Registry {
         let (store, cache) = (Arc::new(StoreClient::new(client)), Arc::clone(&self.cache));
         Registry::new(
             cache,
@@ -325,7 +325,7 @@ fn run(
 ) {
     block_on(async {
         let client = thread_local_client(&client);
-        let registry = shared_state.registry(client.clone());
+        let registry = shared_state.registry(&client);
         let lead = async {
             let mut leadership = client.leadership();
             let mut state = leadership.next().await;

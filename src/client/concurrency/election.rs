@@ -47,6 +47,7 @@ impl Client {
         lease: LeaseId,
         value: Bytes,
     ) -> ClientResult<LeaderKey> {
+        let requested = self.queue_durability()?;
         let lease = self.lease_or_new(lease).await?;
         let enqueued = self.enqueue(name, lease, value.clone()).await?;
         let entry = enqueued.entry;
@@ -65,7 +66,7 @@ impl Client {
             }
         }
         guard.disarm();
-        Ok((enqueued.header, leader))
+        Ok((self.confirm_queue(requested, enqueued.header).await?, leader))
     }
 
     /// Updates the value of a leader or candidate without a new election.
@@ -76,8 +77,10 @@ impl Client {
     ///
     /// Source: etcd `ProclaimRequest`.
     pub async fn proclaim(&self, leader: &LeaderKey, value: Bytes) -> ClientResult<()> {
+        let requested = self.queue_durability()?;
         let lease = self.lease_or_new(leader.lease).await?;
-        self.publish(leader, lease, value).await
+        let (header, ()) = self.publish(leader, lease, value).await?;
+        Ok((self.confirm_queue(requested, header).await?, ()))
     }
 
     async fn publish(&self, leader: &LeaderKey, lease: LeaseId, value: Bytes) -> ClientResult<()> {
@@ -111,10 +114,11 @@ impl Client {
     ///
     /// Source: etcd `ResignRequest`.
     pub async fn resign(&self, leader: &LeaderKey) -> ClientResult<()> {
+        let requested = self.queue_durability()?;
         // etcd creates a session even to resign.
         self.lease_or_new(leader.lease).await?;
         let (header, _) = self.delete_if_created_at(&leader.key, leader.revision).await?;
-        Ok((header, ()))
+        Ok((self.confirm_queue(requested, header).await?, ()))
     }
 
     /// Observes the leaders of an election and their proclaimed values.

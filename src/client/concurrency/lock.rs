@@ -39,11 +39,12 @@ impl Client {
     /// # }
     /// ```
     pub async fn lock(&self, name: &[u8], lease: LeaseId) -> ClientResult<Bytes> {
+        let requested = self.queue_durability()?;
         let lease = self.lease_or_new(lease).await?;
         let enqueued = self.enqueue(name, lease, Bytes::new()).await?;
         let entry = enqueued.entry;
         if enqueued.first.is_none_or(|first| first.create_revision == entry.create_revision) {
-            return Ok((enqueued.header, entry.key));
+            return Ok((self.confirm_queue(requested, enqueued.header).await?, entry.key));
         }
         let guard = EntryGuard::new(self, &entry);
         self.wait_for_turn(&entry).await?;
@@ -54,7 +55,7 @@ impl Client {
             return Err(Error::LockLost);
         }
         guard.disarm();
-        Ok((header, entry.key))
+        Ok((self.confirm_queue(requested, header).await?, entry.key))
     }
 
     /// Releases a lock by deleting `key`. The key is not checked to be a lock key.
@@ -64,8 +65,9 @@ impl Client {
     ///
     /// Source: etcd `UnlockRequest`.
     pub async fn unlock(&self, key: Bytes) -> ClientResult<()> {
+        let requested = self.queue_durability()?;
         let delete = DeleteRange { key, ..DeleteRange::default() };
         let (header, _) = self.quorum_client().delete_range(delete).await?;
-        Ok((header, ()))
+        Ok((self.confirm_queue(requested, header).await?, ()))
     }
 }

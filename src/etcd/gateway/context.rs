@@ -38,11 +38,23 @@ pub(in crate::etcd) fn from_headers(
     Ok(CallContext {
         token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
         require_leader: header_value(&HAS_LEADER) == Some(b"true"),
-        durability: header_value(&DURABILITY).map(Durability::parse),
+        durability: requested_durability(headers),
         timeout,
         from_gateway: true,
         ..connection
     })
+}
+
+/// Returns the level in a request's `Tripod-Durability` header, or `None` for the default.
+pub(in crate::etcd) fn requested_durability(headers: &HeaderMap) -> Option<Durability> {
+    headers.get(DURABILITY).map(|value| Durability::parse(value.as_bytes()))
+}
+
+/// Adds `Tripod-Durability: site` to the response to a write that the remote site has confirmed.
+pub(in crate::etcd) fn report_durability(headers: &mut HeaderMap, is_confirmed: bool) {
+    if is_confirmed {
+        headers.insert(DURABILITY, header::HeaderValue::from_static("site"));
+    }
 }
 
 /// Parses a gRPC timeout: digits followed by a unit.

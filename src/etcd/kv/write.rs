@@ -1,11 +1,11 @@
 //! Puts and deletes, optionally conditional on the key's revision.
 
-use hyper::{HeaderMap, StatusCode, header};
+use hyper::{HeaderMap, Response, StatusCode, header};
 
 use super::{Call, Gateway, KvError, KvResult, response, set_etag, set_header};
 use crate::{
     etcd::{
-        gateway::{body, body::BodyError},
+        gateway::{body, body::BodyError, context},
         proto::{
             etcdserverpb as pb,
             etcdserverpb::{
@@ -68,6 +68,12 @@ impl Condition {
     }
 }
 
+/// Reports the revision and the durability of a write.
+fn set_write_headers(response: &mut Response<HttpBody>, header: &pb::ResponseHeader) {
+    set_header(response, "x-revision", header.revision);
+    context::report_durability(response.headers_mut(), header.durability() == pb::Durability::Site);
+}
+
 impl Gateway {
     /// Writes the body as the value.
     pub(super) async fn kv_put(&self, call: &Call, mut body: HttpBody) -> KvResult {
@@ -84,18 +90,18 @@ impl Gateway {
         };
         let key = call.key.clone();
         let put = pb::PutRequest { key, value, lease: call.params.lease, ..Default::default() };
-        let revision = match condition {
+        let header = match condition {
             None => {
                 let result: pb::PutResponse = self.kv_call(PUT, &put, &call.context).await?;
-                result.header.map_or(0, |header| header.revision)
+                result.header.unwrap_or_default()
             }
             Some(condition) => {
                 self.kv_write_if(call, condition, request_op::Request::RequestPut(put)).await?
             }
         };
         let mut response = response::empty(StatusCode::NO_CONTENT);
-        set_etag(&mut response, revision);
-        set_header(&mut response, "x-revision", revision);
+        set_etag(&mut response, header.revision);
+        set_write_headers(&mut response, &header);
         Ok(response)
     }
 
@@ -107,7 +113,7 @@ impl Gateway {
             .map_err(|error| KvError::bad_request(error.to_string()))?;
         let (key, range_end) = call.range();
         let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
-        let (deleted, revision) = match condition {
+        let (deleted, header) = match condition {
             Some(Condition::Absent) => {
                 return Err(KvError::bad_request("If-None-Match is not supported for DELETE"));
             }
@@ -123,7 +129,7 @@ impl Gateway {
             None => {
                 let result: pb::DeleteRangeResponse =
                     self.kv_call(DELETE, &delete, &call.context).await?;
-                (result.deleted, result.header.map_or(0, |header| header.revision))
+                (result.deleted, result.header.unwrap_or_default())
             }
         };
         let mut response = if deleted == 0 && !call.params.prefix {
@@ -132,17 +138,17 @@ impl Gateway {
             response::plain(StatusCode::OK, format!("{deleted}\n"))
         };
         set_header(&mut response, "x-deleted", deleted);
-        set_header(&mut response, "x-revision", revision);
+        set_write_headers(&mut response, &header);
         Ok(response)
     }
 
-    /// Applies `write` if `condition` holds and returns the new revision.
+    /// Applies `write` if `condition` holds and returns the response header.
     async fn kv_write_if(
         &self,
         call: &Call,
         condition: Condition,
         write: request_op::Request,
-    ) -> Result<i64, KvError> {
+    ) -> Result<pb::ResponseHeader, KvError> {
         let op = |request| pb::RequestOp { request: Some(request) };
         let get = pb::RangeRequest { key: call.key.clone(), keys_only: true, ..Default::default() };
         let txn = pb::TxnRequest {
@@ -152,7 +158,7 @@ impl Gateway {
         };
         let result: pb::TxnResponse = self.kv_call(TXN, &txn, &call.context).await?;
         if result.succeeded {
-            return Ok(result.header.map_or(0, |header| header.revision));
+            return Ok(result.header.unwrap_or_default());
         }
         let current = result.responses.into_iter().find_map(|op| match op.response {
             Some(response_op::Response::ResponseRange(range)) => {

@@ -12,6 +12,7 @@ use crate::{
     etcd::gateway::{
         body,
         body::BodyError,
+        context,
         form::{Form, is_form},
         response::json,
     },
@@ -57,13 +58,17 @@ impl V2 {
                     Err(error) => return response::failure(error, cluster_id),
                 }
             }
-            KeyRequest::Write { write, omit_nodes } => match self.client.v2_write(write).await {
-                Ok((event, position)) => {
-                    let omit_nodes = omit_nodes && response::can_omit_nodes(event.action);
-                    (event, position, omit_nodes)
+            KeyRequest::Write { write, omit_nodes } => {
+                let requested = context::requested_durability(head.headers)
+                    .map(|durability| Box::new(self.client.with_durability(durability)));
+                match requested.as_deref().unwrap_or(&self.client).v2_write(write).await {
+                    Ok((event, position)) => {
+                        let omit_nodes = omit_nodes && response::can_omit_nodes(event.action);
+                        (event, position, omit_nodes)
+                    }
+                    Err(error) => return response::failure(error, cluster_id),
                 }
-                Err(error) => return response::failure(error, cluster_id),
-            },
+            }
         };
         let status = if event.is_created() { StatusCode::CREATED } else { StatusCode::OK };
         let response = json(status, response::event_line(&event, omit_nodes));

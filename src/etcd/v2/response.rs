@@ -9,9 +9,13 @@ use tripod_storage::v2::{Action, Error, ErrorCode, Event, NodeView};
 
 use super::time;
 use crate::{
-    client::v2::{V2Error, V2Position},
+    client::{
+        self,
+        v2::{V2Error, V2Position},
+    },
+    durability::Durability,
     etcd::{
-        gateway::{path::escape, response, response::json},
+        gateway::{context, path::escape, response, response::json},
         json::put_string,
     },
     net::transport::service::HttpBody,
@@ -85,6 +89,7 @@ pub(super) fn with_position(
     insert(&mut response, ETCD_INDEX, position.index);
     insert(&mut response, RAFT_INDEX, position.raft_index);
     insert(&mut response, RAFT_TERM, position.raft_term);
+    context::report_durability(response.headers_mut(), position.durability == Durability::Site);
     response
 }
 
@@ -109,11 +114,22 @@ pub(super) fn error(error: &Error, cluster_id: Option<u64>) -> Response<HttpBody
 
 /// Builds the error response for a failed client call.
 pub(super) fn failure(failure: V2Error, cluster_id: u64) -> Response<HttpBody> {
-    let rejection = match failure {
-        V2Error::Rejected(rejection) => rejection,
-        V2Error::Failed(cause) => Error::new(ErrorCode::RaftInternal, cause.to_string()),
+    let cause = match failure {
+        V2Error::Rejected(rejection) => return error(&rejection, Some(cluster_id)),
+        V2Error::Failed(cause) => cause,
     };
-    error(&rejection, Some(cluster_id))
+    // v2 has no error codes for site durability, so the status tells its failures apart.
+    let (code, status) = match cause {
+        client::Error::UnknownDurability => (ErrorCode::InvalidField, StatusCode::BAD_REQUEST),
+        client::Error::RemoteSiteUnconfirmed { .. } => {
+            (ErrorCode::RaftInternal, StatusCode::GATEWAY_TIMEOUT)
+        }
+        _ if cause.is_site_refusal() => (ErrorCode::RaftInternal, StatusCode::SERVICE_UNAVAILABLE),
+        _ => (ErrorCode::RaftInternal, StatusCode::INTERNAL_SERVER_ERROR),
+    };
+    let mut response = error(&Error::new(code, cause.to_string()), Some(cluster_id));
+    *response.status_mut() = status;
+    response
 }
 
 /// Encodes an event as a JSON line, optionally without its nodes.

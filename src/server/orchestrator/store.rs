@@ -4,22 +4,35 @@ use futures::future::BoxFuture;
 use tripod_control_plane::{
     ca,
     ca::ClusterCa,
-    store::{ROOT, Source, Store, StoreError, WatchEvent},
+    store::{ROOT, Source, Store, StoreError, WatchEvent, WriteDurability},
 };
 use tripod_storage::{
     Rejected, Revision,
     command::{Put, Range, RangeResponse, Txn, TxnResponse},
 };
 
-use crate::client::{self, CasOutcome, Client, Error, ListWatcher};
+use crate::{
+    client::{self, CasOutcome, Client, Error, ListWatcher},
+    durability::Durability,
+};
 
 /// Implements [`Store`] on an in-process client.
 #[derive(Clone, Debug)]
 pub(super) struct StoreClient(Client);
 
 impl StoreClient {
-    pub(super) fn new(client: Client) -> Self {
-        Self(client)
+    pub(super) fn new(client: &Client) -> Self {
+        Self(client.with_durability(Durability::Quorum))
+    }
+}
+
+impl From<Durability> for WriteDurability {
+    fn from(durability: Durability) -> Self {
+        match durability {
+            Durability::Quorum => Self::Quorum,
+            // Never weaken a level that is not recognized.
+            Durability::Site | Durability::Unknown => Self::Site,
+        }
     }
 }
 
@@ -29,6 +42,7 @@ fn to_store_error(error: &Error) -> StoreError {
         Error::Rejected(Rejected::FutureRevision) => StoreError::FutureRevision,
         Error::Rejected(Rejected::StaleTerm) => StoreError::StaleTerm,
         Error::TooLarge => StoreError::TooLarge,
+        Error::RemoteSiteUnconfirmed { .. } => StoreError::Unconfirmed,
         other => {
             let outcome_unknown = matches!(other, Error::Timeout | Error::LeaderLost);
             StoreError::Unavailable { reason: other.to_string(), outcome_unknown }
@@ -64,6 +78,26 @@ impl Store for StoreClient {
             result
                 .map(|(header, response)| (header.revision, response))
                 .map_err(|error| to_store_error(&error))
+        })
+    }
+
+    fn effective_durability(
+        &self,
+        requested: Option<WriteDurability>,
+    ) -> Result<WriteDurability, StoreError> {
+        let client = match requested {
+            Some(WriteDurability::Quorum) => return Ok(WriteDurability::Quorum),
+            Some(WriteDurability::Site) => self.0.with_durability(Durability::Site),
+            None => self.0.with_default_durability(),
+        };
+        client.operation_durability().map(Into::into).map_err(|error| to_store_error(&error))
+    }
+
+    fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
+        let client = self.0.clone();
+        Box::pin(async move {
+            let reached = client.confirm_applied(Durability::Site).await;
+            reached.map(Into::into).map_err(|error| to_store_error(&error))
         })
     }
 }

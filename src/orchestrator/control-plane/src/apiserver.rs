@@ -8,6 +8,7 @@
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
 //! | `write` | create, update, patch, delete |
+//! | `durability` | which requests wait for the remote site |
 //! | `apply` | server-side apply |
 //! | `subresources`, `reviews` | scale, binding, eviction, tokens; access reviews |
 //! | `streams` | logs, exec, attach and port-forward over node tunnels |
@@ -18,6 +19,7 @@
 mod apply;
 mod body;
 mod discovery;
+mod durability;
 mod impersonation;
 mod read;
 mod response;
@@ -43,6 +45,7 @@ use crate::{
     authn::{Authenticator, Certificate, User},
     authz::{Action, Authorizer},
     registry::Registry,
+    store::WriteDurability,
     tunnels::Tunnels,
 };
 
@@ -113,7 +116,8 @@ impl ApiServer {
     /// Creates a server for the current thread. The registry's store must belong to that thread.
     #[must_use]
     pub fn new(registry: Registry, shared: Arc<Shared>) -> Rc<Self> {
-        Rc::new(Self { registry, shared })
+        // A request may write several objects, and waits for the remote site once, in `route`.
+        Rc::new(Self { registry: registry.with_durability(WriteDurability::Quorum), shared })
     }
 
     /// Handles one request.
@@ -151,7 +155,10 @@ impl ApiServer {
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &action, &target)?;
         let is_deprecated = target.resource.kind == "Endpoints";
-        let mut reply = self.handle(target, ctx).await?;
+        let required = self.required_durability(&target, &ctx)?;
+        let outcome = self.handle(target, ctx).await;
+        let (mut reply, reached) = self.registry.confirm(required, outcome).await?;
+        reply.is_site_durable = reached == WriteDurability::Site;
         reply.warnings.extend(is_deprecated.then(|| ENDPOINTS_DEPRECATION_WARNING.to_owned()));
         Ok(reply)
     }

@@ -6,6 +6,7 @@
 //! - the leader's writes carry its term, and the store rejects them in any other term;
 //! - a no-op update writes nothing.
 
+pub(crate) mod durability;
 mod key_locks;
 pub mod members;
 mod recorder;
@@ -34,7 +35,7 @@ use crate::{
     object::{Object, with_revision},
     resources::{config_maps, namespaces, service_accounts},
     settings::{Environment, Settings, name_suffix},
-    store::{Store, object_key},
+    store::{Store, WriteDurability, object_key},
     strategy,
     strategy::{DeleteAction, DeleteOptions, Subresource},
 };
@@ -66,6 +67,8 @@ pub struct Registry {
     /// The PEM-encoded cluster CA certificate.
     pub ca_certificate: Arc<str>,
     term: Option<u64>,
+    /// Durability of writes, or `None` for the default.
+    durability: Option<WriteDurability>,
     key_locks: KeyLocks,
     correlator: EventCorrelator,
 }
@@ -131,13 +134,24 @@ impl Registry {
         ca_certificate: Arc<str>,
     ) -> Self {
         let (key_locks, correlator) = (KeyLocks::default(), EventCorrelator::default());
-        Self { cache, store, env, settings, ca_certificate, term: None, key_locks, correlator }
+        Self {
+            cache,
+            store,
+            env,
+            settings,
+            ca_certificate,
+            term: None,
+            durability: None,
+            key_locks,
+            correlator,
+        }
     }
 
-    /// Returns a registry whose writes succeed only in `term`.
+    /// Returns a registry whose writes succeed only in `term`. They never wait for the remote site,
+    /// so that controllers keep working without it.
     #[must_use]
     pub fn fenced(&self, term: u64) -> Self {
-        Self { term: Some(term), ..self.clone() }
+        Self { term: Some(term), ..self.with_durability(WriteDurability::Quorum) }
     }
 
     /// Returns the underlying store.
@@ -186,6 +200,18 @@ impl Registry {
     /// # Errors
     /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn create(
+        &self,
+        resource: &'static Resource,
+        namespace: &str,
+        object: Value,
+        dry_run: bool,
+    ) -> Result<Value, Status> {
+        let required = self.required_durability(resource, "", dry_run)?;
+        let outcome = self.create_at_quorum(resource, namespace, object, dry_run).await;
+        Ok(self.confirm(required, outcome).await?.0)
+    }
+
+    async fn create_at_quorum(
         &self,
         resource: &'static Resource,
         namespace: &str,
@@ -334,6 +360,22 @@ impl Registry {
     /// # Errors
     /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn update(
+        &self,
+        resource: &'static Resource,
+        namespace: &str,
+        name: &str,
+        subresource: Subresource,
+        dry_run: bool,
+        change: impl FnMut(&Value) -> Result<Value, Status>,
+    ) -> Result<Value, Status> {
+        let part = if subresource == Subresource::Status { "status" } else { "" };
+        let required = self.required_durability(resource, part, dry_run)?;
+        let outcome =
+            self.update_at_quorum(resource, namespace, name, subresource, dry_run, change).await;
+        Ok(self.confirm(required, outcome).await?.0)
+    }
+
+    async fn update_at_quorum(
         &self,
         resource: &'static Resource,
         namespace: &str,
@@ -496,6 +538,21 @@ impl Registry {
         preconditions: &Preconditions,
         dry_run: bool,
     ) -> Result<DeleteOutcome, Status> {
+        let required = self.required_durability(resource, "", dry_run)?;
+        let outcome =
+            self.delete_at_quorum(resource, namespace, name, options, preconditions, dry_run).await;
+        Ok(self.confirm(required, outcome).await?.0)
+    }
+
+    async fn delete_at_quorum(
+        &self,
+        resource: &'static Resource,
+        namespace: &str,
+        name: &str,
+        options: &DeleteOptions,
+        preconditions: &Preconditions,
+        dry_run: bool,
+    ) -> Result<DeleteOutcome, Status> {
         let key = object_key(resource, namespace, name);
         let _guard = self.key_locks.lock(&key).await;
         for _ in 0..ATTEMPTS_MAX {
@@ -530,6 +587,18 @@ impl Registry {
     /// # Errors
     /// Returns `Conflict` if the pod is already bound or is terminating.
     pub async fn bind(
+        &self,
+        namespace: &str,
+        name: &str,
+        uid: &str,
+        node: &str,
+    ) -> Result<Value, Status> {
+        let required = self.required_durability(crate::resources::pods(), "binding", false)?;
+        let outcome = self.bind_at_quorum(namespace, name, uid, node).await;
+        Ok(self.confirm(required, outcome).await?.0)
+    }
+
+    async fn bind_at_quorum(
         &self,
         namespace: &str,
         name: &str,

@@ -24,6 +24,12 @@ pub enum StoreError {
     /// The write was fenced to an earlier term and was not applied.
     #[error("leadership moved to another member")]
     StaleTerm,
+    /// The remote site did not confirm the store's state in time.
+    #[error(
+        "the remote site has not confirmed the outcome in time, so it would be lost with the \
+         primary site; check the REMOTE alarm"
+    )]
+    Unconfirmed,
     /// The store has no quorum, is out of space or timed out.
     #[error("{reason}")]
     Unavailable {
@@ -43,10 +49,20 @@ impl From<StoreError> for Status {
             StoreError::FutureRevision => Self::timeout("Too large resource version"),
             StoreError::TooLarge => Self::bad_request("etcdserver: request is too large"),
             StoreError::StaleTerm => Self::unavailable("leadership moved to another member"),
+            StoreError::Unconfirmed => Self::timeout(error.to_string()),
             StoreError::Unavailable { reason, outcome_unknown: true } => Self::timeout(reason),
             StoreError::Unavailable { reason, outcome_unknown: false } => Self::unavailable(reason),
         }
     }
+}
+
+/// The replicas that must persist a write before it is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteDurability {
+    /// A majority of the voters.
+    Quorum,
+    /// A majority of the voters, and a majority of the members outside the primary site.
+    Site,
 }
 
 /// A per-thread handle to the key-value store.
@@ -58,13 +74,27 @@ pub trait Store: Debug + Send + Sync {
         linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>>;
 
-    /// Runs a transaction. If `term` is set, it is applied only while this member leads in that
-    /// term.
+    /// Runs a transaction at quorum durability. If `term` is set, it is applied only while this
+    /// member leads in that term.
     fn txn(
         &self,
         txn: Txn,
         term: Option<u64>,
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>>;
+
+    /// Returns the durability that a write must reach, given the requested level or `None` for
+    /// the configured default.
+    ///
+    /// # Errors
+    /// Fails if the write must be refused because site durability is unavailable.
+    fn effective_durability(
+        &self,
+        requested: Option<WriteDurability>,
+    ) -> Result<WriteDurability, StoreError>;
+
+    /// Waits until the remote site has everything that earlier calls wrote or read. Returns
+    /// [`WriteDurability::Quorum`] if it does not and the store is configured to fall back.
+    fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>>;
 }
 
 /// An update from a watch on a key prefix.

@@ -73,6 +73,8 @@ pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) content: Content,
     pub(super) warnings: Vec<String>,
+    /// Whether the remote site has confirmed the write.
+    pub(super) is_site_durable: bool,
 }
 
 pub(super) enum Content {
@@ -88,13 +90,13 @@ pub(super) enum Content {
 
 impl From<Value> for Reply {
     fn from(value: Value) -> Self {
-        Self { status: StatusCode::OK, content: Content::Json(value), warnings: Vec::new() }
+        Self::new(Content::Json(value))
     }
 }
 
 impl Reply {
     pub(super) fn new(content: Content) -> Self {
-        Self { status: StatusCode::OK, content, warnings: Vec::new() }
+        Self { status: StatusCode::OK, content, warnings: Vec::new(), is_site_durable: false }
     }
 
     pub(super) fn text(text: &str) -> Self {
@@ -144,6 +146,9 @@ impl Reply {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         headers.insert("cache-control", HeaderValue::from_static("no-cache, private"));
+        if self.is_site_durable {
+            headers.insert(super::durability::HEADER, HeaderValue::from_static("site"));
+        }
         for warning in &self.warnings {
             headers.extend(warning_header(warning).map(|value| (WARNING, value)));
         }

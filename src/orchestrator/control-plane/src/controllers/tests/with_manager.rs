@@ -25,7 +25,7 @@ use crate::{
         manager::ControllerManager,
     },
     settings::{Settings, tests::FakeEnvironment},
-    store::{Store, StoreError, WatchEvent},
+    store::{Store, StoreError, WatchEvent, WriteDurability},
 };
 
 type Pairs = BTreeMap<Vec<u8>, KeyValue>;
@@ -47,6 +47,17 @@ fn read(pairs: &Pairs, range: &Range) -> RangeResponse {
 }
 
 impl Store for MapStore {
+    fn effective_durability(
+        &self,
+        _requested: Option<WriteDurability>,
+    ) -> Result<WriteDurability, StoreError> {
+        Ok(WriteDurability::Quorum)
+    }
+
+    fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
+        Box::pin(ready(Err(StoreError::Unconfirmed)))
+    }
+
     fn range(
         &self,
         range: Range,
