@@ -379,7 +379,7 @@ fn manage_pods(
             excess.sort_by_key(|pod| std::cmp::Reverse(policies::completion_index(pod)));
             excess.truncate(surplus);
         } else {
-            excess = pods_to_delete(excess, surplus);
+            excess = pods_to_delete(excess, surplus, |_| None);
         }
         plan.writes.extend(take_batch(excess.into_iter().map(|pod| mark_excess(pod))));
         return;

@@ -18,9 +18,9 @@ use super::{
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
+    object::{Key, Object, ZONE_LABEL},
     registry::Event,
-    resources::{pods, replica_sets, replication_controllers},
+    resources::{nodes, pods, replica_sets, replication_controllers},
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
 };
 
@@ -100,7 +100,10 @@ impl Controller for ReplicaSetController {
                 plan.writes.push(Write::Create { resource: pods(), namespace, object: pod });
             }
             let surplus = active.len().saturating_sub(desired).min(BURST_REPLICAS_MAX);
-            for pod in pods_to_delete(active.clone(), surplus) {
+            let center_of = |pod: &Object| {
+                snapshot.get(nodes(), &Key::new("", &pod.pod().node))?.label(ZONE_LABEL)
+            };
+            for pod in pods_to_delete(active.clone(), surplus, center_of) {
                 plan.writes.push(Write::delete(pod));
                 let text = format!("Deleted pod: {}", pod.key.name);
                 plan.events.push(Event::normal(&value, self.component, "SuccessfulDelete", text));

@@ -1,6 +1,10 @@
 //! Helpers shared by the workload controllers.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
@@ -206,8 +210,15 @@ pub(super) fn resolve_int_or_percent(value: &Value, total: i64, rounds_up: bool)
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Selects `count` pods to delete, preferring in order: unscheduled, not running, not ready, low
-/// deletion cost, colocated, newer.
-pub(super) fn pods_to_delete(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&Arc<Object>> {
+/// deletion cost, in the center with the most pods left, colocated, newer.
+pub(super) fn pods_to_delete<'a>(
+    pods: Vec<&'a Arc<Object>>,
+    count: usize,
+    center_of: impl Fn(&Object) -> Option<&'a str>,
+) -> Vec<&'a Arc<Object>> {
+    if count == 0 {
+        return Vec::new();
+    }
     let colocated =
         |pod: &Object| pods.iter().filter(|other| other.pod().node == pod.pod().node).count();
     let pods_per_node: Vec<(Box<str>, usize)> = pods
@@ -223,16 +234,18 @@ pub(super) fn pods_to_delete(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&
     let count_on = |node: &str| {
         pods_per_node.iter().find(|(name, _)| **name == *node).map_or(0, |(_, count)| *count)
     };
-    pods.sort_by_cached_key(|pod| {
+    let usefulness = |pod: &Object| {
+        let cost = pod.value()["metadata"]["annotations"][DELETION_COST]
+            .as_str()
+            .and_then(|cost| cost.parse::<i32>().ok());
+        let info = pod.pod();
+        (!info.node.is_empty(), info.phase, info.is_ready, cost.unwrap_or(0))
+    };
+    let mut ranked: Vec<_> = pods.iter().map(|pod| (usefulness(pod), 0, *pod)).collect();
+    ranked.sort_by_cached_key(|(usefulness, _, pod)| {
         let info = pod.pod();
         (
-            !info.node.is_empty(),
-            info.phase,
-            info.is_ready,
-            pod.value()["metadata"]["annotations"][DELETION_COST]
-                .as_str()
-                .and_then(|cost| cost.parse::<i32>().ok())
-                .unwrap_or(0),
+            *usefulness,
             std::cmp::Reverse(count_on(&info.node)),
             std::cmp::Reverse(info.ready_since),
             std::cmp::Reverse(info.restarts),
@@ -240,8 +253,15 @@ pub(super) fn pods_to_delete(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&
             pod.key.clone(),
         )
     });
-    pods.truncate(count);
-    pods
+    // Count how many pods a center has left when each of them is next to be deleted.
+    let mut per_center = BTreeMap::<Option<&str>, usize>::new();
+    for (_, left, pod) in ranked.iter_mut().rev() {
+        let total = per_center.entry(center_of(pod)).or_default();
+        *total += 1;
+        *left = *total;
+    }
+    ranked.sort_by_key(|(usefulness, left, _)| (*usefulness, std::cmp::Reverse(*left)));
+    ranked.into_iter().take(count).map(|(_, _, pod)| pod).collect()
 }
 
 /// Returns the named ControllerRevision if it has no controller.

@@ -21,7 +21,7 @@ use crate::{
     resources::namespaces,
 };
 
-const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+pub(super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// Score per matching pod at weight 1. Soft spread constraints use the maximum weight.
 const SCORE_PER_POD: i64 = 200;
 const WEIGHT_MAX: i64 = 100;

@@ -54,7 +54,7 @@ pub struct NodeInfo {
     pub pods: Vec<Arc<Object>>,
     /// Host ports in use.
     pub ports: Vec<HostPort>,
-    /// Pod counts by controller UID, used for spreading.
+    /// Counts of the pods that are not terminating by controller UID, used for spreading.
     pub pods_by_owner: BTreeMap<Box<str>, i64>,
 }
 
@@ -113,7 +113,7 @@ impl NodeInfo {
         let info = pod.pod();
         self.used = self.used.combine(&info.requests, i64::saturating_add);
         self.ports.extend_from_slice(&info.host_ports);
-        if let Some(owner) = pod.controller() {
+        if let Some(owner) = pod.controller().filter(|_| !pod.is_terminating) {
             *self.pods_by_owner.entry(owner.uid.clone()).or_default() += 1;
         }
         self.pods.push(Arc::clone(pod));
@@ -165,14 +165,17 @@ impl NodeSet {
     ) -> Result<&str, FitError> {
         let mut failures: Vec<Vec<FilterReason>> = Vec::new();
         let siblings = Siblings::new(constraints, &self.infos);
-        let mut best: Option<(i64, usize)> = None;
+        let mut best = None;
         for (index, node) in self.infos.iter().enumerate() {
             if let Some(reasons) = filter_node(constraints, node).or_else(|| topology.filter(node))
             {
                 failures.push(reasons);
                 continue;
             }
-            let score = score(constraints, node, &siblings) + topology.score(node);
+            let score = (
+                siblings.center_rank(constraints, node),
+                score(constraints, node, &siblings) + topology.score(node),
+            );
             if best.is_none_or(|(best_score, _)| score > best_score) {
                 best = Some((score, index));
             }
