@@ -148,7 +148,7 @@ pub(super) async fn start(
         vec![IpAddr::from([127, 0, 0, 1]), address.ip(), settings.api_address().into()];
     addresses.extend(default_route_address());
     let hosts = ca::api_server_hosts(&addresses, &settings.domain);
-    let files = files::write(&config.data_dir, &ca, hosts, address, env.now())?;
+    let files = files::write(config, &ca, hosts, address, env.now())?;
     let acceptor = Acceptor::new(TlsSettings {
         cert_file: files.certificate,
         key_file: files.key,

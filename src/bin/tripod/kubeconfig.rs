@@ -10,7 +10,7 @@ pub(crate) struct KubeconfigArgs {
     /// Data directory of a member that serves the Kubernetes API
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// API server URL to write into the kubeconfig, e.g. https://10.0.0.1:6443 [default: the listen
+    /// API server URL of the default context, e.g. https://10.0.0.1:6443 [default: the listen
     /// address]
     #[arg(long, value_name = "URL")]
     server: Option<String>,
@@ -30,12 +30,39 @@ pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
             return ExitCode::from(EXIT_FAILURE);
         }
     };
-    let line = |line: &str| match (&args.server, line.trim_start().starts_with("server: ")) {
-        (Some(server), true) => format!("    server: {server}\n"),
-        _ => format!("{line}\n"),
-    };
-    let text: String = text.lines().map(line).collect();
+    let text = args.server.as_ref().map(|server| with_server(&text, server)).unwrap_or(text);
     // Ignore a closed pipe.
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
+}
+
+/// Replaces the server of the default context, and keeps those of the centers.
+fn with_server(kubeconfig: &str, server: &str) -> String {
+    let mut lines: Vec<String> = kubeconfig.lines().map(|line| format!("{line}\n")).collect();
+    let is_server = |line: &String| line.trim_start().starts_with("server: ");
+    // A member writes the default cluster first. kubectl sorts the clusters when it rewrites the
+    // file, and puts each name after its server.
+    let position = match lines.iter().position(|line| line == "  name: tripod\n") {
+        Some(name) => lines[..name].iter().rposition(is_server),
+        None => lines.iter().position(is_server),
+    };
+    if let Some(position) = position {
+        lines[position] = format!("    server: {server}\n");
+    }
+    lines.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaces_default_server_after_kubectl_has_rewritten_the_file() {
+        let file = |default: &str| {
+            let cluster =
+                |(name, server)| format!("- cluster:\n    server: {server}\n  name: {name}\n");
+            [("a", "https://a"), ("tripod", default), ("z", "https://z")].map(cluster).concat()
+        };
+        assert_eq!(with_server(&file("https://old"), "https://new"), file("https://new"));
+    }
 }

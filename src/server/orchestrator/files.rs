@@ -13,11 +13,15 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tripod_control_plane::ca::{CertAndKey, ClusterCa, MASTERS_GROUP, Subject};
 
 use super::{StartError, start_error};
+use crate::config::Config;
 
 /// Name of the subdirectory of the data directory.
 const DIR: &str = "kubernetes";
 /// File name of the admin kubeconfig.
 pub(super) const KUBECONFIG: &str = "admin.kubeconfig";
+
+/// Name of the current context and its cluster, which point to the member that wrote the file.
+const DEFAULT_CONTEXT: &str = "tripod";
 
 /// Age at which the kubeconfig is regenerated. Its certificate is valid for a year.
 const KUBECONFIG_AGE_MAX: Duration = Duration::from_secs(180 * 24 * 3600);
@@ -37,13 +41,13 @@ pub fn kubeconfig_path(data_dir: &Path) -> PathBuf {
 
 /// Writes fresh certificates.
 pub(super) fn write(
-    data_dir: &Path,
+    config: &Config,
     ca: &ClusterCa,
     hosts: Vec<String>,
     address: SocketAddr,
     now: i64,
 ) -> Result<Files, StartError> {
-    let dir = data_dir.join(DIR);
+    let dir = config.data_dir.join(DIR);
     let io = |source| StartError::Io { action: format!("write to {}", dir.display()), source };
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(io)?;
     let server = Subject { name: "kube-apiserver".to_owned(), groups: Vec::new(), hosts };
@@ -73,22 +77,44 @@ pub(super) fn write(
         write_private(path, text).map_err(io)?;
     }
     let path = dir.join(KUBECONFIG);
-    if !is_reusable(&path, &server_url, &ca.certificate) {
-        write_private(&path, &kubeconfig(&server_url, &ca.certificate, &admin)).map_err(io)?;
+    let contexts = contexts(config, &server_url, address.port());
+    if !is_reusable(&path, &contexts, &ca.certificate) {
+        write_private(&path, &kubeconfig(&contexts, &ca.certificate, &admin)).map_err(io)?;
     }
     Ok(files)
 }
 
-/// Returns whether an existing kubeconfig matches this server and is not close to expiry. Reusing
+/// Returns the name and server URL of each context: the default one, then one per center. A center
+/// is represented by this member or else by its first, which is assumed to use the same `port`.
+fn contexts(config: &Config, server_url: &str, port: u16) -> Vec<(String, String)> {
+    let mut contexts = vec![(DEFAULT_CONTEXT.to_owned(), server_url.to_owned())];
+    for member in &config.center_members {
+        let name = match member.center.as_str() {
+            DEFAULT_CONTEXT => format!("center/{DEFAULT_CONTEXT}"),
+            center => center.to_owned(),
+        };
+        if contexts.iter().any(|(existing, _)| *existing == name) {
+            continue;
+        }
+        let authority = member.client_url.authority();
+        let host = authority.rsplit_once(':').map_or(&*authority, |(host, _)| host);
+        let is_local = member.center == config.center;
+        let url = if is_local { server_url.to_owned() } else { format!("https://{host}:{port}") };
+        contexts.push((name, url));
+    }
+    contexts
+}
+
+/// Returns whether an existing kubeconfig has these servers and is not close to expiry. Reusing
 /// it preserves the user's contexts and namespaces.
-fn is_reusable(path: &Path, server: &str, ca: &str) -> bool {
+fn is_reusable(path: &Path, contexts: &[(String, String)], ca: &str) -> bool {
     let age = fs::metadata(path)
         .and_then(|metadata| metadata.modified())
         .ok()
         .and_then(|modified| modified.elapsed().ok());
     let text = fs::read_to_string(path).unwrap_or_default();
     age.is_some_and(|age| age < KUBECONFIG_AGE_MAX)
-        && text.contains(server)
+        && contexts.iter().all(|(name, server)| text.contains(name) && text.contains(server))
         && text.contains(&STANDARD.encode(ca))
 }
 
@@ -102,16 +128,25 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(temp, path)
 }
 
-/// Renders a kubeconfig with embedded credentials.
-fn kubeconfig(server: &str, ca: &str, user: &CertAndKey) -> String {
-    let encoded = |text: &str| STANDARD.encode(text);
+/// Renders a kubeconfig with embedded credentials, and a cluster for each context.
+fn kubeconfig(contexts: &[(String, String)], ca: &str, user: &CertAndKey) -> String {
+    let [ca, certificate, key] =
+        [ca, &user.certificate, &user.key].map(|text| STANDARD.encode(text));
+    let (mut cluster_list, mut context_list) = (String::new(), String::new());
+    for (name, server) in contexts {
+        // Quoted so that YAML does not parse names like `1` or `no` as non-strings.
+        let name = serde_json::Value::from(name.as_str());
+        cluster_list += &format!(
+            "- name: {name}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n"
+        );
+        context_list += &format!(
+            "- name: {name}\n  context:\n    cluster: {name}\n    user: kubernetes-admin\n"
+        );
+    }
     format!(
-        "apiVersion: v1\nkind: Config\ncurrent-context: tripod\n\
-         clusters:\n- name: tripod\n  cluster:\n    server: {server}\n    certificate-authority-data: {}\n\
-         users:\n- name: kubernetes-admin\n  user:\n    client-certificate-data: {}\n    client-key-data: {}\n\
-         contexts:\n- name: tripod\n  context:\n    cluster: tripod\n    user: kubernetes-admin\n",
-        encoded(ca),
-        encoded(&user.certificate),
-        encoded(&user.key),
+        "apiVersion: v1\nkind: Config\ncurrent-context: {DEFAULT_CONTEXT}\n\
+         clusters:\n{cluster_list}\
+         users:\n- name: kubernetes-admin\n  user:\n    client-certificate-data: {certificate}\n    client-key-data: {key}\n\
+         contexts:\n{context_list}"
     )
 }
