@@ -5,6 +5,8 @@
 
 pub(crate) mod durability;
 mod learners;
+#[cfg(feature = "kubernetes")]
+pub(crate) mod lost;
 mod placement;
 pub mod planning;
 mod preference;

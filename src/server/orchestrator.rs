@@ -8,6 +8,7 @@ mod files;
 mod store;
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
     rc::Rc,
@@ -20,7 +21,7 @@ pub use files::kubeconfig_path;
 use futures::future::LocalBoxFuture;
 use hyper::{Request, Response};
 use store::{StoreClient, WatchSource};
-use tokio::{task::LocalSet, time::Instant};
+use tokio::{sync::watch, task::LocalSet, time::Instant};
 use tripod_control_plane::{
     apiserver::{ApiRequest, ApiServer, Shared},
     authn::{Authenticator, Certificate},
@@ -30,7 +31,7 @@ use tripod_control_plane::{
     cache::WatchCache,
     center_stats::{CenterStats, center_stats},
     controllers,
-    controllers::{BootstrapController, CsrSigner, NodeLifecycleController},
+    controllers::{BootstrapController, CsrSigner, NodeLifecycleController, Outages, Promotion},
     registry::Registry,
     runtime::{
         controller::{Controller, ControllerFactory},
@@ -42,10 +43,11 @@ use tripod_control_plane::{
     store::Source as _,
     tunnels::Tunnels,
 };
-use tripod_raft::{LeaderState, MemberStatus, Status};
+use tripod_raft::LeaderState;
 
 use super::{StartError, thread_local_client};
 use crate::{
+    centers::lost,
     client::{Client, overview::Workload},
     config::{Config, Orchestrator},
     etcd::gateway::reject_cross_origin,
@@ -60,15 +62,15 @@ use crate::{
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Renewal interval of a member's API server lease. The lease survives two failed renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which an unresponsive member counts as down when detecting a lost center. Nodes take
-/// longer to time out.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Name, site and center of the demo's simulated nodes.
 const DEMO_NODES: [(&str, &str, &str); 3] = [
     ("production", "city-a", "production"),
     ("local", "city-a", "local-recovery"),
     ("remote", "city-b", "remote-recovery"),
 ];
+
+/// The centers that no member reaches, as known to the leader.
+type LostCenters = watch::Receiver<BTreeSet<String>>;
 
 /// A running orchestrator.
 pub(super) struct OrchestratorHandle {
@@ -213,14 +215,14 @@ pub(super) async fn start(
     let bootstrap = BootstrapController {
         settings: (*shared_state.settings).clone(),
         local_address: api_address,
+        fork_revision: 0,
     };
     let simulated = simulated_nodes(&config.orchestrator);
     let (client, name) = (client.clone(), config.name.clone());
-    let node = client.node().clone();
-    let controllers = move |settings: &Settings| {
-        let node = node.clone();
-        let is_lost = move |center: &str| is_center_lost(&node.status(), center);
-        let mut all = builtin_controllers(&bootstrap, &simulated, &signing_ca, settings, is_lost);
+    lost::register_handler(client.node());
+    let controllers = move |client: &Client, lost_centers: LostCenters| {
+        let mut all =
+            builtin_controllers(client, &bootstrap, &simulated, &signing_ca, lost_centers);
         all.extend(custom.iter().map(|new| new()));
         all
     };
@@ -320,7 +322,7 @@ fn run(
     name: &str,
     api_address: Option<SocketAddr>,
     shared_state: &SharedState,
-    controllers: &dyn Fn(&Settings) -> Vec<Box<dyn Controller>>,
+    controllers: &impl Fn(&Client, LostCenters) -> Vec<Box<dyn Controller>>,
     started: Instant,
 ) {
     block_on(async {
@@ -335,8 +337,10 @@ fn run(
                     continue;
                 };
                 let registry = registry.fenced(term);
-                let controllers = controllers(&shared_state.settings);
+                let (lost_sender, lost_centers) = watch::channel(BTreeSet::new());
+                let controllers = controllers(&client, lost_centers);
                 tokio::select! {
+                    () = lost::monitor(client.node(), &lost_sender) => return,
                     () = run_controllers(registry, name, controllers, started) => return,
                     next = leadership.next() => state = next,
                 }
@@ -373,27 +377,32 @@ async fn renew_lease(registry: Registry, name: &str, address: SocketAddr) {
 }
 
 fn builtin_controllers(
+    client: &Client,
     bootstrap: &BootstrapController,
     simulated: &NodeSimulator,
     ca: &ClusterCa,
-    settings: &Settings,
-    is_lost: impl Fn(&str) -> bool + Send + Sync + 'static,
+    lost_centers: LostCenters,
 ) -> Vec<Box<dyn Controller>> {
-    let mut all = controllers::all(bootstrap.clone(), settings);
+    let fork_revision = current_promotion(client).map_or(0, |promotion| promotion.fork_revision);
+    let settings = &bootstrap.settings;
+    let mut all =
+        controllers::all(BootstrapController { fork_revision, ..bootstrap.clone() }, settings);
     all.push(Box::new(CsrSigner(ca.clone())));
-    all.push(Box::new(NodeLifecycleController(Box::new(is_lost))));
+    let client = client.clone();
+    all.push(Box::new(NodeLifecycleController::new(move || Outages {
+        lost_centers: lost_centers.borrow().clone(),
+        promotion: current_promotion(&client),
+    })));
     all.push(Box::new(Scheduler));
     all.push(Box::new(simulated.clone()));
     all
 }
 
-/// Returns whether every member in `center` is unreachable. Meaningful only on the leader.
-fn is_center_lost(status: &Status, center: &str) -> bool {
-    let mut members = status.members.iter().filter(|(_, member)| member.peer.center == center);
-    let is_unreachable = |(id, member): (&u64, &MemberStatus)| {
-        *id != status.node_id && member.since_last_ack.is_none_or(|ago| ago >= UNREACHABLE_TIMEOUT)
-    };
-    members.clone().next().is_some() && members.all(is_unreachable)
+/// Returns the promotion that the cluster runs under, from the promotion until failback.
+fn current_promotion(client: &Client) -> Option<Promotion> {
+    let state = client.node().state().read();
+    let site = state.promoted_site()?.to_owned();
+    Some(Promotion { site, fork_revision: state.promotions().last()?.fork_revision })
 }
 
 /// Records this member as the leader, which gives the revision that the cache must reach, and then
@@ -454,8 +463,6 @@ impl HttpHandler for ApiHandler {
 
 #[cfg(test)]
 mod tests {
-    use tripod_raft::Peer;
-
     use super::*;
     use crate::{config::Urls, server::Member};
 
@@ -476,25 +483,5 @@ mod tests {
         let registry = member.registry(member.client()).unwrap();
         tokio::time::timeout(Duration::from_secs(30), registry.wait_for_bootstrap()).await.unwrap();
         member.shutdown().await;
-    }
-
-    #[test]
-    fn center_is_lost_only_if_all_members_are_unreachable() {
-        let member = |center: &str, ack_age_s: Option<u64>| MemberStatus {
-            peer: Peer { center: center.to_owned(), ..Peer::default() },
-            since_last_ack: ack_age_s.map(Duration::from_secs),
-            ..MemberStatus::default()
-        };
-        let members = [
-            (1, member("here", None)),
-            (2, member("half", Some(60))),
-            (3, member("half", Some(0))),
-            (4, member("lost", Some(60))),
-            (5, member("lost", None)),
-        ];
-        let status = Status { node_id: 1, members: members.into(), ..Status::default() };
-        let lost =
-            ["here", "half", "lost", "nowhere"].map(|center| is_center_lost(&status, center));
-        assert_eq!(lost, [false, false, true, false]);
     }
 }

@@ -32,7 +32,9 @@ mod write_budget;
 
 pub use bootstrap::BootstrapController;
 pub use csr_signer::CsrSigner;
-pub use node_lifecycle::NodeLifecycleController;
+pub use node_lifecycle::{
+    CENTER_LOST_TAINT, NodeLifecycleController, OUT_OF_SERVICE_TAINT, Outages, Promotion,
+};
 pub use workload::template_hash;
 
 use crate::{runtime::controller::Controller, settings::Settings};

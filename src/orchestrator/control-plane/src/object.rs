@@ -18,7 +18,9 @@ pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
 
 /// Node label that names the node's data center.
-pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// Node label that names the node's site.
+pub(crate) const REGION_LABEL: &str = "topology.kubernetes.io/region";
 
 /// Field name of required affinity rules.
 pub const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";

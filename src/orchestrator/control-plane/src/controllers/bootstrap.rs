@@ -11,6 +11,7 @@ use tripod_kube_api::{
     kinds::Resource,
     meta::{child_object_mut, items},
 };
+use tripod_storage::Revision;
 
 use crate::{
     authz::roles::{cluster_role_bindings, cluster_roles, labels_and_aggregation},
@@ -39,6 +40,9 @@ pub struct BootstrapController {
     pub settings: Settings,
     /// Address of this member's API server, if any. Other members publish theirs in Leases.
     pub local_address: Option<SocketAddr>,
+    /// The last revision before the latest site promotion, or 0. A member that has not renewed its
+    /// Lease since then was lost with its site.
+    pub fork_revision: Revision,
 }
 
 fn singleton_key() -> Key {
@@ -229,7 +233,7 @@ impl BootstrapController {
             let Some(address) = advertised_address(lease) else { continue };
             let remaining = (lease.observed_at + Duration::from_secs(LEASE_DURATION_S.into()))
                 .saturating_sub(now.monotonic);
-            if !remaining.is_zero() {
+            if !remaining.is_zero() && lease.revision > self.fork_revision {
                 add(address);
                 plan.requeue_after(remaining);
             }
@@ -286,6 +290,7 @@ mod tests {
         let bootstrap = BootstrapController {
             settings: Settings::default(),
             local_address: "10.0.0.1:6443".parse().ok(),
+            fork_revision: 0,
         };
         let rule = json!({ "verbs": ["get"], "apiGroups": ["x"], "resources": ["y"] });
         let labels = json!({ "kubernetes.io/bootstrapping": "rbac-defaults", "mine": "1" });
@@ -319,6 +324,7 @@ mod tests {
         let bootstrap = BootstrapController {
             settings: Settings::default(),
             local_address: "10.0.0.1:6443".parse().ok(),
+            fork_revision: 0,
         };
         let leases = vec![
             lease("apiserver-a", "10.0.0.1:6443", 90),
@@ -356,5 +362,16 @@ mod tests {
         let names: Vec<_> = slices.iter().map(|slice| tripod_kube_api::meta::name(slice)).collect();
         assert_eq!(names, ["kubernetes", "kubernetes-26443"]);
         assert_eq!(slices[1]["endpoints"][0]["addresses"], json!(["10.0.0.3"]));
+    }
+
+    #[test]
+    fn kubernetes_service_drops_members_lost_in_a_promotion() {
+        let snapshot = Snapshot::new(9, vec![lease("apiserver-a", "10.0.0.1:6443", 0)]);
+        for (fork_revision, expected) in [(2, 1), (3, 0)] {
+            let settings = Settings::default();
+            let bootstrap = BootstrapController { settings, local_address: None, fork_revision };
+            let members = bootstrap.live_members(&snapshot, Now::default(), &mut Plan::default());
+            assert_eq!(members.len(), expected, "fork at revision {fork_revision}");
+        }
     }
 }

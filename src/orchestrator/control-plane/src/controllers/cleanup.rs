@@ -1,4 +1,4 @@
-//! Garbage collection of pods on deleted nodes and of expired Events.
+//! Garbage collection of pods on deleted or fenced nodes, and of expired Events.
 
 use std::time::Duration;
 
@@ -7,9 +7,10 @@ use tripod_kube_api::{
     time,
 };
 
+use super::node_lifecycle::is_out_of_service;
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::Key,
+    object::{Key, Object},
     resources::{events, nodes, pods},
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
     strategy::DeleteOptions,
@@ -24,7 +25,7 @@ const DELETE_BATCH_MAX: usize = 512;
 /// How long to wait for a missing node, since a pod may be observed before its new node.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Deletes pods whose node no longer exists.
+/// Deletes pods whose node no longer exists, and terminating pods whose node is out of service.
 #[derive(Debug)]
 pub(super) struct PodGcController;
 
@@ -34,28 +35,25 @@ impl Controller for PodGcController {
     }
 
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        if key_if_kind(change, nodes()).is_some() && change.new.is_none() {
+        if key_if_kind(change, nodes()).is_some()
+            && change.new.as_ref().is_none_or(|node| is_out_of_service(&node.value()))
+        {
             return snapshot
                 .pods_on(&change.object().key.name)
                 .map(|pod| pod.key.clone())
                 .collect();
         }
         let is_orphaned = |key: &Key| {
-            let node =
-                snapshot.get(pods(), key).map(|pod| pod.pod().node.clone()).unwrap_or_default();
-            !node.is_empty() && snapshot.get(nodes(), &Key::new("", &node)).is_none()
+            snapshot.get(pods(), key).is_some_and(|pod| find_orphan_cause(pod, snapshot).is_some())
         };
         key_if_kind(change, pods()).filter(is_orphaned).into_iter().collect()
     }
 
     fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(pod) = snapshot.get(pods(), key) else { return Plan::default() };
-        let node = &pod.pod().node;
-        if node.is_empty() || snapshot.get(nodes(), &Key::new("", node)).is_some() {
-            return Plan::default();
-        }
+        let Some(cause) = find_orphan_cause(pod, snapshot) else { return Plan::default() };
         let age = now.monotonic.saturating_sub(pod.observed_at);
-        if age < ORPHAN_GRACE_PERIOD {
+        if cause == OrphanCause::NodeDeleted && age < ORPHAN_GRACE_PERIOD {
             let mut plan = Plan::default();
             plan.requeue_after(ORPHAN_GRACE_PERIOD.saturating_sub(age));
             return plan;
@@ -71,16 +69,34 @@ impl Controller for PodGcController {
         if !pod.pod().phase.is_terminal() {
             child_object_mut(&mut marked, "status").insert("phase".to_owned(), "Failed".into());
         }
-        set_disruption_target(
-            &mut marked,
-            "DeletionByPodGC",
-            "PodGC: node no longer exists",
-            now.seconds,
-        );
+        let message = match cause {
+            OrphanCause::NodeDeleted => "PodGC: node no longer exists",
+            OrphanCause::NodeOutOfService => "PodGC: node is out of service",
+        };
+        set_disruption_target(&mut marked, "DeletionByPodGC", message, now.seconds);
         let delete =
             Write::Delete { resource: pods(), key: key.clone(), uid: pod.uid.to_string(), options };
         vec![Write::status(pod, marked), delete].into()
     }
+}
+
+/// Why no agent will remove a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OrphanCause {
+    NodeDeleted,
+    NodeOutOfService,
+}
+
+fn find_orphan_cause(pod: &Object, snapshot: &Snapshot) -> Option<OrphanCause> {
+    let name = &pod.pod().node;
+    if name.is_empty() {
+        return None;
+    }
+    let Some(node) = snapshot.get(nodes(), &Key::new("", name)) else {
+        return Some(OrphanCause::NodeDeleted);
+    };
+    (pod.is_terminating && is_out_of_service(&node.value()))
+        .then_some(OrphanCause::NodeOutOfService)
 }
 
 /// Deletes expired Events.
@@ -102,7 +118,7 @@ impl Controller for EventGcController {
     }
 
     fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let is_expired = |event: &&std::sync::Arc<crate::object::Object>| {
+        let is_expired = |event: &&std::sync::Arc<Object>| {
             // Skip decoding recently observed Events, which cannot have expired.
             if now.monotonic.saturating_sub(event.observed_at).as_secs() < 60
                 && now.monotonic.as_secs() > 120

@@ -4,21 +4,42 @@
 //! when this member observed it, so neither a leader change nor a system suspend marks nodes
 //! unreachable.
 //!
-//! By default, pods tolerate an unreachable node for five minutes. If its entire center is lost,
-//! they are evicted immediately.
+//! By default, pods tolerate an unreachable node for five minutes. The exceptions are:
+//! - if its entire center is lost, they are evicted immediately;
+//! - if no node sends heartbeats, the fault is probably the control plane's, and none is evicted;
+//! - after a site promotion, the nodes of the other sites are fenced with the `out-of-service`
+//!   taint until they send a heartbeat to the new cluster.
+//!
+//! An evicted pod stays terminating until its agent confirms that it has stopped, or until its node
+//! is fenced. Only then does a StatefulSet replace it.
 
-use std::{collections::BTreeSet, fmt, time::Duration};
+mod eviction;
+mod taints;
+
+use std::{
+    cell::{Cell, OnceCell},
+    collections::BTreeSet,
+    fmt,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    meta::{condition, items, object_mut, set_condition, set_disruption_target, text},
+    meta::{condition, items, set_condition, text},
     time,
 };
+use tripod_storage::Revision;
 
-use super::write_budget::{WriteBudget, take_batch};
+pub(super) use self::taints::is_out_of_service;
+pub use self::taints::{CENTER_LOST_TAINT, OUT_OF_SERVICE_TAINT};
+use self::{
+    eviction::{Urgency, evict},
+    taints::{NOT_READY, TaintState, UNREACHABLE, sync_taints},
+};
+use super::write_budget::take_batch;
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::{Key, Object, ZONE_LABEL},
+    object::{Key, Object, REGION_LABEL, ZONE_LABEL},
     registry::Event,
     resources::{leases, nodes},
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
@@ -30,20 +51,56 @@ const COMPONENT: &str = "node-controller";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Time without a heartbeat after which a node is not ready: four heartbeat intervals.
 const MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(40);
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// Time without a heartbeat after which a node is silent: two heartbeat intervals. Nodes that fail
+/// together are all silent before the first of them is not ready.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time that agents get to reconnect after a leader change or after all nodes were silent.
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// How often a silent node is checked, since the state of its center can change.
+const SILENT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often to check whether an unreachable node's center is lost.
-const CENTER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// What the store knows about failed centers and sites.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outages {
+    /// The centers that no member reaches.
+    pub lost_centers: BTreeSet<String>,
+    /// Set from the promotion of a site until failback.
+    pub promotion: Option<Promotion>,
+}
 
-/// Monitors node health. The callback returns `true` for a center in which no store member is
-/// reachable.
-pub struct NodeLifecycleController(pub Box<dyn Fn(&str) -> bool + Send + Sync>);
+/// The promotion of a site after the loss of the primary site.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Promotion {
+    /// The promoted site.
+    pub site: String,
+    /// The last revision written before the promotion.
+    pub fork_revision: Revision,
+}
+
+/// Monitors node health. Create one for each term of leadership.
+pub struct NodeLifecycleController {
+    outages: Box<dyn Fn() -> Outages>,
+    /// Time of the first reconcile.
+    started_at: OnceCell<Duration>,
+    /// When all nodes were last found silent.
+    all_silent_at: Cell<Option<Duration>>,
+}
 
 impl fmt::Debug for NodeLifecycleController {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("NodeLifecycleController").finish_non_exhaustive()
+        f.debug_struct("NodeLifecycleController").finish_non_exhaustive()
     }
+}
+
+/// What is known about a node, apart from the status that it reported.
+#[derive(Clone, Copy, Debug, Default)]
+struct Health {
+    /// Whether the node has missed too many heartbeats, or is fenced.
+    is_unreachable: bool,
+    /// Whether the node is silent and no member reaches its center.
+    is_center_lost: bool,
+    /// Whether the node is outside the promoted site and has not been heard since the promotion.
+    is_fenced: bool,
 }
 
 impl Controller for NodeLifecycleController {
@@ -68,62 +125,123 @@ impl Controller for NodeLifecycleController {
         let value = node.value();
         if node.label(sim::LABEL).is_some() {
             // Simulated nodes send no heartbeats and are always healthy.
-            match sync_taints(&value, None, now) {
+            match sync_taints(&value, TaintState::default(), now) {
                 Some(tainted) => plan.writes.push(Write::update(node, tainted)),
-                None => evict(&value, false, snapshot, now, &mut plan),
+                None => evict(&value, Urgency::Normal, snapshot, now, &mut plan),
             }
             return plan;
         }
-        let heartbeat = snapshot.get(leases(), &Key::new(LEASE_NAMESPACE, &key.name));
-        let last_heartbeat = heartbeat.map_or(node.observed_at, |lease| lease.observed_at);
-        let heartbeat_age = now.monotonic.saturating_sub(last_heartbeat);
-        let is_unreachable = heartbeat_age >= MONITOR_GRACE_PERIOD;
-        if !is_unreachable {
-            plan.requeue_after(
-                MONITOR_GRACE_PERIOD.saturating_sub(heartbeat_age) + Duration::from_millis(100),
-            );
-        }
+        let health = self.assess(node, snapshot, now, &mut plan);
         let mut next = value.clone();
-        if is_unreachable {
+        if health.is_unreachable {
             mark_conditions_unknown(&mut next, now);
         }
-        let state =
-            condition(&next, "Ready").map_or("Unknown", |entry| text(entry, "status")).to_owned();
         if next["status"] != value["status"] {
             let text = format!("Node {} status is now: NodeNotReady", key.name);
             plan.events.push(Event::normal(&value, COMPONENT, "NodeNotReady", text));
             plan.writes.push(Write::status(node, next));
             return plan;
         }
-        let desired = match state.as_str() {
-            "True" => None,
-            "False" => Some(NOT_READY),
+        let health_taint = match condition(&value, "Ready").map(|entry| text(entry, "status")) {
+            Some("True") => None,
+            Some("False") => Some(NOT_READY),
             _ => Some(UNREACHABLE),
         };
-        if let Some(tainted) = sync_taints(&value, desired, now) {
+        let may_be_spared = health_taint == Some(UNREACHABLE) && !health.is_fenced;
+        let are_all_silent = may_be_spared && self.are_all_silent(snapshot, now);
+        let state = TaintState {
+            health_taint,
+            are_all_silent,
+            is_center_lost: health.is_center_lost,
+            is_fenced: health.is_fenced,
+        };
+        if let Some(tainted) = sync_taints(&value, state, now) {
             plan.writes.push(Write::update(node, tainted));
             return plan;
         }
-        if is_unreachable {
-            // Mark the pods not ready, so that Services and disruption budgets stop counting them.
-            // Skip pods that reported ready since then, because their node is recovering.
-            let since = condition(&value, "Ready").map(|entry| text(entry, "lastTransitionTime"));
-            let since = since.and_then(time::parse).unwrap_or(now.seconds);
-            let ready = snapshot.pods_on(&key.name).filter(|pod| pod.pod().is_ready);
-            let ready = ready.filter(|pod| pod.pod().ready_since <= since);
-            plan.writes.extend(take_batch(ready.map(|pod| mark_pod_not_ready(pod, now))));
+        if health.is_unreachable {
+            plan.writes = mark_pods_not_ready(&value, snapshot, now);
             if !plan.writes.is_empty() {
                 return plan;
             }
         }
-        let is_center_lost =
-            is_unreachable && node.label(ZONE_LABEL).is_some_and(|center| (self.0)(center));
-        if is_unreachable && !is_center_lost {
-            plan.requeue_after(CENTER_CHECK_INTERVAL);
-        }
-        evict(&value, is_center_lost, snapshot, now, &mut plan);
+        let is_lost = health.is_unreachable && health.is_center_lost && !are_all_silent;
+        let urgency = if health.is_fenced || is_lost {
+            Urgency::Immediate
+        } else if may_be_spared && self.are_agents_reconnecting(now) {
+            plan.requeue_after(SILENT_CHECK_INTERVAL);
+            Urgency::Suspended
+        } else {
+            Urgency::Normal
+        };
+        evict(&value, urgency, snapshot, now, &mut plan);
         plan
     }
+}
+
+impl NodeLifecycleController {
+    /// Creates a controller that learns about failed centers and sites from `outages`.
+    #[must_use]
+    pub fn new(outages: impl Fn() -> Outages + 'static) -> Self {
+        Self { outages: Box::new(outages), started_at: OnceCell::new(), all_silent_at: None.into() }
+    }
+
+    /// Determines a node's health, and requeues it for when that can next change.
+    fn assess(&self, node: &Object, snapshot: &Snapshot, now: Now, plan: &mut Plan) -> Health {
+        let outages = (self.outages)();
+        let lease = snapshot.get(leases(), &Key::new(LEASE_NAMESPACE, &node.key.name));
+        let is_fenced = outages.promotion.is_some_and(|promotion| {
+            node.label(REGION_LABEL).is_some_and(|site| site != promotion.site)
+                && lease.is_none_or(|lease| lease.revision <= promotion.fork_revision)
+        });
+        let last_heartbeat = lease.map_or(node.observed_at, |lease| lease.observed_at);
+        let heartbeat_age = now.monotonic.saturating_sub(last_heartbeat);
+        let is_silent = is_fenced || heartbeat_age >= SILENCE_TIMEOUT;
+        plan.requeue_after(if is_silent {
+            SILENT_CHECK_INTERVAL
+        } else {
+            SILENCE_TIMEOUT.saturating_sub(heartbeat_age)
+        });
+        // No heartbeat could be stored while the cluster had no leader.
+        let started_at = *self.started_at.get_or_init(|| now.monotonic);
+        let has_timed_out = heartbeat_age >= MONITOR_GRACE_PERIOD
+            && now.monotonic.saturating_sub(started_at) >= RECONNECT_GRACE_PERIOD;
+        let is_lost = |center: &str| outages.lost_centers.contains(center);
+        Health {
+            is_unreachable: is_fenced || has_timed_out,
+            is_center_lost: is_silent && node.label(ZONE_LABEL).is_some_and(is_lost),
+            is_fenced,
+        }
+    }
+
+    /// Returns whether no node has sent a recent heartbeat, and remembers when that was so.
+    fn are_all_silent(&self, snapshot: &Snapshot, now: Now) -> bool {
+        // A batch of reconciles shares one `now`, so it scans all Leases only once.
+        let are_all_silent = self.all_silent_at.get() == Some(now.monotonic)
+            || snapshot
+                .in_namespace(leases(), LEASE_NAMESPACE)
+                .all(|lease| now.monotonic.saturating_sub(lease.observed_at) >= SILENCE_TIMEOUT);
+        if are_all_silent {
+            self.all_silent_at.set(Some(now.monotonic));
+        }
+        are_all_silent
+    }
+
+    /// Returns whether healthy agents may still be silent because of a control plane outage.
+    fn are_agents_reconnecting(&self, now: Now) -> bool {
+        let since = self.all_silent_at.get().or(self.started_at.get().copied());
+        since.is_some_and(|since| now.monotonic.saturating_sub(since) < RECONNECT_GRACE_PERIOD)
+    }
+}
+
+/// Marks the pods of an unreachable node not ready, so that Services and disruption budgets stop
+/// counting them. Skips pods that reported ready since then, because their node is recovering.
+fn mark_pods_not_ready(node: &Value, snapshot: &Snapshot, now: Now) -> Vec<Write> {
+    let since = condition(node, "Ready").map(|entry| text(entry, "lastTransitionTime"));
+    let since = since.and_then(time::parse).unwrap_or(now.seconds);
+    let ready = snapshot.pods_on(text(node, "metadata.name")).filter(|pod| pod.pod().is_ready);
+    let ready = ready.filter(|pod| pod.pod().ready_since <= since);
+    take_batch(ready.map(|pod| mark_pod_not_ready(pod, now)))
 }
 
 /// Sets all conditions of an unreachable node to `Unknown`.
@@ -155,110 +273,4 @@ fn mark_pod_not_ready(pod: &Object, now: Now) -> Write {
     let ready = json!({ "type": "Ready", "status": "False", "lastTransitionTime": timestamp });
     set_condition(&mut next, ready);
     Write::status(pod, next)
-}
-
-/// Returns the node with the taints that its state requires, or `None` if it already has them.
-fn sync_taints(node: &Value, desired: Option<&str>, now: Now) -> Option<Value> {
-    let is_health_taint = |taint: &Value| [NOT_READY, UNREACHABLE].contains(&text(taint, "key"));
-    let cordon = "node.kubernetes.io/unschedulable";
-    let is_cordoned = node["spec"]["unschedulable"] == true;
-    let mut taints: Vec<Value> = items(node, "spec.taints").cloned().collect();
-    let before = taints.clone();
-    taints.retain(|taint| {
-        (!is_health_taint(taint) || Some(text(taint, "key")) == desired)
-            && (text(taint, "key") != cordon || is_cordoned)
-    });
-    if let Some(key) = desired {
-        for effect in ["NoSchedule", "NoExecute"] {
-            if !taints
-                .iter()
-                .any(|taint| text(taint, "key") == key && text(taint, "effect") == effect)
-            {
-                let mut taint = json!({ "key": key, "effect": effect });
-                if effect == "NoExecute" {
-                    taint["timeAdded"] = time::format(now.seconds).into();
-                }
-                taints.push(taint);
-            }
-        }
-    }
-    // `tolerationSeconds` counts from `timeAdded`.
-    for taint in taints
-        .iter_mut()
-        .filter(|taint| text(taint, "effect") == "NoExecute" && taint["timeAdded"].is_null())
-    {
-        object_mut(taint).insert("timeAdded".to_owned(), time::format(now.seconds).into());
-    }
-    if is_cordoned && !taints.iter().any(|taint| text(taint, "key") == cordon) {
-        taints.push(json!({ "key": cordon, "effect": "NoSchedule" }));
-    }
-    if taints == before {
-        return None;
-    }
-    let mut changed = node.clone();
-    object_mut(&mut changed["spec"]).remove("taints");
-    if !taints.is_empty() {
-        changed["spec"]["taints"] = taints.into();
-    }
-    Some(changed)
-}
-
-/// Evicts pods whose toleration of a `NoExecute` taint is missing or expired. Timed tolerations
-/// expire immediately if the center is lost.
-fn evict(node: &Value, is_center_lost: bool, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
-    let taints: Vec<&Value> =
-        items(node, "spec.taints").filter(|taint| text(taint, "effect") == "NoExecute").collect();
-    if taints.is_empty() {
-        return;
-    }
-    let mut budget = WriteBudget::default();
-    for pod in snapshot.pods_on(text(node, "metadata.name")).filter(|pod| !pod.is_terminating) {
-        if budget.is_exhausted(plan) {
-            return;
-        }
-        let value = pod.value();
-        let mut tolerated_s: Option<i64> = None;
-        let mut is_tolerated = true;
-        for taint in &taints {
-            let tolerates = |toleration: &&Value| {
-                let (key, effect) = (text(toleration, "key"), text(toleration, "effect"));
-                let key_matches = key == text(taint, "key")
-                    || key.is_empty() && text(toleration, "operator") == "Exists";
-                let value_matches = text(toleration, "operator") == "Exists"
-                    || text(toleration, "value") == text(taint, "value");
-                key_matches && value_matches && (effect.is_empty() || effect == "NoExecute")
-            };
-            let Some(toleration) = items(&value, "spec.tolerations").find(tolerates) else {
-                is_tolerated = false;
-                continue;
-            };
-            if let Some(seconds) = toleration["tolerationSeconds"].as_i64() {
-                let since = time::parse(text(taint, "timeAdded")).unwrap_or(now.seconds);
-                let remaining =
-                    if is_center_lost { 0 } else { seconds.saturating_add(since - now.seconds) };
-                tolerated_s =
-                    Some(tolerated_s.map_or(remaining, |existing| existing.min(remaining)));
-            }
-        }
-        match tolerated_s
-            .and_then(|remaining| u64::try_from(remaining).ok())
-            .filter(|remaining| *remaining > 0)
-        {
-            Some(remaining) if is_tolerated => plan.requeue_after(Duration::from_secs(remaining)),
-            None if is_tolerated && tolerated_s.is_none() => {}
-            _ => {
-                plan.events.push(Event::normal(
-                    &value,
-                    "taint-eviction-controller",
-                    "TaintManagerEviction",
-                    format!("Marking for deletion Pod {}", pod.key),
-                ));
-                let mut marked = value.clone();
-                let message = "Taint manager: deleting due to NoExecute taint";
-                set_disruption_target(&mut marked, "DeletionByTaintManager", message, now.seconds);
-                plan.writes.push(Write::status(pod, marked));
-                plan.writes.push(Write::delete(pod));
-            }
-        }
-    }
 }

@@ -27,6 +27,7 @@ use crate::{
 mod deletion;
 mod jobs;
 mod misc;
+mod node_lifecycle;
 mod spreading;
 mod with_manager;
 mod write_budget;

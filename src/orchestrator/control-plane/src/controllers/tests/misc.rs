@@ -1,29 +1,22 @@
-//! Tests for StatefulSets, DaemonSets, node lifecycle, role aggregation and endpoint mirroring.
-
-use std::time::Duration;
+//! Tests for StatefulSets, DaemonSets, role aggregation and endpoint mirroring.
 
 use serde_json::{Value, json};
 use tripod_kube_api::meta::items;
 
 use super::{
     super::{
-        cleanup::PodGcController, daemon_set::DaemonSetController,
-        endpoints_mirroring::MirroringController, garbage_collector::GarbageCollector,
-        node_lifecycle::NodeLifecycleController, replica_set::ReplicaSetController,
-        role_aggregation::RoleAggregationController, stateful_set::StatefulSetController,
+        daemon_set::DaemonSetController, endpoints_mirroring::MirroringController,
+        garbage_collector::GarbageCollector, role_aggregation::RoleAggregationController,
+        stateful_set::StatefulSetController,
     },
-    Key, Scheduler, TestCluster, converge, delete_first, node, template,
+    Scheduler, TestCluster, converge, delete_first, node, template,
 };
-use crate::{
-    resources::{
-        claims, daemon_sets, endpoint_slices, endpoints, jobs, kind, leases, nodes, pods,
-        replica_sets, services, stateful_sets,
-    },
-    runtime::controller::Controller,
+use crate::resources::{
+    claims, daemon_sets, endpoint_slices, endpoints, jobs, kind, services, stateful_sets,
 };
 
 /// Reconciles until the queue is empty and returns all recorded Events.
-fn drain_events(cluster: &mut TestCluster) -> String {
+pub(super) fn drain_events(cluster: &mut TestCluster) -> String {
     let mut events = String::new();
     while let Some((_, plan)) = cluster.reconcile_next(0) {
         events += &format!("{:?}", plan.events);
@@ -66,160 +59,6 @@ fn honors_claim_retention_policy() {
         converge(&mut cluster);
         assert_eq!(count(&cluster), deleted, "{when_deleted} {when_scaled}, deleted");
     }
-}
-
-/// Returns a node lifecycle controller for which every center is reachable.
-fn node_controller() -> Box<dyn Controller> {
-    Box::new(NodeLifecycleController(Box::new(|_| false)))
-}
-
-/// Renews a node's Lease.
-fn heartbeat(cluster: &mut TestCluster, name: &str) {
-    let key = Key::new("kube-node-lease", name);
-    if cluster.snapshot.get(leases(), &key).is_none() {
-        cluster.create(leases(), "kube-node-lease", json!({ "metadata": { "name": name } }));
-    }
-    let timestamp = cluster.now.seconds;
-    cluster.edit(leases(), &key, |lease| lease["spec"]["renewTime"] = timestamp.into());
-    cluster.run_until_idle();
-}
-
-/// Creates a pod bound to `node`, with the default tolerations.
-fn bound_pod(cluster: &mut TestCluster, name: &str, node: &str) -> Key {
-    let tolerations = ["not-ready", "unreachable"].map(|key| {
-        let key = format!("node.kubernetes.io/{key}");
-        json!({ "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300 })
-    });
-    let spec = json!({ "nodeName": node, "containers": [], "tolerations": tolerations });
-    cluster.create(pods(), "default", json!({ "metadata": { "name": name }, "spec": spec }))
-}
-
-#[test]
-fn node_survives_leader_change_and_clock_jump() {
-    let mut cluster = TestCluster::new(vec![node_controller()]);
-    let key = node(&mut cluster, "a", json!([]));
-    heartbeat(&mut cluster, "a");
-    let is_unreachable = |cluster: &TestCluster| {
-        let node = cluster.snapshot.get(nodes(), &key).unwrap().value();
-        items(&node, "spec.taints").any(|entry| entry["key"] == "node.kubernetes.io/unreachable")
-    };
-    // Simulate a system suspend: the wall clock advances, but the monotonic clock does not.
-    cluster.now.seconds += 8 * 3600;
-    cluster.restart();
-    cluster.run_until_idle();
-    assert!(!is_unreachable(&cluster));
-    // A new leader also observed the last heartbeat and measures from there.
-    cluster.advance(Duration::from_secs(30));
-    cluster.restart();
-    cluster.run_until_idle();
-    assert!(!is_unreachable(&cluster));
-    let pod = bound_pod(&mut cluster, "p", "a");
-    cluster.set_ready(&pod, true);
-    let is_ready =
-        |cluster: &TestCluster| cluster.snapshot.get(pods(), &pod).unwrap().pod().is_ready;
-    cluster.run_until_idle();
-    assert!(is_ready(&cluster));
-    cluster.advance(Duration::from_secs(11));
-    cluster.run_until_idle();
-    assert!(is_unreachable(&cluster));
-    assert!(!is_ready(&cluster), "marked not ready before eviction");
-}
-
-#[test]
-fn evicts_immediately_from_lost_center() {
-    let controller = NodeLifecycleController(Box::new(|center| center == "lost"));
-    let mut cluster = TestCluster::new(vec![Box::new(controller)]);
-    for name in ["lost", "well"] {
-        node_in(&mut cluster, name, name);
-        bound_pod(&mut cluster, name, name);
-    }
-    let terminating = |cluster: &TestCluster| {
-        let matching = cluster.pods().into_iter().filter(|pod| pod.is_terminating);
-        matching.map(|pod| pod.key.name.to_string()).collect::<Vec<_>>()
-    };
-    cluster.advance(Duration::from_secs(39));
-    cluster.run_until_idle();
-    assert!(terminating(&cluster).is_empty(), "still within the grace period");
-    cluster.advance(Duration::from_secs(2));
-    cluster.run_until_idle();
-    assert_eq!(terminating(&cluster), ["lost"]);
-    cluster.advance(Duration::from_secs(301));
-    cluster.run_until_idle();
-    assert_eq!(terminating(&cluster), ["lost", "well"]);
-}
-
-/// Creates a node in `center`.
-fn node_in(cluster: &mut TestCluster, name: &str, center: &str) {
-    let key = node(cluster, name, json!([]));
-    cluster.edit(nodes(), &key, |node| {
-        node["metadata"]["labels"]["topology.kubernetes.io/zone"] = center.into();
-    });
-    heartbeat(cluster, name);
-}
-
-#[test]
-fn reschedules_lost_center_pods_by_priority() {
-    let controller = NodeLifecycleController(Box::new(|center| center == "lost"));
-    let mut cluster = TestCluster::new(vec![
-        Box::new(controller),
-        Box::new(ReplicaSetController::for_replica_sets()),
-        Box::new(Scheduler),
-    ]);
-    for name in ["a", "b"] {
-        node_in(&mut cluster, name, "lost");
-    }
-    for (name, priority) in [("low", 0), ("high", 10)] {
-        let mut template = template(0);
-        template["metadata"]["labels"] = json!({ "app": name });
-        template["spec"]["priority"] = priority.into();
-        template["spec"]["containers"][0]["resources"] = json!({ "requests": { "cpu": "3" } });
-        let selector = json!({ "matchLabels": { "app": name } });
-        let spec = json!({ "replicas": 1, "selector": selector, "template": template });
-        let set = json!({ "metadata": { "name": name }, "spec": spec });
-        cluster.create(replica_sets(), "default", set);
-    }
-    converge(&mut cluster);
-    node_in(&mut cluster, "c", "well");
-    cluster.advance(Duration::from_secs(39));
-    heartbeat(&mut cluster, "c");
-    cluster.advance(Duration::from_secs(2));
-    cluster.run_until_idle();
-    let nodes_of = |app: &str| {
-        let matching = cluster.pods().into_iter().filter(|pod| !pod.is_terminating);
-        matching
-            .filter(|pod| pod.label("app") == Some(app))
-            .map(|pod| pod.pod().node.to_string())
-            .collect::<Vec<_>>()
-    };
-    assert_eq!((nodes_of("high"), nodes_of("low")), (vec!["c".to_owned()], vec![String::new()]));
-}
-
-#[test]
-fn deletes_pods_of_deleted_node() {
-    let mut cluster = TestCluster::new(vec![Box::new(PodGcController)]);
-    for name in ["gone", "there"] {
-        node(&mut cluster, name, json!([]));
-        bound_pod(&mut cluster, name, name);
-    }
-    cluster.run_until_idle();
-    cluster.advance(Duration::from_secs(60));
-    delete_first(&mut cluster, nodes(), "Background");
-    cluster.run_until_idle();
-    let remaining: Vec<String> =
-        cluster.pods().iter().map(|pod| pod.key.name.to_string()).collect();
-    assert_eq!(remaining, ["there"]);
-}
-
-#[test]
-fn taint_eviction_records_event() {
-    let mut cluster = TestCluster::new(vec![node_controller(), Box::new(Scheduler)]);
-    node(&mut cluster, "a", json!([]));
-    let pod = json!({ "metadata": { "name": "p" }, "spec": { "containers": [] } });
-    cluster.create(pods(), "default", pod);
-    cluster.run_until_idle();
-    let taint = json!([{ "key": "ill", "effect": "NoExecute" }]);
-    cluster.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
-    assert!(drain_events(&mut cluster).contains("Marking for deletion Pod default/p"));
 }
 
 #[test]
