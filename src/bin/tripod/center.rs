@@ -9,6 +9,7 @@ mod divergence;
 mod drill;
 mod failback;
 mod faults;
+mod fence;
 mod kubernetes;
 mod local_cluster;
 mod local_node;
@@ -107,6 +108,8 @@ pub(crate) enum CenterCommand {
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
+    /// Declare the nodes of a lost center stopped, so that their StatefulSet pods move
+    Fence(fence::FenceArgs),
     /// Print the JSON schema of the manifest
     Schema,
 }
@@ -138,6 +141,9 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         }
         CenterCommand::Restore { target, dir } => {
             send_to_up(&dir, &control::Request::Restore { target })
+        }
+        CenterCommand::Fence(args) => {
+            runtime().and_then(|runtime| runtime.block_on(fence::run(&args)))
         }
         CenterCommand::Schema => {
             output::print_line(&Manifest::schema());

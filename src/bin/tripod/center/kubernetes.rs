@@ -1,4 +1,4 @@
-//! Access to the Kubernetes API of a deployment directory, for `up` and `drill`.
+//! Access to the Kubernetes API of a deployment directory, for `up`, `drill` and `fence`.
 
 use std::{
     fs,
