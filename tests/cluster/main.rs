@@ -14,6 +14,7 @@ mod discovery;
 mod extreme_values;
 mod failover;
 mod kubernetes_api;
+mod kubernetes_centers;
 mod membership;
 mod namespaces;
 mod placement;

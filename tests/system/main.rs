@@ -7,6 +7,7 @@ mod disk;
 mod interrupted_startup;
 mod leader_faults;
 mod link_faults;
+mod lost_center;
 mod nodes;
 mod overlapping_faults;
 mod power_loss;

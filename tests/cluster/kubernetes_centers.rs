@@ -1,0 +1,162 @@
+//! Site durability and node failures, on members that run the Kubernetes API from rendered files.
+
+mod durability;
+mod nodes;
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
+    process::{Child, Command},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tripod::centers::planning::deploy;
+use tripod_test_support::{http::Http, kube::Kube, port::Port, process, wait::eventually};
+
+/// Timeout for a condition, long enough for a node to time out on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Name, site and role of each center. Each has one member, with the same name.
+const CENTERS: [(&str, &str, &str); 3] = [
+    ("production", "east", "production"),
+    ("recovery", "east", "local-recovery"),
+    ("remote", "west", "remote-recovery"),
+];
+
+/// Three members on their own loopback addresses. Dropping it kills them and prints their logs.
+struct Deployment {
+    members: BTreeMap<&'static str, Child>,
+    dir: TempDir,
+    /// A claimed port number is unique among concurrent tests, so it also serves as a subnet ID.
+    subnet: Port,
+}
+
+impl Deployment {
+    /// Starts the members and waits until all of them serve the Kubernetes API.
+    async fn start(durability: &str) -> Result<(Self, Kube)> {
+        let mut deployment =
+            Self { members: BTreeMap::new(), dir: tempfile::tempdir()?, subnet: Port::claim()? };
+        let centers = CENTERS.map(|(name, site, role)| {
+            let member = json!({ "name": name, "address": deployment.address(name) });
+            json!({ "name": name, "site": site, "role": role, "members": [member] })
+        });
+        let manifest = json!({
+            "cluster": "test", "tls": false, "kubernetes": true, "durability": durability,
+            "round-trip-ms": { "within-center": 0.2, "within-site": 1, "between-sites": 200 },
+            "centers": centers,
+        });
+        fs::write(deployment.dir.path().join("manifest.yaml"), manifest.to_string())?;
+        deployment.tripod("center render manifest.yaml --out tripod-centers")?;
+        for (name, ..) in CENTERS {
+            let dir = deployment.member_dir(name);
+            let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
+            serve.args(["serve", "--config-file", deploy::CONFIG_FILE]).current_dir(&dir);
+            deployment
+                .members
+                .insert(name, serve.stderr(fs::File::create(dir.join("log"))?).spawn()?);
+        }
+        let data_dir = deployment.member_dir("production").join("data");
+        let kube = eventually("a kubeconfig", TIMEOUT, || async { Kube::from_data_dir(&data_dir) })
+            .await?;
+        for (name, ..) in CENTERS {
+            for namespace in ["default", "kube-node-lease"] {
+                let path = format!("/api/v1/namespaces/{namespace}");
+                let get = || kube.call_at(deployment.api(name), "GET", &path, &Value::Null);
+                eventually(&path, TIMEOUT, get).await?;
+            }
+        }
+        Ok((deployment, kube))
+    }
+
+    fn address(&self, name: &str) -> Ipv4Addr {
+        let [high, low] = self.subnet.number.to_be_bytes();
+        let host = (1..).zip(CENTERS).find(|(_, center)| center.0 == name);
+        Ipv4Addr::new(127, high, low, host.map_or(0, |(host, _)| host))
+    }
+
+    fn api(&self, name: &str) -> SocketAddr {
+        (self.address(name), deploy::KUBERNETES_PORT).into()
+    }
+
+    fn http(&self, name: &str) -> Http {
+        Http::with_host(self.address(name), deploy::CLIENT_PORT).timeout(TIMEOUT)
+    }
+
+    fn member_dir(&self, name: &str) -> PathBuf {
+        self.dir.path().join("tripod-centers").join(name)
+    }
+
+    fn tripod(&self, args: &str) -> Result<String> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
+        process::run(command.current_dir(self.dir.path()).args(args.split(' ')))
+    }
+
+    fn signal(&self, name: &str, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.members[name]), signal)?)
+    }
+
+    fn kill(&mut self, name: &str) -> Result<()> {
+        let mut member = self.members.remove(name).context("the member is not running")?;
+        member.kill()?;
+        member.wait()?;
+        Ok(())
+    }
+}
+
+impl Drop for Deployment {
+    fn drop(&mut self) {
+        for (name, ..) in CENTERS {
+            drop(self.kill(name));
+            let log = fs::read_to_string(self.member_dir(name).join("log")).unwrap_or_default();
+            eprintln!("--- {name}\n{log}");
+        }
+    }
+}
+
+/// Returns a Deployment or StatefulSet whose pods have the label `app: NAME`.
+fn workload(kind: &str, name: &str, replicas: usize) -> Value {
+    let labels = json!({ "app": name });
+    let spec = json!({ "containers": [{ "name": "main", "image": "busybox" }] });
+    json!({
+        "apiVersion": "apps/v1", "kind": kind, "metadata": { "name": name },
+        "spec": {
+            "replicas": replicas, "selector": { "matchLabels": labels },
+            "template": { "metadata": { "labels": labels }, "spec": spec },
+        },
+    })
+}
+
+/// Returns the sorted nodes of a workload's pods, with a `!` after those that are terminating.
+async fn placement(kube: &Kube, api: SocketAddr, app: &str) -> Result<Vec<String>> {
+    let path = format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{app}");
+    let list = kube.call_at(api, "GET", &path, &Value::Null).await?;
+    let describe = |pod: &Value| {
+        let mark = if pod["metadata"]["deletionTimestamp"].is_string() { "!" } else { "" };
+        format!("{}{mark}", pod["spec"]["nodeName"].as_str().unwrap_or_default())
+    };
+    let mut nodes: Vec<String> =
+        list["items"].as_array().into_iter().flatten().map(describe).collect();
+    nodes.sort();
+    Ok(nodes)
+}
+
+#[tokio::test]
+async fn kubeconfig_has_a_context_per_center() -> Result<()> {
+    let (deployment, _kube) = Deployment::start("quorum").await?;
+    let text = deployment
+        .tripod("kubeconfig --data-dir tripod-centers/recovery/data --server https://other:1")?;
+    ensure!(text.contains("- name: \"tripod\"\n  cluster:\n    server: https://other:1\n"));
+    let file = deployment.dir.path().join("kubeconfig");
+    for (center, ..) in CENTERS {
+        let context = format!("current-context: {center}");
+        fs::write(&file, text.replace("current-context: tripod", &context))?;
+        let config = tripod_agent::ClientConfig::from_kubeconfig(&file, deployment.dir.path())?;
+        ensure!(config.servers == [deployment.api(center).to_string()], "{center}: {config:?}");
+    }
+    Ok(())
+}
