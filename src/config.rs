@@ -42,6 +42,7 @@ pub use log::{LogFormat, LogLevel, LogOutput, LogOutputs};
 pub use orchestrator::Orchestrator;
 use serde::{Deserialize, Serialize};
 pub use tls::{TlsFiles, TlsVersion};
+use tripod_storage::version::{FORMAT_VERSION_MAX, FormatVersion};
 pub use url::{Scheme, URLS_MAX, Url, UrlError, Urls};
 pub use validate::ConfigError;
 
@@ -299,6 +300,11 @@ pub struct Config {
     // ---- recovery
     /// Start a new single-member cluster from this member's data.
     pub force_new_cluster: bool,
+    /// The highest format version that this member supports. Only tests lower it, to act as an
+    /// older build. Has no flag or file key.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub format_version_max: FormatVersion,
 }
 
 impl Default for Config {
@@ -378,6 +384,7 @@ impl Default for Config {
             compact_hash_check: false,
             lease_checkpoint: false,
             force_new_cluster: false,
+            format_version_max: FORMAT_VERSION_MAX,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! order.
 
 mod clients;
+mod cluster_version;
 mod compactor;
 mod corruption;
 mod dirs;
@@ -171,6 +172,7 @@ impl Member {
         // settings.
         config.validate_tls()?;
         config.auto_compaction()?;
+        check_format_version(&config)?;
         let mut frontend = if supervisor.is_none() { bind_clients(&config)? } else { None };
         let tls = security::peer_tls(&config)?;
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
@@ -352,6 +354,8 @@ impl Member {
             corruption::check_at_start(&self.node).await?;
         }
         publish(self, config).await?;
+        // A new single-member cluster then accepts every command from its first request.
+        cluster_version::try_raise(&self.node).await;
         // Clients send any request to a ready member, so wait until a pending voter is promoted.
         self.node.wait_joined().await;
         // With an empty store, a lost log would look like a first start and acknowledged writes
@@ -435,6 +439,12 @@ fn thread_local_client(base: &Client) -> Client {
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());
     client
+}
+
+/// Rejects the data directory of a newer build. Must precede every write to the directory.
+fn check_format_version(config: &Config) -> Result<(), StartError> {
+    let member_dir = config.data_dir.join(MEMBER_DIR);
+    Ok(tripod_raft::check_data_dir(&member_dir, config.format_version_max)?)
 }
 
 /// Rejects settings whose Cargo feature is disabled, instead of ignoring them.

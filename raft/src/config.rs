@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use tripod_storage::version::{FORMAT_VERSION_MAX, FormatVersion};
+
 use crate::{
     Error,
     platform::{Platform, SystemPlatform},
@@ -70,6 +72,8 @@ pub struct Config {
     /// How long the consensus thread busy-polls for a single client's next request before it
     /// sleeps. Use zero if the client may need the same CPU.
     pub spin: Duration,
+    /// The highest format version that this member supports. Only tests lower it.
+    pub format_version_max: FormatVersion,
     /// Operating system services.
     pub platform: Arc<dyn Platform>,
 }
@@ -127,6 +131,7 @@ impl Config {
             learners_max: 16,
             strict_reconfiguration: true,
             spin: if has_multiple_cpus() { DEFAULT_SPIN } else { Duration::ZERO },
+            format_version_max: FORMAT_VERSION_MAX,
             platform: Arc::new(SystemPlatform),
         }
     }

@@ -41,6 +41,7 @@ use crate::{
     state_machine::StateStore,
     transport::PeerTransport,
     types::{Membership, NodeId, Peer},
+    versions::Versions,
 };
 
 /// The components that a member's handle needs.
@@ -112,6 +113,8 @@ pub(crate) fn start(
     snapshots.recover(&engine).map_err(Error::from_state_error)?;
     let state = StateMachine::open(engine.clone(), config.state.clone())
         .map_err(Error::from_state_error)?;
+    let versions = Arc::new(Versions::new(config));
+    versions.advance(state.cluster_version())?;
     preflight::check(config, &bootstrap, &log, state.last_applied())?;
     let state = Arc::new(RwLock::new(state));
     let settings = FlushSettings {
@@ -125,7 +128,7 @@ pub(crate) fn start(
     let platform = &*config.platform;
     let flusher =
         Flusher::start(state.clone(), engine.clone(), settings, durable, fatal.clone(), platform)?;
-    let queues = Arc::new(Queues::new(config.request_bytes_max));
+    let queues = Arc::new(Queues::new(config.request_bytes_max).with_versions(versions.clone()));
     let shared = Arc::new(SharedState::new(config.node_id, config.platform.random(), queues));
     let store = StateStore::new(
         state.clone(),
@@ -144,6 +147,7 @@ pub(crate) fn start(
         cluster_id: config.cluster_id,
         node_id: config.node_id,
         counters: shared.counters.clone(),
+        versions,
         fatal: fatal.clone(),
     };
     let append_timeout = (2 * config.election_timeout()).max(Duration::from_secs(2));

@@ -1,6 +1,8 @@
 //! Error types, grouped by how the caller can recover.
 
-use std::io;
+use std::{io, path::PathBuf};
+
+use tripod_storage::version::FormatVersion;
 
 use crate::types::NodeId;
 
@@ -28,6 +30,20 @@ pub enum Error {
         log: (u64, NodeId),
         /// The configured cluster and member IDs.
         identity: (u64, NodeId),
+    },
+    /// The data was written by a newer build.
+    #[error(
+        "{} has format version {version}, but this build supports up to {max}: start the member \
+         with a newer build, or restore a snapshot into a new cluster",
+        dir.display()
+    )]
+    NewerFormat {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cluster version recorded in it.
+        version: FormatVersion,
+        /// The highest version that this build supports.
+        max: FormatVersion,
     },
     /// The configuration is invalid.
     #[error("invalid raft configuration: {0}")]
@@ -78,6 +94,14 @@ pub enum ProposeError {
     /// The member is stopping. The request may have been applied.
     #[error("server stopped")]
     Stopped,
+    /// Not every member is known to support the command. It was not applied.
+    #[error("request requires cluster version {required}, but the cluster is at {current}")]
+    ClusterVersion {
+        /// The version that introduced the command.
+        required: FormatVersion,
+        /// The cluster version that this member has applied.
+        current: FormatVersion,
+    },
 }
 
 /// The reason a linearizable read failed. Retrying is always safe.

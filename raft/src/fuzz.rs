@@ -12,9 +12,10 @@ use crate::{
     snapshot,
     transport::Lane,
     types::{Batch, Entry, Payload, SnapshotMeta, TypeConfig, Vote, log_id},
+    versions::VersionRange,
     wire::{
         self, AppendRequest, CallReply, ForwardReply, HELLO_BYTES, Hello, ReadIndexReply, Status,
-        WELCOME_BYTES, WIRE_VERSION, encode_append, encode_frame, encode_welcome, kind,
+        WELCOME_BYTES, Welcome, encode_append, encode_frame, kind,
     },
 };
 
@@ -52,8 +53,10 @@ pub fn sample_frames() -> Vec<Vec<u8>> {
         (kind::REPLY, codec::encode(&CallReply::Response(Bytes::from_static(b"answer")))),
         (kind::REPLY, codec::encode(&ClusterInfo::default())),
     ];
-    let hello = Hello { version: WIRE_VERSION, lane: Lane::Append, cluster_id: 9, from: 1, to: 2 };
-    let mut samples = vec![hello.encode().to_vec(), encode_welcome(Status::Accepted, 7).to_vec()];
+    let versions = VersionRange::up_to(2);
+    let welcome = Welcome { versions, status: Status::Accepted, id: 7 };
+    let hello = Hello { versions, lane: Lane::Append, cluster_id: 9, from: 1, to: 2 };
+    let mut samples = vec![hello.encode().to_vec(), welcome.encode().to_vec()];
     let frames = bodies.iter().map(|(kind, body)| encode_frame(*kind, 3, &[body]));
     for frame in frames.chain([encode_append(3, &append)]).flatten() {
         samples.push(frame.get(wire::FRAME_HEADER_BYTES..).unwrap_or_default().to_vec());
@@ -70,7 +73,7 @@ pub fn decode_untrusted(bytes: &[u8]) {
         let _ = Hello::decode(hello);
     }
     if let Some(welcome) = bytes.first_chunk::<WELCOME_BYTES>() {
-        let _ = wire::decode_welcome(welcome);
+        let _ = Welcome::decode(welcome);
     }
     let mut buffer = BytesMut::from(bytes);
     while let Ok(Some(frame)) = wire::take_frame(&mut buffer) {

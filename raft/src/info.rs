@@ -11,12 +11,16 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tripod_storage::codec;
+use tripod_storage::{
+    codec,
+    version::{FORMAT_VERSION_MAX, FormatVersion},
+};
 
 use crate::{
     transport::{Lane, PeerStream, PeerTransport},
     types::NodeId,
-    wire::{self, FrameReader, Hello, Status, WELCOME_BYTES, WIRE_VERSION, kind},
+    versions::VersionRange,
+    wire::{self, FrameReader, Hello, Status, WELCOME_BYTES, Welcome, kind},
 };
 
 /// Timeout for the whole request.
@@ -50,8 +54,12 @@ pub(crate) async fn handshake(stream: &mut Box<dyn PeerStream>, hello: &Hello) -
     stream.flush().await?;
     let mut welcome = [0; WELCOME_BYTES];
     stream.read_exact(&mut welcome).await.map_err(explain_eof)?;
-    let (status, id) = wire::decode_welcome(&welcome)?;
-    if status == Status::Accepted { Ok(()) } else { Err(wire::rejection_error(status, id)) }
+    let welcome = Welcome::decode(&welcome)?;
+    if welcome.status == Status::Accepted {
+        Ok(())
+    } else {
+        Err(wire::rejection_error(hello, &welcome))
+    }
 }
 
 /// Adds likely causes to an EOF error: a member closes untrusted connections without responding.
@@ -70,10 +78,22 @@ impl ClusterInfo {
     /// # Errors
     /// Fails if the endpoint is unreachable or is not a cluster member.
     pub async fn fetch(transport: &dyn PeerTransport, urls: &[String]) -> io::Result<Self> {
+        Self::fetch_as(transport, urls, FORMAT_VERSION_MAX).await
+    }
+
+    /// Like [`ClusterInfo::fetch`], for a member that supports format versions up to `version_max`.
+    ///
+    /// # Errors
+    /// Also fails if the cluster version is higher.
+    pub async fn fetch_as(
+        transport: &dyn PeerTransport,
+        urls: &[String],
+        version_max: FormatVersion,
+    ) -> io::Result<Self> {
+        let versions = VersionRange::up_to(version_max);
         let request = async {
             let mut stream = transport.connect(urls, Lane::Info).await?;
-            let hello =
-                Hello { version: WIRE_VERSION, lane: Lane::Info, cluster_id: 0, from: 0, to: 0 };
+            let hello = Hello { versions, lane: Lane::Info, cluster_id: 0, from: 0, to: 0 };
             handshake(&mut stream, &hello).await?;
             let response = FrameReader::new(stream).next().await?;
             let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -12,6 +12,7 @@
 //! | `submitter`, `queue`, `responses`, `shared_state` | request queues and response delivery |
 //! | `proposer`, `reads`, `members`, `sole_voter` | request processing on the consensus thread |
 //! | `wire`, `link`, `network`, `server`, `transport` | peer protocol: framing, client and server |
+//! | `versions` | format version negotiation and the version file |
 //! | `heartbeats` | leader heartbeat timer |
 //! | `append_stream` | pipelined log replication |
 //! | `addresses` | peer address table |
@@ -71,6 +72,7 @@ pub mod testing;
 mod transfers;
 mod transport;
 pub mod types;
+mod versions;
 mod wire;
 
 pub use config::Config;
@@ -95,3 +97,4 @@ pub use stopped::{LogPosition, LogSummary, NewEpoch, StoppedLog};
 pub use submitter::Submitter;
 pub use transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};
 pub use types::{NodeId, Peer};
+pub use versions::check_data_dir;

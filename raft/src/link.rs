@@ -31,7 +31,8 @@ use crate::{
     metrics::MeteredStream,
     transport::{Lane, PeerStream, PeerTransport},
     types::{NodeId, TypeConfig},
-    wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, WIRE_VERSION},
+    versions::Versions,
+    wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, Welcome},
 };
 
 /// Timeout for connecting, including the handshake.
@@ -67,6 +68,7 @@ pub(crate) struct Dialer {
     pub(crate) cluster_id: u64,
     pub(crate) node_id: NodeId,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) versions: Arc<Versions>,
     pub(crate) fatal: Fatal,
 }
 
@@ -135,7 +137,7 @@ impl Dialer {
             let stream = self.transport.connect(urls, lane).await?;
             let mut stream = MeteredStream::wrap(stream, self.counters.peers.get(target));
             let hello = Hello {
-                version: WIRE_VERSION,
+                versions: self.versions.range(),
                 lane,
                 cluster_id: self.cluster_id,
                 from: self.node_id,
@@ -144,14 +146,18 @@ impl Dialer {
             stream.write_all(&hello.encode()).await?;
             let mut welcome = [0; WELCOME_BYTES];
             stream.read_exact(&mut welcome).await?;
-            match wire::decode_welcome(&welcome)? {
+            let welcome = Welcome::decode(&welcome)?;
+            if welcome.id == target && welcome.status != Status::WrongCluster {
+                self.counters.peers.get(target).record_versions(welcome.versions);
+            }
+            match (welcome.status, welcome.id) {
                 (Status::Accepted, id) if id == target => Ok(stream),
                 (Status::Removed, id) if id == target => {
                     // Removal is permanent, and a peer reports it only after applying it.
                     self.fatal.report_message(REMOVED);
                     Err(io::Error::new(io::ErrorKind::ConnectionRefused, REMOVED))
                 }
-                (status, id) => Err(wire::rejection_error(status, id)),
+                _ => Err(wire::rejection_error(&hello, &welcome)),
             }
         };
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, attempt)

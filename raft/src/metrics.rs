@@ -9,7 +9,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU8, AtomicU64, Ordering},
+        atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -20,8 +20,9 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::Instant,
 };
+use tripod_storage::version::FormatVersion;
 
-use crate::{transport::PeerStream, types::NodeId};
+use crate::{transport::PeerStream, types::NodeId, versions::VersionRange};
 
 /// Maximum number of buckets, excluding the overflow bucket.
 const BUCKETS_MAX: usize = 20;
@@ -132,6 +133,8 @@ pub(crate) struct PeerMetrics {
     /// was none.
     leader_contact_ms: AtomicU64,
     created_at: Instant,
+    /// The highest format version in the peer's last handshake; 0 if there was none.
+    format_version_max: AtomicU16,
 }
 
 /// Values of `last_probe`.
@@ -151,11 +154,20 @@ impl Default for PeerMetrics {
             last_round_trip_us: 0.into(),
             leader_contact_ms: 0.into(),
             created_at: Instant::now(),
+            format_version_max: 0.into(),
         }
     }
 }
 
 impl PeerMetrics {
+    pub(crate) fn record_versions(&self, versions: VersionRange) {
+        self.format_version_max.store(versions.max, Ordering::Relaxed);
+    }
+
+    pub(crate) fn format_version_max(&self) -> Option<FormatVersion> {
+        Some(self.format_version_max.load(Ordering::Relaxed)).filter(|version| *version != 0)
+    }
+
     /// Records that this member accepted a message from the peer as leader.
     pub(crate) fn record_leader_contact(&self) {
         let now_ms = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -6,6 +6,7 @@
 mod calls;
 mod monitoring;
 mod topology;
+mod versions;
 
 use std::{
     fmt,

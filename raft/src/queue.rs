@@ -21,6 +21,7 @@ use crate::{
     error::{ProposeError, ReadError},
     responses::{Dest, Slots},
     types::{Batch, BatchWriter},
+    versions::Versions,
     wire::ForwardReply,
 };
 
@@ -77,6 +78,7 @@ pub(crate) struct Queues {
     sole_voter: AtomicBool,
     learner: AtomicBool,
     request_bytes_max: usize,
+    pub(crate) versions: Arc<Versions>,
 }
 
 #[derive(Debug, Default)]
@@ -120,7 +122,12 @@ impl Queues {
             sole_voter: AtomicBool::new(false),
             learner: AtomicBool::new(true),
             request_bytes_max,
+            versions: Arc::default(),
         }
+    }
+
+    pub(crate) fn with_versions(self, versions: Arc<Versions>) -> Self {
+        Self { versions, ..self }
     }
 
     /// Registers a submitter's slots so that they are closed at shutdown.
@@ -135,6 +142,10 @@ impl Queues {
     }
 
     pub(crate) fn propose(&self, command: Command, dest: Dest) -> Result<(), ProposeError> {
+        let (required, current) = (command.min_cluster_version(), self.versions.cluster());
+        if required > current {
+            return Err(ProposeError::ClusterVersion { required, current });
+        }
         SCRATCH.with_borrow_mut(|scratch| {
             scratch.clear();
             codec::encode_into(&command, scratch);

@@ -24,7 +24,8 @@ use crate::{
     snapshot::{Received, SnapshotDir},
     transport::{Lane, PeerTransport},
     types::{LogId, NodeId, Peer},
-    wire::{FrameReader, Hello, WIRE_VERSION},
+    versions::VersionRange,
+    wire::{FrameReader, Hello},
 };
 
 /// How long to keep trying peers.
@@ -118,7 +119,7 @@ impl Fetcher<'_> {
     async fn fetch(&self, id: NodeId, peer: &Peer) -> io::Result<(Received, LogId)> {
         let lane = Lane::FetchSnapshot;
         let hello = Hello {
-            version: WIRE_VERSION,
+            versions: VersionRange::up_to(self.config.format_version_max),
             lane,
             cluster_id: self.config.cluster_id,
             from: self.config.node_id,

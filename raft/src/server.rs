@@ -44,7 +44,7 @@ use crate::{
     types::{Batch, LogId, NodeId, Peer, voters},
     wire::{
         self, CallReply, ForwardReply, Frame, FrameReader, HELLO_BYTES, Hello, ReadIndexReply,
-        Status, WIRE_VERSION, kind,
+        Status, Welcome, kind,
     },
 };
 
@@ -213,7 +213,9 @@ impl PeerServer {
             self.network.addresses().reset_backoff(hello.from);
             let _ = self.raft.trigger().reset_backoff([hello.from]).await;
         }
-        let stream = MeteredStream::wrap(stream, self.shared.counters.peers.get(hello.from));
+        let peer = self.shared.counters.peers.get(hello.from);
+        peer.record_versions(hello.versions);
+        let stream = MeteredStream::wrap(stream, peer);
         let (reader, writer) = tokio::io::split(stream);
         let reader = FrameReader::new(reader);
         match hello.lane {
@@ -249,7 +251,8 @@ impl PeerServer {
                 format!("certificate does not match any peer URL host of member {:x}", hello.from),
             ));
         }
-        let status = if hello.version != WIRE_VERSION {
+        let versions = self.shared.queues.versions.range();
+        let status = if versions.negotiate(hello.versions).is_none() {
             Status::WrongVersion
         } else if hello.lane == Lane::Info {
             // A joining member has no IDs yet.
@@ -263,7 +266,7 @@ impl PeerServer {
         } else {
             Status::Accepted
         };
-        stream.write_all(&wire::encode_welcome(status, self.node_id)).await?;
+        stream.write_all(&Welcome { versions, status, id: self.node_id }.encode()).await?;
         stream.flush().await?;
         if status == Status::Accepted {
             return Ok(hello);

@@ -76,6 +76,8 @@ pub(crate) struct StateStore {
 enum ApplyError {
     #[error(transparent)]
     Storage(#[from] tripod_storage::Error),
+    #[error(transparent)]
+    Version(#[from] crate::Error),
     #[error("log entry {0} cannot be applied")]
     Batch(u64, #[source] MalformedBatch),
 }
@@ -163,11 +165,12 @@ impl StateStore {
         };
         let last_applied = self.applied.to_last_applied(log_id);
         let (started, count) = (Instant::now(), commands.len());
-        let (responses, pending) = {
+        let (responses, pending, version) = {
             let mut state = self.state.write();
             let responses = state.apply(last_applied, commands)?;
-            (responses, state.pending_bytes())
+            (responses, state.pending_bytes(), state.cluster_version())
         };
+        self.shared.queues.versions.advance(version)?;
         self.record_apply_time(log_id.index, count, started);
         self.applied.log_id = Some(log_id);
         if let Some(id) = id {
@@ -252,6 +255,12 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         let installed = dir.run_blocking(install).await;
         self.shared.set_installing(false);
         installed?.map_err(|error| self.log.fatal().report(&error))?;
+        let version = self.state.read().cluster_version();
+        self.shared
+            .queues
+            .versions
+            .advance(version)
+            .map_err(|error| self.log.fatal().report(&error))?;
         self.applied = AppliedState::from_last_applied(self.state.read().last_applied())
             .map_err(|error| self.log.fatal().report(&error))?;
         if self.applied.log_id != meta.last_log_id {

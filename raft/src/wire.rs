@@ -1,10 +1,14 @@
 //! The peer wire protocol: a handshake followed by checksummed, length-prefixed frames.
 //!
 //! Layouts, with sizes in bytes and little-endian integers:
-//! - hello (40): magic (8), version (2), lane (1), zero (1), cluster ID (8), sender (8), intended
-//!   receiver (8), CRC-32C of the preceding bytes (4);
-//! - welcome (24): magic (8), version (2), status (1), zero (1), receiver ID (8), CRC-32C (4);
+//! - hello (40): magic (8), lowest version (2), lane (1), number of higher versions (1), cluster ID
+//!   (8), sender (8), intended receiver (8), CRC-32C of the preceding bytes (4);
+//! - welcome (24): magic (8), lowest version (2), status (1), number of higher versions (1),
+//!   receiver ID (8), CRC-32C (4);
 //! - frame: body length (4), CRC-32C of the rest (4), kind (1), request ID (8), body.
+//!
+//! Version 1 sends zero as the number of higher versions, and ignores it. Frames are the same in all
+//! versions so far.
 //!
 //! Decoders never allocate based on an untrusted length and never panic.
 
@@ -21,10 +25,8 @@ use crate::{
     record,
     transport::Lane,
     types::{Entry, LogId, NodeId, TypeConfig, Vote},
+    versions::VersionRange,
 };
-
-/// Protocol version.
-pub(crate) const WIRE_VERSION: u16 = 1;
 
 /// First bytes of a connection.
 const MAGIC: [u8; 8] = *b"TRIPODp\n";
@@ -45,11 +47,20 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 /// The handshake request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    pub(crate) version: u16,
+    pub(crate) versions: VersionRange,
     pub(crate) lane: Lane,
     pub(crate) cluster_id: u64,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
+}
+
+/// The handshake response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Welcome {
+    pub(crate) versions: VersionRange,
+    pub(crate) status: Status,
+    /// The receiver's ID.
+    pub(crate) id: NodeId,
 }
 
 /// The result of a handshake.
@@ -75,8 +86,10 @@ impl Status {
     ];
 }
 
-/// Returns the error for a handshake that member `id` rejected.
-pub(crate) fn rejection_error(status: Status, id: NodeId) -> io::Error {
+/// Returns the error for a `hello` that was rejected.
+pub(crate) fn rejection_error(hello: &Hello, welcome: &Welcome) -> io::Error {
+    let Welcome { versions: theirs, status, id } = *welcome;
+    let ours = hello.versions;
     let reason = match status {
         Status::WrongCluster => {
             "it belongs to another cluster. Either the members were started with different \
@@ -85,7 +98,12 @@ pub(crate) fn rejection_error(status: Status, id: NodeId) -> io::Error {
              directory"
         }
         Status::WrongMember => "another member was expected at this address",
-        Status::WrongVersion => "it uses another version of the peer protocol: upgrade all members",
+        Status::WrongVersion if theirs.max < ours.min => {
+            &format!("it supports {theirs}, but the cluster requires {ours}: upgrade that member")
+        }
+        Status::WrongVersion => {
+            &format!("it requires {theirs}, but this member supports {ours}: upgrade this member")
+        }
         Status::Removed => "this member was removed from the cluster",
         Status::Busy => "it has too many peer connections",
         Status::Accepted | Status::Unknown => "no reason given",
@@ -112,9 +130,7 @@ impl Hello {
         let mut out = [0; HELLO_BYTES];
         let mut cursor = &mut out[..];
         cursor.put_slice(&MAGIC);
-        cursor.put_u16_le(self.version);
-        cursor.put_u8(self.lane.to_byte());
-        cursor.put_u8(0);
+        put_versions(&mut cursor, self.versions, self.lane.to_byte());
         cursor.put_u64_le(self.cluster_id);
         cursor.put_u64_le(self.from);
         cursor.put_u64_le(self.to);
@@ -124,12 +140,10 @@ impl Hello {
 
     pub(crate) fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Self, Malformed> {
         let mut cursor = verify_handshake(bytes)?;
-        let version = cursor.get_u16_le();
-        let lane = Lane::from_byte(cursor.get_u8()).ok_or(Malformed("unknown lane"))?;
-        cursor.advance(1);
+        let (versions, lane) = get_versions(&mut cursor);
         Ok(Self {
-            version,
-            lane,
+            versions,
+            lane: Lane::from_byte(lane).ok_or(Malformed("unknown lane"))?,
             cluster_id: cursor.get_u64_le(),
             from: cursor.get_u64_le(),
             to: cursor.get_u64_le(),
@@ -137,28 +151,38 @@ impl Hello {
     }
 }
 
-/// Encodes the handshake response.
-pub(crate) fn encode_welcome(status: Status, node_id: NodeId) -> [u8; WELCOME_BYTES] {
-    let mut out = [0; WELCOME_BYTES];
-    let mut cursor = &mut out[..];
-    cursor.put_slice(&MAGIC);
-    cursor.put_u16_le(WIRE_VERSION);
-    let byte = Status::ALL.iter().find(|(_, other)| *other == status).map_or(u8::MAX, |(b, _)| *b);
-    cursor.put_u8(byte);
-    cursor.put_u8(0);
-    cursor.put_u64_le(node_id);
-    write_checksum(&mut out);
-    out
+impl Welcome {
+    pub(crate) fn encode(&self) -> [u8; WELCOME_BYTES] {
+        let mut out = [0; WELCOME_BYTES];
+        let mut cursor = &mut out[..];
+        cursor.put_slice(&MAGIC);
+        let status = Status::ALL.iter().find(|(_, status)| *status == self.status);
+        put_versions(&mut cursor, self.versions, status.map_or(u8::MAX, |(byte, _)| *byte));
+        cursor.put_u64_le(self.id);
+        write_checksum(&mut out);
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8; WELCOME_BYTES]) -> Result<Self, Malformed> {
+        let mut cursor = verify_handshake(bytes)?;
+        let (versions, byte) = get_versions(&mut cursor);
+        let status = Status::ALL.iter().find(|(other, _)| *other == byte);
+        let status = status.map_or(Status::Unknown, |(_, status)| *status);
+        Ok(Self { versions, status, id: cursor.get_u64_le() })
+    }
 }
 
-/// Decodes the handshake response into the status and the receiver's ID.
-pub(crate) fn decode_welcome(bytes: &[u8; WELCOME_BYTES]) -> Result<(Status, NodeId), Malformed> {
-    let mut cursor = verify_handshake(bytes)?;
-    cursor.advance(2);
-    let byte = cursor.get_u8();
-    let status = Status::ALL.iter().find(|(b, _)| *b == byte).map_or(Status::Unknown, |(_, s)| *s);
-    cursor.advance(1);
-    Ok((status, cursor.get_u64_le()))
+/// Writes a version range and the lane or status byte that lies between its two fields.
+fn put_versions(cursor: &mut &mut [u8], versions: VersionRange, between: u8) {
+    cursor.put_u16_le(versions.min);
+    cursor.put_u8(between);
+    cursor.put_u8(u8::try_from(versions.max.saturating_sub(versions.min)).unwrap_or(u8::MAX));
+}
+
+/// Reads what [`put_versions`] writes.
+fn get_versions(cursor: &mut &[u8]) -> (VersionRange, u8) {
+    let (min, between, higher) = (cursor.get_u16_le(), cursor.get_u8(), cursor.get_u8());
+    (VersionRange { min, max: min.saturating_add(higher.into()) }, between)
 }
 
 /// An etcd member responds to the handshake with HTTP.
@@ -483,10 +507,23 @@ mod tests {
 
     #[test]
     fn handshake_round_trips() {
-        let hello = Hello { version: 1, lane: Lane::Forward, cluster_id: 9, from: 1, to: 2 };
+        let versions = VersionRange { min: 2, max: 5 };
+        let hello = Hello { versions, lane: Lane::Forward, cluster_id: 9, from: 1, to: 2 };
         assert_eq!(Hello::decode(&hello.encode()).unwrap(), hello);
-        let (status, id) = decode_welcome(&encode_welcome(Status::Removed, 7)).unwrap();
-        assert_eq!((status, id), (Status::Removed, 7));
+        let welcome = Welcome { versions, status: Status::Removed, id: 7 };
+        assert_eq!(Welcome::decode(&welcome.encode()).unwrap(), welcome);
+    }
+
+    /// Version 1 requires 1 in the version field, and writes zero in the byte that it ignores.
+    #[test]
+    fn handshake_is_compatible_with_version_1() {
+        for (max, ignored) in [(1, 0), (2, 1)] {
+            let (versions, lane) = (VersionRange::up_to(max), Lane::Forward);
+            let hello = Hello { versions, lane, cluster_id: 9, from: 1, to: 2 };
+            assert_eq!(hello.encode()[8..12], [1, 0, lane.to_byte(), ignored]);
+            let welcome = Welcome { versions, status: Status::Removed, id: 7 };
+            assert_eq!(welcome.encode()[8..12], [1, 0, 4, ignored]);
+        }
     }
 
     #[tokio::test]

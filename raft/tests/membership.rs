@@ -8,7 +8,10 @@ mod common;
 use std::{collections::BTreeMap, time::Duration};
 
 use common::{Cluster, eventually, get, put};
-use tripod_raft::{Bootstrap, ClusterInfo, MemberError, RaftNode, testing::TestNetwork};
+use tripod_raft::{
+    Bootstrap, ClusterInfo, MemberError, ProposeError, RaftNode, testing::TestNetwork,
+};
+use tripod_storage::command::Command;
 
 /// Seeds of the random membership changes.
 const SEEDS: [u64; 3] = [1, 2, 3];
@@ -281,5 +284,50 @@ async fn demotion_survives_leader_failure() {
         members(&successor).values().all(|(role, _)| is_voter(role)).then_some(())
     })
     .await;
+    cluster.shutdown().await;
+}
+
+/// Member 4 is a learner with an older build. Member 5 joins after the log has been purged.
+#[tokio::test]
+async fn new_commands_wait_until_every_member_supports_them() {
+    let mut cluster = Cluster::with_config(3, 13, |config| {
+        (config.snapshot_count, config.snapshot_catchup_entries) = (5, 1);
+        if config.node_id == 4 {
+            config.format_version_max = 1;
+        }
+    })
+    .await;
+    let leader = cluster.node(cluster.leader().await);
+    cluster.start(4);
+    leader.add_learner(4, TestNetwork::peer(4)).await.unwrap();
+    leader.propose(put("key", "1")).await.unwrap();
+    eventually("the learner catches up", || get(&cluster.node(4), "key")).await;
+    let command = Command::CompleteFailback { epoch: 1 };
+    for (_, node) in cluster.nodes() {
+        node.raise_cluster_version().await.unwrap();
+        let error = node.propose(command.clone()).await.unwrap_err();
+        assert_eq!(error, ProposeError::ClusterVersion { required: 2, current: 1 });
+    }
+
+    leader.remove(4).await.unwrap();
+    cluster.kill(4).await;
+    let raised = async {
+        while leader.cluster_version() < 2 {
+            cluster.node(cluster.leader().await).raise_cluster_version().await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), raised).await.unwrap();
+    leader.propose(command.clone()).await.unwrap();
+
+    for _ in 0..300 {
+        leader.propose(put("key", "2")).await.unwrap();
+    }
+    cluster.start(5);
+    leader.add_learner(5, TestNetwork::peer(5)).await.unwrap();
+    let joined = cluster.node(5);
+    eventually("the new member has the version", || (joined.cluster_version() == 2).then_some(()))
+        .await;
+    assert!(joined.metrics().snapshots_received > 0);
     cluster.shutdown().await;
 }

@@ -82,6 +82,17 @@ pub enum Error {
         /// Revision of the write.
         revision: Revision,
     },
+    /// Not every member is known to support the request. Nothing was changed.
+    #[error(
+        "etcdserver: the request requires cluster version {required}, but the cluster is at \
+         {current}; upgrade all members, including learners, and make sure that they are running"
+    )]
+    ClusterVersion {
+        /// The format version that introduced the request.
+        required: u16,
+        /// The cluster version.
+        current: u16,
+    },
     /// The request is larger than `--max-request-bytes`.
     #[error("etcdserver: request is too large")]
     TooLarge,
@@ -214,6 +225,9 @@ impl From<ProposeError> for Error {
             ProposeError::NoLeader => Self::NoLeader,
             ProposeError::LeaderLost => Self::LeaderLost,
             ProposeError::Stopped => Self::Stopped,
+            ProposeError::ClusterVersion { required, current } => {
+                Self::ClusterVersion { required, current }
+            }
             _ => Self::Timeout,
         }
     }

@@ -131,7 +131,9 @@ impl From<client::Error> for Status {
             | Error::LeaderLost
             | Error::Learner
             | Error::Stopped => Code::Unavailable,
-            Error::NotLeader | Error::BadLeaderTransferee => Code::FailedPrecondition,
+            Error::NotLeader | Error::BadLeaderTransferee | Error::ClusterVersion { .. } => {
+                Code::FailedPrecondition
+            }
             Error::LeaderTransferTimeout
             | Error::LockLost
             | Error::NotElected

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use tripod_raft::MetricsSnapshot;
+use tripod_raft::{MetricsSnapshot, RaftNode, Status};
 
 use super::text::TextEncoder;
 use crate::client::{ClientStats, MaintenanceMetrics};
@@ -78,4 +78,17 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
         "Learners promoted at the request of this member's clients.",
         metrics.promotions.load(Ordering::Relaxed),
     );
+}
+
+/// Renders the cluster version and the format version of each member that is known.
+pub(super) fn versions(text: &mut TextEncoder, node: &RaftNode, status: &Status) {
+    let help = "Highest format version that members may use.";
+    text.gauge("tripod_cluster_version", help, node.cluster_version());
+    let help = "Highest format version that the member supports.";
+    let mut family = text.family("tripod_member_format_version", "gauge", help);
+    for id in status.members.keys() {
+        if let Some(version) = node.member_version(*id) {
+            family.sample(&[("member_id", &format!("{id:x}"))], version);
+        }
+    }
 }

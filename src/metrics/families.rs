@@ -16,7 +16,7 @@ use tripod_storage::command::AlarmKind;
 
 use super::{
     calls::{CODES, CallMetrics, LATENCY_BOUNDS_MS},
-    components::{disk, maintenance, watches},
+    components::{disk, maintenance, versions, watches},
     process,
     text::{NANOS_PER_SEC, TextEncoder},
 };
@@ -91,6 +91,7 @@ impl MetricsSource {
         maintenance(&mut text, self.client.maintenance_metrics());
         self.peers(&mut text, &status, &raft_metrics);
         self.sites(&mut text);
+        versions(&mut text, self.client.node(), &status);
         self.tripod_specific(&mut text, &status, &raft_metrics, stats);
         self.grpc(&mut text);
         process::families(&mut text);

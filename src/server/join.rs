@@ -175,7 +175,7 @@ async fn query_peers(config: &Config, transport: &dyn PeerTransport) -> PeerResp
     let query = |(name, urls): (&str, &Urls)| {
         let (name, urls) =
             (name.to_owned(), urls.iter_strs().map(str::to_owned).collect::<Vec<_>>());
-        async move { (name, ClusterInfo::fetch(transport, &urls).await) }
+        async move { (name, ClusterInfo::fetch_as(transport, &urls, config.format_version_max).await) }
     };
     let mut responses = PeerResponses::default();
     for (name, result) in futures::future::join_all(others.map(query)).await {

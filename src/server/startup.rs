@@ -8,7 +8,7 @@ use tripod_raft::{Bootstrap, Config as RaftConfig, FatalHook, Platform};
 use tripod_storage::engine::Engine;
 
 use super::{
-    EngineKind, MEMBER_DIR, Member, StartError, corruption, dirs,
+    EngineKind, MEMBER_DIR, Member, StartError, cluster_version, corruption, dirs,
     guard::RaftGuard,
     housekeeping, identity,
     identity::LoadedIdentity,
@@ -138,6 +138,7 @@ impl StartingMember {
                 tokio::task::spawn_local(leases.submitter().drive());
                 tokio::task::spawn_local(leases.run());
                 tokio::task::spawn_local(corruption::run(task_client.clone(), checks));
+                tokio::task::spawn_local(cluster_version::run(task_client.node().clone()));
                 tokio::task::spawn_local(auth.run());
                 tokio::task::spawn_local(task_v2.submitter().drive());
                 tokio::task::spawn_local(task_v2.run());
@@ -176,6 +177,7 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.heartbeat_interval_ms = config.heartbeat_interval_ms;
     raft.election_timeout_ms = config.election_timeout_ms;
     raft.pre_vote = config.pre_vote;
+    raft.format_version_max = config.format_version_max;
     raft.snapshot_count = config.snapshot_count;
     raft.snapshot_catchup_entries = config.snapshot_catch_up_entries;
     raft.compact_keys = config.compaction_batch_limit as usize;

@@ -69,6 +69,7 @@ impl Supervisor {
     /// # Errors
     /// Fails if the data directory or the certificates cannot be used.
     pub fn new(config: Config) -> Result<Self, StartError> {
+        super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
         let recovery = Arc::new(Recovery::load(config)?);
         let polling = peers::poll(&recovery)?;

@@ -64,7 +64,10 @@ async fn member_uses_injected_platform() {
         ["tripod-flush", "tripod-consensus", "tripod-clients", "tripod-join"]
     );
     let member_dir = dir.path().join(MEMBER_DIR);
-    assert_eq!(platform.disk(&member_dir).unwrap().list().unwrap(), [identity::FILE]);
+    assert_eq!(
+        platform.disk(&member_dir).unwrap().list().unwrap(),
+        ["format-version", identity::FILE]
+    );
     assert_eq!(SystemPlatform.disk(&member_dir).unwrap().list().unwrap(), ["lock"]);
 }
 

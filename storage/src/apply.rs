@@ -38,6 +38,7 @@ use crate::{
         Outcome, Store, compact::PruneState, index::PREFETCH_KEYS_MAX, txn, validate, write::Writer,
     },
     v2,
+    version::{FORMAT_VERSION_MIN, VERSION_MEMBER_ID},
 };
 
 /// Memory limits and the storage quota of the state machine.
@@ -215,6 +216,10 @@ impl StateMachine {
             }
             Command::Alarm { action, member_id, alarm } => {
                 Ok(Ok(Response::Alarm(self.apply_alarm(action, member_id, alarm))))
+            }
+            Command::MemberAttributes { member_id: VERSION_MEMBER_ID, name, .. } => {
+                self.tables.raise_cluster_version(name.parse().unwrap_or(FORMAT_VERSION_MIN));
+                Ok(Ok(Response::Done))
             }
             Command::MemberAttributes { member_id, name, client_urls } => {
                 self.tables.set_member(member_id, MemberAttributes { name, client_urls });

@@ -6,7 +6,7 @@
 //! | `d` + main (u64 BE) + sub (u32 BE) | the deletion vector of that block |
 //! | `l` + lease id (i64, order-preserving BE) | a lease row |
 //! | `a` + member id (u64 BE) + alarm number | empty: the alarm is raised |
-//! | `n` + member id (u64 BE) | attributes of a member |
+//! | `n` + member id (u64 BE) | attributes of a member; for the highest ID, the cluster version |
 //! | `u` + name | a user |
 //! | `r` + name | a role |
 //! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, promotions, incomplete import |

@@ -16,6 +16,7 @@
 //! | [`snapshot`] | snapshot export and import in checksummed chunks |
 //! | [`bbolt`] | a reader and writer for etcd's file format |
 //! | [`etcd`] | export to and import from an etcd backend |
+//! | [`version`] | format versions, and the commands that each one adds |
 //! | [`codec`], `keys` | value encoding and the layout of engine keys |
 //!
 //! The crate does not use tokio, openraft or a clock. Everything except [`log`], [`disk`],
@@ -38,6 +39,7 @@ pub mod mvcc;
 pub mod snapshot;
 pub mod types;
 pub mod v2;
+pub mod version;
 pub mod watch;
 
 pub use command::Command;

@@ -29,4 +29,5 @@ mod snapshots;
 mod tls;
 mod upgrade;
 mod v2;
+mod versions;
 mod wal;

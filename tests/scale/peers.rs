@@ -49,7 +49,8 @@ fn crc32c(bytes: &[u8]) -> u32 {
 /// Opens a peer connection and completes the handshake.
 fn handshake(port: u16, lane: u8, cluster: u64, member: u64) -> Result<TcpStream> {
     let mut hello = b"TRIPODp\n".to_vec();
-    hello.extend([1, 0, lane, 0]);
+    // Accepts every format version.
+    hello.extend([1, 0, lane, u8::MAX]);
     for number in [cluster, 4_711, member] {
         hello.extend(number.to_le_bytes());
     }

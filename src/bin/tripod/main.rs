@@ -15,6 +15,7 @@ mod ctl;
 mod dev;
 mod dns;
 mod flags;
+mod format_version;
 mod kubeconfig;
 mod logging;
 mod node;

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use tripod_raft::LogSummary;
-use tripod_storage::{Revision, apply::Promotion};
+use tripod_storage::{Revision, apply::Promotion, version::FormatVersion};
 
 use super::Decision;
 
@@ -51,6 +51,8 @@ pub struct MemberReport {
     pub site: String,
     /// Its advertised peer URLs.
     pub peer_urls: Vec<String>,
+    /// The highest format version that its build supports.
+    pub format_version_max: FormatVersion,
     /// Its phase.
     pub phase: Phase,
     /// The cluster ID, or 0 before the first start.
@@ -119,6 +121,8 @@ pub struct RaftReport {
     pub applied_index: u64,
     /// The store's revision.
     pub revision: Revision,
+    /// The applied cluster version.
+    pub cluster_version: FormatVersion,
     /// The names of the active alarms.
     pub alarms: Vec<String>,
     /// The IDs of the members that confirm site-durable writes.

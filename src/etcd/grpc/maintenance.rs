@@ -70,10 +70,12 @@ pub(super) async fn overview(
         is_learner: member.is_learner,
         behind: member.lag_entries,
         silent_milliseconds: member.last_contact_ms,
+        format_version_max: client.node().member_version(member.id).unwrap_or(0).into(),
     };
     Ok(pb::OverviewResponse {
         header: header(head),
         leader: overview.leader,
+        cluster_version: client.node().cluster_version().into(),
         members: overview.members.into_iter().map(member).collect(),
         site_losses: overview.site_losses.into_iter().map(site_loss).collect(),
         workloads: overview.workloads.into_iter().map(workload).collect(),

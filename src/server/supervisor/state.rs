@@ -282,6 +282,7 @@ impl Recovery {
         let node = self.node().filter(|_| !promise.is_fenced() && pending.is_none());
         let config = &self.config;
         MemberReport {
+            format_version_max: self.config.format_version_max,
             cluster: config.initial_cluster_token.clone(),
             name: config.name.clone(),
             center: config.center.clone(),
@@ -332,6 +333,7 @@ fn raft_report(node: &RaftNode) -> RaftReport {
         is_learner: member.is_learner,
     };
     RaftReport {
+        cluster_version: node.cluster_version(),
         leader,
         term: status.term,
         last_log_index: status.last_log_index,

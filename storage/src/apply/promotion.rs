@@ -70,6 +70,8 @@ impl StateMachine {
         if epoch <= self.epoch() {
             return;
         }
+        // A promotion is appended to the log directly, so no leader may have raised the version.
+        self.tables.raise_cluster_version(2);
         let promotion = Promotion {
             epoch,
             site,

@@ -297,6 +297,12 @@ impl StateMachine {
         self.tables.member(member_id)
     }
 
+    /// Returns the highest format version that members may use.
+    #[must_use]
+    pub fn cluster_version(&self) -> crate::version::FormatVersion {
+        self.tables.cluster_version()
+    }
+
     /// Returns the v2 tree.
     #[must_use]
     pub fn v2(&self) -> &Tree {

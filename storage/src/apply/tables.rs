@@ -8,6 +8,7 @@ use crate::{
     command::AlarmKind,
     keys::{self, corrupt},
     mvcc::NEVER_COMPACTED,
+    version::{FORMAT_VERSION_MIN, FormatVersion, VERSION_MEMBER_ID},
 };
 
 /// Engine rows to write in the next flush. `None` deletes the row.
@@ -54,6 +55,19 @@ impl Tables {
     pub(super) fn set_member(&mut self, member_id: u64, attributes: MemberAttributes) {
         self.set(keys::member_key(member_id), Some(member_row(&attributes)));
         self.members.insert(member_id, attributes);
+    }
+
+    pub(super) fn cluster_version(&self) -> FormatVersion {
+        let version = self.member(VERSION_MEMBER_ID).and_then(|row| row.name.parse().ok());
+        version.unwrap_or(FORMAT_VERSION_MIN)
+    }
+
+    /// Sets the cluster version, unless it is already as high.
+    pub(super) fn raise_cluster_version(&mut self, version: FormatVersion) {
+        if version > self.cluster_version() {
+            let row = MemberAttributes { name: version.to_string(), client_urls: Vec::new() };
+            self.set_member(VERSION_MEMBER_ID, row);
+        }
     }
 
     pub(super) fn member(&self, member_id: u64) -> Option<&MemberAttributes> {
