@@ -149,7 +149,7 @@ impl Deployment {
 /// Checks that `holder` was denied if and only if it ranks below `lowest`.
 fn check(holder: &str, lowest: &str, request: &str, response: &str) -> Result<()> {
     let rank = |name| HOLDERS.iter().position(|holder| *holder == name);
-    let is_denied = response.contains("permission denied") && response.contains(" role");
+    let is_denied = response.contains("permission denied") && response.contains(" certificate");
     ensure!(is_denied == (rank(holder) < rank(lowest)), "{holder}: {request}: {response}");
     Ok(())
 }
@@ -213,10 +213,12 @@ fn gateway_calls() -> Vec<(&'static str, Value, &'static str)> {
 }
 
 /// Requests outside the gateway, and the lowest holder that may send them.
-const HTTP_REQUESTS: [(&str, &str); 16] = [
+const HTTP_REQUESTS: [(&str, &str); 20] = [
     ("GET /health", LEGACY),
     ("GET /metrics", LEGACY),
     ("GET /ui", LEGACY),
+    ("GET /tripod/member", MEMBER),
+    ("GET /tripod/cluster", MEMBER),
     ("GET /v2/members", MEMBER),
     ("GET /v2/keys/a", VIEWER),
     ("GET /kv/a", VIEWER),
@@ -228,6 +230,8 @@ const HTTP_REQUESTS: [(&str, &str); 16] = [
     ("GET /kv/?prefix&keys_only", OPERATOR),
     ("GET /kv/?prefix&watch", OPERATOR),
     ("DELETE /v2/members/1", OPERATOR),
+    ("POST /tripod/action", OPERATOR),
+    ("POST /tripod/divergence", OPERATOR),
     ("GET /debug/vars", OPERATOR),
     ("GET /debug/pprof/", OPERATOR),
 ];

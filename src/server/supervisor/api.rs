@@ -27,7 +27,7 @@ use crate::{
         frontend::{FrontendHandle, Handlers},
         transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
     },
-    role::ClientRole,
+    role::{ClientRole, RoleDenied},
     server::{StartError, clients},
 };
 
@@ -133,6 +133,10 @@ async fn route(
     request: Request<HttpBody>,
     context: CallContext,
 ) -> Result<Response<HttpBody>, ApiError> {
+    if recovery.config.client_cert_roles && request.uri().path().starts_with(PATH_PREFIX) {
+        let denied = |denied: RoleDenied| ApiError(StatusCode::FORBIDDEN, denied.to_string());
+        ClientRole::Member.require(context.role()).map_err(denied)?;
+    }
     match (request.method(), request.uri().path()) {
         (&Method::GET, MEMBER_PATH) => json(&recovery.report()),
         (&Method::GET, CLUSTER_PATH) => json(&recovery.cluster_report()),
