@@ -34,6 +34,7 @@ use budget::ResponseBudget;
 use bytes::Bytes;
 pub use concurrency::{ElectionObserver, LeaderKey};
 pub use convenience::{CasOutcome, Listing};
+use durability::may_acknowledge_retry;
 pub use error::{DowngradeError, Error, MembershipError};
 pub use lease::{LeaseService, LeaseTimeToLive};
 pub use list_watch::{ListWatcher, WatchEvent};
@@ -461,7 +462,15 @@ impl Client {
         }
         let ProposeResponse { applied, term, index } = self.submitter.propose(command).await?;
         let header = self.header(applied.revision);
-        let response = applied.outcome?;
+        let response = match applied.outcome {
+            Ok(response) => response,
+            Err(rejected) => {
+                if may_acknowledge_retry(&rejected) {
+                    Box::pin(self.confirm_rejection(requested, index)).await?;
+                }
+                return Err(rejected.into());
+            }
+        };
         let durability = self.wait_for_durability(requested, index, header.revision).await?;
         Ok((Header { raft_term: term, durability, ..header }, response))
     }

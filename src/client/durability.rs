@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use tripod_raft::CallError;
 use tripod_storage::{
-    Revision,
+    Rejected, Revision,
     command::{AlarmKind, Command, Txn},
 };
 
@@ -33,6 +33,20 @@ fn follows_default(command: &Command) -> bool {
         | Command::Auth(_) => true,
         _ => false,
     }
+}
+
+/// Returns whether a client that retries a change takes this rejection as proof that its first
+/// attempt succeeded.
+pub(super) fn may_acknowledge_retry(rejected: &Rejected) -> bool {
+    matches!(
+        rejected,
+        Rejected::UserExists
+            | Rejected::UserNotFound
+            | Rejected::RoleExists
+            | Rejected::RoleNotFound
+            | Rejected::RoleNotGranted
+            | Rejected::PermissionNotGranted
+    )
 }
 
 impl Client {
@@ -111,6 +125,16 @@ impl Client {
             (state.last_applied().map_or(0, |applied| applied.index), state.revision())
         };
         self.wait_for_durability(requested, index, revision).await
+    }
+
+    /// Waits until the state that rejected the command at `index` has the requested durability.
+    pub(super) async fn confirm_rejection(
+        &self,
+        requested: Durability,
+        index: u64,
+    ) -> Result<(), Error> {
+        // The usual error would claim that the command has taken effect.
+        self.wait_for_durability(requested, index, 0).await.map(drop).map_err(|_| Error::Timeout)
     }
 
     fn is_single_site(&self) -> bool {

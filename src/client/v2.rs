@@ -90,25 +90,20 @@ impl Client {
         let ProposeResponse { applied, term, index } = response;
         match applied.outcome.map_err(Error::from)? {
             Response::V2(outcome) => {
-                // A retry of an unconfirmed create or delete is rejected, and its client concludes
-                // that the first attempt succeeded. So rejections wait too.
-                let index_after = (*outcome).as_ref().map_or(0, |event| event.node.modified);
-                let reached =
-                    self.wait_for_durability(requested, index, index_after.cast_signed()).await;
-                let durability = match reached {
-                    // Do not report that a rejected write has taken effect.
-                    Err(Error::RemoteSiteUnconfirmed { .. }) if outcome.is_err() => {
-                        Err(Error::Timeout)
+                let event = match *outcome {
+                    Ok(event) => event,
+                    // A retried create or delete is rejected, which its client takes as success.
+                    Err(rejection) => {
+                        self.confirm_rejection(requested, index).await?;
+                        return Err(rejection.into());
                     }
-                    reached => reached,
-                }?;
-                let position = V2Position {
-                    index: index_after,
-                    raft_index: index,
-                    raft_term: term,
-                    durability,
                 };
-                Ok(((*outcome)?, position))
+                let modified = event.node.modified;
+                let durability =
+                    self.wait_for_durability(requested, index, modified.cast_signed()).await?;
+                let position =
+                    V2Position { index: modified, raft_index: index, raft_term: term, durability };
+                Ok((event, position))
             }
             other => {
                 tracing::error!(?other, "state machine returned an unexpected response type");

@@ -126,7 +126,10 @@ impl Writer {
     /// Checks that requests that find their work done do not acknowledge unconfirmed state.
     async fn check_retries_unacknowledged(&self) -> Result<()> {
         let (path, empty) = (format!("{SECRETS}/quorum"), json!({}));
+        let add_role = |headers| self.http("POST", "/v3/auth/role/add", headers, r#"{"name":"a"}"#);
+        succeeded(add_role(QUORUM).await?)?;
         let responses = tokio::try_join!(
+            add_role(&[]),
             self.kube("PATCH", &path, &[], &empty),
             self.create(Api::Kubernetes, "quorum", &[]),
             self.create(Api::V2, "quorum", &[]),
@@ -134,8 +137,10 @@ impl Writer {
             self.send(Api::Kv, "DELETE", "missing"),
             self.send(Api::V2, "DELETE", "missing"),
         )?;
-        for response in <[HttpResponse; 6]>::from(responses) {
-            ensure!(response.status >= 500, "{} {}", response.status, response.text());
+        for response in <[HttpResponse; 7]>::from(responses) {
+            if response.status < 500 {
+                refused(&response)?;
+            }
         }
         Ok(())
     }
