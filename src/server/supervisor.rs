@@ -44,6 +44,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between reminders of why the member is not starting.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before an empty member tries again to join.
+const JOIN_BACKOFF: Duration = Duration::from_secs(2);
 /// How long the threads of a stopped member may take to release its store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -96,6 +98,15 @@ impl Supervisor {
                     return Ok(member);
                 }
                 Err(StartError::Fenced { .. }) => {}
+                // Stay reachable, so that a failback can add this member again.
+                Err(StartError::Join(error)) => {
+                    tracing::error!(
+                        %error,
+                        "failed to join the cluster; retrying. To replace a member that has lost \
+                         its data, run 'tripod center failback'"
+                    );
+                    let _ = tokio::time::timeout(JOIN_BACKOFF, self.fenced()).await;
+                }
                 Err(error) => return Err(error),
             }
         }

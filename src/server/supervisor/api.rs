@@ -141,11 +141,12 @@ async fn route(
         (&Method::GET, MEMBER_PATH) => json(&recovery.report()),
         (&Method::GET, CLUSTER_PATH) => json(&recovery.cluster_report()),
         (&Method::POST, ACTION_PATH) => {
-            let action = read_operator_request(request, &context).await?;
+            let action = read_operator_request(&recovery, request, &context).await?;
             json(&actions::perform(&recovery, action).await?)
         }
         (&Method::POST, DIVERGENCE_PATH) => {
-            stream_divergence(recovery, read_operator_request(request, &context).await?).await
+            let request = read_operator_request(&recovery, request, &context).await?;
+            stream_divergence(recovery, request).await
         }
         (method, "/ui") if recovery.config.enable_ui => Ok(serve_ui(method)),
         (_, path) if path.starts_with(PATH_PREFIX) => {
@@ -158,13 +159,15 @@ async fn route(
     }
 }
 
-/// Authorizes a request and parses its body. Without TLS there are no identities, as on the peer
-/// port. Browsers always send `Origin` with a POST, and no page has a reason to send one.
+/// Authorizes a request and parses its body. A deployment without TLS has no identities, and an
+/// open peer port. Browsers always send `Origin` with a POST, and no page has a reason to send one.
 async fn read_operator_request<T: DeserializeOwned>(
+    recovery: &Recovery,
     request: Request<HttpBody>,
     context: &CallContext,
 ) -> Result<T, ApiError> {
-    let is_operator = !context.is_tls || context.role() == Some(ClientRole::Operator);
+    let has_tls = context.is_tls || recovery.config.client_transport_security.has_certificate();
+    let is_operator = !has_tls || context.role() == Some(ClientRole::Operator);
     if !is_operator || request.headers().contains_key(header::ORIGIN) {
         let message = "permission denied: this request requires the operator certificate";
         return Err(ApiError(StatusCode::FORBIDDEN, message.to_owned()));
