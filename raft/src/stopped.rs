@@ -73,6 +73,9 @@ pub struct LogSummary {
     pub is_ack_set_applied: bool,
     /// The voters of the last membership.
     pub voters: Vec<NodeId>,
+    /// Whether the member forced a new cluster and is still its only voter. Its term then says
+    /// nothing about which entries of the original cluster it has.
+    pub is_forced: bool,
 }
 
 impl LogSummary {
@@ -164,6 +167,7 @@ impl StoppedLog {
             is_ack_set_applied: ack_set.is_some(),
             ack_sets: ack_set.into_iter().collect(),
             voters: applied.membership.voter_ids().collect(),
+            is_forced: false,
         };
         self.log.scan_after(applied.log_id, |entry| {
             summary.last = entry.log_id.into();
@@ -176,6 +180,7 @@ impl StoppedLog {
             commands(&entry)?.into_iter().for_each(|command| summary.add_command(command));
             Ok(())
         })?;
+        summary.is_forced = summary.voters.len() == 1 && !self.log.abandoned().is_empty();
         summary.term = summary.term.max(summary.last.term);
         Ok(summary)
     }

@@ -173,17 +173,22 @@ fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> 
     sites.wait_phase(&["r1"], Phase::Waiting)?;
     sites.refuse(PROMOTE, "no remote member is reachable with its data")?;
     ensure!(sites.report("r1")?.member_id == 0);
-    sites.kill(&["r1"])?;
     sites.start(&["r2", "r3"])?;
     sites.wait_leaderless(&["r2", "r3"])?;
     sites.run(PROMOTE)?;
-    sites.start(&["r1"])?;
     sites.start(&EAST)?;
     sites.wait_phase(&EAST, Phase::Fenced)?;
     ensure!(sites.run("center failback")?.contains("INCOMPLETE: no member has returned"));
     sites.wait_healthy()?;
     ensure!(sites.get("p1", "kept")? == "confirmed");
-    Ok(())
+
+    // Failback also replaces a member outside a disaster, but never drops a remote majority.
+    sites.kill(&["r2", "r3"])?;
+    sites.refuse("center failback --without r2,r3", "may have been promoted")?;
+    fs::remove_dir_all(sites.path("r2/data"))?;
+    sites.start(&["r2", "r3"])?;
+    sites.run("center failback")?;
+    sites.wait_healthy()
 }
 
 /// Kills the command after each of its progress lines in turn, until one run gets through.

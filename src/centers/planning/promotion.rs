@@ -153,9 +153,23 @@ pub fn next_epoch(members: &[MemberReport]) -> u64 {
     members.iter().map(lowest).max().unwrap_or(1)
 }
 
-/// Returns the decision of an interrupted promotion, if all of its voters can still complete it.
+/// Returns whether a promotion is past the point of no return: a majority of the remote members is
+/// fenced, and its decision may have been persisted. A leader of the old epoch no longer prevents it.
 #[must_use]
-pub fn resumable_decision(members: &[MemberReport]) -> Option<&Decision> {
+pub fn is_irrevocable(sites: Sites<'_>, members: &[MemberReport]) -> bool {
+    let is_stopped = |member: &&MemberReport| member.is_fenced() || member.decision.is_some();
+    let stopped: Vec<_> = members.iter().filter(is_stopped).cloned().collect();
+    stopped.iter().any(|member| member.decision.is_some())
+        && check_majority(sites, &stopped).is_ok()
+}
+
+/// Returns the decision of an interrupted promotion, if all of its voters can still complete it and
+/// no remote member has returned that it did not consider.
+#[must_use]
+pub fn resumable_decision<'a>(
+    sites: Sites<'_>,
+    members: &'a [MemberReport],
+) -> Option<&'a Decision> {
     let epoch = members.iter().map(|member| member.fenced_epoch).max()?;
     let mut decisions = members.iter().filter_map(|member| member.decision.as_ref());
     let decision = decisions.clone().find(|decision| decision.epoch == epoch)?;
@@ -168,7 +182,10 @@ pub fn resumable_decision(members: &[MemberReport]) -> Option<&Decision> {
         })
     };
     let can_complete = decision.voters.iter().all(is_intact) && !members.iter().any(has_served);
-    (is_unanimous && can_complete).then_some(decision)
+    let is_new = |member: &MemberReport| {
+        sites.is_remote(member) && member.has_data && member.fenced_epoch < epoch
+    };
+    (is_unanimous && can_complete && !members.iter().any(is_new)).then_some(decision)
 }
 
 /// Too few remote members are available to guarantee that no `site` write is lost.
@@ -375,6 +392,21 @@ mod tests {
         assert!(promise.accept(&decision(1, 2)).is_err() && promise.rejoin(0, false).is_err());
         promise.fence(2).unwrap();
         assert!(promise.fence(1).is_err() && promise.decision_for(1).is_err());
+    }
+
+    #[test]
+    fn decision_is_resumed_only_by_the_members_that_it_was_made_from() {
+        let voters = vec![Voter { id: 1, ..Voter::default() }];
+        let decision = Some(Decision { epoch: 1, seed: 1, voters, ..Decision::default() });
+        let decided = MemberReport { fenced_epoch: 1, decision, ..member(1) };
+        let fenced = MemberReport { fenced_epoch: 1, ..member(2) };
+        let outcome = |members: &[MemberReport]| {
+            let is_resumed = resumable_decision(SITES, members).is_some();
+            (is_resumed, next_epoch(members), is_irrevocable(SITES, members))
+        };
+        assert_eq!(outcome(&[decided.clone(), fenced.clone()]), (true, 2, true));
+        assert_eq!(outcome(&[decided, member(2)]), (false, 2, false), "member 2 has returned");
+        assert_eq!(outcome(&[fenced, member(3)]), (false, 1, false), "undecided");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! of that epoch's voters has every committed entry, as in a Raft election.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     fs::{self, File},
     io::{self, BufWriter, Write},
@@ -12,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, sleep, timeout};
 use tripod::{
@@ -21,13 +22,13 @@ use tripod::{
         planning::durability::majority,
         recovery::{
             DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite, MemberReport,
-            RequestError,
+            RaftReport, RequestError,
         },
     },
 };
 use tripod_raft::LogSummary;
 
-use super::deployment::{Deployment, POLL_INTERVAL};
+use super::deployment::{Deployment, MEMBER_TIMEOUT, POLL_INTERVAL};
 
 /// Number of lost writes printed. The file has all of them.
 const PRINTED_MAX: usize = 10;
@@ -48,59 +49,65 @@ struct Source<'a> {
     log: &'a LogSummary,
 }
 
-/// Returns the old data of `member` that the cluster in `epoch` has replaced or will replace.
-fn sources(member: &MemberReport, epoch: u64) -> impl Iterator<Item = Source<'_>> {
+/// Returns the old data of `member`: its frozen log, and what it set aside since `since_epoch`.
+fn sources(member: &MemberReport, since_epoch: u64) -> impl Iterator<Item = Source<'_>> {
     let frozen = member.log.as_ref().filter(|_| member.has_data);
     let frozen = frozen.map(|log| (member.member_id, None, log));
-    let archives = member.archives.iter().filter(move |archive| archive.rejoined_epoch == epoch);
+    let archives = member.archives.iter().filter(move |old| old.rejoined_epoch >= since_epoch);
     let archives = archives.filter_map(|archive| {
         Some((archive.member_id, Some(archive.dir.as_str()), archive.log.as_ref()?))
     });
     let source =
         |(member_id, archive, log)| Source { member: &member.name, member_id, archive, log };
-    frozen.into_iter().chain(archives).map(source).filter(move |source| source.log.epoch < epoch)
+    frozen.into_iter().chain(archives).map(source)
 }
 
-/// Returns the source to read for each earlier epoch, and the reasons that they may lack writes.
+/// Returns the sources of each history to read, best first, and the reasons that they may lack
+/// writes. Every epoch since the previous failback is such a history, as is every forced cluster.
 fn choose<'a>(
     leader: &MemberReport,
     members: &'a [MemberReport],
-) -> (Vec<Source<'a>>, Vec<String>) {
+) -> (Vec<Vec<Source<'a>>>, Vec<String>) {
     let raft = leader.raft.clone().unwrap_or_default();
-    let mut by_epoch: BTreeMap<u64, Vec<Source<'a>>> = BTreeMap::new();
-    if leader.epoch > 0 {
-        let previous = raft.promotions.iter().rev().nth(1).map_or(0, |previous| previous.epoch);
-        by_epoch.insert(previous, Vec::new());
+    let earlier = raft.promotions.iter().filter(|promotion| promotion.epoch < leader.epoch);
+    let failed_back = earlier.clone().rfind(|promotion| promotion.is_failed_back);
+    let first = failed_back.map_or(0, |promotion| promotion.epoch);
+    let lost = earlier.map(|promotion| promotion.epoch).chain([0]);
+    let lost = lost.filter(|epoch| (first..leader.epoch).contains(epoch));
+    let mut by_epoch: BTreeMap<u64, Vec<Source<'a>>> =
+        lost.map(|epoch| (epoch, Vec::new())).collect();
+    let (mut histories, mut incomplete) = (Vec::new(), Vec::new());
+    let all = members.iter().flat_map(|member| sources(member, first + 1));
+    for source in all.filter(|source| source.log.epoch < leader.epoch) {
+        let sources = by_epoch.entry(source.log.epoch).or_default();
+        if source.log.is_forced { histories.push(vec![source]) } else { sources.push(source) }
     }
-    for source in members.iter().flat_map(|member| sources(member, leader.epoch)) {
-        by_epoch.entry(source.log.epoch).or_default().push(source);
-    }
-    let (mut chosen, mut incomplete) = (Vec::new(), Vec::new());
-    for (epoch, sources) in by_epoch {
-        let Some(best) = sources.iter().max_by_key(|source| source.log.last) else {
-            incomplete.push(format!("no member has returned with its data from epoch {epoch}"));
-            continue;
-        };
-        // A voter that kept its ID had no more than the promoted log.
-        let is_known = |id: &&u64| {
-            sources.iter().any(|source| source.member_id == **id)
-                || raft.members.iter().any(|member| member.id == **id)
-        };
-        let (known, voters) =
-            (best.log.voters.iter().filter(is_known).count(), best.log.voters.len());
+    for (epoch, mut sources) in by_epoch {
+        sources.sort_by_key(|source| Reverse(source.log.last));
         // A log from before a failback predates that epoch's last membership.
         let is_failed_back = raft.promotions.iter().any(|p| p.epoch == epoch && p.is_failed_back);
-        if is_failed_back && best.log.is_promoted {
-            incomplete.push(format!("no member has returned with recent data from epoch {epoch}"));
-        } else if known < majority(voters) {
-            incomplete.push(format!(
-                "only {known} of the {voters} voters of epoch {epoch} have their data, which is no \
-                 majority"
-            ));
+        match sources.first().filter(|best| !(is_failed_back && best.log.is_promoted)) {
+            Some(best) => incomplete.extend(check_majority(best.log, &sources, &raft)),
+            None => {
+                incomplete.push(format!("no member has returned with its data from epoch {epoch}"))
+            }
         }
-        chosen.push(*best);
+        histories.push(sources);
     }
-    (chosen, incomplete)
+    (histories, incomplete)
+}
+
+/// Returns why `best` may lack committed entries, unless a majority of its voters is accounted for.
+fn check_majority(best: &LogSummary, sources: &[Source<'_>], raft: &RaftReport) -> Option<String> {
+    // A voter that kept its ID had no more than the promoted log.
+    let is_known = |id: &&u64| {
+        sources.iter().any(|source| source.member_id == **id)
+            || raft.members.iter().any(|member| member.id == **id)
+    };
+    let (known, voters) = (best.voters.iter().filter(is_known).count(), best.voters.len());
+    (known < majority(voters)).then(|| {
+        format!("only {known} of the {voters} voters of epoch {} have their data", best.epoch)
+    })
 }
 
 /// Prints a summary of the lost writes, and durably saves all of them to `path`.
@@ -111,36 +118,33 @@ pub(super) async fn report(
     include_values: bool,
     path: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let (sources, incomplete) = choose(leader, members);
-    let part = path.map(|path| path.with_extension(format!("part{}", std::process::id())));
+    let (histories, incomplete) = choose(leader, members);
     let context = || format!("failed to write {}", path.unwrap_or(Path::new("")).display());
+    let part = path.map(|path| path.with_extension(format!("part{}", std::process::id())));
     let file = part.as_deref().map(create_private).transpose().with_context(context)?;
     let summary = DivergenceSummary { lost_writes: 0, incomplete };
     let mut report = Report { file: file.map(BufWriter::new), printed: Vec::new(), summary };
-    let collected = async {
-        for source in sources {
-            let (name, epoch) = (source.member, source.log.epoch);
-            deployment.progress(&format!("reading the data of {name} from epoch {epoch}"));
-            let request = DivergenceRequest {
-                archive: source.archive.map(str::to_owned),
-                promotions: leader.raft.clone().unwrap_or_default().promotions,
-                include_values,
-            };
-            let read = timeout(READ_TIMEOUT, report.read(deployment, name, &request)).await;
-            let read = read.map_err(anyhow::Error::from).flatten();
-            read.with_context(|| format!("failed to read the old data of {name}"))?;
-        }
-        anyhow::Ok(())
-    };
-    let collected = collected.await;
-    if let (Some(part), Some(path)) = (part, path) {
-        if collected.is_ok() {
-            report.save(&part, path).with_context(context)?;
-        } else {
-            fs::remove_file(&part).with_context(context)?;
+    let promotions = leader.raft.clone().unwrap_or_default().promotions;
+    for history in histories {
+        for Source { member, archive, log, .. } in history {
+            deployment.progress(&format!("reading the data of {member} from epoch {}", log.epoch));
+            let (archive, promotions) = (archive.map(str::to_owned), promotions.clone());
+            let request = DivergenceRequest { archive, promotions, include_values };
+            let read = timeout(READ_TIMEOUT, report.read(deployment, member, &request)).await;
+            match read.unwrap_or_else(|_| Err(anyhow!("timed out"))) {
+                Ok(()) => break,
+                Err(error) if error.is::<io::Error>() => return Err(error).with_context(context),
+                // Old data that is corrupt or deleted must not block the failback.
+                Err(error) => {
+                    let reason = format!("failed to read the old data of {member}: {error:#}");
+                    report.summary.incomplete.push(reason);
+                }
+            }
         }
     }
-    collected?;
+    if let (Some(part), Some(path)) = (part, path) {
+        report.save(&part, path).with_context(context)?;
+    }
     report.print(deployment, path);
     Ok(())
 }
@@ -168,14 +172,7 @@ impl Report {
                 Ok(body) => break body,
                 // The member may still be reading for a run that was killed.
                 Err(RequestError::Rejected { status: 503, .. }) => {}
-                Err(error)
-                    if error.is_transient()
-                        && started.elapsed() < super::deployment::MEMBER_TIMEOUT => {}
-                // Corrupt or deleted old data must not block the failback.
-                Err(RequestError::Rejected { status: 409 | 500, message }) => {
-                    self.summary.incomplete.push(format!("{name}: {message}"));
-                    return Ok(());
-                }
+                Err(error) if error.is_transient() && started.elapsed() < MEMBER_TIMEOUT => {}
                 Err(error) => return Err(error.into()),
             }
             sleep(POLL_INTERVAL).await;
@@ -214,14 +211,17 @@ impl Report {
         }
     }
 
-    /// Moves the report into place. An earlier one is kept if this one may list less.
+    /// Moves the report into place. A different, earlier one is kept under a numbered name.
     fn save(&mut self, part: &Path, path: &Path) -> anyhow::Result<()> {
         let Some(mut file) = self.file.take() else { return Ok(()) };
         writeln!(file, "{}", serde_json::to_string(&self.summary)?)?;
-        file.into_inner()?.sync_all()?;
-        let earlier = path.with_extension("earlier.jsonl");
-        if !self.summary.incomplete.is_empty() && path.exists() && !earlier.exists() {
-            fs::rename(path, earlier)?;
+        let file = file.into_inner()?;
+        file.sync_all()?;
+        let bytes = file.metadata()?.len();
+        if fs::metadata(path).is_ok_and(|earlier| earlier.len() != bytes) {
+            let mut names =
+                (1..=u16::MAX).map(|number| path.with_extension(format!("{number}.jsonl")));
+            fs::rename(path, names.find(|name| !name.exists()).context("too many reports")?)?;
         }
         fs::rename(part, path)?;
         let path = path.canonicalize()?;
@@ -251,27 +251,44 @@ impl Report {
 
 #[cfg(test)]
 mod tests {
-    use tripod::centers::recovery::{MembershipEntry, RaftReport};
+    use tripod::centers::recovery::MembershipEntry;
     use tripod_raft::LogPosition;
+    use tripod_storage::apply::Promotion;
 
     use super::*;
 
+    fn old(member_id: u64, epoch: u64, term: u64, voters: &[u64]) -> MemberReport {
+        let (last, voters) = (LogPosition { term, index: 9 }, voters.to_vec());
+        let is_forced = voters.len() == 1;
+        let log = Some(LogSummary { epoch, last, voters, is_forced, ..LogSummary::default() });
+        MemberReport { member_id, has_data: true, log, ..MemberReport::default() }
+    }
+
+    /// Returns the members that are read, and whether the report is complete. Member 5 was promoted.
+    fn plan(epoch: u64, members: &[MemberReport]) -> (Vec<u64>, bool) {
+        let raft = RaftReport {
+            members: vec![MembershipEntry { id: 5, ..MembershipEntry::default() }],
+            promotions: (1..=epoch)
+                .map(|epoch| Promotion { epoch, ..Promotion::default() })
+                .collect(),
+            ..RaftReport::default()
+        };
+        let leader = MemberReport { epoch, raft: Some(raft), ..MemberReport::default() };
+        let (histories, incomplete) = choose(&leader, members);
+        let best = histories.iter().filter_map(|sources| sources.first());
+        (best.map(|source| source.member_id).collect(), incomplete.is_empty())
+    }
+
     #[test]
-    fn reads_most_advanced_log_and_needs_a_majority_of_the_old_voters() {
-        let members = vec![MembershipEntry { id: 5, ..MembershipEntry::default() }];
-        let raft = Some(RaftReport { members, ..RaftReport::default() });
-        let leader = MemberReport { epoch: 1, raft, ..MemberReport::default() };
-        let old = |member_id: u64, term, index| {
-            let (last, voters) = (LogPosition { term, index }, vec![1, 2, 3, 4, 5]);
-            let log = Some(LogSummary { last, voters, ..LogSummary::default() });
-            MemberReport { member_id, has_data: true, log, ..MemberReport::default() }
-        };
-        let choose = |members: &[MemberReport]| {
-            let (sources, incomplete) = choose(&leader, members);
-            (sources.first().map(|source| source.member_id), incomplete.is_empty())
-        };
-        assert_eq!(choose(&[old(1, 2, 90), old(2, 3, 80)]), (Some(2), true));
-        assert_eq!(choose(&[old(1, 2, 90)]), (Some(1), false), "two of five voters");
-        assert_eq!(choose(&[]), (None, false));
+    fn report_needs_a_majority_of_the_voters_of_every_lost_epoch() {
+        let voters = [1, 2, 3, 4, 5];
+        let (first, second) = (old(1, 0, 2, &voters), old(2, 0, 3, &voters));
+        assert_eq!(plan(1, &[first.clone(), second.clone()]), (vec![2], true));
+        assert_eq!(plan(1, std::slice::from_ref(&first)), (vec![1], false), "two of five voters");
+        assert_eq!(plan(1, &[]), (vec![], false));
+        let forced = old(3, 0, 4, &[3]);
+        assert_eq!(plan(1, &[first.clone(), second, forced.clone()]), (vec![3, 2], true));
+        assert_eq!(plan(1, &[first, forced]), (vec![3, 1], false), "a forced log does not count");
+        assert_eq!(plan(2, &[old(6, 1, 5, &[5, 6, 7])]), (vec![6], false), "epoch 0 is missing");
     }
 }

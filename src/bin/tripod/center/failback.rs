@@ -8,9 +8,10 @@ use tokio::time::{Instant, sleep};
 use tripod::{
     bench::output,
     centers::{
-        planning::preference::rank,
+        planning::{preference::rank, promotion::check_majority},
         recovery::{Action, ActionResult, MemberReport, Phase},
     },
+    config::CenterMember,
 };
 
 use super::{
@@ -125,7 +126,10 @@ fn check<'a>(
 ) -> anyhow::Result<&'a MemberReport> {
     let leader = survey.leader().with_context(|| {
         let unreachable = survey.describe_unreachable();
-        format!("no member has a leader; see 'tripod center status'.{unreachable}")
+        format!(
+            "no member has a leader. Complete the promotion, or abandon it with 'tripod center \
+                 start --without-remote'; see 'tripod center status'.{unreachable}"
+        )
     })?;
     let cluster = Cluster::new(deployment, leader);
     for member in &survey.reports {
@@ -135,7 +139,8 @@ fn check<'a>(
         ensure!(
             newest <= leader.epoch,
             "{name} knows of epoch {newest}, which has no leader; start the remote members or run \
-             'tripod center promote' again."
+             'tripod center promote' again. If that promotion was abandoned, stop {name}, move its \
+             data directory aside and start it again."
         );
         ensure!(!without.contains(name), "{name} is reachable; remove it from --without.");
         ensure!(
@@ -155,6 +160,17 @@ fn check<'a>(
         "some members are unreachable; start them, or leave them out with --without.{}",
         survey.describe_unreachable()
     );
+    // The absent members may have been promoted, and removing them would let this epoch confirm
+    // writes without them.
+    let sites = deployment.sites();
+    let is_absent =
+        |member: &CenterMember| member.site != sites.primary && without.contains(&member.name);
+    let is_promoted = leader.raft.as_ref().is_some_and(|raft| raft.promoted_site().is_some());
+    if !is_promoted && deployment.members.iter().any(is_absent) {
+        check_majority(sites, &survey.reports).map_err(|shortfall| {
+            anyhow::anyhow!("{shortfall}, so the others may have been promoted; start them.")
+        })?;
+    }
     let is_present = |name: &&String| !without.contains(name) && deployment.is_voter(name);
     let voters = deployment.members.iter().filter(|member| deployment.is_voter(&member.name));
     let present = voters.clone().map(|member| &member.name).filter(is_present).count();
@@ -247,7 +263,7 @@ async fn wait_for_ack_set(deployment: &Deployment, members: &[MemberReport]) -> 
 /// Arguments of `center start`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Assert that the unreachable remote site has not been promoted. If it has, both sites accept
+    /// Assert that the remote site, which is unreachable or fenced, has not been promoted. If it has, both sites accept
     /// writes until they reach each other, and those of the primary site are lost
     #[arg(long, required = true)]
     without_remote: bool,

@@ -6,8 +6,12 @@
 use std::{io::Write as _, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
-use futures::future::{join_all, select_ok};
-use tokio::time::Instant;
+use futures::{
+    StreamExt as _,
+    future::{join_all, select_ok},
+    stream::FuturesUnordered,
+};
+use tokio::time::{Instant, timeout};
 use tripod::{
     bench::output,
     centers::{
@@ -21,6 +25,8 @@ use super::deployment::{Cluster, Deployment, REPORT_TIMEOUT, Survey};
 
 /// Timeout for the reports of the primary site. It is presumed lost, and writes wait meanwhile.
 const PRIMARY_SITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for another member to read its log once enough have.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a voter that has loaded its data waits for a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -75,8 +81,8 @@ pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
     }
     let promoted = promote(&deployment, &site, &survey.reports, args.accept_data_loss).await;
     let leader = promoted.context(
-        "the promotion is incomplete; run this command again to resume it, or see 'tripod center \
-         status'",
+        "the promotion is incomplete; run this command again to resume it. If the primary site is \
+         serving again, run 'tripod center failback' to return the fenced members to it",
     )?;
     deployment.progress(&format!("site {site} accepts writes in epoch {}", leader.epoch));
     let is_up = |name: &str| survey.reports.iter().any(|member| member.name == name);
@@ -120,8 +126,9 @@ fn check(
          remote members. Nothing was changed.{}",
         survey.describe_unreachable()
     );
-    if promotion::resumable_decision(reports).is_none()
-        && let Some(member) = remote().find(|member| member.leader().is_some())
+    let has_leader = |member: &&MemberReport| sites.is_remote(member) && member.leader().is_some();
+    if !promotion::is_irrevocable(sites, reports)
+        && let Some(member) = reports.iter().find(has_leader)
     {
         bail!(
             "promotion refused: remote member {} still hears a leader, so the cluster is working; \
@@ -196,13 +203,17 @@ fn preview(
     let (cluster, primary) = (&deployment.manifest.cluster.value, deployment.sites().primary);
     let row = |member: &tripod::config::CenterMember| {
         let report = survey.reports.iter().find(|report| report.name == member.name);
-        let state = report.map_or("unreachable", |report| {
-            if report.has_data { report.phase.name() } else { "no data" }
+        let state = report.map_or("unreachable".to_owned(), |report| {
+            match reason_to_skip(deployment.sites(), report, &survey.reports) {
+                _ if !report.has_data => "no data".to_owned(),
+                Some(reason) => format!("not usable: {reason}"),
+                None => report.phase.name().to_owned(),
+            }
         });
         let log = report.and_then(expected_log);
         let index = log.as_ref().map_or("?".to_owned(), |log| log.last.index.to_string());
         let revision = log.map_or("?".to_owned(), |log| log.revision.to_string());
-        vec![member.name.clone(), member.site.clone(), state.to_owned(), index, revision]
+        vec![member.name.clone(), member.site.clone(), state, index, revision]
     };
     let rows: Vec<_> = deployment.members.iter().map(row).collect();
     let table = output::table(&["member", "site", "state", "last log index", "revision"], &rows);
@@ -251,14 +262,13 @@ async fn promote(
     accept_data_loss: bool,
 ) -> anyhow::Result<MemberReport> {
     let sites = deployment.sites();
-    let resumed = promotion::resumable_decision(reports);
+    let resumed = promotion::resumable_decision(sites, reports);
     let (decision, members) = if let Some(decision) = resumed {
         deployment.progress(&format!("resuming the promotion to epoch {}", decision.epoch));
         (decision.clone(), reports.to_vec())
     } else {
         let epoch = promotion::next_epoch(reports);
         let fenced = fence(deployment, epoch, reports).await?;
-        let fenced = candidates(sites, fenced, reports);
         let (seed, log) = promotion::choose_seed(sites, &fenced).context("no member has a log")?;
         accept(promotion::check_fence(sites, &fenced, log), accept_data_loss)?;
         let (name, last) = (&seed.name, log.last);
@@ -292,53 +302,61 @@ async fn promote(
     wait_for_leader(deployment, &decision, &started).await
 }
 
-/// Fences the remote members and then any survivors of the primary site. Returns their reports,
-/// with their frozen logs.
+/// Fences the remote members and then any survivors of the primary site. Returns the reports of
+/// those whose frozen logs can be used.
 async fn fence(
     deployment: &Deployment,
     epoch: u64,
     reports: &[MemberReport],
 ) -> anyhow::Result<Vec<MemberReport>> {
+    let sites = deployment.sites();
     let mut fenced = Vec::new();
     for is_remote in [true, false] {
-        let members =
-            reports.iter().filter(|member| deployment.sites().is_remote(member) == is_remote);
-        let fence = Action::Fence { epoch, ignore_leader: !is_remote };
+        let members = reports.iter().filter(|member| sites.is_remote(member) == is_remote);
+        let ignore_leader = !is_remote || promotion::is_irrevocable(sites, reports);
+        let fence = Action::Fence { epoch, ignore_leader };
         let (done, rejection) = act_on_all(deployment, members, &fence).await;
         rejection.map_or(Ok(()), Err)?;
         fenced.extend(done);
     }
     let stopped = fenced.iter().map(|member| deployment.wait_until_stopped(&member.name));
+    let mut stopped: FuturesUnordered<_> = stopped.collect();
     let mut frozen = Vec::new();
-    for report in join_all(stopped).await {
+    loop {
+        let is_enough = promotion::choose_seed(sites, &frozen)
+            .is_some_and(|(_, log)| promotion::check_fence(sites, &frozen, log).is_ok());
+        let limit = if is_enough { STRAGGLER_TIMEOUT } else { Duration::MAX };
+        let Ok(Some(report)) = timeout(limit, stopped.next()).await else { break };
         match report {
-            Ok(MemberReport { name, error: Some(error), .. }) => {
-                deployment.progress(&format!("skipping {name}: {error}"));
-            }
             Ok(report) => {
                 ensure!(report.fenced_epoch == epoch, "another promotion is in progress");
-                frozen.push(report);
+                match reason_to_skip(sites, &report, reports) {
+                    Some(reason) => deployment
+                        .progress(&format!("not using the log of {}: {reason}", report.name)),
+                    None => frozen.push(report),
+                }
             }
             Err(error) => deployment.progress(&format!("{error:#}")),
         }
     }
-    deployment.progress(&format!("fenced {} for epoch {epoch}", names(&frozen)));
+    frozen.sort_by(|a, b| a.name.cmp(&b.name));
+    deployment.progress(&format!("fenced {} for epoch {epoch}", names(&fenced)));
     Ok(frozen)
 }
 
-/// Drops the survivors of the primary site that could not replicate to the remote members, and
-/// those that have forced a new cluster, whose high term hides what their log lacks.
-fn candidates(
+/// Returns why the log of a fenced member cannot be the seed. `before` has the reports from before
+/// the fence, which briefly interrupts the members' polls.
+fn reason_to_skip(
     sites: Sites<'_>,
-    mut fenced: Vec<MemberReport>,
+    member: &MemberReport,
     before: &[MemberReport],
-) -> Vec<MemberReport> {
-    let remote = || before.iter().filter(|member| sites.is_remote(member) && member.has_data);
-    fenced.retain(|member| {
-        let is_forced = member.log.as_ref().is_some_and(|log| log.voters.len() < 2);
-        sites.is_remote(member) || !is_forced && remote().all(|other| other.reaches(&member.name))
-    });
-    fenced
+) -> Option<String> {
+    if member.log.as_ref().is_some_and(|log| log.is_forced) {
+        return Some("it was started with --force-new-cluster".to_owned());
+    }
+    let mut remote = before.iter().filter(|other| sites.is_remote(other) && other.has_data);
+    let partitioned = remote.find(|other| !sites.is_remote(member) && !other.reaches(&member.name));
+    member.error.clone().or(partitioned.map(|other| format!("{} cannot reach it", other.name)))
 }
 
 /// Returns the members that performed `action`, and the first rejection.
