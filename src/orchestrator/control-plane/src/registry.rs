@@ -6,6 +6,8 @@
 //! - the leader's writes carry its term, and the store rejects them in any other term;
 //! - a no-op update writes nothing.
 
+mod bind;
+mod delete;
 pub(crate) mod durability;
 mod key_locks;
 pub mod members;
@@ -37,7 +39,7 @@ use crate::{
     settings::{Environment, Settings, name_suffix},
     store::{Store, WriteDurability, object_key},
     strategy,
-    strategy::{DeleteAction, DeleteOptions, Subresource},
+    strategy::Subresource,
 };
 
 /// Kinds whose quota usage can grow on update.
@@ -524,144 +526,4 @@ impl Registry {
         let (revision, response) = self.store.txn(txn, self.term).await?;
         Ok(response.succeeded.then_some(revision))
     }
-
-    /// Deletes an object or starts its graceful deletion.
-    ///
-    /// # Errors
-    /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
-    pub async fn delete(
-        &self,
-        resource: &'static Resource,
-        namespace: &str,
-        name: &str,
-        options: &DeleteOptions,
-        preconditions: &Preconditions,
-        dry_run: bool,
-    ) -> Result<DeleteOutcome, Status> {
-        let required = self.required_durability(resource, "", dry_run)?;
-        let outcome =
-            self.delete_at_quorum(resource, namespace, name, options, preconditions, dry_run).await;
-        Ok(self.confirm(required, outcome).await?.0)
-    }
-
-    async fn delete_at_quorum(
-        &self,
-        resource: &'static Resource,
-        namespace: &str,
-        name: &str,
-        options: &DeleteOptions,
-        preconditions: &Preconditions,
-        dry_run: bool,
-    ) -> Result<DeleteOutcome, Status> {
-        let key = object_key(resource, namespace, name);
-        let _guard = self.key_locks.lock(&key).await;
-        for _ in 0..ATTEMPTS_MAX {
-            let kv = self.read(&key).await?.ok_or_else(|| Status::not_found(resource, name))?;
-            let current = with_revision(&kv.value, kv.mod_revision);
-            check_preconditions(resource, name, &current, kv.mod_revision, preconditions)?;
-            let old = without_revision(current);
-            let new = match strategy::delete(resource, &old, options, self.env.now()) {
-                DeleteAction::Unchanged => {
-                    return Ok(DeleteOutcome::Terminating(set_revision(old, kv.mod_revision)));
-                }
-                DeleteAction::Remove => None,
-                DeleteAction::MarkTerminating(new) => Some(new),
-            };
-            let revision = if dry_run {
-                Some(kv.mod_revision)
-            } else {
-                self.replace(&key, kv.mod_revision, &old, new.as_ref(), Default::default()).await?
-            };
-            if let Some(revision) = revision {
-                return Ok(match new {
-                    Some(new) => DeleteOutcome::Terminating(set_revision(new, revision)),
-                    None => DeleteOutcome::Deleted(set_revision(old, revision)),
-                });
-            }
-        }
-        Err(Status::modified(resource, name))
-    }
-
-    /// Binds a pod to a node.
-    ///
-    /// # Errors
-    /// Returns `Conflict` if the pod is already bound or is terminating.
-    pub async fn bind(
-        &self,
-        namespace: &str,
-        name: &str,
-        uid: &str,
-        node: &str,
-    ) -> Result<Value, Status> {
-        let required = self.required_durability(crate::resources::pods(), "binding", false)?;
-        let outcome = self.bind_at_quorum(namespace, name, uid, node).await;
-        Ok(self.confirm(required, outcome).await?.0)
-    }
-
-    async fn bind_at_quorum(
-        &self,
-        namespace: &str,
-        name: &str,
-        uid: &str,
-        node: &str,
-    ) -> Result<Value, Status> {
-        let pods = crate::resources::pods();
-        let now = self.env.now();
-        let key = object_key(pods, namespace, name);
-        for attempt in 0..ATTEMPTS_MAX {
-            let cached = self.cache.object(pods, namespace, name).filter(|_| attempt == 0);
-            let (raw, revision, is_fresh) =
-                self.load(&key, cached).await?.ok_or_else(|| Status::not_found(pods, name))?;
-            let old: Value = serde_json::from_slice(&raw).unwrap_or_default();
-            match bind_conflict(&old, name, uid) {
-                Some(_) if !is_fresh => continue,
-                Some(reason) => return Err(Status::conflict(pods, name, &reason)),
-                None => {}
-            }
-            let mut new = old.clone();
-            strategy::bind(&mut new, node, now);
-            if let Some(revision) =
-                self.replace(&key, revision, &old, Some(&new), Default::default()).await?
-            {
-                return Ok(set_revision(new, revision));
-            }
-        }
-        Err(Status::modified(pods, name))
-    }
-}
-
-/// Returns the reason if a pod cannot be bound.
-fn bind_conflict(pod: &Value, name: &str, uid: &str) -> Option<String> {
-    let assigned = text(pod, "spec.nodeName");
-    if !uid.is_empty() && uid != text(pod, "metadata.uid") {
-        Some(format!("Precondition failed: UID in precondition: {uid}"))
-    } else if tripod_kube_api::meta::is_terminating(pod) {
-        Some(format!("pod {name} is being deleted, cannot be assigned to a host"))
-    } else {
-        (!assigned.is_empty())
-            .then(|| format!("pod {name} is already assigned to node \"{assigned}\""))
-    }
-}
-
-fn check_preconditions(
-    resource: &Resource,
-    name: &str,
-    object: &Value,
-    revision: Revision,
-    preconditions: &Preconditions,
-) -> Result<(), Status> {
-    let uid = text(object, "metadata.uid");
-    if let Some(expected) = preconditions.uid.as_deref().filter(|expected| *expected != uid) {
-        let reason = format!(
-            "Precondition failed: UID in precondition: {expected}, UID in object meta: {uid}"
-        );
-        return Err(Status::conflict(resource, name, &reason));
-    }
-    if let Some(expected) = preconditions.revision.filter(|expected| *expected != revision) {
-        let reason = format!(
-            "Precondition failed: ResourceVersion in precondition: {expected}, ResourceVersion in object meta: {revision}"
-        );
-        return Err(Status::conflict(resource, name, &reason));
-    }
-    Ok(())
 }
