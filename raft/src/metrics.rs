@@ -263,6 +263,8 @@ pub struct MetricsSnapshot {
     pub engine_commit: Distribution,
     /// Engine sync latency, in nanoseconds.
     pub engine_sync: Distribution,
+    /// Time from proposing a batch to applying it, in nanoseconds. Recorded only by the leader.
+    pub commit: Distribution,
     /// Apply latency per log entry, in nanoseconds.
     pub apply: Distribution,
     /// Entries that took longer than [`Config::slow_apply`](crate::Config) to apply.

@@ -60,6 +60,8 @@ type Attempts = FuturesUnordered<BoxFuture<'static, AttemptOutcome>>;
 enum AttemptOutcome {
     /// Applied locally, or waiting to be.
     Done,
+    /// Applied by this member as the leader. Holds the time at which it was proposed.
+    Committed(Instant),
     /// The leader applied the batch. Holds the sequence number and the log index.
     AppliedByLeader(u64, u64),
     /// Definitely not appended, so it is safe to retry.
@@ -206,6 +208,7 @@ impl Proposer {
                 None
             }
             Route::Local => {
+                let proposed_at = Instant::now();
                 let (responder, result) = ProgressResponder::complete_only();
                 let sent = self.raft.client_write_ff(attempt.batch.clone(), Some(responder)).await;
                 if let Err(error) = sent {
@@ -215,7 +218,7 @@ impl Proposer {
                 }
                 Some(Box::pin(async move {
                     match result.await {
-                        Ok(Ok(_)) => AttemptOutcome::Done,
+                        Ok(Ok(_)) => AttemptOutcome::Committed(proposed_at),
                         Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
                             AttemptOutcome::NotAppended(attempt)
                         }
@@ -253,6 +256,7 @@ impl Proposer {
             reject(forwarded);
             return None;
         }
+        let proposed_at = Instant::now();
         let (responder, result) = ProgressResponder::complete_only();
         if let Err(error) = self.raft.client_write_ff(forwarded.batch, Some(responder)).await {
             // Dropping the reply sender signals to the peer that this member is stopping.
@@ -266,15 +270,19 @@ impl Proposer {
                 Ok(Err(_)) => ForwardReply::LeaderLost,
                 Err(_) => ForwardReply::Stopped,
             };
+            let is_applied = matches!(reply, ForwardReply::Applied(_));
             // The receiver may have been dropped.
             let _ = forwarded.reply.send(reply);
-            AttemptOutcome::Done
+            if is_applied { AttemptOutcome::Committed(proposed_at) } else { AttemptOutcome::Done }
         }))
     }
 
     fn finish(&self, outcome: AttemptOutcome, is_stale: bool, retry: &mut VecDeque<Attempt>) {
         match outcome {
             AttemptOutcome::Done => {}
+            AttemptOutcome::Committed(proposed_at) => {
+                self.shared.counters.commit.observe_time(proposed_at.elapsed());
+            }
             AttemptOutcome::NotAppended(attempt) if is_stale => {
                 self.fail(attempt.sequence, &ProposeError::LeaderLost);
             }

@@ -424,6 +424,12 @@ impl MetricsSource {
         text.family("tripod_batch_commands", "histogram", "Proposals per batch on this member.")
             .histogram(&[], sizes, 1.0, 0);
         text.seconds(
+            "tripod_commit_seconds",
+            "Time for the leader to replicate, commit and apply one batch.",
+            &raft_metrics.commit,
+            0,
+        );
+        text.seconds(
             "tripod_apply_seconds",
             "Time to apply one log entry.",
             &raft_metrics.apply,

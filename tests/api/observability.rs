@@ -118,6 +118,7 @@ async fn counters_track_client_requests() -> Result<()> {
     assert!(delta("etcd_mvcc_range_total", &[])? >= 1.0);
     assert!(delta("etcd_disk_wal_fsync_duration_seconds_count", &[])? >= 4.0);
     assert!(delta("tripod_batch_commands_count", &[])? >= 4.0);
+    assert!(delta("tripod_commit_seconds_count", &[])? >= 3.0);
     assert!(delta("tripod_sole_voter_reads_total", &[])? >= 1.0);
     assert!(delta("etcd_network_client_grpc_received_bytes_total", &[])? > 30.0);
     assert!(value(&after, "tripod_client_connections", &[])? >= 2.0);

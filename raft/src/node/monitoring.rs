@@ -60,6 +60,7 @@ impl RaftNode {
             wal_bytes: get(&log.metrics().bytes),
             engine_commit: flusher.metrics().commit.read(),
             engine_sync: flusher.metrics().sync.read(),
+            commit: counters.commit.read(),
             apply: counters.apply.read(),
             slow_applies: get(&counters.slow_applies),
             batch_commands: counters.batch_commands.read(),
