@@ -3,6 +3,7 @@
 //! Every member publishes its location. The leader also applies leader preference, adds the
 //! configured learners and maintains the remote ack set.
 
+pub mod assessment;
 pub(crate) mod durability;
 mod learners;
 #[cfg(feature = "kubernetes")]

@@ -2,6 +2,7 @@
 //! packet loss, partitions and power failures.
 
 mod sites;
+mod status;
 
 use std::{fs, io::Write as _, process::Stdio, sync::Arc};
 

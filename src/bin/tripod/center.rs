@@ -10,6 +10,7 @@ mod drill;
 mod failback;
 mod faults;
 mod fence;
+mod health;
 mod kubernetes;
 mod local_cluster;
 mod local_node;
@@ -75,12 +76,8 @@ pub(crate) enum CenterCommand {
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
-    /// Show member roles, replication lag and the current RPO of each site
-    Status {
-        /// Directory created by 'render' or 'up'
-        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
-        dir: PathBuf,
-    },
+    /// Show members, links, RPO and the next command to run; fails unless the cluster is healthy
+    Status(health::StatusArgs),
     /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),
     /// Serve from the remote site after the primary site is lost
@@ -121,8 +118,8 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         CenterCommand::Render { file, out, joining } => render(&file, &out, &joining),
         CenterCommand::Up { file, image_archives, dir } => runtime()
             .and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir, &image_archives))),
-        CenterCommand::Status { dir } => {
-            runtime().and_then(|runtime| runtime.block_on(status::show(&dir)))
+        CenterCommand::Status(args) => {
+            runtime().and_then(|runtime| runtime.block_on(health::show(&args)))
         }
         CenterCommand::Drill(args) => {
             runtime().and_then(|runtime| runtime.block_on(drill::run(&args)))

@@ -1,17 +1,16 @@
-//! `tripod center status`: shows member roles, replication lag and the current RPO of each site.
+//! Finds the serving members and the leader of a deployment, for `up` and `drill`.
 
 use std::{path::Path, time::Duration};
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use futures::future::join_all;
 use tokio::time::timeout;
 use tripod::{
-    bench::output,
     centers::planning::{
         deploy,
         manifest::{Center, Manifest, Member},
     },
-    etcd::proto::etcdserverpb::{SiteLoss, StatusResponse},
+    etcd::proto::etcdserverpb::StatusResponse,
 };
 
 use super::render;
@@ -107,90 +106,4 @@ pub(super) async fn move_leader(
 fn newest_leader<'a, 'b>(statuses: &'a [MemberStatus<'b>]) -> Option<&'a MemberStatus<'b>> {
     let leaders = statuses.iter().filter(|entry| entry.is_leader());
     leaders.max_by_key(|entry| entry.status.as_ref().map_or(0, |status| status.raft_term))
-}
-
-/// Prints the cluster status.
-///
-/// # Errors
-/// Fails after printing the table if there is no leader, so that scripts can detect it.
-pub(super) async fn show(dir: &Path) -> anyhow::Result<()> {
-    let manifest = render::load_manifest(dir)?;
-    let statuses = query_members(&manifest, dir).await?;
-    let leader = newest_leader(&statuses);
-    let leader_index =
-        leader.and_then(|leader| leader.status.as_ref()).map(|status| status.raft_index);
-    let rows: Vec<Vec<String>> = statuses
-        .iter()
-        .map(|entry| {
-            let is_leader = leader.is_some_and(|leader| leader.member.name == entry.member.name);
-            let role = match &entry.status {
-                None => "unreachable",
-                Some(_) if is_leader => "leader",
-                Some(status) if status.is_learner => "learner",
-                Some(_) => "follower",
-            };
-            let lag = match (&entry.status, leader_index) {
-                (Some(status), Some(leader_index)) => {
-                    leader_index.saturating_sub(status.raft_applied_index).to_string()
-                }
-                _ => "?".to_owned(),
-            };
-            let MemberStatus { center, member, .. } = entry;
-            vec![
-                member.name.clone(),
-                center.name.clone(),
-                center.site.clone(),
-                role.to_owned(),
-                lag,
-            ]
-        })
-        .collect();
-    output::print_line(&output::table(
-        &["member", "center", "site", "role", "lag (entries)"],
-        &rows,
-    ));
-    let Some(status) = leader.and_then(|leader| leader.status.as_ref()) else {
-        bail!(
-            "\nthe cluster has no leader and writes are blocked; start the unreachable \
-             members or check their logs"
-        );
-    };
-    output::print_line("");
-    for loss in &status.site_losses {
-        output::print_line(&format_rpo(loss));
-    }
-    Ok(())
-}
-
-/// Describes the data that would be lost if a site failed now.
-fn format_rpo(loss: &SiteLoss) -> String {
-    let SiteLoss { site, writes, bytes, milliseconds } = loss;
-    if *writes == 0 {
-        return format!("RPO if site {site} fails now: 0 (no acknowledged writes lost)");
-    }
-    #[expect(clippy::cast_precision_loss, reason = "display only")]
-    let size = match *bytes as f64 {
-        bytes if bytes < 1e3 => format!("{bytes} B"),
-        bytes if bytes < 1e6 => format!("{:.1} kB", bytes / 1e3),
-        bytes => format!("{:.1} MB", bytes / 1e6),
-    };
-    format!("RPO if site {site} fails now: {milliseconds} ms ({writes} writes, {size})")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn formats_rpo() {
-        let loss = |writes, bytes| SiteLoss { site: "a".into(), writes, bytes, milliseconds: 41 };
-        assert_eq!(
-            format_rpo(&loss(3, 1_234)),
-            "RPO if site a fails now: 41 ms (3 writes, 1.2 kB)"
-        );
-        assert_eq!(
-            format_rpo(&loss(0, 0)),
-            "RPO if site a fails now: 0 (no acknowledged writes lost)"
-        );
-    }
 }

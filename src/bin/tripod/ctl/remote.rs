@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 
 use tripod::etcd::proto::etcdserverpb::{
-    MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse,
+    Member, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest,
+    StatusResponse,
 };
 
 use super::{
@@ -44,6 +45,12 @@ impl RemoteClient {
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
         let call = self.client.call(Retry::Allowed, &StatusRequest {});
         call.await.map_err(into_error)
+    }
+
+    /// Returns the membership that the member has applied. Needs no quorum.
+    pub(crate) async fn members(&self) -> anyhow::Result<Vec<Member>> {
+        let call = self.client.call(Retry::Allowed, &MemberListRequest { linearizable: false });
+        Ok(call.await.map_err(into_error)?.members)
     }
 
     /// Puts a key without retrying. After an error, the write may or may not have been applied.

@@ -1,0 +1,211 @@
+//! `tripod center status`: asks every member for its report and prints the library's assessment.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::ensure;
+use futures::future::{join, join_all};
+use tokio::time::timeout;
+use tripod::{
+    bench::output,
+    centers::{
+        assessment::{
+            Assessment, Health, LinkState, MemberAssessment, MemberState, Observation,
+            Observations, assess,
+        },
+        recovery::{MemberReport, MembershipEntry, Phase, RaftReport, RequestError},
+    },
+    config::CenterMember,
+    etcd::proto::etcdserverpb::{Member, StatusResponse},
+};
+use tripod_raft::{ReplicationLag, SiteLoss};
+
+use super::{
+    DEFAULT_DIR,
+    deployment::{Deployment, REPORT_TIMEOUT},
+    render,
+};
+use crate::ctl::RemoteClient;
+
+/// Arguments of `center status`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct StatusArgs {
+    /// Directory created by 'render' or 'up'
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+    /// Print the status as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Prints the cluster's status.
+///
+/// # Errors
+/// Fails after printing it unless the cluster is healthy, so that scripts can detect that.
+pub(super) async fn show(args: &StatusArgs) -> anyhow::Result<()> {
+    let assessment = assess(&observe(&Deployment::load(&args.dir)?).await?);
+    let text =
+        if args.json { serde_json::to_string_pretty(&assessment)? } else { format(&assessment) };
+    output::print_line(&text);
+    let Assessment { cluster, health, .. } = assessment;
+    ensure!(health == Health::Healthy, "cluster {cluster} is not healthy");
+    Ok(())
+}
+
+async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
+    let Deployment { manifest, members, dir, .. } = deployment;
+    let client = RemoteClient::new(&render::read_client_env(dir)?)?;
+    let observe = async |member: &CenterMember| {
+        let report = fetch_report(deployment, &client, member).await;
+        let error = report.as_ref().err().map(|error| format!("{error:#}"));
+        let CenterMember { name, center, site, .. } = member.clone();
+        Observation { name, center, site, report: report.ok(), error, lag_entries: None }
+    };
+    let observed = join_all(members.iter().map(observe)).await;
+    let reports = members.iter().zip(&observed);
+    let reports =
+        reports.filter_map(|(member, observed)| Some((member, observed.report.as_ref()?)));
+    // Only the leader knows the RPO. A deposed, stale or foreign one ranks lower.
+    let leaders = reports.filter(|(_, report)| report.is_leader());
+    let leader = leaders.max_by_key(|(_, report)| {
+        (report.epoch, report.raft.as_ref().map(|raft| (raft.members.len(), raft.term)))
+    });
+    let status = match leader {
+        Some((member, _)) => fetch_status(&client, member).await.ok(),
+        None => None,
+    };
+    Ok(Observations {
+        cluster: manifest.cluster.value.clone(),
+        primary_site: deployment.sites().primary.to_owned(),
+        members: observed,
+        site_losses: status.map(site_losses).unwrap_or_default(),
+        dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
+        time: jiff::Timestamp::now(),
+    })
+}
+
+async fn fetch_report(
+    deployment: &Deployment,
+    client: &RemoteClient,
+    member: &CenterMember,
+) -> anyhow::Result<MemberReport> {
+    match deployment.client(&member.name)?.report(REPORT_TIMEOUT).await {
+        // A member that was restored by hand, or rendered by an older version, has no recovery API.
+        Err(RequestError::Rejected { status: 404, .. }) => {
+            let client = client.for_endpoint(&member.client_url.to_string())?;
+            let (status, members) = (client.status(), client.members());
+            let (status, members) = timeout(REPORT_TIMEOUT, join(status, members)).await?;
+            // A learner does not list the members.
+            Ok(report_from_status(status?, members.unwrap_or_default()))
+        }
+        report => Ok(report?),
+    }
+}
+
+async fn fetch_status(
+    client: &RemoteClient,
+    member: &CenterMember,
+) -> anyhow::Result<StatusResponse> {
+    timeout(REPORT_TIMEOUT, client.for_endpoint(&member.client_url.to_string())?.status()).await?
+}
+
+fn report_from_status(status: StatusResponse, members: Vec<Member>) -> MemberReport {
+    let entry = |Member { id, name, is_learner, .. }| MembershipEntry { id, name, is_learner };
+    let header = status.header.unwrap_or_default();
+    let alarms = status.errors.iter().filter_map(|error| error.split_once("alarm:"));
+    let raft = RaftReport {
+        leader: Some(status.leader).filter(|id| *id != 0),
+        term: status.raft_term,
+        last_log_index: status.raft_index,
+        applied_index: status.raft_applied_index,
+        revision: header.revision,
+        alarms: alarms.map(|(_, name)| name.trim().to_owned()).collect(),
+        members: members.into_iter().map(entry).collect(),
+        ..RaftReport::default()
+    };
+    MemberReport {
+        phase: Phase::Serving,
+        cluster_id: header.cluster_id,
+        member_id: header.member_id,
+        raft: Some(raft),
+        ..MemberReport::default()
+    }
+}
+
+fn site_losses(status: StatusResponse) -> Vec<SiteLoss> {
+    let losses = status.site_losses.into_iter().map(|loss| {
+        let (writes, bytes) = (loss.writes.unsigned_abs(), loss.bytes.unsigned_abs());
+        let age = Duration::from_millis(loss.milliseconds.unsigned_abs());
+        SiteLoss { site: loss.site, lag: ReplicationLag { writes, bytes, age } }
+    });
+    losses.collect()
+}
+
+/// Quotes `word` for a POSIX shell, if necessary.
+fn quote(word: &str) -> String {
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+fn or_unknown(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "?".to_owned(), |value| value.to_string())
+}
+
+fn format(assessment: &Assessment) -> String {
+    let Assessment { cluster, summary, alarms, members, links, rpo, problems, .. } = assessment;
+    let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
+    let (epoch, revision) = (or_unknown(assessment.epoch), or_unknown(assessment.revision));
+    let headings = ["member", "center", "site", "state", "epoch", "lag (entries)"];
+    let links = links.iter().map(|link| {
+        let state = match (link.state, link.round_trip_ms) {
+            (LinkState::Up, Some(ms)) => format!("up ({ms:.1} ms)"),
+            (state, _) => format!("{state:?}").to_lowercase(),
+        };
+        format!("Link {}: {state}", link.centers.join(" - "))
+    });
+    let rpo = rpo.iter().map(|rpo| {
+        let event = if rpo.writes.is_some() { "fails now" } else { "does not return" };
+        format!("RPO if site {} {event}: {}", rpo.site, rpo.description)
+    });
+    let problems = problems.iter().map(|problem| format!("- {}", problem.message));
+    let next =
+        assessment.next.iter().map(|next| format!("Next: {}\n  {}", next.reason, next.command));
+    let sections: [Vec<String>; 5] = [
+        vec![format!(
+            "Cluster {cluster}: {summary}\nEpoch {epoch}, revision {revision}, alarms: {alarms}"
+        )],
+        vec![output::table(&headings, &members.iter().map(row).collect::<Vec<_>>())],
+        links.chain(rpo).collect(),
+        problems.chain(members.iter().filter_map(explain)).collect(),
+        next.collect(),
+    ];
+    let sections = sections.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n"));
+    sections.collect::<Vec<_>>().join("\n\n")
+}
+
+fn row(member: &MemberAssessment) -> Vec<String> {
+    let MemberAssessment { name, center, site, state, epoch, lag_entries, .. } = member.clone();
+    vec![name, center, site, state.name().to_owned(), or_unknown(epoch), or_unknown(lag_entries)]
+}
+
+/// Describes a member's error, such as a refused connection or an expired certificate.
+fn explain(member: &MemberAssessment) -> Option<String> {
+    let contact = member.last_contact_ms.filter(|_| member.state == MemberState::Unreachable);
+    let contact = contact.map(|ms| format!("; last contact {} s ago", ms / 1_000));
+    Some(format!("- {}: {}{}", member.name, member.error.as_ref()?, contact.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_directories_for_the_shell() {
+        assert_eq!(quote("/srv/deploy-1"), "/srv/deploy-1");
+        assert_eq!(quote("it's here"), r"'it'\''s here'");
+    }
+}

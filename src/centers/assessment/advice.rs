@@ -1,0 +1,163 @@
+//! Chooses the next command for an operator to run.
+//!
+//! A suggestion never includes `--confirm` or `--accept-data-loss`, so that pasting it cannot lose
+//! data without a further question.
+
+use serde::Serialize;
+
+use super::{MemberState, Problem, ProblemKind, problems::diverging, view::View};
+use crate::centers::{
+    planning::{
+        durability::majority,
+        promotion::{Sites, check_majority},
+    },
+    recovery::MemberReport,
+};
+
+/// A command and the reason to run it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct NextStep {
+    /// When and where to run the command.
+    pub reason: String,
+    /// A shell command.
+    pub command: String,
+}
+
+fn step(reason: impl Into<String>, command: impl Into<String>) -> NextStep {
+    NextStep { reason: reason.into(), command: command.into() }
+}
+
+/// Returns the step for the first of `problems` that has one.
+pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
+    let names = |state| view.names(state).join(", ");
+    let read_log = |state| {
+        step(format!("If this persists, read the log on {}.", names(state)), "journalctl -u tripod")
+    };
+    problems
+        .iter()
+        .find_map(|problem| match problem.kind {
+            ProblemKind::SplitBrain => Some(stop(&diverging(view))),
+            ProblemKind::NoLeader => Some(restore_quorum(view)),
+            // The old leader is still in charge, so the fenced members have to rejoin it.
+            ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(step(
+                "Rejoin the fenced members to the running cluster.",
+                center_command(view, "failback"),
+            )),
+            ProblemKind::Promoted => Some(fail_back(view)),
+            ProblemKind::Alarm => clear_alarm(view),
+            ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
+            ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
+            ProblemKind::Unreachable => check_unreachable(view),
+            ProblemKind::Link => Some(check_network(view)),
+            ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
+            ProblemKind::Starting => Some(read_log(MemberState::Starting)),
+            ProblemKind::Leaderless => Some(read_log(MemberState::Leaderless)),
+        })
+        .or_else(|| (!problems.is_empty()).then(|| check_network(view)))
+}
+
+/// Returns `tripod center ARGS` for this deployment.
+fn center_command(view: &View<'_>, args: &str) -> String {
+    match &view.observations.dir {
+        Some(dir) => format!("tripod center {args} --dir {dir}"),
+        None => format!("tripod center {args}"),
+    }
+}
+
+fn stop(names: &[&str]) -> NextStep {
+    let names = names.join(", ");
+    let reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
+    step(reason, "systemctl stop tripod")
+}
+
+fn check_network(view: &View<'_>) -> NextStep {
+    let reason = "Repair the network between the members, then check again.";
+    if view.observations.primary_site.is_empty() {
+        return step(reason, "tripod ctl endpoint status --cluster");
+    }
+    step(reason, center_command(view, "status"))
+}
+
+fn check_unreachable(view: &View<'_>) -> Option<NextStep> {
+    let names = view.names(MemberState::Unreachable).join(", ");
+    let reason = format!("Check the machine, the network and the service of {names}.");
+    (!names.is_empty()).then(|| step(reason, "systemctl status tripod"))
+}
+
+fn clear_alarm(view: &View<'_>) -> Option<NextStep> {
+    let is_active = |name: &str| view.alarms().iter().any(|alarm| alarm == name);
+    if is_active("CORRUPT") {
+        let reason = "Find the member whose hash differs and replace it, then disarm the alarm.";
+        return Some(step(reason, "tripod ctl endpoint hashkv --cluster"));
+    }
+    let reason = "Compact the history, delete keys or raise --quota-backend-bytes. Then clear the \
+                  alarm.";
+    is_active("NOSPACE").then(|| step(reason, "tripod ctl alarm disarm"))
+}
+
+fn fail_back(view: &View<'_>) -> NextStep {
+    let site = &view.observations.primary_site;
+    let missing = view.at_primary_site().filter(|member| member.state == MemberState::Unreachable);
+    let missing: Vec<&str> = missing.map(|member| member.name.as_str()).collect();
+    let reason = if missing.is_empty() {
+        format!("Site {site} is back. Report its lost writes and restore the original layout.")
+    } else {
+        format!("Once {} can be reached again, restore the original layout.", missing.join(", "))
+    };
+    step(reason, center_command(view, "failback"))
+}
+
+/// Returns the step for a cluster without a leader.
+fn restore_quorum(view: &View<'_>) -> NextStep {
+    let is_own = |state| !matches!(state, MemberState::Unreachable | MemberState::Foreign);
+    let remote_center = view.at_remote_site().find(|member| is_own(member.state));
+    let promote =
+        remote_center.map(|member| center_command(view, &format!("promote {}", member.center)));
+    let remote_members = view.at_remote_site().count();
+    let confirming = view.at_remote_site().filter(|member| is_own(member.state)).count();
+    let is_gated = !view.names(MemberState::Waiting).is_empty()
+        && view.names(MemberState::Fenced).is_empty()
+        && confirming + majority(remote_members) <= remote_members;
+    match promote {
+        Some(command) if view.pending_epoch().is_some() => {
+            step("Unless the promotion is still running, resume it.", command)
+        }
+        Some(command) if view.is_primary_site_lost() && view.promoted_site().is_none() => {
+            step(promotion_reason(view), command)
+        }
+        _ if is_gated => step(
+            "Restore the link to the remote site. Only if you are certain that it has not been \
+             promoted, start without it.",
+            center_command(view, "start --without-remote"),
+        ),
+        None if !view.names(MemberState::Fenced).is_empty() => step(
+            "The remote site has been promoted. Check it from a machine that can reach it.",
+            center_command(view, "status"),
+        ),
+        promote => {
+            let mut next = check_unreachable(view).unwrap_or_else(|| check_network(view));
+            if let Some(command) =
+                promote.filter(|_| !view.names(MemberState::Unreachable).is_empty())
+            {
+                next.reason += &format!(" If they are lost for good, run '{command}' instead.");
+            }
+            next
+        }
+    }
+}
+
+fn promotion_reason(view: &View<'_>) -> String {
+    let site = &view.observations.primary_site;
+    let sites = Sites { primary: site, remote_members: view.at_remote_site().count() };
+    let own = view.reachable().filter(|(member, _)| member.state != MemberState::Foreign);
+    let reports: Vec<MemberReport> = own.map(|(_, report)| report.clone()).collect();
+    let cost = match check_majority(sites, &reports) {
+        Ok(()) => {
+            "Confirmed site writes are kept; an unknown number of quorum writes is lost.".into()
+        }
+        Err(shortfall) => format!("Even site writes may be lost, because {shortfall}."),
+    };
+    format!(
+        "If site {site} is down, and not just cut off from here, promote the remote site. {cost}"
+    )
+}

@@ -1,0 +1,291 @@
+//! Assesses the example deployment in each phase of an incident.
+
+use std::time::Duration;
+
+use tripod_raft::ReplicationLag;
+use tripod_storage::apply::Promotion;
+
+use super::*;
+use crate::centers::recovery::{MembershipEntry, PeerContact, Phase, RaftReport};
+
+/// Member IDs are positions in this list, starting at 1.
+const MEMBERS: [&str; 7] = ["p1", "p2", "d1", "d2", "r1", "r2", "r3"];
+const PRIMARY: &str = "p1 p2 d1 d2";
+const REMOTE: &str = "r1 r2 r3";
+
+fn location(name: &str) -> (String, String) {
+    let (center, site) = match &name[..1] {
+        "p" => ("production", "east"),
+        "d" => ("recovery", "east"),
+        _ => ("remote", "west"),
+    };
+    (center.to_owned(), site.to_owned())
+}
+
+fn healthy() -> Observations {
+    let entry =
+        |(id, name): (u64, &str)| MembershipEntry { id, name: name.into(), is_learner: id > 5 };
+    let raft = RaftReport {
+        leader: Some(1),
+        term: 2,
+        last_log_index: 100,
+        applied_index: 100,
+        members: (1..).zip(MEMBERS).map(entry).collect(),
+        ..RaftReport::default()
+    };
+    let contact = |name: &str| {
+        let (center, site) = location(name);
+        let (last_contact_ms, round_trip_us) = (Some(100), Some(1_500));
+        PeerContact {
+            name: name.into(),
+            center,
+            site,
+            is_reachable: true,
+            last_contact_ms,
+            round_trip_us,
+        }
+    };
+    let observe = |(member_id, name): (u64, &str)| {
+        let (center, site) = location(name);
+        let report = MemberReport {
+            cluster: "city".into(),
+            site: site.clone(),
+            phase: Phase::Serving,
+            cluster_id: 10,
+            member_id,
+            has_data: true,
+            raft: Some(raft.clone()),
+            peers: MEMBERS.into_iter().filter(|other| *other != name).map(contact).collect(),
+            ..MemberReport::default()
+        };
+        Observation {
+            name: name.into(),
+            center,
+            site,
+            report: Some(report),
+            ..Observation::default()
+        }
+    };
+    Observations {
+        cluster: "city".into(),
+        primary_site: "east".into(),
+        members: (1..).zip(MEMBERS).map(observe).collect(),
+        time: Timestamp::from_second(3_600).unwrap(),
+        ..Observations::default()
+    }
+}
+
+impl Observations {
+    fn edit(mut self, names: &str, change: impl Fn(&mut MemberReport)) -> Self {
+        let members = self.members.iter_mut().filter(|member| names.contains(&member.name));
+        members.filter_map(|member| member.report.as_mut()).for_each(change);
+        self
+    }
+
+    fn raft(self, names: &str, change: impl Fn(&mut RaftReport)) -> Self {
+        self.edit(names, |report| report.raft.iter_mut().for_each(&change))
+    }
+
+    /// Makes the polls from `from` to `to` fail.
+    fn cut(self, from: &str, to: &str) -> Self {
+        self.edit(from, |report| {
+            for peer in report.peers.iter_mut().filter(|peer| to.contains(&peer.name)) {
+                (peer.is_reachable, peer.last_contact_ms) = (false, Some(12_000));
+            }
+        })
+    }
+
+    /// Makes members unreachable for the observer only.
+    fn hide(mut self, names: &str) -> Self {
+        for member in self.members.iter_mut().filter(|member| names.contains(&member.name)) {
+            member.report = None;
+        }
+        self
+    }
+
+    fn down(self, names: &str) -> Self {
+        self.cut(&MEMBERS.join(" "), names).hide(names)
+    }
+
+    fn leaderless(self) -> Self {
+        self.raft(&MEMBERS.join(" "), |raft| raft.leader = None)
+    }
+
+    fn fence(self, names: &str, newest_epoch: u64) -> Self {
+        self.edit(names, |report| {
+            (report.phase, report.raft) = (Phase::Fenced, None);
+            (report.fenced_epoch, report.newest_epoch) = (1, newest_epoch);
+        })
+    }
+
+    fn promote(self) -> Self {
+        let promoted = self.edit(REMOTE, |report| {
+            (report.cluster_id, report.epoch, report.fenced_epoch, report.newest_epoch) =
+                (11, 1, 1, 1);
+        });
+        promoted.raft(REMOTE, |raft| {
+            raft.members.retain(|member| member.id >= 5);
+            raft.members.iter_mut().for_each(|member| member.is_learner = false);
+            (raft.leader, raft.alarms) = (Some(5), vec!["PROMOTED".into()]);
+            raft.promotions =
+                vec![Promotion { epoch: 1, site: "west".into(), ..Promotion::default() }];
+        })
+    }
+}
+
+/// Checks the health, each member's state, and the next command.
+#[track_caller]
+fn check(observations: &Observations, health: Health, states: &str, command: &str) -> Assessment {
+    let assessment = assess(observations);
+    let found: Vec<&str> = assessment.members.iter().map(|member| member.state.name()).collect();
+    let next = assessment.next.as_ref().map_or("", |next| &next.command);
+    assert_eq!((assessment.health, found.join(" ").as_str(), next), (health, states, command));
+    assert_eq!(assessment.problems.is_empty(), health == Health::Healthy);
+    assessment
+}
+
+fn link_states(assessment: &Assessment) -> Vec<LinkState> {
+    assessment.links.iter().map(|link| link.state).collect()
+}
+
+const ALL_UP: &str = "leader follower follower follower follower learner learner";
+const PRIMARY_DOWN: &str = "unreachable unreachable unreachable unreachable";
+
+#[test]
+fn healthy_cluster_shows_lag_links_and_rpo() {
+    let mut observations = healthy().raft("r3", |raft| raft.last_log_index = 93);
+    let lag = ReplicationLag { writes: 3, bytes: 1_234, age: Duration::from_millis(41) };
+    observations.site_losses = vec![SiteLoss { site: "east".into(), lag }];
+    let assessment = check(&observations, Health::Healthy, ALL_UP, "");
+    assert_eq!(assessment.members[6].lag_entries, Some(7));
+    assert_eq!(link_states(&assessment), [LinkState::Up; 3]);
+    assert_eq!(assessment.links[0].round_trip_ms, Some(1.5));
+    assert_eq!(assessment.rpo[0].description, "41 ms (3 writes, 1.2 kB)");
+}
+
+#[test]
+fn stopped_member_is_not_a_failed_link() {
+    let states = "leader follower unreachable follower follower learner learner";
+    let assessment =
+        check(&healthy().down("d1"), Health::Degraded, states, "systemctl status tripod");
+    assert_eq!(link_states(&assessment), [LinkState::Up; 3]);
+    assert_eq!(assessment.members[2].last_contact_ms, Some(12_000));
+}
+
+#[test]
+fn failed_link_is_not_a_stopped_member() {
+    let cut = healthy().cut("p1 p2", "d1 d2").cut("d1 d2", "p1 p2").cut("p2", "r3");
+    let assessment = check(&cut, Health::Degraded, ALL_UP, "tripod center status");
+    assert_eq!(link_states(&assessment), [LinkState::Down, LinkState::Partial, LinkState::Up]);
+}
+
+#[test]
+fn loss_of_primary_site_has_unknown_rpo() {
+    let mut lost = healthy().down(PRIMARY).leaderless();
+    lost.dir = Some("deploy".into());
+    let states = format!("{PRIMARY_DOWN} leaderless leaderless leaderless");
+    let command = "tripod center promote remote --dir deploy";
+    let assessment = check(&lost, Health::Unavailable, &states, command);
+    let rpo = &assessment.rpo[0];
+    assert_eq!(rpo.writes, None);
+    assert_eq!(rpo.description, "unknown; last contact 12 s ago, at 1970-01-01T00:59:48Z");
+    assert!(assessment.next.unwrap().reason.contains("site writes are kept"));
+    let reason = assess(&lost.down("r2 r3")).next.unwrap().reason;
+    assert!(reason.contains("Even site writes may be lost"), "{reason}");
+}
+
+#[test]
+fn does_not_suggest_promotion_while_the_primary_site_may_serve() {
+    let states = "unknown unknown unknown unknown follower learner learner";
+    let assessment =
+        check(&healthy().hide(PRIMARY), Health::Degraded, states, "tripod center status");
+    assert_eq!(assessment.leader.as_deref(), Some("p1"));
+    let blind = healthy().down(PRIMARY).down(REMOTE);
+    let states = ["unreachable"; 7].join(" ");
+    let assessment = check(&blind, Health::Unavailable, &states, "systemctl status tripod");
+    assert_eq!((assessment.epoch, assessment.rpo), (None, Vec::new()));
+}
+
+#[test]
+fn follows_promotion_and_failback() {
+    let (promote, failback) = ("tripod center promote remote", "tripod center failback");
+    let interrupted = healthy().down(PRIMARY).fence(REMOTE, 0);
+    let states = format!("{PRIMARY_DOWN} fenced fenced fenced");
+    let assessment = check(&interrupted, Health::Unavailable, &states, promote);
+    assert!(assessment.next.unwrap().reason.contains("resume"));
+
+    let states = format!("{PRIMARY_DOWN} leader follower follower");
+    let assessment = check(&healthy().down(PRIMARY).promote(), Health::Degraded, &states, failback);
+    assert_eq!((assessment.epoch, assessment.promoted_site.as_deref()), (Some(1), Some("west")));
+
+    let returned = healthy().promote().fence(PRIMARY, 1);
+    check(
+        &returned,
+        Health::Degraded,
+        "fenced fenced fenced fenced leader follower follower",
+        failback,
+    );
+    let states = "fenced fenced fenced fenced unreachable unreachable unreachable";
+    let assessment =
+        check(&returned.down(REMOTE), Health::Unavailable, states, "tripod center status");
+    assert_eq!(assessment.epoch, Some(1));
+}
+
+#[test]
+fn old_epoch_with_a_leader_is_split_brain() {
+    let split = healthy().promote().cut(PRIMARY, REMOTE).cut(REMOTE, PRIMARY);
+    let states = "stale-epoch stale-epoch stale-epoch stale-epoch leader follower follower";
+    let assessment = check(&split, Health::SplitBrain, states, "systemctl stop tripod");
+    assert_eq!(assessment.leader.as_deref(), Some("r1"), "the larger group is the stale one");
+}
+
+#[test]
+fn cold_start_without_remote_site_suggests_the_override() {
+    let wait = |report: &mut MemberReport| (report.phase, report.raft) = (Phase::Waiting, None);
+    let cold = healthy().edit(PRIMARY, wait).leaderless().down("r2 r3");
+    let states = "waiting waiting waiting waiting leaderless unreachable unreachable";
+    check(&cold, Health::Unavailable, states, "tripod center start --without-remote");
+}
+
+#[test]
+fn detects_foreign_members() {
+    let states = "leader follower follower follower foreign learner learner";
+    let forced = healthy().raft("r1", |raft| {
+        raft.members.retain(|member| member.id == 5);
+        (raft.leader, raft.term) = (Some(5), 9);
+    });
+    let restored =
+        forced.clone().edit("r1", |report| (report.cluster_id, report.member_id) = (99, 5));
+    let misplaced =
+        healthy().edit("r1", |report| (report.cluster, report.epoch) = ("other".into(), 3));
+    let renumbered = healthy().edit("r1", |report| report.cluster_id = 99);
+    for (observations, health) in [
+        (forced, Health::SplitBrain),
+        (restored, Health::SplitBrain),
+        (renumbered, Health::SplitBrain),
+        (misplaced, Health::Degraded),
+    ] {
+        let assessment = check(&observations, health, states, "systemctl stop tripod");
+        assert_eq!(assessment.epoch, Some(0));
+    }
+}
+
+#[test]
+fn deposed_leader_is_not_the_leader() {
+    let elected =
+        healthy().raft("d1 d2 r1 r2 r3 p2", |raft| (raft.leader, raft.term) = (Some(3), 3));
+    let states = "leaderless follower leader follower follower learner learner";
+    check(&elected, Health::Degraded, states, "journalctl -u tripod");
+}
+
+#[test]
+fn alarms_degrade_the_cluster() {
+    for (alarm, command) in [
+        ("NOSPACE", "tripod ctl alarm disarm"),
+        ("CORRUPT", "tripod ctl endpoint hashkv --cluster"),
+        ("REMOTE", "tripod center status"),
+    ] {
+        let raised = healthy().raft("p1", |raft| raft.alarms = vec![alarm.into()]);
+        assert_eq!(check(&raised, Health::Degraded, ALL_UP, command).alarms, [alarm]);
+    }
+}

@@ -1,0 +1,121 @@
+//! `tripod center status` in each phase of an incident.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tripod_test_support::wait::eventually_blocking;
+
+use super::sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
+
+/// Waits for `health`, with the members of `east` in one of the given states and those of `west` in
+/// one of theirs. Checks the exit code and returns the status.
+fn wait_for(sites: &Sites, health: &str, east: &[&str], west: &[&str]) -> Result<Value> {
+    let (status, is_success) = eventually_blocking(health, TIMEOUT, || {
+        let output = sites.command("center status --json").output()?;
+        let status: Value = serde_json::from_slice(&output.stdout)?;
+        ensure!(status["health"] == health, "{status:#}");
+        let members = status["members"].as_array().context("no members")?;
+        for (site, expected) in [("east", east), ("west", west)] {
+            let local = members.iter().filter(|member| member["site"] == site);
+            let mut states: Vec<_> = local.filter_map(|member| member["state"].as_str()).collect();
+            states.sort_unstable();
+            states.dedup();
+            ensure!(states == expected, "expected {expected:?} at {site}: {status:#}");
+        }
+        Ok((status, output.status.success()))
+    })?;
+    ensure!(is_success == (health == "healthy"), "wrong exit code for {status:#}");
+    Ok(status)
+}
+
+fn wait_for_text(sites: &Sites, expected: &[&str]) -> Result<()> {
+    eventually_blocking("the status text", TIMEOUT, || {
+        let text = String::from_utf8(sites.command("center status").output()?.stdout)?;
+        ensure!(expected.iter().all(|part| text.contains(part)), "expected {expected:?} in {text}");
+        eprintln!("{text}");
+        Ok(())
+    })
+}
+
+fn edit_config(sites: &Sites, names: &[&str], edit: impl Fn(String) -> String) -> Result<()> {
+    names.iter().try_for_each(|name| {
+        let path = sites.path(name).join("tripod.yaml");
+        Ok(fs::write(&path, edit(fs::read_to_string(&path)?))?)
+    })
+}
+
+/// Replaces the port at which the primary site polls the remote members.
+fn redirect_polls(sites: &Sites, from: u16, to: u16) -> Result<()> {
+    edit_config(sites, &EAST, |config| {
+        let addresses = WEST.map(|name| sites.address(name));
+        addresses.iter().fold(config, |config, address| {
+            config.replace(&format!("{address}:{from}"), &format!("{address}:{to}"))
+        })
+    })
+}
+
+#[test]
+fn status_names_the_next_command_at_each_step_of_a_site_loss() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    let serving = ["follower", "leader"];
+    wait_for(&sites, "healthy", &serving, &["follower", "learner"])?;
+    wait_for_text(&sites, &["Link production - remote: up", "RPO if site east fails now"])?;
+
+    sites.kill(&EAST)?;
+    let status = wait_for(&sites, "unavailable", &["unreachable"], &["leaderless"])?;
+    ensure!(status["rpo"][0]["writes"].is_null() && status["rpo"][0]["lastContact"].is_string());
+    let unknown = "RPO if site east does not return: unknown; last contact";
+    wait_for_text(&sites, &[unknown, "\n  tripod center promote remote\n"])?;
+
+    sites.run(PROMOTE)?;
+    let status = wait_for(&sites, "degraded", &["unreachable"], &serving)?;
+    ensure!(status["epoch"] == 1 && status["alarms"] == json!(["PROMOTED"]), "{status:#}");
+
+    // The primary site returns, but does not hear from the remote site.
+    redirect_polls(&sites, 2379, 1)?;
+    sites.start(&EAST)?;
+    wait_for(&sites, "degraded", &["waiting"], &serving)?;
+    for name in EAST {
+        let response = sites.http(name).post("/tripod/action", &json!("startWithoutRemote"))?;
+        ensure!(response.status == 200, "{}", response.text());
+    }
+    wait_for(&sites, "split-brain", &["stale-epoch"], &serving)?;
+    wait_for_text(&sites, &["Split brain", "Link production - remote: partial"])?;
+
+    sites.kill(&EAST)?;
+    redirect_polls(&sites, 1, 2379)?;
+    sites.start(&EAST)?;
+    let status = wait_for(&sites, "degraded", &["fenced"], &serving)?;
+    ensure!(status["next"]["command"] == "tripod center failback", "{status:#}");
+    let endpoints = ALL.map(|name| format!("{}:2379", sites.address(name))).join(",");
+    sites.run(&format!("ctl --endpoints {endpoints} --command-timeout 60s put skips fenced"))?;
+    ensure!(sites.get("r1", "skips")? == "fenced");
+    Ok(())
+}
+
+#[test]
+fn status_shows_waiting_and_foreign_members() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.kill(&ALL)?;
+    sites.start(&EAST)?;
+    let status = wait_for(&sites, "unavailable", &["waiting"], &["unreachable"])?;
+    ensure!(status["next"]["command"] == "tripod center start --without-remote", "{status:#}");
+    sites.run("center start --without-remote")?;
+
+    // One member is forced into a cluster of its own, with the recovery API and without it.
+    let serving = ["follower", "leader"];
+    edit_config(&sites, &["r1"], |config| config + "force-new-cluster: true\n")?;
+    sites.start(&WEST)?;
+    wait_for(&sites, "split-brain", &serving, &["foreign", "learner"])?;
+    sites.kill(&["r1"])?;
+    edit_config(&sites, &["r1"], |config| {
+        let lines = config
+            .lines()
+            .filter(|line| !line.starts_with("center-members") && !line.contains('@'));
+        lines.collect::<Vec<_>>().join("\n")
+    })?;
+    sites.start(&["r1"])?;
+    wait_for(&sites, "split-brain", &serving, &["foreign", "learner"])?;
+    Ok(())
+}
