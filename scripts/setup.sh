@@ -24,6 +24,7 @@ while read -r binary package; do
 done <<'PACKAGES'
 busybox busybox-static
 cc gcc
+chromium chromium
 containerd containerd
 curl curl
 docker-registry docker-registry

@@ -5,6 +5,7 @@
 
 pub mod assessment;
 pub(crate) mod durability;
+pub(crate) mod history;
 mod learners;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod lost;

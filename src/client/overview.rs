@@ -80,12 +80,21 @@ impl Client {
     #[doc(hidden)]
     pub async fn overview(&self) -> ClientResult<Overview> {
         self.check_permission(&AccessRequest::Authenticated)?;
+        let overview = Overview { workloads: self.workloads(), ..self.leader_overview().await? };
+        Ok((self.current_header(), overview))
+    }
+
+    /// Like [`Client::overview`], but without authorization or workloads.
+    pub(crate) async fn leader_overview(&self) -> Result<Overview, Error> {
         let response =
             self.node.call_leader(CALL_OVERVIEW, Bytes::new()).await.map_err(Error::from)?;
         // Decoding fails only if the leader runs a different version.
-        let overview: Overview = codec::decode(&response).map_err(|_| Error::NoLeader)?;
-        let workloads = self.workloads.0.get().map(|count| count()).unwrap_or_default();
-        Ok((self.current_header(), Overview { workloads, ..overview }))
+        codec::decode(&response).map_err(|_| Error::NoLeader)
+    }
+
+    /// Counts the nodes and pods in this member's watch cache. Needs no leader.
+    pub(crate) fn workloads(&self) -> Vec<Workload> {
+        self.workloads.0.get().map(|count| count()).unwrap_or_default()
     }
 
     /// Sets the workload counter for all clients of this member.

@@ -40,7 +40,10 @@ use std::{rc::Rc, time::Duration};
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode, header};
 
-pub(crate) use self::{access::reject_cross_origin, ui::serve as serve_ui};
+pub(crate) use self::{
+    access::reject_cross_origin,
+    ui::{UI_DATA_PATH, serve as serve_ui},
+};
 pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
 use self::{
     path::Target,
@@ -213,6 +216,12 @@ impl Gateway {
         if let Some(observer) = &self.observer {
             if path == "/metrics" {
                 return observe::metrics(&**observer, request.headers()).await;
+            }
+            if path == ui::UI_DATA_PATH && self.config.ui {
+                if let Err(denied) = ClientRole::Member.require(role) {
+                    return response::text(StatusCode::FORBIDDEN, &denied.to_string());
+                }
+                return self.ui_data(&**observer, &request, context).await;
             }
             if path.starts_with("/debug/")
                 && let Err(denied) = ClientRole::Operator.require(role)

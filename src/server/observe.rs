@@ -4,8 +4,12 @@ use std::{num::NonZeroUsize, rc::Rc, sync::Arc};
 
 use futures::future::LocalBoxFuture;
 
-use super::{StartError, clients, health::Health, security, thread_local_client};
+use super::{
+    StartError, clients, console::ConsoleData, health::Health, security, supervisor::Recovery,
+    thread_local_client,
+};
 use crate::{
+    centers::history::History,
     client::Client,
     config::{Config, MetricsLevel},
     etcd::{
@@ -37,10 +41,19 @@ pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
 }
 
 /// Implements [`Observer`] for a member.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Diagnostics {
     pub(super) source: MetricsSource,
     pub(super) has_profiles: bool,
+    pub(super) history: History,
+    /// Set on the client port of a member that has the recovery API.
+    pub(super) recovery: Option<Arc<Recovery>>,
+}
+
+impl std::fmt::Debug for Diagnostics {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Diagnostics").finish_non_exhaustive()
+    }
 }
 
 impl Diagnostics {
@@ -77,6 +90,17 @@ impl Observer for Diagnostics {
 
     fn has_profiles(&self) -> bool {
         self.has_profiles
+    }
+
+    fn console(&self, needs_login: bool) -> LocalBoxFuture<'static, Vec<u8>> {
+        let Self { source, history, recovery, .. } = self.clone();
+        Box::pin(async move {
+            let data = match needs_login {
+                true => ConsoleData::public(recovery.as_deref(), true),
+                false => ConsoleData::full(&source.client, recovery.as_deref(), &history).await,
+            };
+            serde_json::to_vec(&data).expect("the data has only string keys")
+        })
     }
 }
 

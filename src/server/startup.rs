@@ -20,7 +20,7 @@ use crate::{
     auth,
     auth::AuthService,
     centers,
-    centers::durability,
+    centers::{durability, history, history::History},
     client::{
         Client, Identity, LeaseService, Limits, overview, v2::V2Service,
         watch::dispatcher::Dispatcher,
@@ -130,6 +130,10 @@ impl StartingMember {
         let task_client = client.clone();
         durability::register_handler(&node);
         overview::register_handler(&node);
+        history::register_handler(&node);
+        let history = History::default();
+        let has_ui = config.enable_ui && !config.listen_client_urls.is_empty();
+        let sampler = has_ui.then(|| history.clone().record(node.clone()));
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {
             Box::pin(async move {
@@ -143,6 +147,9 @@ impl StartingMember {
                 tokio::task::spawn_local(task_v2.submitter().drive());
                 tokio::task::spawn_local(task_v2.run());
                 tokio::task::spawn_local(centers);
+                if let Some(sampler) = sampler {
+                    tokio::task::spawn_local(sampler);
+                }
                 if let Some(retention) = compaction {
                     tokio::task::spawn_local(housekeeping::compact(task_client, retention));
                 }
@@ -152,7 +159,12 @@ impl StartingMember {
             tracing::debug!("the member has stopped already");
         }
         let source = observe::source(client.clone(), config);
-        let diagnostics = observe::Diagnostics { source, has_profiles: config.enable_pprof };
+        let diagnostics = observe::Diagnostics {
+            source,
+            has_profiles: config.enable_pprof,
+            history,
+            recovery: None,
+        };
         Ok(Member {
             node,
             client,

@@ -1,5 +1,5 @@
-//! Tests the status page and its overview endpoint, which every member serves for the whole
-//! cluster. `scripts/look-at-pages.sh` renders the page in a browser.
+//! Tests the data behind `/ui`, and the overview that every member serves for the whole cluster.
+//! `tests/compat/browser.rs` renders the page.
 
 use std::time::Duration;
 
@@ -56,9 +56,50 @@ async fn every_member_serves_cluster_overview() -> Result<()> {
     })
     .await?;
     let page = Http::new(cluster.members[0].client_port()).get("/ui")?;
-    ensure!(page.status == 200 && page.text().contains("/v3/maintenance/overview"), "{page:?}");
+    ensure!(page.status == 200 && page.text().contains("/ui/data"), "{page:?}");
     ensure!(page.header("content-security-policy").is_some(), "{page:?}");
-    let disabled = Http::new(cluster.members[2].client_port()).get("/ui")?;
-    ensure!(disabled.status == 404, "{disabled:?}");
+    for path in ["/ui", "/ui/data"] {
+        let disabled = Http::new(cluster.members[2].client_port()).get(path)?;
+        ensure!(disabled.status == 404, "{disabled:?}");
+    }
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_records_history_of_writes_through_other_members() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(3)?).await?;
+    let leader = cluster.leader().await?;
+    let (writer, viewer) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
+    wait::eventually("a sample with writes", TIMEOUT, || async {
+        writer.client().put("key", "value").await?;
+        let data = viewer.http().get("/ui/data")?.json()?;
+        let mut samples = data["history"].as_array().into_iter().flatten();
+        let has_writes = samples.any(|sample| {
+            let is_positive = |field: &str| sample[field].as_f64().is_some_and(|value| value > 0.0);
+            is_positive("writeRate") && is_positive("commitMs") && sample["lagEntries"].is_u64()
+        });
+        ensure!(has_writes && data["assessment"]["health"] == "healthy", "{data}");
+        Ok(())
+    })
+    .await?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_requires_login_once_authentication_is_enabled() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?).await?;
+    let mut http = cluster.members[0].http();
+    let root = json!({ "name": "root", "password": "secret" });
+    http.post("/v3/auth/user/add", &root)?;
+    http.post("/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }))?;
+    http.post("/v3/auth/enable", &json!({}))?;
+    let login = http.post("/v3/auth/authenticate", &root)?.json()?;
+    let token = login["token"].as_str().unwrap_or_default();
+    for (token, is_valid) in [("", false), ("invalid.1", false), (token, true)] {
+        let data = http.request("GET", "/ui/data", &[("Authorization", token)], b"")?.json()?;
+        ensure!(data["needsLogin"] == !is_valid, "{token:?}: {data}");
+        ensure!(data["assessment"].is_object() == is_valid, "{token:?}: {data}");
+        ensure!(is_valid || data["history"] == json!([]), "{token:?}: {data}");
+    }
     cluster.close()
 }

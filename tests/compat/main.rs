@@ -1,8 +1,9 @@
-//! Compatibility with etcd, etcdctl, kubectl and client libraries.
+//! Compatibility with etcd, etcdctl, kubectl, client libraries and Chromium.
 //!
 //! Run `scripts/setup.sh`, then `cargo test --test compat`.
 
 mod bench;
+mod browser;
 mod clients;
 mod clients_tls_auth;
 mod ctl;

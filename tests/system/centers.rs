@@ -233,6 +233,16 @@ fn signal(members: &[&str], signal: Signal) -> Result<()> {
     Ok(())
 }
 
+/// Waits until `center status` fails because members are unreachable.
+fn wait_for_lost_center(cluster: &CenterCluster) -> Result<()> {
+    eventually_blocking("a lost center", TIMEOUT, || {
+        let output = cluster.tripod("center status")?;
+        let status = String::from_utf8_lossy(&output.stdout);
+        ensure!(!output.status.success() && status.contains("Unreachable: "), "{status}");
+        Ok(())
+    })
+}
+
 /// Waits until all members respond and the leader is in the production center.
 fn wait_for_preferred_leader(cluster: &CenterCluster) -> Result<()> {
     eventually_blocking("leader is in the production center", TIMEOUT, || {
@@ -260,7 +270,7 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
         let output = cluster.tripod("center status")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(!output.status.success(), "cluster still has a leader: {stdout}");
-        ensure!(stdout.contains("unreachable"), "{stdout}");
+        ensure!(stdout.contains("does not return: unknown; last contact"), "{stdout}");
         Ok(())
     })?;
     cluster.run_ok("snapshot save city.db --endpoints https://10.81.3.1:2379")?;
@@ -284,6 +294,16 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
 /// enabled, so browsers get a certificate without one.
 fn check_browser_login(cluster: &CenterCluster) -> Result<()> {
     cluster.run_documented("openssl pkcs12")?;
+    let view = || -> Result<Value> {
+        let output = Command::new("curl")
+            .args(["-sS", "https://10.81.3.2:2379/ui/data", "--cacert", "ca.pem"])
+            .args(["--cert", "member.pem", "--key", "member-key.pem"])
+            .current_dir(cluster.dir.join("tripod-centers/browser"))
+            .output()?;
+        Ok(serde_json::from_slice(&output.stdout)?)
+    };
+    let open = view()?;
+    ensure!(open["needsLogin"] == false && open["history"][0].is_object(), "{open}");
     for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
         cluster.run_ok(&format!("ctl {command}"))?;
     }
@@ -303,6 +323,13 @@ fn check_browser_login(cluster: &CenterCluster) -> Result<()> {
         log_in("client", same_origin)?,
         log_in("browser", "Origin: https://elsewhere.example")?,
     ];
+    // Without a login, only the assessment remains.
+    eventually_blocking("the learner requires a login", TIMEOUT, || {
+        let data = view()?;
+        ensure!(data["needsLogin"] == true && data["history"][0].is_null(), "{data}");
+        ensure!(data["assessment"]["members"][6]["name"] == "r3", "{data}");
+        Ok(())
+    })?;
     cluster.run_ok("ctl auth disable")?;
     let expected =
         ["\"token\":", "CommonName of client", "requests from this origin are not allowed"];
@@ -366,7 +393,8 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let mut cluster = CenterCluster::start(dir.path(), example())?;
-    let status = cluster.run_ok("center status")?;
+    let status =
+        eventually_blocking("a healthy cluster", TIMEOUT, || cluster.run_ok("center status"))?;
     ensure!(
         status.matches("follower").count() == 4 && status.matches("learner").count() == 2,
         "{status}"
@@ -402,11 +430,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     // With one center already down, a second drill would break quorum.
     let mut first = cluster.command("center drill recovery --fault kill --seconds 6");
     let mut first = first.stdout(Stdio::null()).spawn()?;
-    eventually_blocking("a lost center", TIMEOUT, || {
-        let status = cluster.run_ok("center status")?;
-        ensure!(status.contains("unreachable"), "{status}");
-        Ok(())
-    })?;
+    wait_for_lost_center(&cluster)?;
     let rejected = cluster.run_err("center drill production")?;
     ensure!(rejected.contains("losing center production would stop all writes"), "{rejected}");
     ensure!(first.wait()?.success(), "first drill failed");
@@ -423,11 +447,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     ensure!(value.trim() == "world", "after a restart: {value}");
     let mut drill = cluster.command("center drill recovery --fault kill --seconds 60");
     let drill = drill.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    eventually_blocking("a lost center", TIMEOUT, || {
-        let status = cluster.run_ok("center status")?;
-        ensure!(status.contains("unreachable"), "{status}");
-        Ok(())
-    })?;
+    wait_for_lost_center(&cluster)?;
     cluster.stop()?;
     let output = drill.wait_with_output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -449,11 +469,7 @@ fn center_returns_when_the_drill_is_killed() -> Result<()> {
     wait_for_preferred_leader(&cluster)?;
     let mut drill = cluster.command("center drill recovery --fault kill --seconds 8");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
-    eventually_blocking("a lost center", TIMEOUT, || {
-        let status = cluster.run_ok("center status")?;
-        ensure!(status.contains("unreachable"), "{status}");
-        Ok(())
-    })?;
+    wait_for_lost_center(&cluster)?;
     drill.kill()?;
     drill.wait()?;
     wait_for_preferred_leader(&cluster)?;

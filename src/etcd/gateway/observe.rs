@@ -25,6 +25,9 @@ pub trait Observer: 'static {
 
     /// Returns whether `--enable-pprof` is set.
     fn has_profiles(&self) -> bool;
+
+    /// Renders the JSON document for `/ui`. If the viewer `needs_login`, it has only public data.
+    fn console(&self, needs_login: bool) -> LocalBoxFuture<'static, Vec<u8>>;
 }
 
 const VARS: &str = "/debug/vars";

@@ -1,10 +1,16 @@
-//! `/ui`: a live cluster dashboard. It loads its data from this member's JSON gateway with the
-//! viewer's permissions.
+//! `/ui`: the incident console. The page polls [`UI_DATA_PATH`], and reads drill reports from the JSON
+//! gateway with the viewer's permissions.
 
-use hyper::{Method, Response, StatusCode, header, header::HeaderValue};
+use bytes::Bytes;
+use hyper::{Method, Request, Response, StatusCode, header, header::HeaderValue};
 
-use super::response;
-use crate::net::transport::service::HttpBody;
+use super::{Gateway, Observer, context, response};
+use crate::net::transport::service::{CallContext, HttpBody};
+
+/// The path of the page's data.
+pub(crate) const UI_DATA_PATH: &str = "/ui/data";
+/// An RPC that needs no leader, and the same permissions as the page's data.
+const STATUS_RPC: &str = "/etcdserverpb.Maintenance/Status";
 
 const PAGE: &str = include_str!("ui.html");
 /// Forbids external resources and framing.
@@ -23,4 +29,30 @@ pub(crate) fn serve(method: &Method) -> Response<HttpBody> {
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     headers.insert(header::CONTENT_SECURITY_POLICY, POLICY);
     page
+}
+
+impl Gateway {
+    /// Serves the page's data.
+    pub(super) async fn ui_data(
+        &self,
+        observer: &dyn Observer,
+        request: &Request<HttpBody>,
+        connection: CallContext,
+    ) -> Response<HttpBody> {
+        if request.method() != Method::GET {
+            return response::only_get();
+        }
+        let authorized = match context::from_headers(request.headers(), connection) {
+            Ok(context) => self.services.unary(STATUS_RPC, Bytes::new(), context).await,
+            Err(status) => return response::failure(&status),
+        };
+        let needs_login = match authorized {
+            Ok(_) => false,
+            Err(_) if self.health.auth_enabled() => true,
+            Err(status) => return response::failure(&status),
+        };
+        let mut data = response::json(StatusCode::OK, observer.console(needs_login).await);
+        data.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        data
+    }
 }

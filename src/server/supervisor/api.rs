@@ -22,13 +22,13 @@ use crate::{
             ACTION_PATH, CLUSTER_PATH, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH, PATH_PREFIX,
         },
     },
-    etcd::gateway::{BODY_TIMEOUT, serve_ui},
+    etcd::gateway::{BODY_TIMEOUT, UI_DATA_PATH, serve_ui},
     net::{
         frontend::{FrontendHandle, Handlers},
         transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
     },
     role::{ClientRole, RoleDenied},
-    server::{StartError, clients},
+    server::{StartError, clients, console::ConsoleData},
 };
 
 /// Maximum size of a request body.
@@ -133,7 +133,9 @@ async fn route(
     request: Request<HttpBody>,
     context: CallContext,
 ) -> Result<Response<HttpBody>, ApiError> {
-    if recovery.config.client_cert_roles && request.uri().path().starts_with(PATH_PREFIX) {
+    let path = request.uri().path();
+    if recovery.config.client_cert_roles && (path.starts_with(PATH_PREFIX) || path == UI_DATA_PATH)
+    {
         let denied = |denied: RoleDenied| ApiError(StatusCode::FORBIDDEN, denied.to_string());
         ClientRole::Member.require(context.role()).map_err(denied)?;
     }
@@ -149,6 +151,9 @@ async fn route(
             stream_divergence(recovery, request).await
         }
         (method, "/ui") if recovery.config.enable_ui => Ok(serve_ui(method)),
+        (&Method::GET, UI_DATA_PATH) if recovery.config.enable_ui => {
+            json(&ConsoleData::public(Some(&recovery), false))
+        }
         (_, path) if path.starts_with(PATH_PREFIX) => {
             Err(ApiError(StatusCode::NOT_FOUND, "unknown method or path".to_owned()))
         }

@@ -233,6 +233,10 @@ impl Recovery {
         Sites { primary, remote_members: remote.count() }
     }
 
+    pub(in crate::server) fn center_members(&self) -> &[CenterMember] {
+        &self.config.center_members
+    }
+
     pub(super) fn other_members(&self) -> impl Iterator<Item = &CenterMember> {
         self.config.center_members.iter().filter(|member| member.name != self.config.name)
     }
@@ -261,7 +265,7 @@ impl Recovery {
         included.filter_map(|polled| Some(polled.last.as_ref()?.0.clone())).collect()
     }
 
-    pub(super) fn cluster_report(&self) -> ClusterReport {
+    pub(in crate::server) fn cluster_report(&self) -> ClusterReport {
         ClusterReport {
             primary_site: self.sites().primary.to_owned(),
             local: self.report(),
@@ -324,7 +328,7 @@ impl Recovery {
     }
 }
 
-fn raft_report(node: &RaftNode) -> RaftReport {
+pub(in crate::server) fn raft_report(node: &RaftNode) -> RaftReport {
     let (status, leader) = (node.status(), node.live_leader());
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
