@@ -285,7 +285,7 @@ impl Builder {
             controllers: self.controllers,
             ..Dependencies::default()
         };
-        let member = Member::start_with(self.config, dependencies).await?;
+        let member = Box::pin(Member::start_with(self.config, dependencies)).await?;
         #[cfg(feature = "kubernetes")]
         if !listen_addr.is_empty() && member.kubernetes_addr().is_none() {
             member.shutdown().await;

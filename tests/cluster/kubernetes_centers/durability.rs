@@ -229,7 +229,8 @@ async fn default_site_durability_spares_healing_writes() -> Result<()> {
     try_join_all(APIS.map(|api| writer.check_quorum(api, QUORUM))).await?;
     // These normally arrive before the alarm is raised, and are applied but not confirmed.
     let unconfirmed = try_join_all(APIS.map(|api| writer.check_unacknowledged(api, "early")));
-    let (statuses, ()) = try_join(unconfirmed, writer.check_retries_unacknowledged()).await?;
+    let (statuses, ()) =
+        try_join(unconfirmed, Box::pin(writer.check_retries_unacknowledged())).await?;
     eprintln!("first writes after the outage: {statuses:?}");
     eventually("an alarm", TIMEOUT, || async { refused(&writer.create(Api::Kv, "k", &[]).await?) })
         .await?;
