@@ -63,6 +63,8 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
         let CenterMember { name, center, site, .. } = member.clone();
         Observation { name, center, site, report: report.ok(), error, lag_entries: None }
     };
+    // Reports arrive at once, whereas unreachable members take until the timeout.
+    let time = jiff::Timestamp::now();
     let observed = join_all(members.iter().map(observe)).await;
     let reports = members.iter().zip(&observed);
     let reports =
@@ -82,7 +84,7 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
         members: observed,
         site_losses: status.map(site_losses).unwrap_or_default(),
         dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
-        time: jiff::Timestamp::now(),
+        time,
     })
 }
 
