@@ -217,6 +217,7 @@ const HTTP_REQUESTS: [(&str, &str); 20] = [
     ("GET /health", LEGACY),
     ("GET /metrics", LEGACY),
     ("GET /ui", LEGACY),
+    ("GET /ui/data", MEMBER),
     ("GET /tripod/member", MEMBER),
     ("GET /tripod/cluster", MEMBER),
     ("GET /v2/members", MEMBER),
