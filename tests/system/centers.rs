@@ -238,7 +238,7 @@ fn wait_for_lost_center(cluster: &CenterCluster) -> Result<()> {
     eventually_blocking("a lost center", TIMEOUT, || {
         let output = cluster.tripod("center status")?;
         let status = String::from_utf8_lossy(&output.stdout);
-        ensure!(!output.status.success() && status.contains("Unreachable: "), "{status}");
+        ensure!(!output.status.success() && status.contains("- Unreachable"), "{status}");
         Ok(())
     })
 }
@@ -427,13 +427,13 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
             "production center, {fault}: no writes for {median:.0} ms (median of {rounds}), {longest:.0} at most"
         );
     }
-    // With one center already down, a second drill would break quorum.
-    let mut first = cluster.command("center drill recovery --fault kill --seconds 6");
-    let mut first = first.stdout(Stdio::null()).spawn()?;
+    // With one center already down, a drill would break quorum.
+    cluster.run_ok("center fail center/recovery")?;
     wait_for_lost_center(&cluster)?;
     let rejected = cluster.run_err("center drill production")?;
     ensure!(rejected.contains("losing center production would stop all writes"), "{rejected}");
-    ensure!(first.wait()?.success(), "first drill failed");
+    cluster.run_ok("center restore")?;
+    wait_for_preferred_leader(&cluster)?;
     let unknown = cluster.run_err("center drill moon")?;
     ensure!(
         unknown.contains("unknown center moon; expected one of: production, recovery, remote"),
@@ -467,7 +467,7 @@ fn center_returns_when_the_drill_is_killed() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut cluster = CenterCluster::start(dir.path(), example())?;
     wait_for_preferred_leader(&cluster)?;
-    let mut drill = cluster.command("center drill recovery --fault kill --seconds 8");
+    let mut drill = cluster.command("center drill recovery --fault kill --seconds 15");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     wait_for_lost_center(&cluster)?;
     drill.kill()?;
