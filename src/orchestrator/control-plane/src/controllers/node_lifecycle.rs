@@ -159,7 +159,9 @@ impl Controller for NodeLifecycleController {
             plan.writes.push(Write::update(node, tainted));
             return plan;
         }
-        if health.is_unreachable {
+        // Calls to a lost center fail, and leaving a Service is harmless, so it does not wait for
+        // the whole grace period.
+        if health.is_unreachable || health.is_center_lost {
             plan.writes = mark_pods_not_ready(&value, snapshot, now);
             if !plan.writes.is_empty() {
                 return plan;
@@ -237,7 +239,8 @@ impl NodeLifecycleController {
 /// Marks the pods of an unreachable node not ready, so that Services and disruption budgets stop
 /// counting them. Skips pods that reported ready since then, because their node is recovering.
 fn mark_pods_not_ready(node: &Value, snapshot: &Snapshot, now: Now) -> Vec<Write> {
-    let since = condition(node, "Ready").map(|entry| text(entry, "lastTransitionTime"));
+    let not_ready = condition(node, "Ready").filter(|entry| text(entry, "status") != "True");
+    let since = not_ready.map(|entry| text(entry, "lastTransitionTime"));
     let since = since.and_then(time::parse).unwrap_or(now.seconds);
     let ready = snapshot.pods_on(text(node, "metadata.name")).filter(|pod| pod.pod().is_ready);
     let ready = ready.filter(|pod| pod.pod().ready_since <= since);

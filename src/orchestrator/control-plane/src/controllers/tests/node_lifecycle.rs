@@ -126,6 +126,25 @@ fn evicts_immediately_from_lost_center() {
     assert_eq!(terminating(&cluster), ["lost", "well"]);
 }
 
+#[test]
+fn pods_of_a_lost_center_leave_their_services_before_they_are_evicted() {
+    let controller = NodeLifecycleController::new(|| lost("lost"));
+    let mut cluster = TestCluster::new(vec![Box::new(controller)]);
+    for name in ["lost", "well"] {
+        node_in(&mut cluster, name, name);
+        let pod = bound_pod(&mut cluster, name, name);
+        cluster.set_ready(&pod, true);
+    }
+    let ready = |cluster: &TestCluster| -> Vec<bool> {
+        cluster.pods().iter().map(|pod| pod.pod().is_ready).collect()
+    };
+    run_for(&mut cluster, 19, &["witness"]);
+    assert_eq!(ready(&cluster), [true, true]);
+    run_for(&mut cluster, 2, &["witness"]);
+    assert_eq!(ready(&cluster), [false, true]);
+    assert_eq!(terminating(&cluster), [""; 0]);
+}
+
 /// Creates a node in `center`.
 fn node_in(cluster: &mut TestCluster, name: &str, center: &str) {
     let key = node(cluster, name, json!([]));
