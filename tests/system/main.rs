@@ -11,5 +11,6 @@ mod lost_center;
 mod nodes;
 mod overlapping_faults;
 mod power_loss;
+mod scenario;
 mod slow_disk;
 mod systemd;
