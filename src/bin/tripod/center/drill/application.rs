@@ -24,10 +24,10 @@ use tripod_agent::Client;
 
 use crate::center::{kubernetes, wan};
 
-/// When Services stop using the pods of a lost center, in milliseconds after the fault, not counting
-/// an election. Its nodes must have been silent for 20 s, their last heartbeat is up to 10 s older
-/// than the fault, and they are checked every 2 s.
-pub(super) const PLANNED_RTO_MS: (f64, f64) = (10_000.0, 22_000.0);
+/// When Services stop using the pods of a lost center, in milliseconds after the fault, not
+/// counting an election. Peer probes fail after 2 to 5 s, the leader must see that for 10 s in
+/// checks 3 s apart, and nodes are checked every 2 s. By then, the nodes count as silent too.
+pub(super) const PLANNED_RTO_MS: (f64, f64) = (14_000.0, 24_000.0);
 /// Pause between the calls of one caller, and between updates of the object.
 const CALL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a call to connect, and again for its response.
