@@ -22,7 +22,11 @@ use tripod::{
 };
 use tripod_raft::ClusterInfo;
 use tripod_test_support::{
-    cluster::START_TIMEOUT, port::Port, tls::now, wait::eventually_blocking, websocket::base64,
+    cluster::START_TIMEOUT,
+    port::Port,
+    tls::now,
+    wait::{eventually, eventually_blocking},
+    websocket::base64,
 };
 
 use super::rendered_config::{Server, run, tripod};
@@ -71,7 +75,7 @@ impl Deployment {
         fs::write(&config, text + "enable-pprof: true\nbcrypt-cost: 4\n")?;
         let server = Server::start(&out.join(MEMBER))?;
         let this = Self { _server: server, out, address, _claim: claim, _dir: dir };
-        this.issue_legacy_certificate()?;
+        this.issue_without_role(LEGACY, false)?;
         eventually_blocking("the Kubernetes CA", START_TIMEOUT, || {
             ensure!(this.ctl(OPERATOR, &format!("get {CA_KEY}"))?.contains(CA_KEY));
             Ok(())
@@ -79,12 +83,13 @@ impl Deployment {
         Ok(this)
     }
 
-    fn issue_legacy_certificate(&self) -> Result<()> {
-        let (authority, dir) = (self.out.join("authority"), self.out.join(LEGACY));
+    fn issue_without_role(&self, holder: &str, server_auth: bool) -> Result<()> {
+        let (authority, dir) = (self.out.join("authority"), self.out.join(holder));
         let ca =
             CertificateAuthority::read(&authority.join(CA_FILE), &authority.join("ca-key.pem"))?;
         let (not_before, not_after) = (now() - 3600, now() + 3600);
-        let subject = Subject { client_auth: true, not_before, not_after, ..Subject::default() };
+        let subject =
+            Subject { server_auth, client_auth: true, not_before, not_after, ..Subject::default() };
         fs::create_dir(&dir)?;
         fs::copy(authority.join(CA_FILE), dir.join(CA_FILE))?;
         Ok(ca.issue(&subject)?.write(&dir.join(CERT_FILE), &dir.join(KEY_FILE))?)
@@ -300,16 +305,18 @@ fn roles_limit_grpc_with_and_without_authentication() -> Result<()> {
 async fn peer_port_accepts_only_member_certificates() -> Result<()> {
     let deployment = Deployment::start()?;
     let urls = [format!("https://{}:{PEER_PORT}", deployment.address)];
-    for holder in HOLDERS.into_iter().filter(|holder| *holder != MEMBER).chain([MEMBER]) {
+    let connect = async |holder| -> Result<ClusterInfo> {
         let tls = Arc::new(PeerTls::new(deployment.settings(holder), false)?);
         let transport = TcpTransport::new(Some(tls), PeerTimeouts::default());
-        let fetch = || ClusterInfo::fetch(&transport, &urls);
-        if holder == MEMBER {
-            let fetch = || async { Ok(fetch().await?) };
-            tripod_test_support::wait::eventually("a member connects", TIMEOUT, fetch).await?;
-        } else {
-            ensure!(fetch().await.is_err(), "the peer port accepted {holder}");
-        }
+        Ok(ClusterInfo::fetch(&transport, &urls).await?)
+    };
+    // During a rolling installation, some members still have a certificate without a role.
+    deployment.issue_without_role("legacy-member", true)?;
+    for holder in [MEMBER, "legacy-member"] {
+        eventually(holder, TIMEOUT, || connect(holder)).await?;
+    }
+    for holder in HOLDERS.into_iter().filter(|holder| *holder != MEMBER) {
+        ensure!(connect(holder).await.is_err(), "the peer port accepted {holder}");
     }
     Ok(())
 }
