@@ -152,7 +152,7 @@ impl Member {
             ));
         }
         supervisor::check_not_fenced(&config)?;
-        Self::launch(config, dependencies, None).await
+        Box::pin(Self::launch(config, dependencies, None)).await
     }
 
     /// Starts a member. A `supervisor` keeps the client port until the member is ready, and can
