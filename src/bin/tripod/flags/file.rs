@@ -173,6 +173,7 @@ mod tests {
         }
         match (flag.names[0], flag.kind) {
             ("initial-cluster" | "initial-learners", _) => "a=http://127.0.0.1:2380",
+            ("center-members", _) => "a=east/production@http://127.0.0.1:2379",
             ("feature-gates", _) => "LeaseCheckpoint=true",
             ("tls-max-version", _) => "TLS1.3",
             _ if !flag.default.is_empty() => flag.default,
