@@ -218,7 +218,7 @@ fn gateway_calls() -> Vec<(&'static str, Value, &'static str)> {
 }
 
 /// Requests outside the gateway, and the lowest holder that may send them.
-const HTTP_REQUESTS: [(&str, &str); 20] = [
+const HTTP_REQUESTS: [(&str, &str); 21] = [
     ("GET /health", LEGACY),
     ("GET /metrics", LEGACY),
     ("GET /ui", LEGACY),
