@@ -11,21 +11,26 @@
 mod tests;
 
 use stateright::{Model, Property};
-use tripod::centers::planning::durability::next_ack_set;
+use tripod::centers::{planning::durability::next_ack_set, recovery::MemberReport};
 
 use crate::{
     check::Checkable,
     members::{Id, Members},
+    reports,
 };
 
 const NO_SITE_WRITE_LOST: &str = "the seed has every acknowledged site write";
-const PROMOTED: &str = "a promotion follows an acknowledged site write";
-const PROMOTED_WITHOUT_MEMBER: &str = "a promotion succeeds without some remote member";
+const VOTERS_CAN_FOLLOW: &str = "the seed has every entry that a new voter has applied";
+const PROMOTED_WITHOUT_MEMBER: &str = "a site write is promoted without some remote member";
 const SURVIVOR_IS_SEED: &str = "a first-site survivor is the seed";
 const QUORUM_WRITE_LOST: &str = "a promotion loses a committed write that was not confirmed";
+const MEMBER_LEFT_OUT: &str = "a fenced member does not become a voter";
 const FIGURE_8: &str = "a remote log ends in a later term than a committed entry that it lacks";
 const ACK_SET_CHANGED_TWICE: &str = "a write is confirmed after two changes of the ack set";
 const WIPED_MEMBER_COUNTS: &str = "a member has caught up after losing its disk";
+
+/// The ID of the first-site member that may survive.
+const SURVIVOR: Id = 7;
 
 /// A safety rule that a test can remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,15 +43,13 @@ enum Rule {
     ChangeOneMember,
     /// The ack set changes only once the leader has applied every earlier change in its log.
     ChangeAfterApply,
-    /// The ack set changes only once a majority of the previous set has the last change.
-    ChangeReachesOldSet,
-    /// The ack set changes only once a majority of the next set has the last change.
-    ChangeReachesNewSet,
-    /// If most of the ack set leaves the cluster at once, those members never answer a fence. This
-    /// rule is up to the operator.
+    /// The ack set changes only once a majority of it has the entry that made it current.
+    ChangeAfterReplication,
+    /// A member that was removed from the cluster never answers a fence. This rule is up to the
+    /// operator.
     RetireRemovedMembers,
-    /// The fence needs a majority of each ack set, not just one member.
-    FenceMajority,
+    /// The fence needs a majority of the ack set, not only of the remote members.
+    FenceAckSet,
     /// The fence also covers the ack sets in unapplied entries.
     FenceLogTail,
     /// The fence needs every remote member unless one has applied an ack set.
@@ -57,6 +60,8 @@ enum Rule {
     SeedByTerm,
     /// The new epoch keeps the seed's unapplied entries.
     KeepLogTail,
+    /// A member keeps its data only if the seed has everything that it has applied.
+    SeedHasApplied,
 }
 
 /// The bounds of one check.
@@ -135,8 +140,11 @@ enum State {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Outcome {
+    can_voters_follow: bool,
+    does_everyone_vote: bool,
     has_site_writes: bool,
     has_quorum_writes: bool,
+    is_any_confirmed: bool,
     is_everyone_fenced: bool,
     is_survivor_seed: bool,
 }
@@ -284,23 +292,16 @@ impl Confirmation {
         if self.has(Rule::ChangeAfterApply) && *applied < baseline {
             return None;
         }
-        let mut history = changes(&log[..*applied]).rev().map(|(_, set)| set).chain([self.ack_set]);
-        let current = history.next()?;
-        let previous = history.next().unwrap_or_default();
+        let current = self.applied_ack_set(&leader.replica);
         let caught_up = leader.holders(self.remote, baseline);
-        if self.has(Rule::ChangeReachesOldSet)
-            && !previous.is_empty()
-            && !caught_up.is_majority_of(previous)
-        {
-            return None;
-        }
         if !self.has(Rule::ChangeOneMember) {
             return (target != current && caught_up.is_majority_of(target)).then_some(target);
         }
-        let caught_up = if self.has(Rule::ChangeReachesNewSet) { caught_up } else { self.remote };
+        let caught_up =
+            if self.has(Rule::ChangeAfterReplication) { caught_up } else { self.remote };
         let caught_up = caught_up.to_ids();
         let next = next_ack_set(&current.to_ids(), &target.to_ids(), |id| caught_up.contains(&id));
-        next.map(|ids| Members::from_ids(&ids))
+        next.map(Members::from_ids)
     }
 
     fn leader_actions(&self, cluster: &Cluster, term: u8, actions: &mut Vec<Action>) {
@@ -314,10 +315,8 @@ impl Confirmation {
             let current = self.applied_ack_set(&leader.replica);
             for &target in &self.targets {
                 let Some(next) = self.next_ack_set(leader, target) else { continue };
-                let must_retire = !target.is_majority_of(current)
-                    && self.has(Rule::RetireRemovedMembers)
-                    && self.has(Rule::ChangeOneMember);
-                let retire = current.filter(|id| must_retire && !target.contains(id));
+                let retire = current
+                    .filter(|id| !target.contains(id) && self.has(Rule::RetireRemovedMembers));
                 actions.push(Action::ChangeAckSet { term, next, retire });
             }
         }
@@ -329,27 +328,27 @@ impl Confirmation {
         actions.extend(followers.iter().map(|to| Action::Replicate { term, to }));
     }
 
-    fn is_fence_complete(&self, replicas: &[&Replica], counted: Members) -> bool {
-        let mut sets = Vec::new();
-        let mut is_any_applied = false;
-        for replica in replicas {
-            let applied = self.applied_ack_set(replica);
-            is_any_applied |= !applied.is_empty();
-            sets.push(applied);
-            if self.has(Rule::FenceLogTail) {
-                sets.extend(changes(&replica.log[replica.applied..]).map(|(_, set)| set));
+    /// Returns the report of a fenced member, without whatever the removed rule would look at.
+    fn report(&self, cluster: &Cluster, id: Id, replica: &Replica) -> MemberReport {
+        let Replica { log, applied } = replica;
+        let terms = log.iter().map(|entry| if self.has(Rule::SeedByTerm) { entry.term } else { 0 });
+        let mut summary = reports::summarize(terms, *applied);
+        let ack_set = Some(self.applied_ack_set(replica)).filter(|set| !set.is_empty());
+        let tail = changes(&log[*applied..]).filter(|_| self.has(Rule::FenceLogTail));
+        let sets = ack_set.into_iter().chain(tail.map(|(_, set)| set));
+        summary.ack_sets = sets.map(Members::to_ids).collect();
+        summary.is_ack_set_applied = ack_set.is_some();
+        match self.without {
+            Some(Rule::FenceAckSet) => summary.ack_sets.clear(),
+            Some(Rule::FenceAllWithoutAckSet) => {
+                summary.is_ack_set_applied = !summary.ack_sets.is_empty();
             }
+            Some(Rule::SeedHasApplied) => summary.committed = Default::default(),
+            _ => {}
         }
-        sets.retain(|set| !set.is_empty());
-        let needs_all =
-            if self.has(Rule::FenceAllWithoutAckSet) { !is_any_applied } else { sets.is_empty() };
-        if needs_all {
-            return counted == self.remote;
-        }
-        sets.iter().all(|set| {
-            counted.is_majority_of(*set)
-                || !self.has(Rule::FenceMajority) && set.iter().any(|id| counted.contains(id))
-        })
+        let is_catching_up = cluster.remotes.get(id).is_some_and(|remote| remote.is_catching_up);
+        let has_data = !is_catching_up || !self.has(Rule::CountOnlyCaughtUp);
+        MemberReport { has_data, log: Some(summary), ..reports::report(id, id != SURVIVOR) }
     }
 
     fn promote(&self, cluster: &Cluster, fenced: Members, log: Option<Prefix>) -> Option<Outcome> {
@@ -357,25 +356,25 @@ impl Confirmation {
             let log = cluster.log(prefix);
             Replica { log: log.to_vec(), applied: common_prefix(log, cluster.committed()) }
         });
-        let remotes = fenced.iter().map(|id| &cluster.remotes[id].replica);
-        let replicas: Vec<&Replica> = survivor.iter().chain(remotes).collect();
-        let counted = fenced
-            .filter(|id| !cluster.remotes[id].is_catching_up || !self.has(Rule::CountOnlyCaughtUp));
-        if !self.is_fence_complete(&replicas, counted) {
-            return None;
-        }
-        let rank = |replica: &Replica| {
-            let term = replica.log.last().map_or(0, |entry| entry.term);
-            (if self.has(Rule::SeedByTerm) { term } else { 0 }, replica.log.len())
-        };
-        let (position, seed) = replicas.iter().enumerate().max_by_key(|(_, seed)| rank(seed))?;
+        let replica =
+            |id: Id| cluster.remotes.get(id).map(|remote| &remote.replica).or(survivor.as_ref());
+        let report = |id| Some(self.report(cluster, id, replica(id)?));
+        let members: Vec<_> = fenced.with(SURVIVOR).iter().filter_map(report).collect();
+        let decision = reports::promote(reports::sites(self.remote.len()), 1, &members)?;
+        let voters = Members::from_ids(decision.voters.iter().map(|voter| voter.id));
+        let seed_id = Id::try_from(decision.seed).ok()?;
+        let seed = replica(seed_id)?;
         let kept = if self.has(Rule::KeepLogTail) { seed.log.len() } else { seed.applied };
         let kept = common_prefix(&seed.log[..kept], cluster.committed());
+        let can_follow = |voter: &Replica| seed.log.starts_with(&voter.log[..voter.applied]);
         Some(Outcome {
+            can_voters_follow: voters.iter().filter_map(replica).all(can_follow),
+            does_everyone_vote: fenced.iter().all(|id| voters.contains(id)),
             has_site_writes: kept >= cluster.confirmed,
             has_quorum_writes: kept >= last_write(cluster.committed()),
+            is_any_confirmed: cluster.confirmed > 0,
             is_everyone_fenced: fenced == self.remote,
-            is_survivor_seed: survivor.is_some() && position == 0,
+            is_survivor_seed: seed_id == SURVIVOR,
         })
     }
 }
@@ -422,7 +421,10 @@ impl Model for Confirmation {
         if cluster.wipes < self.wipes_max {
             actions.extend(self.remote.iter().map(Action::Wipe));
         }
-        for fenced in self.running(cluster).subsets().filter(|_| cluster.confirmed > 0) {
+        // The real rules refuse smaller sets; skipping them here only saves time.
+        let majorities =
+            self.running(cluster).subsets().filter(|set| set.is_majority_of(self.remote));
+        for fenced in majorities {
             let survivors = cluster.prefixes().filter(|_| self.has_survivor).map(Some);
             actions.extend(
                 survivors.chain([None]).map(|survivor| Action::Promote { fenced, survivor }),
@@ -464,9 +466,16 @@ impl Model for Confirmation {
             Property::<Self>::always(NO_SITE_WRITE_LOST, |_, state| {
                 state.outcome().is_none_or(|outcome| outcome.has_site_writes)
             }),
-            Property::<Self>::sometimes(PROMOTED, |_, state| state.outcome().is_some()),
+            Property::<Self>::always(VOTERS_CAN_FOLLOW, |_, state| {
+                state.outcome().is_none_or(|outcome| outcome.can_voters_follow)
+            }),
+            Property::<Self>::sometimes(MEMBER_LEFT_OUT, |_, state| {
+                state.outcome().is_some_and(|outcome| !outcome.does_everyone_vote)
+            }),
             Property::<Self>::sometimes(PROMOTED_WITHOUT_MEMBER, |_, state| {
-                state.outcome().is_some_and(|outcome| !outcome.is_everyone_fenced)
+                state
+                    .outcome()
+                    .is_some_and(|outcome| outcome.is_any_confirmed && !outcome.is_everyone_fenced)
             }),
             Property::<Self>::sometimes(SURVIVOR_IS_SEED, |_, state| {
                 state.outcome().is_some_and(|outcome| outcome.is_survivor_seed)

@@ -19,8 +19,8 @@ impl Members {
         (0..count).collect()
     }
 
-    pub(crate) fn from_ids(ids: &[u64]) -> Self {
-        ids.iter().map(|id| Id::try_from(*id).expect("IDs are below eight")).collect()
+    pub(crate) fn from_ids(ids: impl IntoIterator<Item = u64>) -> Self {
+        ids.into_iter().map(|id| Id::try_from(id).expect("IDs are below eight")).collect()
     }
 
     pub(crate) fn to_ids(self) -> Vec<u64> {

@@ -5,4 +5,7 @@
 
 mod check;
 mod confirmation;
+mod failback;
 mod members;
+mod promotion;
+mod reports;

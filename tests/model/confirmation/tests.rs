@@ -24,7 +24,7 @@ fn leader_changes() -> Confirmation {
 
 /// A deposed leader can have more entries than its successor.
 fn long_stale_log() -> Confirmation {
-    let (remote, ack_set) = (Members::first(2), Members::first(1));
+    let (remote, ack_set) = (Members::first(2), Members::of(&[1]));
     Confirmation { remote, ack_set, terms_max: 2, writes_max: 3, ..base() }
 }
 
@@ -36,6 +36,13 @@ fn lost_disk() -> Confirmation {
 fn first_ack_set() -> Confirmation {
     let (ack_set, targets) = (Members::default(), vec![Members::first(3)]);
     Confirmation { ack_set, targets, terms_max: 2, writes_max: 0, changes_max: 2, ..base() }
+}
+
+/// The ack set grows from one of five members, so a majority of them need not intersect it.
+fn growing_ack_set() -> Confirmation {
+    let (remote, ack_set) = (Members::first(5), Members::first(1));
+    let targets = vec![Members::first(3)];
+    Confirmation { remote, ack_set, targets, writes_max: 0, changes_max: 2, ..base() }
 }
 
 /// Members join and leave the remote site in any order.
@@ -53,13 +60,13 @@ fn changing_ack_set_and_leader() -> Confirmation {
 
 #[test]
 fn site_writes_survive_leader_changes() {
-    let reachable = [PROMOTED_WITHOUT_MEMBER, FIGURE_8, SURVIVOR_IS_SEED];
+    let reachable = [PROMOTED_WITHOUT_MEMBER, FIGURE_8, MEMBER_LEFT_OUT, SURVIVOR_IS_SEED];
     assert_safe(leader_changes(), &reachable);
 }
 
 #[test]
 fn site_writes_survive_a_long_stale_log() {
-    assert_safe(long_stale_log(), &[PROMOTED_WITHOUT_MEMBER, QUORUM_WRITE_LOST]);
+    assert_safe(long_stale_log(), &[QUORUM_WRITE_LOST]);
 }
 
 #[test]
@@ -73,20 +80,24 @@ fn site_writes_survive_the_first_ack_set() {
 }
 
 #[test]
+fn site_writes_survive_a_growing_ack_set() {
+    assert_safe(growing_ack_set(), &[PROMOTED_WITHOUT_MEMBER, ACK_SET_CHANGED_TWICE]);
+}
+
+#[test]
 fn site_writes_survive_ack_set_changes() {
     assert_safe(changing_ack_set(), &[PROMOTED_WITHOUT_MEMBER, ACK_SET_CHANGED_TWICE]);
 }
 
 #[test]
 fn site_writes_survive_ack_set_changes_across_leaders() {
-    assert_safe(changing_ack_set_and_leader(), &[PROMOTED, ACK_SET_CHANGED_TWICE]);
+    assert_safe(changing_ack_set_and_leader(), &[PROMOTED_WITHOUT_MEMBER, ACK_SET_CHANGED_TWICE]);
 }
 
-/// This rule only keeps `site` writes available during a change.
 #[test]
-fn safety_does_not_need_the_new_set_to_catch_up() {
-    let model = Confirmation { without: Some(Rule::ChangeReachesNewSet), ..changing_ack_set() };
-    assert_safe(model, &[ACK_SET_CHANGED_TWICE]);
+fn voter_must_not_have_applied_what_the_seed_lacks() {
+    let model = Confirmation { without: Some(Rule::SeedHasApplied), ..leader_changes() };
+    assert_violates(model, VOTERS_CAN_FOLLOW);
 }
 
 macro_rules! counterexamples {
@@ -102,12 +113,12 @@ macro_rules! counterexamples {
 counterexamples! {
     confirmation_needs_a_majority: ConfirmOnMajority in base;
     confirmation_needs_an_entry_of_the_leaders_term: ConfirmInOwnTerm in leader_changes;
-    ack_set_must_change_by_one_member: ChangeOneMember in changing_ack_set;
-    ack_set_change_must_follow_apply: ChangeAfterApply in changing_ack_set_and_leader;
-    ack_set_change_must_reach_the_old_set: ChangeReachesOldSet in changing_ack_set;
+    ack_set_must_change_by_one_member: ChangeOneMember in growing_ack_set;
+    ack_set_change_must_follow_apply: ChangeAfterApply in first_ack_set;
+    ack_set_change_must_follow_replication: ChangeAfterReplication in growing_ack_set;
     removed_members_must_not_answer_the_fence: RetireRemovedMembers in changing_ack_set;
-    fence_needs_a_majority: FenceMajority in base;
-    fence_must_cover_unapplied_ack_sets: FenceLogTail in changing_ack_set;
+    fence_must_cover_the_ack_set: FenceAckSet in growing_ack_set;
+    fence_must_cover_unapplied_ack_sets: FenceLogTail in growing_ack_set;
     fence_needs_everyone_without_an_applied_ack_set: FenceAllWithoutAckSet in first_ack_set;
     wiped_member_must_not_count: CountOnlyCaughtUp in lost_disk;
     seed_must_have_the_highest_term: SeedByTerm in long_stale_log;
