@@ -12,5 +12,6 @@ mod nodes;
 mod overlapping_faults;
 mod power_loss;
 mod scenario;
+mod site_loss;
 mod slow_disk;
 mod systemd;

@@ -48,6 +48,11 @@ impl Client {
         Self { channel: endpoint.connect_lazy() }
     }
 
+    /// Creates a client on a custom channel, such as one with TLS.
+    pub fn from_channel(channel: Channel) -> Self {
+        Self { channel }
+    }
+
     /// The KV service.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
