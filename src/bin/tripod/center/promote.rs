@@ -52,34 +52,53 @@ pub(crate) struct PromoteArgs {
 pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
     let mut deployment = Deployment::load(&args.dir)?;
     let site = promoted_site(&deployment, &args.center)?;
-    let mut survey = survey_members(&deployment).await?;
-    let is_promoted = |leader: &&MemberReport| {
-        leader.raft.as_ref().is_some_and(|raft| raft.promoted_site().is_some())
-    };
-    if let Some(leader) = survey.leader().filter(is_promoted) {
+    let survey = survey_members(&deployment).await?;
+    let is_under_way = survey.reports.iter().any(|member| member.decision.is_some());
+    let result = run_with_survey(args, &mut deployment, &site, survey).await;
+    // The members of an interrupted promotion may have completed it since they were surveyed.
+    if result.is_err() && is_under_way {
+        let survey = survey_members(&deployment).await?;
+        if promoted_leader(&survey).is_some() {
+            return run_with_survey(args, &mut deployment, &site, survey).await;
+        }
+    }
+    result
+}
+
+fn promoted_leader(survey: &Survey) -> Option<&MemberReport> {
+    survey.leader().filter(|leader| leader.raft.iter().any(|raft| raft.promoted_site().is_some()))
+}
+
+async fn run_with_survey(
+    args: &PromoteArgs,
+    deployment: &mut Deployment,
+    site: &str,
+    mut survey: Survey,
+) -> anyhow::Result<()> {
+    if let Some(leader) = promoted_leader(&survey) {
         output::print_line(&format!("The cluster is already promoted, in epoch {}.", leader.epoch));
         if args.dry_run {
             return Ok(());
         }
-        check_confirmation(args.confirm.as_deref().unwrap_or(&site), &site)?;
-        return complete(&deployment, leader, &survey.reports).await;
+        check_confirmation(args.confirm.as_deref().unwrap_or(site), site)?;
+        return complete(deployment, leader, &survey.reports).await;
     }
-    let shortfall = check(&deployment, &survey, args.accept_data_loss)?;
-    output::print_line(&preview(&deployment, &site, &survey, shortfall));
+    let shortfall = check(deployment, &survey, args.accept_data_loss)?;
+    output::print_line(&preview(deployment, site, &survey, shortfall));
     if args.dry_run {
         output::print_line("Dry run: nothing was changed.");
         return Ok(());
     }
     if let Some(confirmation) = &args.confirm {
-        check_confirmation(confirmation, &site)?;
+        check_confirmation(confirmation, site)?;
     } else {
-        check_confirmation(&prompt(&site)?, &site)?;
+        check_confirmation(&prompt(site)?, site)?;
         // The operator may have taken a while.
-        survey = survey_members(&deployment).await?;
-        check(&deployment, &survey, args.accept_data_loss)?;
+        survey = survey_members(deployment).await?;
+        check(deployment, &survey, args.accept_data_loss)?;
         deployment.started = Instant::now();
     }
-    let promoted = promote(&deployment, &site, &survey.reports, args.accept_data_loss).await;
+    let promoted = promote(deployment, site, &survey.reports, args.accept_data_loss).await;
     let leader = promoted.context(
         "the promotion is incomplete; run this command again to resume it. If the primary site is \
          serving again, run 'tripod center failback' to return the fenced members to it",
@@ -87,7 +106,7 @@ pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
     deployment.progress(&format!("site {site} accepts writes in epoch {}", leader.epoch));
     let is_up = |name: &str| survey.reports.iter().any(|member| member.name == name);
     let survey = deployment.survey(|member| is_up(&member.name).then_some(REPORT_TIMEOUT)).await?;
-    complete(&deployment, &leader, &survey.reports).await
+    complete(deployment, &leader, &survey.reports).await
 }
 
 fn promoted_site(deployment: &Deployment, name: &str) -> anyhow::Result<String> {
