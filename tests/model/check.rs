@@ -39,7 +39,7 @@ pub(crate) fn assert_violates(model: impl Checkable, property: &'static str) {
     let checker = explore(model, HasDiscoveries::AnyOf([property].into()));
     let states = checker.unique_state_count();
     let Some(path) = checker.discovery(property) else {
-        panic!("'{property}' holds in {states} states, so the removed rule is not needed for it");
+        panic!("no counterexample to '{property}' in {states} states");
     };
     eprintln!("violated as expected, after {states} states: {property}\n{}", describe(path));
 }
