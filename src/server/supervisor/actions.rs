@@ -16,6 +16,9 @@ use crate::centers::{
 /// Upper bound for the first term of an epoch, well below the peer protocol's limit.
 const TERM_MAX: u64 = 1 << 48;
 
+/// An update of the member's state, which may be rejected.
+type Change = Box<dyn FnOnce(&mut State) -> Result<(), ApiError> + Send>;
+
 /// Performs `action`. Changes to the member are persisted before this returns.
 pub(super) async fn perform(
     recovery: &Arc<Recovery>,
@@ -23,7 +26,7 @@ pub(super) async fn perform(
 ) -> Result<ActionResult, ApiError> {
     tracing::info!(?action, "recovery action");
     let hears_leader = recovery.report().leader().is_some();
-    let change: Box<dyn FnOnce(&mut State) -> Result<(), ApiError> + Send> = match action {
+    let change: Change = match action {
         Action::Fence { ignore_leader: false, .. } if hears_leader => {
             return Err(ApiError::conflict("this member still hears a leader"));
         }
