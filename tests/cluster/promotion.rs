@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
 use tripod::{
-    centers::recovery::{Action, Phase, RecoveryClient, RequestError},
+    centers::recovery::{Action, Decision, Phase, RecoveryClient, RequestError, Voter},
     net::tls::{Connector, Settings, Trust},
 };
 use tripod_test_support::wait::eventually_blocking;
@@ -228,6 +228,41 @@ fn killed_commands_resume_and_report_compaction() -> Result<()> {
     let (writes, summary) = sites.divergence(sites.report("p1")?.epoch)?;
     ensure!(keys(&writes).starts_with(&["lost"]) && keys(&writes).contains(&"other"), "{writes:?}");
     ensure!(summary["incomplete"].to_string().contains("compacted"), "{summary}");
+    Ok(())
+}
+
+#[test]
+fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()> {
+    use std::io::BufRead as _;
+    let mut sites = Sites::up(&json!({}))?;
+    sites.kill(&EAST)?;
+    sites.wait_leaderless(&WEST)?;
+    let seed = sites.report("r1")?.member_id;
+    let voters = vec![Voter { id: seed, ..Voter::default() }];
+    let decision = Decision { epoch: 1, seed, term: 1, voters, ..Decision::default() };
+    for action in [Action::Fence { epoch: 1, ignore_leader: true }, Action::Decide(decision)] {
+        let body = serde_json::to_value(action)?;
+        // The port closes briefly when the member stops.
+        eventually_blocking("r1 performs the action", TIMEOUT, || {
+            let response = sites.http("r1").post("/tripod/action", &body)?;
+            ensure!(response.status == 200, "{}", response.text());
+            Ok(())
+        })?;
+    }
+    sites.wait(&["r1"], "a frozen log", |report| report.log.is_some())?;
+    // The prompt holds the command between its survey and its first action.
+    let mut command = sites.command("center promote remote");
+    let mut promote = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let stdout = std::io::BufReader::new(promote.stdout.take().context("piped")?);
+    let mut lines = stdout.lines().map_while(Result::ok);
+    ensure!(lines.any(|line| line.starts_with("Promoting site")), "no preview");
+    sites.run(PROMOTE)?;
+    promote.stdin.take().context("piped")?.write_all(b"west\n")?;
+    let output: Vec<String> = lines.collect();
+    ensure!(
+        promote.wait()?.success() && output.concat().contains("already promoted"),
+        "{output:?}"
+    );
     Ok(())
 }
 
