@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: "{{ $value }} proposals are pending on {{ $labels.instance }}"
           description: "The write rate exceeds the disk throughput of the quorum."
-      - alert: CallsFail
+      - alert: HighNumberOfFailedGRPCRequests
         expr: >-
           sum by (instance, grpc_service, grpc_method)
           (rate(grpc_server_handled_total{grpc_code=~"Unknown|Unavailable|Internal|DataLoss|DeadlineExceeded"}[5m]))
@@ -135,7 +135,7 @@ groups:
         annotations:
           summary: "watchers on {{ $labels.instance }} are lagging"
           description: "Clients read too slowly, or a front-end thread is starved."
-      - alert: FileDescriptorsShort
+      - alert: FdExhaustionClose
         expr: process_open_fds / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}

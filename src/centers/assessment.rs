@@ -78,11 +78,11 @@ pub enum Health {
 pub enum MemberState {
     /// It leads the current epoch.
     Leader,
-    /// A voter that hears the leader.
+    /// A voter in contact with the leader.
     Follower,
-    /// A learner that hears the leader.
+    /// A learner in contact with the leader.
     Learner,
-    /// It serves, but hears no leader.
+    /// It serves, but has no leader.
     Leaderless,
     /// It is loading its data or waiting for a quorum.
     Starting,

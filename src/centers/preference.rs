@@ -47,7 +47,7 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
         last_transfer = Some(Instant::now());
         let successor_id = format!("{successor:x}");
         match node.transfer_leader(successor).await {
-            Ok(()) if links.is_leader_cut_off && links.connected.contains(&successor) => {
+            Ok(()) if links.is_leader_partitioned && links.connected.contains(&successor) => {
                 tracing::warn!(
                     successor_id,
                     "cannot reach the remote site; transferred leadership to a voter that can"
@@ -70,7 +70,7 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
 struct RemoteLinks {
     /// The remote members that acknowledge writes. Empty in a single-site cluster.
     ack_set: Vec<u64>,
-    is_leader_cut_off: bool,
+    is_leader_partitioned: bool,
     /// The voters that were asked and reach the remote site.
     connected: BTreeSet<u64>,
 }
@@ -95,11 +95,11 @@ async fn probe_links(node: &RaftNode, local_center: &str, order: &[String]) -> R
     let voters: Vec<u64> = voters.map(|(id, _)| *id).collect();
     // The leader takes the same test as the voters. Otherwise, remote members that answer pings but
     // do not replicate would make leadership go around in circles.
-    let (is_leader_cut_off, connected) = tokio::join!(
+    let (is_leader_partitioned, connected) = tokio::join!(
         async { is_suspect && !reachability::reaches_remote_site(node).await },
         reachability::voters_reaching_remote_site(node, &voters),
     );
-    RemoteLinks { ack_set, is_leader_cut_off, connected }
+    RemoteLinks { ack_set, is_leader_partitioned, connected }
 }
 
 /// Tracks how long the conditions for a transfer have held.
@@ -122,7 +122,7 @@ impl StabilityTracker {
         now: Instant,
     ) -> Vec<Candidate> {
         self.remote_lost_since =
-            links.is_leader_cut_off.then(|| self.remote_lost_since.unwrap_or(now));
+            links.is_leader_partitioned.then(|| self.remote_lost_since.unwrap_or(now));
         self.connected_since.retain(|id, _| links.connected.contains(id));
         let is_healthy = |id: &u64| {
             let member = status.members.get(id);

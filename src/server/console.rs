@@ -24,7 +24,7 @@ use crate::{
 /// How long to wait for the leader's overview. The page refreshes every second.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member that has not responded to the leader for this many election timeouts is unreachable.
-const SILENT_ELECTION_TIMEOUTS: u32 = 2;
+const UNREACHABLE_ELECTION_TIMEOUTS: u32 = 2;
 
 /// The JSON document that the page displays.
 #[derive(Debug, Default, Serialize)]
@@ -128,11 +128,11 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             ..PeerContact::default()
         })
     });
-    let silence_max = SILENT_ELECTION_TIMEOUTS * node.config().election_timeout();
+    let contact_age_max = UNREACHABLE_ELECTION_TIMEOUTS * node.config().election_timeout();
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);
         let responds = known.any(|member| {
-            member.id == id && Duration::from_millis(member.last_contact_ms) < silence_max
+            member.id == id && Duration::from_millis(member.last_contact_ms) < contact_age_max
         });
         let report = (responds || id == status.node_id).then(|| MemberReport {
             phase: Phase::Serving,

@@ -191,7 +191,7 @@ impl Supervisor {
         let recovery = &self.recovery;
         let (local, peers) = (recovery.report(), recovery.reachable_peers());
         debug_assert_ne!(local.phase, Phase::Serving);
-        // An empty member may have forgotten a promise, so it first hears from its peers.
+        // An empty member may have forgotten a promise, so it first polls its peers.
         let is_informed = local.member_id != 0 || recovery.has_polled_all();
         self.force_new_cluster
             || recovery.state().start_without_remote

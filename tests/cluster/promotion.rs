@@ -51,7 +51,7 @@ fn check_promoted_cluster(sites: &Sites, old_cluster_id: u64) -> Result<()> {
 fn promotes_restarted_members_and_fails_back() -> Result<()> {
     let mut sites = Sites::up(&json!({ "durability": "site" }))?;
     let old_cluster_id = sites.report("p1")?.cluster_id;
-    sites.refuse(PROMOTE, "still hears a leader")?;
+    sites.refuse(PROMOTE, "still has a leader")?;
     sites.refuse("center promote recovery", "expected one of: remote")?;
     sites.refuse("center failback", "no site was promoted")?;
     sites.refuse("center start --without-remote", "no member is waiting")?;
@@ -285,7 +285,7 @@ fn failback_repairs_a_promotion_that_was_abandoned_after_fencing() -> Result<()>
     sites.wait_phase(&["r1"], Phase::Fenced)?;
 
     sites.ctl("p1", "put still serving")?;
-    sites.refuse(PROMOTE, "still hears a leader")?;
+    sites.refuse(PROMOTE, "still has a leader")?;
     sites.run("center failback")?;
     sites.wait_healthy()
 }

@@ -1,4 +1,4 @@
-//! RPCs between members: leader calls, member calls and membership changes.
+//! RPCs between members: calls to the leader or to one peer, and membership changes.
 
 use std::time::Duration;
 

@@ -158,6 +158,6 @@ fn promotion_reason(view: &View<'_>) -> String {
         Err(shortfall) => format!("Even site writes may be lost, because {shortfall}."),
     };
     format!(
-        "If site {site} is down, and not just cut off from here, promote the remote site. {cost}"
+        "If site {site} is down, and not just partitioned from here, promote the remote site. {cost}"
     )
 }

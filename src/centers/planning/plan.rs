@@ -272,7 +272,7 @@ fn link_failover_ms(manifest: &Manifest) -> (f64, f64) {
     if !manifest.requires_remote_quorum() {
         return (min, max);
     }
-    // Site-durable writes also wait for the detection: one election timeout of silence, a check
+    // Site-durable writes also wait for the detection: one missed election timeout, a check
     // whose probes take one or two more, and further checks until the outage has lasted long enough.
     let timeout = deploy::election_timeout_ms(manifest) as f64;
     let detection = timeout + REMOTE_LOST_MIN.as_secs_f64() * 1e3;

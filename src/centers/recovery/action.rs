@@ -50,7 +50,7 @@ pub enum Action {
     Fence {
         /// The epoch that is about to start.
         epoch: u64,
-        /// Whether to stop even if the member hears a leader.
+        /// Whether to stop even if the member has a leader.
         ignore_leader: bool,
     },
     /// Persist the decision. A member accepts one per epoch.

@@ -82,7 +82,7 @@ pub struct MemberReport {
 }
 
 impl MemberReport {
-    /// Returns the ID of the leader that this member currently hears, which may be itself.
+    /// Returns the ID of the leader that this member is in contact with, which may be itself.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.raft.as_ref()?.leader
@@ -111,7 +111,7 @@ impl MemberReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RaftReport {
-    /// The leader, if it was heard from within two election timeouts.
+    /// The leader, if there was contact with it within two election timeouts.
     pub leader: Option<u64>,
     /// The current term.
     pub term: u64,

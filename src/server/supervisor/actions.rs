@@ -25,10 +25,10 @@ pub(super) async fn perform(
     action: Action,
 ) -> Result<ActionResult, ApiError> {
     tracing::info!(?action, "recovery action");
-    let hears_leader = recovery.report().leader().is_some();
+    let has_leader = recovery.report().leader().is_some();
     let change: Change = match action {
-        Action::Fence { ignore_leader: false, .. } if hears_leader => {
-            return Err(ApiError::conflict("this member still hears a leader"));
+        Action::Fence { ignore_leader: false, .. } if has_leader => {
+            return Err(ApiError::conflict("this member still has a leader"));
         }
         Action::Fence { epoch, .. } => {
             Box::new(move |state| Ok(state.stored.promise.fence(epoch)?))

@@ -213,7 +213,7 @@ async fn header_selects_site_durability() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn default_site_durability_spares_healing_writes() -> Result<()> {
+async fn default_site_durability_exempts_healing_writes() -> Result<()> {
     let writer = Writer::start("site").await?;
     for api in APIS {
         writer.wait_confirmed(api, &[]).await?;

@@ -72,7 +72,7 @@ async fn stateful_pod_leaves_a_lost_center_once_it_is_fenced() -> Result<()> {
     std::fs::write(deployment.dir.path().join("tripod-centers/client/kubeconfig"), kubeconfig)?;
     kube.heartbeat(api, "production").await?;
     deployment.kill("production")?;
-    eventually("the node shows a sign of life", TIMEOUT, || async {
+    eventually("the node counts as alive", TIMEOUT, || async {
         let reason = refusal(&deployment)?;
         ensure!(reason.contains("node production has sent a heartbeat"), "{reason}");
         Ok(())

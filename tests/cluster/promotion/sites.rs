@@ -159,7 +159,7 @@ impl Sites {
         self.wait(names, phase.name(), |report| report.phase == phase)
     }
 
-    /// Waits until `names` have loaded their logs and hear no leader.
+    /// Waits until `names` have loaded their logs and have no leader.
     pub(super) fn wait_leaderless(&self, names: &[&str]) -> Result<()> {
         self.wait(names, "no leader", |report| report.raft.is_some() && report.leader().is_none())
     }

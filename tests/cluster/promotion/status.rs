@@ -72,7 +72,7 @@ fn status_names_the_next_command_at_each_step_of_a_site_loss() -> Result<()> {
     let status = wait_for(&sites, "degraded", &["unreachable"], &serving)?;
     ensure!(status["epoch"] == 1 && status["alarms"] == json!(["PROMOTED"]), "{status:#}");
 
-    // The primary site returns, but does not hear from the remote site.
+    // The primary site returns, but cannot reach the remote site.
     redirect_polls(&sites, 2379, 1)?;
     sites.start(&EAST)?;
     wait_for(&sites, "degraded", &["waiting"], &serving)?;

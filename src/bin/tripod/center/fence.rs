@@ -45,7 +45,7 @@ pub(crate) struct FenceArgs {
 /// Fences the center's nodes, or lifts the fence. Running it again completes an interrupted run.
 ///
 /// # Errors
-/// Fails without changing anything if the center shows a sign of life.
+/// Fails without changing anything if a member or node of the center is alive.
 pub(super) async fn run(args: &FenceArgs) -> anyhow::Result<()> {
     let manifest = render::load_manifest(&args.dir)?;
     ensure!(manifest.kubernetes, "cannot fence nodes: the manifest does not enable 'kubernetes'");
@@ -82,7 +82,7 @@ pub(super) async fn run(args: &FenceArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if a member of the center is reachable from here, even if it is cut off from the cluster.
+/// Fails if a member of the center is reachable from here, even if the cluster cannot reach it.
 async fn check_members_down(center: &str, members: &[&Member]) -> anyhow::Result<()> {
     let connect = |member: &&Member| {
         timeout(CONNECT_TIMEOUT, TcpStream::connect((member.address, deploy::CLIENT_PORT)))

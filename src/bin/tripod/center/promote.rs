@@ -150,7 +150,7 @@ fn check(
         && let Some(member) = reports.iter().find(has_leader)
     {
         bail!(
-            "promotion refused: remote member {} still hears a leader, so the cluster is working; \
+            "promotion refused: remote member {} still has a leader, so the cluster is working; \
              see 'tripod center status'. Nothing was changed.",
             member.name
         );

@@ -1,7 +1,7 @@
 //! The gRPC client: dialing, failover, authentication and timeouts.
 //!
 //! With several endpoints, the client uses the first that passes a [`Probe`]. They are tried in
-//! order, without waiting for a silent one to time out. A read fails over to the next endpoint if
+//! order, without waiting for an unresponsive one to time out. A read fails over to the next endpoint if
 //! one is unavailable. A write is sent only once, because it may have been applied even if its
 //! response was lost.
 
@@ -32,7 +32,7 @@ use super::{
 /// Delay before an endpoint or a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long an endpoint may stay silent before the next one is tried as well.
+/// How long an endpoint may take to respond before the next one is tried as well.
 const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(300);
 
 /// Minimum ping interval, as in grpc-go. Servers disconnect clients that ping more often.

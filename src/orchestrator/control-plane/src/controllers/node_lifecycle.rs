@@ -51,13 +51,13 @@ const COMPONENT: &str = "node-controller";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Time without a heartbeat after which a node is not ready: four heartbeat intervals.
 const MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(40);
-/// Time without a heartbeat after which a node is silent: two heartbeat intervals. Nodes that fail
-/// together are all silent before the first of them is not ready.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time that agents get to reconnect after a leader change or after all nodes were silent.
+/// Age at which a heartbeat is stale: two heartbeat intervals. The heartbeats of nodes that fail
+/// together are all stale before the first of them is not ready.
+const STALE_HEARTBEAT_AGE: Duration = Duration::from_secs(20);
+/// Time that agents get to reconnect after a leader change or a full disruption.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// How often a silent node is checked, since the state of its center can change.
-const SILENT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node with a stale heartbeat is checked, since the state of its center can change.
+const STALE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the store knows about failed centers and sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,8 +82,8 @@ pub struct NodeLifecycleController {
     outages: Box<dyn Fn() -> Outages>,
     /// Time of the first reconcile.
     started_at: OnceCell<Duration>,
-    /// When all nodes were last found silent.
-    all_silent_at: Cell<Option<Duration>>,
+    /// When a full disruption, in which all heartbeats are stale, was last observed.
+    full_disruption_at: Cell<Option<Duration>>,
 }
 
 impl fmt::Debug for NodeLifecycleController {
@@ -97,9 +97,9 @@ impl fmt::Debug for NodeLifecycleController {
 struct Health {
     /// Whether the node has missed too many heartbeats, or is fenced.
     is_unreachable: bool,
-    /// Whether the node is silent and no member reaches its center.
+    /// Whether the heartbeat is stale and no member reaches its center.
     is_center_lost: bool,
-    /// Whether the node is outside the promoted site and has not been heard since the promotion.
+    /// Whether the node is outside the promoted site and has sent no heartbeat since the promotion.
     is_fenced: bool,
 }
 
@@ -147,11 +147,11 @@ impl Controller for NodeLifecycleController {
             Some("False") => Some(NOT_READY),
             _ => Some(UNREACHABLE),
         };
-        let may_be_spared = health_taint == Some(UNREACHABLE) && !health.is_fenced;
-        let are_all_silent = may_be_spared && self.are_all_silent(snapshot, now);
+        let may_defer_eviction = health_taint == Some(UNREACHABLE) && !health.is_fenced;
+        let is_full_disruption = may_defer_eviction && self.is_full_disruption(snapshot, now);
         let state = TaintState {
             health_taint,
-            are_all_silent,
+            is_full_disruption,
             is_center_lost: health.is_center_lost,
             is_fenced: health.is_fenced,
         };
@@ -167,11 +167,11 @@ impl Controller for NodeLifecycleController {
                 return plan;
             }
         }
-        let is_lost = health.is_unreachable && health.is_center_lost && !are_all_silent;
+        let is_lost = health.is_unreachable && health.is_center_lost && !is_full_disruption;
         let urgency = if health.is_fenced || is_lost {
             Urgency::Immediate
-        } else if may_be_spared && self.are_agents_reconnecting(now) {
-            plan.requeue_after(SILENT_CHECK_INTERVAL);
+        } else if may_defer_eviction && self.are_agents_reconnecting(now) {
+            plan.requeue_after(STALE_CHECK_INTERVAL);
             Urgency::Suspended
         } else {
             Urgency::Normal
@@ -185,7 +185,11 @@ impl NodeLifecycleController {
     /// Creates a controller that learns about failed centers and sites from `outages`.
     #[must_use]
     pub fn new(outages: impl Fn() -> Outages + 'static) -> Self {
-        Self { outages: Box::new(outages), started_at: OnceCell::new(), all_silent_at: None.into() }
+        Self {
+            outages: Box::new(outages),
+            started_at: OnceCell::new(),
+            full_disruption_at: None.into(),
+        }
     }
 
     /// Determines a node's health, and requeues it for when that can next change.
@@ -198,11 +202,11 @@ impl NodeLifecycleController {
         });
         let last_heartbeat = lease.map_or(node.observed_at, |lease| lease.observed_at);
         let heartbeat_age = now.monotonic.saturating_sub(last_heartbeat);
-        let is_silent = is_fenced || heartbeat_age >= SILENCE_TIMEOUT;
-        plan.requeue_after(if is_silent {
-            SILENT_CHECK_INTERVAL
+        let is_stale = is_fenced || heartbeat_age >= STALE_HEARTBEAT_AGE;
+        plan.requeue_after(if is_stale {
+            STALE_CHECK_INTERVAL
         } else {
-            SILENCE_TIMEOUT.saturating_sub(heartbeat_age)
+            STALE_HEARTBEAT_AGE.saturating_sub(heartbeat_age)
         });
         // No heartbeat could be stored while the cluster had no leader.
         let started_at = *self.started_at.get_or_init(|| now.monotonic);
@@ -211,27 +215,27 @@ impl NodeLifecycleController {
         let is_lost = |center: &str| outages.lost_centers.contains(center);
         Health {
             is_unreachable: is_fenced || has_timed_out,
-            is_center_lost: is_silent && node.label(ZONE_LABEL).is_some_and(is_lost),
+            is_center_lost: is_stale && node.label(ZONE_LABEL).is_some_and(is_lost),
             is_fenced,
         }
     }
 
     /// Returns whether no node has sent a recent heartbeat, and remembers when that was so.
-    fn are_all_silent(&self, snapshot: &Snapshot, now: Now) -> bool {
+    fn is_full_disruption(&self, snapshot: &Snapshot, now: Now) -> bool {
         // A batch of reconciles shares one `now`, so it scans all Leases only once.
-        let are_all_silent = self.all_silent_at.get() == Some(now.monotonic)
-            || snapshot
-                .in_namespace(leases(), LEASE_NAMESPACE)
-                .all(|lease| now.monotonic.saturating_sub(lease.observed_at) >= SILENCE_TIMEOUT);
-        if are_all_silent {
-            self.all_silent_at.set(Some(now.monotonic));
+        let is_full_disruption = self.full_disruption_at.get() == Some(now.monotonic)
+            || snapshot.in_namespace(leases(), LEASE_NAMESPACE).all(|lease| {
+                now.monotonic.saturating_sub(lease.observed_at) >= STALE_HEARTBEAT_AGE
+            });
+        if is_full_disruption {
+            self.full_disruption_at.set(Some(now.monotonic));
         }
-        are_all_silent
+        is_full_disruption
     }
 
-    /// Returns whether healthy agents may still be silent because of a control plane outage.
+    /// Returns whether healthy agents may still be reconnecting after a control plane outage.
     fn are_agents_reconnecting(&self, now: Now) -> bool {
-        let since = self.all_silent_at.get().or(self.started_at.get().copied());
+        let since = self.full_disruption_at.get().or(self.started_at.get().copied());
         since.is_some_and(|since| now.monotonic.saturating_sub(since) < RECONNECT_GRACE_PERIOD)
     }
 }

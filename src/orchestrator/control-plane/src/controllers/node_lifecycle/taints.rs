@@ -13,7 +13,7 @@ pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Key of the taint that fences a node: it declares that the node's containers have stopped.
 pub const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
-/// Key of the `NoSchedule` taint on the silent nodes of a center that no member reaches.
+/// Key of the `NoSchedule` taint on nodes with stale heartbeats in a center that no member reaches.
 pub const CENTER_LOST_TAINT: &str = "tripod.io/center-lost";
 /// Value of the `out-of-service` taints that the controller sets, and therefore may remove.
 const SITE_LOST: &str = "site-lost";
@@ -24,7 +24,7 @@ pub(super) struct TaintState {
     /// [`NOT_READY`] or [`UNREACHABLE`], according to the `Ready` condition.
     pub(super) health_taint: Option<&'static str>,
     /// Withholds the `NoExecute` taint, so that tolerations restart when other nodes return.
-    pub(super) are_all_silent: bool,
+    pub(super) is_full_disruption: bool,
     pub(super) is_center_lost: bool,
     /// Whether a promotion has fenced the node.
     pub(super) is_fenced: bool,
@@ -42,7 +42,7 @@ pub(super) fn sync_taints(node: &Value, state: TaintState, now: Now) -> Option<V
     let health_taint = state.health_taint.unwrap_or_default();
     let required = [
         (health_taint, "NoSchedule", state.health_taint.is_some()),
-        (health_taint, "NoExecute", state.health_taint.is_some() && !state.are_all_silent),
+        (health_taint, "NoExecute", state.health_taint.is_some() && !state.is_full_disruption),
         (UNSCHEDULABLE, "NoSchedule", node["spec"]["unschedulable"] == true),
         (CENTER_LOST_TAINT, "NoSchedule", state.is_center_lost),
         (OUT_OF_SERVICE_TAINT, "NoExecute", state.is_fenced),

@@ -220,7 +220,7 @@ fn taint_eviction_records_event() {
 }
 
 #[test]
-fn evicts_nothing_from_a_lost_center_while_all_nodes_are_silent() {
+fn evicts_nothing_from_a_lost_center_during_full_disruption() {
     let controller = NodeLifecycleController::new(|| lost("lost"));
     let mut cluster = TestCluster::new(vec![Box::new(controller)]);
     for name in ["lost", "well"] {
@@ -234,7 +234,7 @@ fn evicts_nothing_from_a_lost_center_while_all_nodes_are_silent() {
 }
 
 #[test]
-fn evicts_nothing_while_all_nodes_are_silent() {
+fn evicts_nothing_during_full_disruption() {
     let mut cluster = TestCluster::new(vec![node_controller()]);
     for name in ["a", "b", "dead"] {
         // Heartbeats are staggered, so the nodes do not time out together.
@@ -272,14 +272,14 @@ fn new_leader_waits_for_heartbeats_that_it_could_not_have_received() {
 fn lost_center_is_unschedulable_before_its_first_eviction() {
     let controller = NodeLifecycleController::new(|| lost("lost"));
     let mut cluster = TestCluster::new(vec![Box::new(controller)]);
-    for name in ["silent", "alive"] {
+    for name in ["stale", "alive"] {
         node_in(&mut cluster, name, "lost");
     }
     run_for(&mut cluster, 25, &["alive"]);
-    assert_eq!(taint_keys(&cluster, "silent"), [CENTER_LOST_TAINT]);
+    assert_eq!(taint_keys(&cluster, "stale"), [CENTER_LOST_TAINT]);
     assert_eq!(taint_keys(&cluster, "alive"), [""; 0]);
-    heartbeat(&mut cluster, "silent");
-    assert_eq!(taint_keys(&cluster, "silent"), [""; 0]);
+    heartbeat(&mut cluster, "stale");
+    assert_eq!(taint_keys(&cluster, "stale"), [""; 0]);
 }
 
 /// A StatefulSet pod on the node `home`, and a spare node `away`. Each is its own center and site.
