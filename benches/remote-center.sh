@@ -8,9 +8,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 rounds=${1:-5} seconds=${2:-5} binary=$(realpath "${3:-target/release/tripod}")
-if [ "${TRIPOD_BENCH_ROOM:-}" != 1 ]; then
+if [ "${TRIPOD_BENCH_IN_NAMESPACE:-}" != 1 ]; then
   # Use a separate network namespace, because the members bind the addresses in the example manifest.
-  TRIPOD_BENCH_ROOM=1 exec unshare --net "$0" "$rounds" "$seconds" "$binary"
+  TRIPOD_BENCH_IN_NAMESPACE=1 exec unshare --net "$0" "$rounds" "$seconds" "$binary"
 fi
 ip link set lo up
 dir=$(mktemp -d)

@@ -1,0 +1,62 @@
+#!/bin/bash
+# Measures a promotion and a failback of the example deployment with a large store: the time from `promote` to the first
+# write, and the longest write pause during `failback`. All seven members share this machine.
+#
+#   benches/site-promotion.sh [MEGABYTES] [BINARY]      default: 1000 MB in 16 kB values, target/release/tripod
+#
+# Requires root, and about twelve times that much disk space.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+megabytes=${1:-1000} binary=$(realpath "${2:-target/release/tripod}")
+if [ "${TRIPOD_BENCH_IN_NAMESPACE:-}" != 1 ]; then
+  # Use a separate network namespace, because the members bind the addresses in the example manifest.
+  TRIPOD_BENCH_IN_NAMESPACE=1 exec unshare --net "$0" "$megabytes" "$binary"
+fi
+ip link set lo up
+dir=$(mktemp -d)
+pid=
+trap '[ -z "$pid" ] || { kill -INT $pid; wait $pid || true; }; rm -rf "$dir"' EXIT
+{ cat examples/three-center/city.yaml; echo 'tls: false'; } >"$dir/city.yaml"
+cd "$dir"
+
+# Runs a command until it succeeds, for at most five minutes.
+retry() {
+  local deadline=$((SECONDS + 300))
+  until "$@" >retry.log 2>&1; do
+    [ $SECONDS -lt $deadline ] || { cat retry.log >&2; return 1; }
+    sleep 0.5
+  done
+}
+
+"$binary" center up city.yaml >up.log 2>&1 &
+pid=$!
+retry "$binary" center status
+keys=$((megabytes * 1000 / 16))
+echo "writing $keys values of 16 kB"
+"$binary" bench --endpoints http://10.81.1.1:2379 --clients 32 --rate 1000 --warmup 0 --sequential --no-verify \
+  --value-size 16000 --key-space $keys --total $keys >/dev/null
+retry "$binary" ctl --endpoints http://10.81.1.1:2379 put --durability site last value
+retry "$binary" center status
+
+"$binary" center fail shanghai
+retry "$binary" center promote remote --dry-run
+"$binary" center promote remote --confirm beijing | grep '^\['
+"$binary" center restore
+retry "$binary" center failback --dry-run
+
+# One client writes through the remote voter until the failback has ended.
+python3 - "$binary" <<'PYTHON'
+import http.client, subprocess, sys, time
+failback = subprocess.Popen([sys.argv[1], "center", "failback"])
+connection = http.client.HTTPConnection("10.81.3.1", 2379, timeout=30)
+last, longest = time.monotonic(), 0
+while failback.poll() is None:
+    connection.request("PUT", "/kv/probe", "value")
+    response = connection.getresponse()
+    response.read()
+    if response.status < 300:
+        last, longest = time.monotonic(), max(longest, time.monotonic() - last)
+    time.sleep(0.01)
+print(f"longest write pause during failback: {max(longest, time.monotonic() - last):.2f} s")
+sys.exit(failback.returncode)
+PYTHON
