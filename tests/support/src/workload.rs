@@ -238,7 +238,7 @@ impl Watcher {
         self.reconnects.load(Ordering::Relaxed)
     }
 
-    /// Checks that exactly `expected` arrived, in this order.
+    /// Checks that exactly `expected` arrived up to its last revision, in this order.
     pub async fn check(&self, expected: &[Change]) -> Result<()> {
         let timeout = Duration::from_secs(20);
         crate::wait::eventually("the watcher has every change", timeout, || async {
@@ -261,7 +261,10 @@ impl Watcher {
                 expected[index]
             );
         }
-        ensure!(actual.len() == expected.len(), "the watch has more changes than the store");
+        // A write that timed out may be applied after `expected` was read. The next check compares it.
+        let last = expected.last().map_or(0, |change| change.revision);
+        let repeated = actual[expected.len()..].iter().find(|change| change.revision <= last);
+        ensure!(repeated.is_none(), "the watch has a change that the store lacks: {repeated:?}");
         Ok(())
     }
 }
