@@ -127,16 +127,35 @@ impl Source for WatchSource {
 /// Loads the cluster CA, creating it if this member is the first.
 pub(super) async fn load_or_create_ca(store: &StoreClient, now: i64) -> Result<ClusterCa, String> {
     let describe = |error: &dyn std::fmt::Display| error.to_string();
-    let mut existing = store.0.get(ca::STORAGE_KEY).await.map_err(|error| describe(&error))?;
+    let existing = when_available(|| store.0.get(ca::STORAGE_KEY)).await;
+    let mut existing = existing.map_err(|error| describe(&error))?;
     if existing.is_none() {
         let created = ClusterCa::generate(now).map_err(|error| describe(&error))?;
         let value = serde_json::to_vec(&created).map_err(|error| describe(&error))?;
         let put = Put { key: ca::STORAGE_KEY.into(), value: value.into(), ..Put::default() };
-        match store.0.put_if(put, 0).await.map_err(|error| describe(&error))? {
+        let outcome = when_available(|| store.0.put_if(put.clone(), 0)).await;
+        match outcome.map_err(|error| describe(&error))? {
             CasOutcome::Written(_) => return Ok(created),
             CasOutcome::Conflict(stored) => existing = stored,
         }
     }
     let stored = existing.ok_or("the cluster CA was deleted while it was being read")?;
     serde_json::from_slice(&stored.value).map_err(|error| describe(&error))
+}
+
+/// Repeats an idempotent call until the cluster has a quorum. Like the rest of the startup, this
+/// outlasts an election instead of stopping the member.
+async fn when_available<T, F>(call: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    loop {
+        match call().await {
+            Err(error @ (Error::NoLeader | Error::Timeout | Error::LeaderLost)) => {
+                tracing::warn!(%error, "waiting for a quorum to load the cluster CA");
+                tokio::time::sleep(super::RETRY_BACKOFF).await;
+            }
+            result => return result,
+        }
+    }
 }
