@@ -277,11 +277,8 @@ fn lose_site_and_promote(guide: &Guide) -> Result<()> {
         ensure!(!running_containers()?.contains_key(&rebooted.name), "still running");
         Ok(())
     })?;
-    // Refused while a remote member has recently heard from the leader.
-    let started = eventually_blocking("promotion", TIMEOUT, || {
-        let started = Instant::now();
-        guide.run("tripod center promote remote").map(|_| started)
-    })?;
+    let started = Instant::now();
+    guide.run("tripod center promote remote")?;
     let pods = eventually_blocking("the application runs in the remote center", TIMEOUT, || {
         let pods = guide.pods("remote")?;
         ensure!(pods.len() == REPLICAS && centers(&pods) == "r", "{pods:?}");

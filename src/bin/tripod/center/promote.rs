@@ -15,16 +15,21 @@ use tokio::time::{Instant, timeout};
 use tripod::{
     bench::output,
     centers::{
-        planning::promotion::{self, Shortfall, Sites},
+        planning::{
+            deploy,
+            promotion::{self, Shortfall, Sites},
+        },
         recovery::{Action, Decision, MemberReport, Phase, RequestError},
     },
 };
 use tripod_raft::LogSummary;
 
-use super::deployment::{Cluster, Deployment, REPORT_TIMEOUT, Survey};
+use super::deployment::{Cluster, Deployment, POLL_INTERVAL, REPORT_TIMEOUT, Survey};
 
 /// Timeout for the reports of the primary site. It is presumed lost, and writes wait meanwhile.
 const PRIMARY_SITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member reports a lost leader for two election timeouts.
+const DETECTION_ELECTION_TIMEOUTS: u32 = 3;
 /// How long to wait for another member to read its log once enough have.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a voter that has loaded its data waits for a leader.
@@ -52,7 +57,7 @@ pub(crate) struct PromoteArgs {
 pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
     let mut deployment = Deployment::load(&args.dir)?;
     let site = promoted_site(&deployment, &args.center)?;
-    let survey = survey_members(&deployment).await?;
+    let survey = survey_after_detection(&deployment).await?;
     let is_under_way = survey.reports.iter().any(|member| member.decision.is_some());
     let result = run_with_survey(args, &mut deployment, &site, survey).await;
     // The members of an interrupted promotion may have completed it since they were surveyed.
@@ -63,6 +68,22 @@ pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
         }
     }
     result
+}
+
+/// Surveys the members once they have had time to notice a failure that has only just happened.
+async fn survey_after_detection(deployment: &Deployment) -> anyhow::Result<Survey> {
+    let election_timeout = Duration::from_millis(deploy::election_timeout_ms(&deployment.manifest));
+    let deadline = Instant::now() + DETECTION_ELECTION_TIMEOUTS * election_timeout;
+    let has_leader =
+        |member: &MemberReport| deployment.sites().is_remote(member) && member.leader().is_some();
+    loop {
+        let is_last = Instant::now() >= deadline;
+        let survey = survey_members(deployment).await?;
+        if is_last || promoted_leader(&survey).is_some() || !survey.reports.iter().any(has_leader) {
+            return Ok(survey);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn promoted_leader(survey: &Survey) -> Option<&MemberReport> {
