@@ -82,7 +82,11 @@ fn promotes_restarted_members_and_fails_back() -> Result<()> {
     sites.wait_phase(&EAST, Phase::Fenced)?;
     let response = sites.http("p1").post("/v3/kv/put", &json!({ "key": "YQ==" }))?;
     ensure!(response.status == 503 && response.text().contains("fenced"), "{}", response.text());
-    ensure!(sites.run("center failback --dry-run")?.contains("4 lost writes"));
+    let preview = sites.run("center failback --dry-run")?;
+    ensure!(
+        preview.contains("4 lost writes") && preview.contains("objects: secrets 1."),
+        "{preview}"
+    );
     ensure!(!sites.path("divergence-1.jsonl").exists() && sites.report("p1")?.is_fenced());
 
     // The second run reads the archived data, and is the only one to ask for values.

@@ -32,6 +32,8 @@ use super::deployment::{Deployment, MEMBER_TIMEOUT, POLL_INTERVAL};
 
 /// Number of lost writes printed. The file has all of them.
 const PRINTED_MAX: usize = 10;
+/// Number of Kubernetes resources whose lost writes are counted.
+const RESOURCES_MAX: usize = 100;
 /// Number of characters printed per key.
 const KEY_CHARS_MAX: usize = 80;
 /// How long a member may take to load its old data.
@@ -123,7 +125,12 @@ pub(super) async fn report(
     let part = path.map(|path| path.with_extension(format!("part{}", std::process::id())));
     let file = part.as_deref().map(create_private).transpose().with_context(context)?;
     let summary = DivergenceSummary { lost_writes: 0, incomplete };
-    let mut report = Report { file: file.map(BufWriter::new), printed: Vec::new(), summary };
+    let mut report = Report {
+        file: file.map(BufWriter::new),
+        printed: Vec::new(),
+        by_resource: BTreeMap::new(),
+        summary,
+    };
     let promotions = leader.raft.clone().unwrap_or_default().promotions;
     for history in histories {
         for Source { member, archive, log, .. } in history {
@@ -155,7 +162,10 @@ fn create_private(path: &Path) -> io::Result<File> {
 
 struct Report {
     file: Option<BufWriter<File>>,
+    /// The first lost writes outside `/registry/`.
     printed: Vec<LostWrite>,
+    /// The number of lost writes by Kubernetes resource. Heartbeats would crowd out the others.
+    by_resource: BTreeMap<String, u64>,
     summary: DivergenceSummary,
 }
 
@@ -199,7 +209,13 @@ impl Report {
                     file.write_all(line)?;
                 }
                 self.summary.lost_writes += 1;
-                if self.printed.len() < PRINTED_MAX {
+                let resource = write.key.strip_prefix("/registry/").filter(|_| write.api == "v3");
+                if let Some((resource, _)) = resource.and_then(|path| path.split_once('/'))
+                    && (self.by_resource.len() < RESOURCES_MAX
+                        || self.by_resource.contains_key(resource))
+                {
+                    *self.by_resource.entry(resource.to_owned()).or_default() += 1;
+                } else if self.printed.len() < PRINTED_MAX {
                     self.printed.push(write);
                 }
                 Ok(false)
@@ -240,8 +256,19 @@ impl Report {
         if !rows.is_empty() {
             output::print_line(&output::table(&["key", "API", "operation", "revision"], &rows));
         }
-        if *lost_writes > rows.len() as u64 {
-            output::print_line(&format!("... and {} more", lost_writes - rows.len() as u64));
+        let others = lost_writes - rows.len() as u64 - self.by_resource.values().sum::<u64>();
+        if others > 0 {
+            output::print_line(&format!("... and {others} more"));
+        }
+        if !self.by_resource.is_empty() {
+            let count =
+                |(resource, count): (&String, &u64)| format!("{} {count}", resource.escape_debug());
+            let counts: Vec<_> = self.by_resource.iter().map(count).collect();
+            output::print_line(&format!(
+                "Lost writes of Kubernetes objects: {}.\nHeartbeats (leases), Events, status and \
+                 controller writes never use site durability, and are written again.",
+                counts.join(", ")
+            ));
         }
         for reason in incomplete {
             output::print_line(&format!("The report is INCOMPLETE: {reason}."));
