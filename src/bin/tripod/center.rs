@@ -90,7 +90,7 @@ pub(crate) enum CenterCommand {
     Fail {
         /// Name of a site, center or member; write site/NAME or center/NAME if it is ambiguous
         target: String,
-        /// Fault to inject
+        /// Fault to inject; move-leader applies only to 'drill'
         #[arg(long, value_enum, default_value = "kill")]
         fault: control::FaultKind,
         /// Directory created by 'up'

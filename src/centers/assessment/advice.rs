@@ -43,7 +43,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Rejoin the fenced members to the running cluster.",
                 center_command(view, "failback"),
             )),
-            ProblemKind::Promoted => Some(fail_back(view)),
+            ProblemKind::Promoted => Some(fail_back(view, problems)),
             ProblemKind::Alarm => clear_alarm(view),
             ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
             ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
@@ -95,11 +95,14 @@ fn clear_alarm(view: &View<'_>) -> Option<NextStep> {
     is_active("NOSPACE").then(|| step(reason, "tripod ctl alarm disarm"))
 }
 
-fn fail_back(view: &View<'_>) -> NextStep {
+fn fail_back(view: &View<'_>, problems: &[Problem]) -> NextStep {
     let site = &view.observations.primary_site;
     let missing = view.at_primary_site().filter(|member| member.state == MemberState::Unreachable);
     let missing: Vec<&str> = missing.map(|member| member.name.as_str()).collect();
-    let reason = if missing.is_empty() {
+    let has_failed_link = problems.iter().any(|problem| problem.kind == ProblemKind::Link);
+    let reason = if missing.is_empty() && has_failed_link {
+        format!("Once the links to site {site} are repaired, restore the original layout.")
+    } else if missing.is_empty() {
         format!("Site {site} is back. Report its lost writes and restore the original layout.")
     } else {
         format!("Once {} can be reached again, restore the original layout.", missing.join(", "))

@@ -338,7 +338,9 @@ impl Report {
         ];
         if let Some(application) = &self.application {
             for service in &application.services {
-                let rto = service.rto_ms.map_or("longer than the fault".to_owned(), seconds);
+                let rto = service
+                    .rto_ms
+                    .map_or("longer than the fault; raise --seconds".to_owned(), seconds);
                 let measured =
                     format!("{rto} ({} of {} calls failed)", service.failed, service.calls);
                 let name = format!("application RTO ({})", service.name);
@@ -348,7 +350,7 @@ impl Report {
             rows.push(row("application RPO (object updates lost)", "0".into(), measured));
         }
         rows.push(row("leader center during fault", self.planned_leader.clone(), leader));
-        rows.push(row("leader failback", "automatic".into(), failback));
+        rows.push(row("leader returns to preferred center", "automatic".into(), failback));
         output::table(&["", "planned", "measured"], &rows)
     }
 }

@@ -130,7 +130,9 @@ impl Faults {
     fn restore(&mut self, target: Option<&str>) -> Response {
         let Target { label, machines } = match target {
             Some(target) => self.resolve(target)?,
-            None => Target { label: "cluster".into(), machines: (0..self.names.len()).collect() },
+            None => {
+                Target { label: "the cluster".into(), machines: (0..self.names.len()).collect() }
+            }
         };
         if self.active.iter().all(|fault| fault.target.machines.is_disjoint(&machines)) {
             return Ok(format!("{label} has no active fault"));
@@ -139,7 +141,7 @@ impl Faults {
             fault.target.machines.retain(|machine| !machines.contains(machine));
         }
         self.active.retain(|fault| !fault.target.machines.is_empty());
-        Ok(format!("{label} restored"))
+        Ok(format!("removed the faults of {label}; see 'tripod center status'"))
     }
 
     /// Finds the target called `NAME` or `SCOPE/NAME`.
