@@ -274,7 +274,10 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
             return;
         }
     };
-    wait_for_recovery(&raft).await;
+    // A joining member may have stored a vote but no entry, and so has no membership to wait for.
+    if log.last_log_id().is_some() {
+        wait_for_recovery(&raft).await;
+    }
     tokio::spawn(enable_elections(raft.clone(), log.epoch_term()));
     warn_if_moved(&config, &raft);
     shared.set_running();

@@ -261,3 +261,30 @@ fn commands(entry: &Entry) -> Result<Vec<Command>, Error> {
     fence_by_term(&mut commands, entry.log_id.leader_id.term);
     Ok(commands)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tripod_storage::engine::MemoryEngine;
+
+    use super::*;
+    use crate::{Bootstrap, RaftNode, testing::TestNetwork};
+
+    /// A member that stops while it receives its first snapshot has such a log.
+    #[tokio::test]
+    async fn member_with_a_vote_but_no_entries_starts() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config::new(2, 9, dir.path());
+        let stopped = StoppedLog::open(config.clone()).unwrap();
+        stopped.log.enter_cluster((9, 2), (1, 1), Vec::new()).unwrap();
+        drop(stopped);
+        let (sender, started) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            let (engine, fatal) = (Arc::new(MemoryEngine::new()), Arc::new(|_: &str| {}));
+            let transport = TestNetwork::new(1).transport(2);
+            sender.send(RaftNode::start(config, Bootstrap::Join, engine, transport, fatal))
+        });
+        started.recv_timeout(Duration::from_secs(60)).unwrap().unwrap().shutdown().await;
+    }
+}
