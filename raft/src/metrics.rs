@@ -185,6 +185,11 @@ impl PeerMetrics {
         }
     }
 
+    /// Returns whether the peer has acted as this member's leader since startup.
+    pub(crate) fn has_led(&self) -> bool {
+        self.leader_contact_ms.load(Ordering::Relaxed) != 0
+    }
+
     /// Returns the round-trip time of the last successful probe, or zero if there was none.
     pub(crate) fn last_round_trip(&self) -> Duration {
         Duration::from_micros(self.last_round_trip_us.load(Ordering::Relaxed))

@@ -156,7 +156,12 @@ fn primary_site_waits_for_the_remote_site_after_a_cold_start() -> Result<()> {
     sites.wait_phase(&["d2"], Phase::Serving)?;
 
     sites.kill(&EAST)?;
-    sites.start(&["p1", "p2", "d1", "d2", "r2"])?;
+    sites.start(&EAST)?;
+    sites.wait_phase(&EAST, Phase::Waiting)?;
+    // After its restart, r2 remembers the former leader but must not vouch for it.
+    sites.start(&["r2"])?;
+    sites.wait(&["r2"], "Raft runs", |report| report.raft.is_some())?;
+    ensure!(sites.report("r2")?.leader().is_none());
     // One remote member cannot rule out that the other two were promoted.
     sites.wait(&EAST, "contact with r2", |report| report.reaches("r2"))?;
     sites.refuse(&sites.ctl_args("p1", "put a b"), "Error")?;

@@ -33,6 +33,14 @@ impl RaftNode {
         (is_sole_voter || is_fresh).then_some(leader)
     }
 
+    /// Like [`RaftNode::live_leader`], but ignores a leader that is known only from the vote stored
+    /// before a restart.
+    pub fn confirmed_leader(&self) -> Option<NodeId> {
+        let Inner { config, shared, .. } = &*self.inner;
+        self.live_leader()
+            .filter(|id| *id == config.node_id || shared.counters.peers.get(*id).has_led())
+    }
+
     /// Returns whether this member was added as a voter and is still catching up.
     pub fn is_pending_voter(&self) -> bool {
         let metrics = self.inner.raft.metrics();

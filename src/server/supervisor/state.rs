@@ -329,7 +329,7 @@ impl Recovery {
 }
 
 pub(in crate::server) fn raft_report(node: &RaftNode) -> RaftReport {
-    let (status, leader) = (node.status(), node.live_leader());
+    let (status, leader) = (node.status(), node.confirmed_leader());
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
         id: *id,
