@@ -62,10 +62,14 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Returns the leader of the newest epoch and term.
+    /// Returns the leader of the newest epoch and term. If `--accept-data-loss` has led to two
+    /// clusters in one epoch, it is that of the larger one.
     pub(super) fn leader(&self) -> Option<&MemberReport> {
         let leaders = self.reports.iter().filter(|member| member.is_leader());
-        leaders.max_by_key(|leader| (leader.epoch, leader.raft.as_ref().map(|raft| raft.term)))
+        leaders.max_by_key(|leader| {
+            let size = self.reports.iter().filter(|member| member.cluster_id == leader.cluster_id);
+            (leader.epoch, size.count(), leader.raft.as_ref().map(|raft| raft.term))
+        })
     }
 
     /// Lists the unreachable members with their errors, one per line.
@@ -235,6 +239,22 @@ impl<'a> Cluster<'a> {
     /// Returns whether `member` must discard its data to take part in this cluster.
     pub(super) fn is_stale(&self, member: &MemberReport) -> bool {
         member.is_fenced() || member.cluster_id != self.leader.cluster_id
+    }
+
+    /// Fails if `member` runs in another cluster and no newer epoch will fence it.
+    pub(super) fn check_not_foreign(&self, member: &MemberReport) -> anyhow::Result<()> {
+        let is_stopping =
+            member.is_fenced() || member.member_id == 0 || member.epoch < self.leader.epoch;
+        ensure!(
+            is_stopping || !self.is_stale(member),
+            "{} belongs to another cluster ({:x}) than the leader {}, because it was restored, \
+             reinstalled or promoted separately. To give up that cluster, save a snapshot of it, \
+             stop the member, move its data directory aside and start it again.",
+            member.name,
+            member.cluster_id,
+            self.leader.name
+        );
+        Ok(())
     }
 
     /// Finds the current leader, if there is one, and updates its report.

@@ -148,11 +148,10 @@ fn check<'a>(
             "the leader {} cannot reach {name}; repair the network between them.",
             leader.name
         );
+        cluster.check_not_foreign(member)?;
         ensure!(
             !cluster.is_stale(member) || member.is_fenced() || member.member_id == 0,
-            "{name} belongs to cluster {:x} and is not fenced. If it was restored or reinstalled, \
-             stop it, move its data directory aside and start it again.",
-            member.cluster_id
+            "{name} has not learned of the promotion; check that it reaches the remote site."
         );
     }
     ensure!(

@@ -461,6 +461,7 @@ async fn complete(
     );
     let stale: Vec<_> = remote.iter().copied().filter(|member| cluster.is_stale(member)).collect();
     for member in &stale {
+        cluster.check_not_foreign(member)?;
         deployment.wait_until_stopped(&member.name).await?;
     }
     cluster.rejoin(&stale).await?;
