@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tripod_raft::MemberStatus;
 
-use super::supervisor::{Recovery, raft_report};
+use super::supervisor::{Recovery, local_raft_report};
 use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
@@ -111,7 +111,7 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
 /// Derives a report for this member, and for each member that responds to the leader.
 fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observations {
     let node = client.node();
-    let (status, raft) = (node.status(), raft_report(node));
+    let (status, raft) = (node.status(), local_raft_report(node));
     let name = |id: u64| {
         let entry = raft.members.iter().find(|entry| entry.id == id && !entry.name.is_empty());
         entry.map_or_else(|| format!("{id:x}"), |entry| entry.name.clone())

@@ -148,6 +148,20 @@ fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
 }
 
 #[test]
+fn leader_without_a_quorum_does_not_prevent_promotion() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    let leader = eventually_blocking("a leader in production", TIMEOUT, || {
+        let leads = |name: &&str| sites.report(name).is_ok_and(|report| report.is_leader());
+        ["p1", "p2"].into_iter().find(leads).context("it is elsewhere")
+    })?;
+    let others: Vec<&str> = EAST.into_iter().filter(|name| *name != leader).collect();
+    sites.kill(&others)?;
+    sites.wait_leaderless(&WEST)?;
+    sites.run(PROMOTE)?;
+    sites.ctl("r1", "put promoted yes").map(drop)
+}
+
+#[test]
 fn primary_site_waits_for_the_remote_site_after_a_cold_start() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
     // One member restarts without the remote site, because its peers have a leader.

@@ -111,7 +111,7 @@ impl MemberReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RaftReport {
-    /// The leader, if there was contact with it within two election timeouts.
+    /// The leader, if there was contact with it within two election timeouts and it has a quorum.
     pub leader: Option<u64>,
     /// The current term.
     pub term: u64,

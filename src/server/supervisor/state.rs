@@ -304,12 +304,29 @@ impl Recovery {
             fenced_epoch: promise.fenced_epoch,
             newest_epoch: promise.newest_epoch,
             decision: promise.decision,
-            raft: node.as_ref().map(raft_report),
+            raft: node.as_ref().map(|node| self.raft_report(node)),
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err),
             archives,
             peers: self.other_members().map(|member| self.contact(member)).collect(),
         }
+    }
+
+    /// A leader that has lost its quorum keeps sending heartbeats to the members that it reaches.
+    /// Only its own report shows that it can no longer commit.
+    fn raft_report(&self, node: &RaftNode) -> RaftReport {
+        let mut report = local_raft_report(node);
+        let (leader, term) = (report.leader, report.term);
+        let lacks_quorum = |(peer, ..): &(MemberReport, Instant, Duration)| {
+            let is_leaderless = |raft: &RaftReport| raft.term == term && raft.leader.is_none();
+            Some(peer.member_id) == leader && peer.raft.as_ref().is_some_and(is_leaderless)
+        };
+        let peers = self.peers.lock();
+        let mut reachable = peers.values().filter(|polled| polled.is_reachable);
+        if reachable.any(|polled| polled.last.as_ref().is_some_and(lacks_quorum)) {
+            report.leader = None;
+        }
+        report
     }
 
     fn contact(&self, member: &CenterMember) -> PeerContact {
@@ -328,7 +345,7 @@ impl Recovery {
     }
 }
 
-pub(in crate::server) fn raft_report(node: &RaftNode) -> RaftReport {
+pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     let (status, leader) = (node.status(), node.confirmed_leader());
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
