@@ -221,7 +221,7 @@ async fn member_removed_while_down_stops_on_restart() {
 
 /// After two of five voters are demoted, the cluster survives a third failure.
 #[tokio::test]
-async fn demoted_voters_are_promoted_when_they_return() {
+async fn demoted_voters_remain_learners() {
     let mut cluster = Cluster::new(5, 11).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
@@ -241,7 +241,11 @@ async fn demoted_voters_are_promoted_when_they_return() {
     for id in &others[..3] {
         cluster.start_as(*id, Bootstrap::Existing);
     }
-    eventually("all members are voters again", || (voters(&node) == 5).then_some(())).await;
+    for id in &others[..2] {
+        eventually("the learner catches up", || get(&cluster.node(*id), "during")).await;
+        assert!(!node.status().members[id].peer.promote, "it would be promoted automatically");
+    }
+    assert_eq!(voters(&node), 3);
     cluster.shutdown().await;
 }
 
@@ -320,14 +324,18 @@ async fn new_commands_wait_until_every_member_supports_them() {
     tokio::time::timeout(Duration::from_secs(30), raised).await.unwrap();
     leader.propose(command.clone()).await.unwrap();
 
-    for _ in 0..300 {
-        leader.propose(put("key", "2")).await.unwrap();
+    // The log is purged only up to the state that is durable.
+    for _ in 0..30 {
+        for _ in 0..10 {
+            leader.propose(put("key", "2")).await.unwrap();
+        }
+        leader.flush().await;
     }
     cluster.start(5);
     leader.add_learner(5, TestNetwork::peer(5)).await.unwrap();
     let joined = cluster.node(5);
     eventually("the new member has the version", || (joined.cluster_version() == 2).then_some(()))
         .await;
-    assert!(joined.metrics().snapshots_received > 0);
+    eventually("a snapshot", || (joined.metrics().snapshots_received > 0).then_some(())).await;
     cluster.shutdown().await;
 }
