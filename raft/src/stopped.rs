@@ -280,11 +280,15 @@ mod tests {
         stopped.log.enter_cluster((9, 2), (1, 1), Vec::new()).unwrap();
         drop(stopped);
         let (sender, started) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
+        let platform = config.platform.clone();
+        let start = move || {
             let (engine, fatal) = (Arc::new(MemoryEngine::new()), Arc::new(|_: &str| {}));
             let transport = TestNetwork::new(1).transport(2);
-            sender.send(RaftNode::start(config, Bootstrap::Join, engine, transport, fatal))
-        });
+            sender
+                .send(RaftNode::start(config, Bootstrap::Join, engine, transport, fatal))
+                .unwrap();
+        };
+        platform.spawn("start", Box::new(start)).unwrap();
         started.recv_timeout(Duration::from_secs(60)).unwrap().unwrap().shutdown().await;
     }
 }
