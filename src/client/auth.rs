@@ -112,7 +112,7 @@ impl Client {
         self.policy.check(&self.caller, access, &has_prefix)
     }
 
-    /// Catches up with the cluster if the policy depends on the keys attached to a lease, because
+    /// Waits for a ReadIndex if the policy depends on the keys attached to a lease, because
     /// a lagging member would miss a reserved key.
     pub(super) async fn sync_lease_keys(&self) -> Result<(), Error> {
         if self.policy == AccessPolicy::Role(Some(ClientRole::Application)) {
@@ -130,7 +130,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::check_permission`], but on denial catches up with the cluster and checks
+    /// Like [`Client::check_permission`], but on denial waits for a ReadIndex and checks
     /// again, since the permission may have just been granted through another member.
     pub(super) async fn check_permission_synced(
         &self,

@@ -220,7 +220,7 @@ impl Client {
     }
 
     /// Waits until this member has applied every write acknowledged before the call.
-    pub(crate) async fn catch_up(&self) -> Result<(), Error> {
+    pub(crate) async fn read_index(&self) -> Result<(), Error> {
         Ok(self.submitter.read_index().await?)
     }
 

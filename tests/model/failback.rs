@@ -28,7 +28,7 @@ const SEED: Id = 3;
 enum Rule {
     /// Only fenced members are read.
     ReadFencedMembers,
-    /// The most advanced log is read.
+    /// The most up-to-date log is read.
     ReadMostAdvanced,
     /// Its unapplied entries are replayed.
     ReplayLogTail,

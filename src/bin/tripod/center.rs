@@ -105,7 +105,7 @@ pub(crate) enum CenterCommand {
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
-    /// Declare the nodes of a lost center stopped, so that their StatefulSet pods move
+    /// Taint a lost center's nodes as out-of-service, so that StatefulSet pods are rescheduled
     Fence(fence::FenceArgs),
     /// Print the JSON schema of the manifest
     Schema,

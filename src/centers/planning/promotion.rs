@@ -4,7 +4,7 @@
 //! 1. *Fence.* Remote members promise the epoch and stop, which freezes their logs. Once a majority
 //!    of the ack set has, the old epoch cannot confirm another `site` write, and every confirmed one
 //!    is in a frozen log ([`check_fence`]).
-//! 2. *Decide.* The most advanced frozen log is chosen ([`decide`]), and a majority of the remote
+//! 2. *Decide.* The most up-to-date frozen log is chosen ([`decide`]), and a majority of the remote
 //!    members persist that choice ([`Promise::accept`]).
 //! 3. *Activate.* The voters continue that log in a new cluster.
 //!
@@ -213,7 +213,7 @@ pub fn check_majority(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), 
 
 /// Checks that the fenced `members` intersect every set that could have confirmed a `site` write.
 ///
-/// `log` is the most advanced of their logs. Intersecting the majorities of its ack sets is not
+/// `log` is the most up-to-date of their logs. Intersecting the majorities of its ack sets is not
 /// enough: the leader may be one change ahead, and only a majority of a set is certain to intersect
 /// a majority of its successor. The first ack set may be any single remote member.
 ///
@@ -249,7 +249,7 @@ fn remote_ids(sites: Sites<'_>, members: &[MemberReport]) -> Vec<u64> {
     counted.map(|member| member.member_id).collect()
 }
 
-/// Returns the member with the most advanced frozen log, preferring a remote one among equals.
+/// Returns the member with the most up-to-date frozen log, preferring a remote one among equals.
 ///
 /// The log's epoch comes first, because a lost site may have gone on to higher terms.
 #[must_use]

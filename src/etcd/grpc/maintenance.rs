@@ -224,7 +224,7 @@ pub(super) async fn alarm(
     };
     let (head, alarms) = match (action, kind) {
         (None, kind) => {
-            client.catch_up().await?;
+            client.read_index().await?;
             let (head, alarms) = client.alarms(kind)?;
             (head, if is_known { alarms } else { Vec::new() })
         }

@@ -1,6 +1,6 @@
 //! Collects the divergence report: the writes of earlier epochs that the current one lacks.
 //!
-//! For each earlier epoch, one member's old data is enough. The most advanced log among a majority
+//! For each earlier epoch, one member's old data is enough. The most up-to-date log among a majority
 //! of that epoch's voters has every committed entry, as in a Raft election.
 
 use std::{
