@@ -120,9 +120,11 @@ impl Query {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
+    /// Parses a boolean parameter. As in Kubernetes, every value is true except `0` and `false` in
+    /// any case; Python clients send `False`.
     pub(super) fn is_true(&self, key: &str) -> bool {
         let mut values = self.all(key);
-        values.next().is_some_and(|value| value != "false" && value != "0")
+        values.next().is_some_and(|value| !value.eq_ignore_ascii_case("false") && value != "0")
     }
 
     /// Parses an optional integer parameter.
@@ -179,5 +181,8 @@ mod tests {
         assert_eq!(query.all("command").collect::<Vec<_>>(), ["a", "b c"]);
         assert!(query.number("limit").is_err() && query.number("gone").unwrap().is_none());
         assert_eq!(query.get("labelSelector"), "a=b");
+        for (value, want) in [("False", false), ("FALSE", false), ("0", false), ("True", true)] {
+            assert_eq!(Query::parse(&format!("watch={value}")).is_true("watch"), want, "{value}");
+        }
     }
 }
