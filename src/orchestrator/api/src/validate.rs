@@ -120,6 +120,25 @@ pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
     errors
 }
 
+/// Validates a write to the `status` subresource.
+#[must_use]
+pub fn validate_status(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
+    let (mut errors, mut preexisting) = (Errors::new(), Errors::new());
+    metadata(resource, new, &mut errors);
+    metadata(resource, old, &mut preexisting);
+    errors.retain(|error| !preexisting.contains(error));
+    errors
+}
+
+/// Validates a write to a CertificateSigningRequest's `approval` subresource.
+#[must_use]
+pub fn validate_approval(_old: &Value, new: &Value) -> Vec<FieldError> {
+    let has = |name| crate::meta::condition(new, name).is_some();
+    let detail = "Approved and Denied conditions are mutually exclusive";
+    let error = FieldError::invalid("status.conditions", "Denied", detail);
+    if has("Approved") && has("Denied") { vec![error] } else { Vec::new() }
+}
+
 fn signing_request(spec: &Value, errors: &mut Errors) {
     if text(spec, "signerName").is_empty() {
         errors.push(FieldError::required("spec.signerName", ""));
