@@ -519,6 +519,7 @@ impl StateWatcher {
         self.leader = leader;
         if let Some(leader) = leader {
             self.shared.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
+            *self.shared.counters.leader_changed_at.lock() = tokio::time::Instant::now();
             let committed_index = self.raft.metrics().borrow_watched().local_committed.index();
             tracing::info!(
                 node_id = self.node_id,

@@ -2,6 +2,9 @@
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
 use crate::metrics::{Histogram, Peers};
 
 /// Counters and histograms shared by a member's tasks.
@@ -12,6 +15,8 @@ pub(crate) struct Counters {
     pub(crate) batches: AtomicU64,
     pub(crate) forwarded: AtomicU64,
     pub(crate) leader_changes: AtomicU64,
+    /// When this member last learned of a new leader, which may be itself.
+    pub(crate) leader_changed_at: Mutex<Instant>,
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_received: AtomicU64,
     pub(crate) peer_bytes_sent: AtomicU64,
@@ -36,6 +41,7 @@ impl Default for Counters {
             batches: ZERO,
             forwarded: ZERO,
             leader_changes: ZERO,
+            leader_changed_at: Mutex::new(Instant::now()),
             snapshots_sent: ZERO,
             snapshots_received: ZERO,
             peer_bytes_sent: ZERO,

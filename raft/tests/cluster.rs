@@ -674,3 +674,21 @@ async fn tcp_cluster_survives_leader_crash_and_restart() {
         assert!(!node.has_failed());
     }
 }
+
+/// Promotion of the remote site is refused for as long as such a leader reports itself.
+#[tokio::test]
+async fn leader_isolated_before_its_first_heartbeat_reports_no_leader() {
+    let cluster = Cluster::new(3, 3).await;
+    let first = cluster.leader().await;
+    let others: Vec<_> = (1..=3).filter(|id| *id != first).collect();
+    // The delay leaves time to isolate the successor before any follower responds to it.
+    cluster.network.set_delay(Duration::from_millis(100), Duration::from_millis(101));
+    cluster.network.partition(&[first], &others);
+    let is_leader = |id: &u64| cluster.node(*id).is_leader();
+    let successor = eventually("a new leader", || others.iter().copied().find(is_leader)).await;
+    cluster.network.partition(&others[..1], &others[1..]);
+
+    let node = cluster.node(successor);
+    eventually("no live leader", || node.live_leader().is_none().then_some(())).await;
+    cluster.shutdown().await;
+}

@@ -28,9 +28,12 @@ impl RaftNode {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_sole_voter = voters(metrics.membership_config.membership()).len() < 2;
-        // `None` means that a quorum has just voted and no heartbeat is acknowledged yet.
-        let is_fresh = metrics.last_quorum_acked.is_none_or(|acked| acked.elapsed() <= timeout);
-        (is_sole_voter || is_fresh).then_some(leader)
+        let since_quorum = match metrics.last_quorum_acked {
+            Some(acked) => acked.elapsed(),
+            // No heartbeat is acknowledged yet, so the election was the last contact with a quorum.
+            None => self.inner.shared.counters.leader_changed_at.lock().elapsed(),
+        };
+        (is_sole_voter || since_quorum <= timeout).then_some(leader)
     }
 
     /// Like [`RaftNode::live_leader`], but ignores a leader that is known only from the vote stored
