@@ -32,6 +32,7 @@ use tripod_control_plane::{
     center_stats::{CenterStats, center_stats},
     controllers,
     controllers::{BootstrapController, CsrSigner, NodeLifecycleController, Outages, Promotion},
+    metrics::Metrics,
     registry::Registry,
     runtime::{
         controller::{Controller, ControllerFactory},
@@ -194,8 +195,8 @@ pub(super) async fn start(
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
         center_stats(&stats_cache).into_iter().map(workload).collect()
     }));
-    let shared_state =
-        SharedState { cache, env, settings, ca_cert: ca.certificate.as_str().into() };
+    let ca_cert = ca.certificate.as_str().into();
+    let shared_state = SharedState { cache, env, settings, ca_cert, metrics: Arc::default() };
     let signing_ca = ca.clone();
     let (base, thread_state) = (client.clone(), shared_state.clone());
     let factory = Arc::new(move || {
@@ -274,19 +275,22 @@ struct SharedState {
     env: Arc<dyn Environment>,
     settings: Arc<Settings>,
     ca_cert: Arc<str>,
+    metrics: Arc<Metrics>,
 }
 
 impl SharedState {
     /// Creates a registry on top of `client`, which should be local to the calling thread.
     fn registry(&self, client: &Client) -> Registry {
         let (store, cache) = (Arc::new(StoreClient::new(client)), Arc::clone(&self.cache));
-        Registry::new(
+        let mut registry = Registry::new(
             cache,
             store,
             Arc::clone(&self.env),
             Arc::clone(&self.settings),
             Arc::clone(&self.ca_cert),
-        )
+        );
+        registry.metrics = Arc::clone(&self.metrics);
+        registry
     }
 }
 

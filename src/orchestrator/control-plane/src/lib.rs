@@ -16,6 +16,7 @@
 //! | `controllers`, `scheduler` | reconcile logic, as pure functions of that snapshot |
 //! | `sim` | simulated nodes |
 //! | `tunnels` | reverse tunnels to node agents |
+//! | `metrics` | counters, gauges and histograms |
 //! | `center_stats` | node and pod counts per center |
 //!
 //! This crate does not depend on sockets, TLS or Raft. The host supplies requests, a
@@ -29,6 +30,7 @@ pub mod ca;
 pub mod cache;
 pub mod center_stats;
 pub mod controllers;
+pub mod metrics;
 pub mod object;
 pub mod registry;
 pub mod resources;

@@ -34,6 +34,7 @@ use tripod_storage::{
 use self::{key_locks::KeyLocks, recorder::EventCorrelator};
 use crate::{
     cache::WatchCache,
+    metrics::Metrics,
     object::{Object, with_revision},
     resources::{config_maps, namespaces, service_accounts},
     settings::{Environment, Settings, name_suffix},
@@ -68,6 +69,8 @@ pub struct Registry {
     pub settings: Arc<Settings>,
     /// The PEM-encoded cluster CA certificate.
     pub ca_certificate: Arc<str>,
+    /// The member's metrics.
+    pub metrics: Arc<Metrics>,
     term: Option<u64>,
     /// Durability of writes, or `None` for the default.
     durability: Option<WriteDurability>,
@@ -142,6 +145,7 @@ impl Registry {
             env,
             settings,
             ca_certificate,
+            metrics: Arc::default(),
             term: None,
             durability: None,
             key_locks,
