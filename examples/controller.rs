@@ -54,7 +54,7 @@ impl Controller for Expose {
             },
         });
         let namespace = key.namespace.to_string();
-        vec![Write::Create { resource: services(), namespace, object: service }].into()
+        vec![Write::Create { resource: services().clone(), namespace, object: service }].into()
     }
 }
 

@@ -15,7 +15,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use k8s_openapi::{api, apimachinery::pkg::apis::meta};
+use k8s_openapi::{
+    api, apiextensions_apiserver::pkg::apis::apiextensions, apimachinery::pkg::apis::meta,
+    kube_aggregator::pkg::apis::apiregistration,
+};
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value};
 
@@ -66,6 +69,7 @@ fn write(path: &Path, text: &str) {
 fn definitions() -> Definitions {
     let mut generator = SchemaSettings::openapi3().into_generator();
     add_stored_types(&mut generator);
+    add_extension_types(&mut generator);
     add_request_types(&mut generator);
     generator.take_definitions(true)
 }
@@ -112,6 +116,34 @@ fn add_stored_types(generator: &mut SchemaGenerator) {
         api::rbac::v1::RoleBinding,
         api::scheduling::v1::PriorityClass,
         api::storage::v1::StorageClass,
+    );
+}
+
+fn add_extension_types(generator: &mut SchemaGenerator) {
+    macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
+    add!(
+        api::admissionregistration::v1::MutatingAdmissionPolicy,
+        api::admissionregistration::v1::MutatingAdmissionPolicyBinding,
+        api::admissionregistration::v1::MutatingWebhookConfiguration,
+        api::admissionregistration::v1::ValidatingAdmissionPolicy,
+        api::admissionregistration::v1::ValidatingAdmissionPolicyBinding,
+        api::admissionregistration::v1::ValidatingWebhookConfiguration,
+        api::flowcontrol::v1::FlowSchema,
+        api::flowcontrol::v1::PriorityLevelConfiguration,
+        api::networking::v1::IPAddress,
+        api::networking::v1::ServiceCIDR,
+        api::node::v1::RuntimeClass,
+        api::resource::v1::DeviceClass,
+        api::resource::v1::ResourceClaim,
+        api::resource::v1::ResourceClaimTemplate,
+        api::resource::v1::ResourceSlice,
+        api::storage::v1::CSIDriver,
+        api::storage::v1::CSINode,
+        api::storage::v1::CSIStorageCapacity,
+        api::storage::v1::VolumeAttachment,
+        api::storage::v1::VolumeAttributesClass,
+        apiextensions::v1::CustomResourceDefinition,
+        apiregistration::v1::APIService,
     );
 }
 
@@ -208,7 +240,12 @@ fn relax_required(definitions: &mut Definitions, metadata: &BTreeMap<String, Typ
 /// Shortens `io.k8s.api.core.v1.Pod` to `core.v1.Pod`. Types shared by all groups become
 /// `meta.v1.<Name>`.
 fn short_name(name: &str) -> String {
-    let api = name.strip_prefix("io.k8s.api.").map(str::to_owned);
+    let prefixes = [
+        "io.k8s.api.",
+        "io.k8s.apiextensions-apiserver.pkg.apis.",
+        "io.k8s.kube-aggregator.pkg.apis.",
+    ];
+    let api = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).map(str::to_owned);
     let shared = || {
         let last = name.rsplit('.').next().unwrap_or(name);
         format!("meta.v1.{last}")
@@ -225,6 +262,11 @@ fn scalar(name: &str) -> Option<&'static str> {
         "meta.v1.IntOrString" => "FieldType::IntOrString",
         "meta.v1.RawExtension" => "FieldType::Any",
         "meta.v1.FieldsV1" => "FieldType::FieldsV1",
+        // A custom resource's schema is checked by its own parser.
+        "apiextensions.v1.ExternalDocumentation" | "apiextensions.v1.ValidationRule" => {
+            "FieldType::Any"
+        }
+        _ if name.starts_with("apiextensions.v1.JSON") => "FieldType::Any",
         _ => return None,
     })
 }
@@ -283,8 +325,12 @@ fn find_inlined(
     field: &str,
 ) -> Option<(FieldMetadata, u32)> {
     type_metadata.inlined.iter().find_map(|(name, number)| {
-        let field_metadata = metadata.get(name)?.fields.get(field)?;
-        Some((field_metadata.clone(), *number))
+        let inlined = metadata.get(name)?;
+        if let Some(field_metadata) = inlined.fields.get(field) {
+            return Some((field_metadata.clone(), *number));
+        }
+        let (field_metadata, inner_number) = find_inlined(inlined, metadata, field)?;
+        Some((field_metadata, (number << 8) + inner_number))
     })
 }
 

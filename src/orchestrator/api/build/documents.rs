@@ -45,7 +45,7 @@ fn fnv(bytes: &[u8]) -> u64 {
 
 fn document(group: &str, version: &str, definitions: &Definitions) -> Value {
     let resources = || {
-        kinds::RESOURCES
+        kinds::builtin()
             .iter()
             .filter(|resource| resource.group == group && resource.version == version)
     };
@@ -99,7 +99,7 @@ fn group_version_kind(resource: &kinds::Resource) -> Value {
 }
 
 fn add_paths(resource: &kinds::Resource, paths: &mut Map<String, Value>) {
-    let kinds::Resource { group, version, plural, .. } = resource;
+    let kinds::ResourceInfo { group, version, plural, .. } = &**resource;
     let root = if group.is_empty() {
         format!("/api/{version}")
     } else {

@@ -27,8 +27,7 @@ const BEHAVIOR_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/behavior";
 /// Returns whether `resource` differs from its storage version.
 #[must_use]
 pub fn needs_conversion(resource: &Resource) -> bool {
-    let stored = resource.storage_resource();
-    (stored.group, stored.version) != (resource.group, resource.version)
+    resource.storage_resource() != resource
 }
 
 /// Converts a stored object to the version of `resource`.
@@ -37,7 +36,7 @@ pub fn from_storage(resource: &Resource, mut object: Value) -> Value {
     if !needs_conversion(resource) {
         return object;
     }
-    match resource.kind {
+    match resource.builtin_kind() {
         "Event" => rename_event_fields(&mut object, |(core, events_v1)| (core, events_v1)),
         _ => hpa_to_v1(&mut object),
     }
@@ -51,7 +50,7 @@ pub fn to_storage(resource: &Resource, mut object: Value) -> Value {
     if !needs_conversion(resource) {
         return object;
     }
-    match resource.kind {
+    match resource.builtin_kind() {
         "Event" => rename_event_fields(&mut object, |(core, events_v1)| (events_v1, core)),
         _ => hpa_to_v2(&mut object),
     }
@@ -67,7 +66,7 @@ pub fn storage_field_path(resource: &Resource, name: &str) -> String {
     let mapping = EVENT_FIELDS
         .iter()
         .find(|(_, events_v1)| *events_v1 == first)
-        .filter(|_| resource.kind == "Event");
+        .filter(|_| resource.builtin_kind() == "Event");
     let first = mapping.map_or(first, |(core, _)| core);
     rest.map_or_else(|| first.to_owned(), |rest| format!("{first}.{rest}"))
 }

@@ -33,7 +33,7 @@ pub(crate) fn objects_mut<'a>(
 
 /// Applies the defaults of `resource` to an object.
 pub fn apply_defaults(resource: &Resource, object: &mut Value) {
-    match resource.kind {
+    match resource.builtin_kind() {
         "Pod" => pod::pod(child_object_mut(object, "spec")),
         "PodTemplate" => template(object_mut(object)),
         "Deployment" => deployment(child_object_mut(object, "spec")),

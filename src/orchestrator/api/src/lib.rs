@@ -3,7 +3,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `kinds` | served resources: names, key prefixes, subresources |
+//! | `kinds` | built-in resources: names, key prefixes, subresources |
+//! | `catalog` | all resources served at one revision |
 //! | `schema` | type schemas, generated from `k8s-openapi` and `field_metadata.txt` |
 //! | `decode`, `protobuf` | request decoding: unknown fields, type errors, `omitempty` |
 //! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
@@ -20,6 +21,7 @@
 //! Objects are JSON values, because they are stored as JSON and fields unknown to this version must
 //! be preserved.
 
+pub mod catalog;
 pub mod convert;
 pub mod cron;
 pub mod decode;

@@ -169,10 +169,13 @@ fn decode_message(
             field.number == number && field.inline_number == inline_number && field.number != 0
         };
         let Some(field) = schema.fields.iter().find(is_match) else {
-            let is_inlined = inline_number == 0
-                && schema.fields.iter().any(|field| field.inline_number == number);
+            let nested = inline_number.saturating_mul(256).saturating_add(number);
+            let is_inlined = (1..256).contains(&number)
+                && schema.fields.iter().any(|field| {
+                    field.inline_number == nested || field.inline_number >> 8 == nested
+                });
             if let (true, WireValue::Bytes(inner)) = (is_inlined, wire) {
-                fields.append(&mut decode_message(inner, schema, number, depth + 1)?);
+                fields.append(&mut decode_message(inner, schema, nested, depth + 1)?);
             }
             continue;
         };

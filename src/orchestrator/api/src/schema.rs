@@ -57,7 +57,7 @@ pub struct Field {
     /// The protobuf field number.
     pub number: u32,
     /// Protobuf field number of the enclosing message if that message is inlined in JSON; otherwise
-    /// 0.
+    /// 0. If that message is inlined in turn, the outer number is in the next higher byte.
     pub inline_number: u32,
     /// Whether the field is `omitempty`.
     pub omit_empty: bool,
@@ -119,11 +119,10 @@ impl Schema {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::RESOURCES;
 
     #[test]
     fn every_resource_has_a_sorted_schema() {
-        for resource in RESOURCES {
+        for resource in crate::kinds::builtin() {
             let found = Schema::by_name(&resource.schema_name());
             assert!(found.is_some_and(|schema| schema.field("metadata").is_some()), "{resource:?}");
         }

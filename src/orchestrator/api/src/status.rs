@@ -106,9 +106,9 @@ impl Status {
             details.insert("name".to_owned(), name.into());
         }
         if !resource.group.is_empty() {
-            details.insert("group".to_owned(), resource.group.into());
+            details.insert("group".to_owned(), resource.group.as_str().into());
         }
-        details.insert("kind".to_owned(), resource.plural.into());
+        details.insert("kind".to_owned(), resource.plural.as_str().into());
         self.details = Value::Object(details);
         self
     }
@@ -180,7 +180,7 @@ impl Status {
     /// The object failed validation.
     #[must_use]
     pub fn invalid(resource: &Resource, name: &str, errors: &[FieldError]) -> Self {
-        Self::invalid_kind(resource.group, resource.kind, name, errors)
+        Self::invalid_kind(&resource.group, &resource.kind, name, errors)
     }
 
     /// Like [`Self::invalid`], for a kind that is not stored.

@@ -76,7 +76,7 @@ const UNKNOWN: &str = "<unknown>";
 /// Returns the column definitions of a resource.
 #[must_use]
 pub fn columns(resource: &Resource) -> Value {
-    let found = COLUMNS.iter().find(|(kind, _)| *kind == resource.kind);
+    let found = COLUMNS.iter().find(|(kind, _)| *kind == resource.builtin_kind());
     let names = found.map_or("Name|Age", |(_, names)| names);
     let column = |name: &str| {
         let (name, priority) = name.strip_suffix('+').map_or((name, 0), |name| (name, 1));
@@ -93,7 +93,7 @@ pub fn columns(resource: &Resource) -> Value {
 /// Returns an object's row, one cell per column, at Unix time `now`.
 #[must_use]
 pub fn cells(resource: &Resource, object: &Value, now: i64) -> Vec<Value> {
-    match resource.kind {
+    match resource.builtin_kind() {
         "ConfigMap" => core::config_map(object, now),
         "Endpoints" => core::endpoints(object, now),
         "Event" => others::event(object, now),
@@ -211,11 +211,10 @@ pub(crate) fn count(object: &Value, path: &str) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::RESOURCES;
 
     #[test]
     fn every_kind_has_as_many_cells_as_columns() {
-        for resource in RESOURCES.iter().filter(|resource| resource.is_stored()) {
+        for resource in crate::kinds::builtin().iter().filter(|resource| resource.is_stored()) {
             let columns = columns(resource);
             let cells = cells(resource, &json!({"metadata": {"name": "a"}}), 0);
             assert_eq!(columns.as_array().unwrap().len(), cells.len(), "{}", resource.kind);

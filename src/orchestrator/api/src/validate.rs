@@ -56,18 +56,20 @@ pub(crate) type Errors = Vec<FieldError>;
 pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     metadata(resource, object, &mut errors);
-    match resource.kind {
+    match resource.builtin_kind() {
         "Pod" => pod::spec(&object["spec"], "spec", &mut errors),
         "PodTemplate" => pod::template(&object["template"], "template", &mut errors),
         "Deployment" | "ReplicaSet" | "DaemonSet" | "StatefulSet" | "ReplicationController" => {
-            workload::workload(resource.kind, object, &mut errors);
+            workload::workload(resource.builtin_kind(), object, &mut errors);
         }
         "Job" => batch::job(&object["spec"], "spec", &mut errors),
         "CronJob" => batch::cron_job(&object["spec"], &mut errors),
         "Service" => service::service(&object["spec"], &mut errors),
-        "ConfigMap" | "Secret" => data::data(resource.kind, object, &mut errors),
+        "ConfigMap" | "Secret" => data::data(resource.builtin_kind(), object, &mut errors),
         "Role" | "ClusterRole" => rules(object, &mut errors),
-        "RoleBinding" | "ClusterRoleBinding" => binding(resource.kind, object, &mut errors),
+        "RoleBinding" | "ClusterRoleBinding" => {
+            binding(resource.builtin_kind(), object, &mut errors)
+        }
         "PriorityClass" => priority_class(object, &mut errors),
         "HorizontalPodAutoscaler" => workload::autoscaler(&object["spec"], &mut errors),
         "PersistentVolume" => storage::volume(&object["spec"], &mut errors),
@@ -97,7 +99,7 @@ pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
 pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let name = text(object, "metadata.name");
-    match resource.kind {
+    match resource.builtin_kind() {
         "CronJob" if name.len() > CRON_JOB_NAME_MAX => {
             let detail = format!("must be no more than {CRON_JOB_NAME_MAX} characters");
             errors.push(FieldError::invalid("metadata.name", name, &detail));
@@ -206,8 +208,9 @@ fn metadata(resource: &Resource, object: &Value, errors: &mut Errors) {
     if name.is_empty() {
         errors.push(FieldError::required("metadata.name", "name or generateName is required"));
     }
-    for detail in
-        names::validate_object_name(resource.kind, name).iter().filter(|_| !name.is_empty())
+    for detail in names::validate_object_name(resource.builtin_kind(), name)
+        .iter()
+        .filter(|_| !name.is_empty())
     {
         errors.push(FieldError::invalid("metadata.name", name, detail));
     }

@@ -37,7 +37,7 @@ impl Registry {
     /// Runs mutating and validating admission on a new object.
     pub(super) async fn admit(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         object: &mut Value,
     ) -> Result<(), Status> {
@@ -45,7 +45,7 @@ impl Registry {
         if !errors.is_empty() {
             return Err(Status::invalid(resource, text(object, "metadata.name"), &errors));
         }
-        let finalizer = match resource.kind {
+        let finalizer = match resource.builtin_kind() {
             "PersistentVolumeClaim" => Some(PVC_PROTECTION_FINALIZER),
             "PersistentVolume" => Some(PV_PROTECTION_FINALIZER),
             _ => None,
@@ -62,16 +62,16 @@ impl Registry {
         }
         self.admit_default_class(resource, object);
         let class = text(object, "spec.runtimeClassName");
-        if resource.kind == "Pod" && !class.is_empty() {
+        if resource.builtin_kind() == "Pod" && !class.is_empty() {
             let reason = format!("pod rejected: RuntimeClass {class:?} not found");
             return Err(Status::forbidden(resource, display_name(object), &reason));
         }
-        match resource.kind {
+        match resource.builtin_kind() {
             "PriorityClass" => return self.admit_priority_class(object),
             "PersistentVolumeClaim" => return self.admit_claim(namespace, object),
             _ => {}
         }
-        if resource.kind != "Pod" {
+        if resource.builtin_kind() != "Pod" {
             return Ok(());
         }
         self.admit_limits(namespace, object)?;
@@ -100,7 +100,7 @@ impl Registry {
     /// Sets the default IngressClass or StorageClass if none is given. The newest default wins. An
     /// empty name opts out.
     fn admit_default_class(&self, resource: &Resource, object: &mut Value) {
-        let (classes, default_annotation, field) = match resource.kind {
+        let (classes, default_annotation, field) = match resource.builtin_kind() {
             "Ingress"
                 if object["metadata"]["annotations"][LEGACY_INGRESS_CLASS_ANNOTATION].is_null() =>
             {

@@ -148,13 +148,13 @@ impl ApiServer {
         if path.starts_with(streams::AGENT_PATH_PREFIX) {
             return self.handle_agent(path, ctx);
         }
-        let target = match Target::parse(path) {
+        let target = match Target::parse(&self.registry.cache.catalog(), path) {
             Some(target) => target?,
             None => return self.handle_non_resource(path, &ctx).await,
         };
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &action, &target)?;
-        let is_deprecated = target.resource.kind == "Endpoints";
+        let is_deprecated = target.resource.builtin_kind() == "Endpoints";
         let required = self.required_durability(&target, &ctx)?;
         let outcome = self.handle(target, ctx).await;
         let (mut reply, reached) = self.registry.confirm(required, outcome).await?;
@@ -180,7 +180,7 @@ impl ApiServer {
             "patch" => self.patch(&target, ctx).await,
             "delete" => self.delete(&target, ctx).await,
             // A single request must not be able to delete all namespaces.
-            "deletecollection" if target.resource.kind != "Namespace" => {
+            "deletecollection" if target.resource.builtin_kind() != "Namespace" => {
                 self.delete_collection(&target, ctx).await
             }
             _ => Err(Status::method_not_allowed()),
@@ -192,7 +192,7 @@ impl ApiServer {
             Ok(()) => return Ok(()),
             Err(reason) => reason,
         };
-        Err(Status::forbidden(target.resource, &target.name, &reason))
+        Err(Status::forbidden(&target.resource, &target.name, &reason))
     }
 
     /// Handles non-resource URLs.

@@ -16,7 +16,10 @@ use std::{
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
-use tripod_kube_api::kinds::{RESOURCES, Resource};
+use tripod_kube_api::{
+    catalog::Catalog,
+    kinds::{self, Resource},
+};
 use tripod_storage::{
     KeyValue, Revision,
     command::{Event, EventKind},
@@ -86,6 +89,7 @@ struct ResourceCache {
 /// A member's in-memory cache of all API objects and their recent changes.
 #[derive(Debug)]
 pub struct WatchCache {
+    catalog: RwLock<Arc<Catalog>>,
     resources: Vec<RwLock<ResourceCache>>,
     /// Publishes the revision of each resource's last change.
     notifiers: Vec<watch::Sender<Revision>>,
@@ -121,8 +125,9 @@ impl Default for WatchCache {
             oldest_revision: Revision::MAX,
         };
         Self {
-            resources: RESOURCES.iter().map(|_| RwLock::new(resource_cache())).collect(),
-            notifiers: RESOURCES.iter().map(|_| watch::Sender::new(0)).collect(),
+            resources: kinds::builtin().iter().map(|_| RwLock::new(resource_cache())).collect(),
+            notifiers: kinds::builtin().iter().map(|_| watch::Sender::new(0)).collect(),
+            catalog: RwLock::new(Catalog::builtin()),
             log: RwLock::default(),
             revision: watch::Sender::new(0),
         }
@@ -132,25 +137,14 @@ impl Default for WatchCache {
 /// Returns the cache index of a resource. Resources with the same key prefix share an index.
 #[must_use]
 pub fn resource_index(resource: &Resource) -> usize {
-    let has_same_prefix =
-        |candidate: &Resource| candidate.key_prefix == resource.key_prefix && candidate.is_stored();
-    RESOURCES.iter().position(has_same_prefix).unwrap_or(0)
+    kinds::builtin().iter().position(|candidate| candidate.is(resource)).unwrap_or(0)
 }
 
 /// Parses a store key into its resource, cache index and object key.
-fn parse_storage_key(key: &str) -> Option<(&'static Resource, usize, Key)> {
-    let rest = key.strip_prefix(ROOT)?;
-    let (index, suffix) = RESOURCES.iter().enumerate().find_map(|(index, candidate)| {
-        let suffix = rest.strip_prefix(candidate.key_prefix)?.strip_prefix('/')?;
-        candidate.is_stored().then_some((index, suffix))
-    })?;
-    let resource = &RESOURCES[index];
-    let key = match suffix.split_once('/') {
-        Some((namespace, name)) if resource.is_namespaced => Key::new(namespace, name),
-        None if !resource.is_namespaced => Key::new("", suffix),
-        _ => return None,
-    };
-    Some((resource, index, key))
+fn parse_storage_key(key: &str) -> Option<(Resource, usize, Key)> {
+    let catalog = Catalog::builtin();
+    let (resource, namespace, name) = catalog.parse_key(key.strip_prefix(ROOT)?)?;
+    Some((resource.clone(), resource_index(resource), Key::new(namespace, name)))
 }
 
 impl WatchCache {
@@ -175,7 +169,7 @@ impl WatchCache {
 
     fn replace(&self, revision: Revision, kvs: &[KeyValue], observed_at: Duration) {
         let mut objects: Vec<BTreeMap<Key, Arc<Object>>> =
-            RESOURCES.iter().map(|_| BTreeMap::new()).collect();
+            kinds::builtin().iter().map(|_| BTreeMap::new()).collect();
         for kv in kvs {
             if let Some((index, key, object)) = decode(kv, observed_at) {
                 objects[index].insert(key, Arc::new(object));
@@ -243,6 +237,12 @@ impl WatchCache {
             }
         }
         Some((index, revision))
+    }
+
+    /// Returns the resources that are served at the cache's revision.
+    #[must_use]
+    pub fn catalog(&self) -> Arc<Catalog> {
+        Arc::clone(&self.catalog.read())
     }
 
     /// Returns the revision up to which the cache is complete.
@@ -341,7 +341,7 @@ pub(crate) struct Cursor {
 fn decode(kv: &KeyValue, observed_at: Duration) -> Option<(usize, Key, Object)> {
     let text = std::str::from_utf8(&kv.key).ok()?;
     let (resource, index, key) = parse_storage_key(text)?;
-    let object = Object::decode(resource, &key, kv, observed_at);
+    let object = Object::decode(&resource, &key, kv, observed_at);
     if object.is_none() {
         tracing::warn!(key = text, "ignoring stored value that is not a valid object");
     }

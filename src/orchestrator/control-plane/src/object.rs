@@ -73,7 +73,7 @@ pub struct Owner {
 #[derive(Clone, Debug)]
 pub struct Object {
     /// The resource type.
-    pub resource: &'static Resource,
+    pub resource: Resource,
     /// The namespace and name.
     pub key: Key,
     /// The revision of the last modification.
@@ -280,7 +280,7 @@ impl PodInfo {
 }
 
 /// Maps a field selector name to its path in the object, resolving aliases.
-fn selector_field_path(field: &'static str, value: &Value) -> &'static str {
+fn selector_field_path<'a>(field: &'a str, value: &Value) -> &'a str {
     match field {
         "status.successful" => "status.succeeded",
         "source" if text(value, "source.component").is_empty() => "reportingComponent",
@@ -293,7 +293,7 @@ impl Object {
     /// Decodes a stored key-value pair. Returns `None` if the value is not an API object.
     #[must_use]
     pub fn decode(
-        resource: &'static Resource,
+        resource: &Resource,
         key: &Key,
         kv: &KeyValue,
         observed_at: Duration,
@@ -313,15 +313,14 @@ impl Object {
             is_controller: owner["controller"] == true,
             blocks_deletion: owner["blockOwnerDeletion"] == true,
         };
-        let field = |path: &&'static str| match value_at(&value, selector_field_path(path, &value))
-        {
+        let field = |path: &String| match value_at(&value, selector_field_path(path, &value)) {
             Value::String(text) => boxed(text),
             Value::Null if *path == "status.successful" => boxed("0"),
             Value::Null => boxed(""),
             other => other.to_string().into(),
         };
         Some(Self {
-            resource,
+            resource: resource.clone(),
             key: key.clone(),
             revision: kv.mod_revision,
             raw: kv.value.clone(),
@@ -332,7 +331,7 @@ impl Object {
             is_terminating: meta["deletionTimestamp"].is_string(),
             finalizers: items(meta, "finalizers").filter_map(Value::as_str).map(boxed).collect(),
             fields: resource.selectable_fields.iter().map(field).collect(),
-            pod: (resource.kind == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
+            pod: (resource.builtin_kind() == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
         })
     }
@@ -377,7 +376,7 @@ impl Object {
             "metadata.namespace" => return Some(&self.key.namespace),
             _ => {}
         }
-        let index = self.resource.selectable_fields.iter().position(|field| *field == path)?;
+        let index = self.resource.selectable_fields.iter().position(|field| field == path)?;
         self.fields.get(index).map(|value| &**value)
     }
 

@@ -207,7 +207,7 @@ impl Registry {
     /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn create(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         object: Value,
         dry_run: bool,
@@ -219,7 +219,7 @@ impl Registry {
 
     async fn create_at_quorum(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         mut object: Value,
         dry_run: bool,
@@ -245,7 +245,7 @@ impl Registry {
             if is_generated {
                 object["metadata"]["name"] = self.generate_name(&prefix).into();
             }
-            match resource.kind {
+            match resource.builtin_kind() {
                 "Service" => service_allocator::allocate(self, &mut object, None)?,
                 "Job" => strategy::generate_job_selector(&mut object),
                 _ => {}
@@ -281,7 +281,7 @@ impl Registry {
     /// Stores a new object if its name is unused. Returns `None` on a retryable conflict.
     async fn insert(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         name: &str,
         object: &Value,
@@ -306,7 +306,7 @@ impl Registry {
             compares.push(compare(&allocation, 0));
             writes.push(put(&allocation, &json!(format!("{namespace}/{name}"))));
         }
-        if resource.kind == "Namespace" {
+        if resource.builtin_kind() == "Namespace" {
             writes.extend(self.default_namespace_objects(name));
         }
         let txn = Txn { compare: compares, success: writes, failure: reads };
@@ -348,7 +348,7 @@ impl Registry {
     /// Returns the objects created together with a namespace, so that it can admit pods
     /// immediately.
     fn default_namespace_objects(&self, namespace: &str) -> [TxnOp; 2] {
-        let object = |resource: &'static Resource, name: &str, mut object: Value| {
+        let object = |resource: &Resource, name: &str, mut object: Value| {
             object["metadata"] = json!({ "name": name, "namespace": namespace });
             strategy::create(resource, &mut object, &self.env.uid(), self.env.now());
             put(&object_key(resource, namespace, name), &object)
@@ -367,7 +367,7 @@ impl Registry {
     /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn update(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         name: &str,
         subresource: Subresource,
@@ -383,7 +383,7 @@ impl Registry {
 
     async fn update_at_quorum(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         name: &str,
         subresource: Subresource,
@@ -420,12 +420,13 @@ impl Registry {
             }
             let should_delete = strategy::should_delete_after_update(resource, &old, &new);
             // The quota usage of other kinds cannot grow.
-            let quota_ops =
-                if subresource == Subresource::Main && CHARGED_ON_UPDATE.contains(&resource.kind) {
-                    self.charge_quotas(resource, namespace, &old, &new).await?
-                } else {
-                    Default::default()
-                };
+            let quota_ops = if subresource == Subresource::Main
+                && CHARGED_ON_UPDATE.contains(&resource.builtin_kind())
+            {
+                self.charge_quotas(resource, namespace, &old, &new).await?
+            } else {
+                Default::default()
+            };
             let next = (!should_delete).then_some(&new);
             if let Some(revision) = self.replace(&key, revision, &old, next, quota_ops).await? {
                 return Ok(set_revision(new, revision));
@@ -450,7 +451,7 @@ impl Registry {
     /// Checks the `resourceVersion` precondition, then calls `prepare_update`.
     fn prepare_conditional_update(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         name: &str,
         revision: Revision,
         old: &Value,
@@ -467,7 +468,7 @@ impl Registry {
     /// Applies the update strategy, defaults and validation. Returns the object to store.
     fn prepare_update(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         name: &str,
         old: &Value,
         desired: Value,
@@ -495,7 +496,7 @@ impl Registry {
             return Ok(new);
         }
         defaults::apply_defaults(resource, &mut new);
-        if resource.kind == "Service" {
+        if resource.builtin_kind() == "Service" {
             service_allocator::allocate(self, &mut new, Some(old))?;
         }
         let errors = validate::on_update(resource, old, &new);

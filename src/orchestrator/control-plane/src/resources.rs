@@ -50,5 +50,10 @@ kinds! {
     endpoint_slices = "discovery.k8s.io/v1" "EndpointSlice";
     disruption_budgets = "policy/v1" "PodDisruptionBudget";
     priority_classes = "scheduling.k8s.io/v1" "PriorityClass";
+    runtime_classes = "node.k8s.io/v1" "RuntimeClass";
+    api_services = "apiregistration.k8s.io/v1" "APIService";
+    custom_resource_definitions = "apiextensions.k8s.io/v1" "CustomResourceDefinition";
+    mutating_webhook_configurations = "admissionregistration.k8s.io/v1" "MutatingWebhookConfiguration";
+    validating_webhook_configurations = "admissionregistration.k8s.io/v1" "ValidatingWebhookConfiguration";
     signing_requests = "certificates.k8s.io/v1" "CertificateSigningRequest";
 }

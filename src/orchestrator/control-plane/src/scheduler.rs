@@ -95,7 +95,7 @@ impl Controller for Scheduler {
 
     fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
         let object = change.object();
-        let is_relevant = match object.resource.kind {
+        let is_relevant = match object.resource.builtin_kind() {
             "Node" => true,
             "Pod" => {
                 let needs_node = change.new.as_ref().is_some_and(|pod| is_pending(pod));

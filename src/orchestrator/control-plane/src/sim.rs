@@ -142,7 +142,7 @@ impl NodeSimulator {
                 Plan::default()
             }
             (Some(spec), None) => vec![Write::Create {
-                resource: nodes(),
+                resource: nodes().clone(),
                 namespace: String::new(),
                 object: build_node(spec, now),
             }]
@@ -183,7 +183,7 @@ impl NodeSimulator {
                 let options =
                     DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
                 plan.writes.push(Write::Delete {
-                    resource: pods(),
+                    resource: pods().clone(),
                     key: key.clone(),
                     uid: pod.uid.to_string(),
                     options,
@@ -193,7 +193,7 @@ impl NodeSimulator {
         }
         if self.is_replaced(snapshot) && is_movable(pod) {
             plan.writes.push(Write::Update {
-                resource: pods(),
+                resource: pods().clone(),
                 subresource: Subresource::All,
                 object: unbind(pod.value()),
             });
@@ -239,7 +239,7 @@ fn ensure_lease(node: &Key, snapshot: &Snapshot) -> Plan {
     let object =
         json!({ "metadata": { "name": *node.name }, "spec": { "holderIdentity": *node.name } });
     plan.writes.push(Write::Create {
-        resource: leases(),
+        resource: leases().clone(),
         namespace: LEASE_NAMESPACE.to_owned(),
         object,
     });
@@ -276,7 +276,7 @@ impl Controller for NodeSimulator {
         }
         let Some(node) = key_if_kind(change, nodes()) else {
             // Creation of the `default` namespace triggers creation of the nodes.
-            let is_default_namespace = change.object().resource.kind == "Namespace"
+            let is_default_namespace = change.object().resource.builtin_kind() == "Namespace"
                 && &*change.object().key.name == "default";
             return if is_default_namespace { self.node_keys().collect() } else { Vec::new() };
         };

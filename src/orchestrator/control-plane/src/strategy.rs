@@ -53,7 +53,7 @@ fn has_generation(resource: &Resource) -> bool {
         "PodDisruptionBudget",
         "PriorityClass",
     ];
-    KINDS.contains(&resource.kind)
+    KINDS.contains(&resource.builtin_kind())
 }
 
 /// Sets the server-managed fields of a new object. `now` is in Unix seconds.
@@ -73,10 +73,10 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
     if has_generation(resource) {
         meta.insert("generation".to_owned(), 1.into());
     }
-    if has_status(resource) && !["Namespace", "Node"].contains(&resource.kind) {
+    if has_status(resource) && !["Namespace", "Node"].contains(&resource.builtin_kind()) {
         object_mut(object).insert("status".to_owned(), json!({}));
     }
-    match resource.kind {
+    match resource.builtin_kind() {
         "Pod" => {
             let class = qos_class(&object["spec"]);
             object["status"] = json!({ "phase": "Pending", "qosClass": class });
@@ -126,7 +126,7 @@ pub fn generate_job_selector(job: &mut Value) {
 fn set_type_meta(resource: &Resource, object: &mut Value) {
     let fields = object_mut(object);
     fields.insert("apiVersion".to_owned(), resource.api_version().into());
-    fields.insert("kind".to_owned(), resource.kind.into());
+    fields.insert("kind".to_owned(), resource.kind.as_str().into());
 }
 
 /// Computes a pod's QoS class from its requests and limits.
@@ -171,7 +171,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
             if has_status(resource) {
                 keep(&mut new, "status");
             }
-            if resource.kind == "Namespace" {
+            if resource.builtin_kind() == "Namespace" {
                 keep(&mut new, "spec");
             }
         }
@@ -187,7 +187,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
             }
             // A Node status update may also change labels and annotations.
             for field in ["labels", "annotations"] {
-                if resource.kind == "Node" && !meta[field].is_null() {
+                if resource.builtin_kind() == "Node" && !meta[field].is_null() {
                     new["metadata"][field] = meta[field].clone();
                 }
             }
@@ -281,7 +281,8 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
     let grace = grace_period(resource, old, options);
     set_propagation(resource, &mut new, options);
     let has_finalizers = items(&new, "metadata.finalizers").next().is_some()
-        || resource.kind == "Namespace" && items(&new, "spec.finalizers").next().is_some();
+        || resource.builtin_kind() == "Namespace"
+            && items(&new, "spec.finalizers").next().is_some();
     if grace == 0 && !has_finalizers {
         return DeleteAction::Remove;
     }
@@ -292,7 +293,7 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
         meta.insert("deletionTimestamp".to_owned(), time::format(now.saturating_add(grace)).into());
         meta.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
     }
-    if resource.kind == "Namespace" {
+    if resource.builtin_kind() == "Namespace" {
         child_object_mut(&mut new, "status").insert("phase".to_owned(), "Terminating".into());
     }
     if new == *old { DeleteAction::Unchanged } else { DeleteAction::MarkTerminating(new) }
@@ -300,7 +301,7 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
 
 /// Returns the grace period in seconds. Only bound, non-terminal pods have one.
 fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i64 {
-    if resource.kind != "Pod" {
+    if resource.builtin_kind() != "Pod" {
         return 0;
     }
     let is_terminal = ["Succeeded", "Failed"].contains(&text(old, "status.phase"));
@@ -319,7 +320,7 @@ fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i6
 
 fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions) {
     // As in Kubernetes, these kinds orphan their pods by default.
-    let orphans_by_default = ["Job", "ReplicationController"].contains(&resource.kind);
+    let orphans_by_default = ["Job", "ReplicationController"].contains(&resource.builtin_kind());
     let finalizer = match options.propagation.as_deref() {
         Some("Foreground") => Some(FOREGROUND_FINALIZER),
         Some("Orphan") => Some(ORPHAN_FINALIZER),
@@ -346,7 +347,8 @@ pub fn should_delete_after_update(resource: &Resource, old: &Value, new: &Value)
     let had_finalizers = items(old, "metadata.finalizers").next().is_some()
         || items(old, "spec.finalizers").next().is_some();
     let has_no_finalizers = items(new, "metadata.finalizers").next().is_none()
-        && (resource.kind != "Namespace" || items(new, "spec.finalizers").next().is_none());
+        && (resource.builtin_kind() != "Namespace"
+            || items(new, "spec.finalizers").next().is_none());
     let grace = new["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
     is_terminating(new) && has_no_finalizers && had_finalizers && grace == 0
 }

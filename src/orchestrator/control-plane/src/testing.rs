@@ -62,7 +62,7 @@ impl TestCluster {
     /// Stores a new object and returns its key.
     pub(crate) fn create(
         &mut self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         mut object: Value,
     ) -> Key {
@@ -85,7 +85,7 @@ impl TestCluster {
             );
             object["metadata"]["name"] = name.into();
         }
-        if resource.kind == "Job" {
+        if resource.builtin_kind() == "Job" {
             strategy::generate_job_selector(&mut object);
         }
         let key = Key::new(namespace, text(&object, "metadata.name"));
@@ -95,7 +95,7 @@ impl TestCluster {
     }
 
     /// Replaces or removes an object and notifies the controllers.
-    fn put(&mut self, resource: &'static Resource, key: &Key, value: Option<Value>) {
+    fn put(&mut self, resource: &Resource, key: &Key, value: Option<Value>) {
         self.revision += 1;
         let new = value.map(|mut value| {
             child_object_mut(&mut value, "metadata").remove("resourceVersion");
@@ -137,22 +137,21 @@ impl TestCluster {
     }
 
     /// Edits an object as a user would.
-    pub(crate) fn edit(
-        &mut self,
-        resource: &'static Resource,
-        key: &Key,
-        change: impl FnOnce(&mut Value),
-    ) {
+    pub(crate) fn edit(&mut self, resource: &Resource, key: &Key, change: impl FnOnce(&mut Value)) {
         let mut value = self.snapshot.get(resource, key).expect("object exists").value();
         change(&mut value);
-        self.write(Write::Update { resource, subresource: Subresource::Main, object: value })
-            .expect("no concurrent writes");
+        self.write(Write::Update {
+            resource: resource.clone(),
+            subresource: Subresource::Main,
+            object: value,
+        })
+        .expect("no concurrent writes");
     }
 
     /// Performs a controller write.
     pub(crate) fn write(&mut self, write: Write) -> Result<(), Conflict> {
         match write {
-            Write::Create { resource, namespace, object } => {
+            Write::Create { ref resource, namespace, object } => {
                 let name = text(&object, "metadata.name");
                 if !name.is_empty()
                     && self.snapshot.get(resource, &Key::new(&namespace, name)).is_some()
@@ -161,7 +160,7 @@ impl TestCluster {
                 }
                 self.create(resource, &namespace, object);
             }
-            Write::Update { resource, subresource, object } => {
+            Write::Update { ref resource, subresource, object } => {
                 let key =
                     Key::new(text(&object, "metadata.namespace"), text(&object, "metadata.name"));
                 let Some(existing) = self.snapshot.get(resource, &key).cloned() else {
@@ -182,7 +181,7 @@ impl TestCluster {
                     self.put(resource, &key, Some(new));
                 }
             }
-            Write::Delete { resource, key, uid, options } => {
+            Write::Delete { ref resource, key, uid, options } => {
                 let Some(existing) =
                     self.snapshot.get(resource, &key).filter(|existing| *existing.uid == *uid)
                 else {
@@ -266,7 +265,7 @@ impl TestCluster {
             json!({ "type": "Ready", "status": status, "lastTransitionTime": timestamp }),
         );
         self.write(Write::Update {
-            resource: pods(),
+            resource: pods().clone(),
             subresource: Subresource::Status,
             object: pod,
         })
@@ -278,7 +277,7 @@ impl TestCluster {
         let mut pod = self.snapshot.get(pods(), key).expect("pod exists").value();
         pod["status"]["phase"] = phase.into();
         self.write(Write::Update {
-            resource: pods(),
+            resource: pods().clone(),
             subresource: Subresource::Status,
             object: pod,
         })
@@ -290,7 +289,7 @@ impl TestCluster {
         let options =
             DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
         let uid = self.snapshot.get(pods(), key).expect("pod exists").uid.to_string();
-        self.write(Write::Delete { resource: pods(), key: key.clone(), uid, options })
+        self.write(Write::Delete { resource: pods().clone(), key: key.clone(), uid, options })
             .expect("no concurrent writes");
     }
 

@@ -28,7 +28,7 @@ pub fn on_update(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldErro
 /// Checks that the update changes no immutable field.
 fn immutable_fields(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
-    let immutable: &[&str] = match resource.kind {
+    let immutable: &[&str] = match resource.builtin_kind() {
         "Deployment" | "ReplicaSet" | "DaemonSet" => &["spec.selector"],
         "Job" => &["spec.selector", "spec.completionMode"],
         "RoleBinding" | "ClusterRoleBinding" => &["roleRef"],
@@ -60,10 +60,10 @@ fn immutable_fields(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldE
             errors.push(FieldError::invalid(*path, value, IMMUTABLE));
         }
     }
-    if resource.kind == "Job" {
+    if resource.builtin_kind() == "Job" {
         completions(&old["spec"], &new["spec"], &mut errors);
     }
-    match resource.kind {
+    match resource.builtin_kind() {
         "Pod" => pod(old, new, &mut errors),
         "ConfigMap" | "Secret" if old["immutable"] == true => {
             for field in ["immutable", "data", "binaryData"] {

@@ -21,7 +21,7 @@ const DEPRECATED_NODE_LABELS: [(&str, &str, &str); 4] = [
 /// Returns the warnings for a create or update.
 #[must_use]
 pub fn warnings(resource: &Resource, object: &Value) -> Vec<String> {
-    let path = match resource.kind {
+    let path = match resource.builtin_kind() {
         "Pod" => "spec",
         "Deployment"
         | "ReplicaSet"

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    kinds::{RESOURCES, Resource},
+    kinds::Resource,
     meta::{child_object_mut, items, text},
     quantity::Quantity,
     status::Status,
@@ -40,10 +40,10 @@ fn count(number: usize) -> Quantity {
 /// Returns the quota usage of an object.
 fn usage(resource: &Resource, object: &Value) -> Usage {
     let mut usage = Usage::from([(format!("count/{}", resource.qualified_name()), count(1))]);
-    if resource.group.is_empty() && LEGACY_COUNT_RESOURCES.contains(&resource.plural) {
-        usage.insert(resource.plural.to_owned(), count(1));
+    if resource.group.is_empty() && LEGACY_COUNT_RESOURCES.contains(&resource.plural.as_str()) {
+        usage.insert(resource.plural.clone(), count(1));
     }
-    match resource.kind {
+    match resource.builtin_kind() {
         "Pod" if !["Succeeded", "Failed"].contains(&text(object, "status.phase")) => {
             add_pod_usage(&object["spec"], &mut usage)
         }
@@ -117,7 +117,7 @@ fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
             _ => false,
         }
     };
-    scopes.is_empty() || resource.kind == "Pod" && scopes.iter().all(scope_matches)
+    scopes.is_empty() || resource.builtin_kind() == "Pod" && scopes.iter().all(scope_matches)
 }
 
 /// Computes a quota's `status.used` from the objects in its namespace.
@@ -185,13 +185,13 @@ impl Registry {
     /// Returns the comparisons and writes that charge an object to its namespace's quotas.
     pub(crate) async fn charge_quotas(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         old: &Value,
         object: &Value,
     ) -> Result<(Vec<Compare>, Vec<TxnOp>), Status> {
         let (mut compares, mut writes) = (Vec::new(), Vec::new());
-        if !resource.is_namespaced || resource.kind == "Event" {
+        if !resource.is_namespaced || resource.builtin_kind() == "Event" {
             return Ok((compares, writes));
         }
         for cached in self.cache.objects(quotas(), namespace) {
@@ -228,8 +228,11 @@ impl Registry {
         let reject = |reason: String| {
             Err(Status::forbidden(resource, text(object, "metadata.name"), &reason))
         };
-        let missing =
-            if resource.kind == "Pod" { missing_requirements(&hard, object) } else { Vec::new() };
+        let missing = if resource.builtin_kind() == "Pod" {
+            missing_requirements(&hard, object)
+        } else {
+            Vec::new()
+        };
         if !missing.is_empty() {
             return reject(format!("failed quota: {name}: must specify {}", missing.join("; ")));
         }
@@ -245,9 +248,10 @@ impl Registry {
         }
         if quota["status"]["used"].is_null() {
             // The controller has not computed the usage yet.
-            let kinds = RESOURCES
-                .iter()
-                .filter(|kind| kind.is_namespaced && kind.is_stored() && kind.kind != "Event");
+            let catalog = self.cache.catalog();
+            let kinds = catalog
+                .stored()
+                .filter(|kind| kind.is_namespaced && kind.builtin_kind() != "Event");
             let kinds = kinds.filter(|kind| std::ptr::eq(kind.storage_resource(), *kind));
             let objects = kinds.flat_map(|kind| {
                 self.cache

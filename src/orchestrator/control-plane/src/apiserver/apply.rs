@@ -57,7 +57,7 @@ impl ApiServer {
     ) -> Value {
         let (mut new, stored) = (convert::to_storage(resource, new), resource.storage_resource());
         if let Some(schema) = Schema::by_name(&stored.schema_name())
-            .filter(|_| !UNTRACKED_KINDS.contains(&resource.kind))
+            .filter(|_| !UNTRACKED_KINDS.contains(&resource.builtin_kind()))
         {
             // The manager also owns defaulted fields.
             defaults::apply_defaults(stored, &mut new);
@@ -74,7 +74,7 @@ impl ApiServer {
         target: &Target,
         mut ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        let resource = target.resource;
+        let resource = &target.resource;
         let subresource = parse_subresource(&target.subresource);
         let mut manager = self.field_manager(resource, &ctx);
         if subresource == Subresource::Status {
@@ -88,7 +88,7 @@ impl ApiServer {
         let (mut applied, mut warnings) = ctx.normalize(applied, &resource.schema_name())?;
         warnings.extend(ctx.enforce_field_validation(&applied, duplicates)?);
         check_applied(target, &applied)?;
-        if resource.kind == "Secret" {
+        if resource.builtin_kind() == "Secret" {
             defaults::merge_string_data(&mut applied);
         }
         let meta = child_object_mut(&mut applied, "metadata");
@@ -145,7 +145,7 @@ impl ApiServer {
 }
 
 fn check_applied(target: &Target, applied: &Value) -> Result<(), Status> {
-    check_kind(target.resource, applied)?;
+    check_kind(&target.resource, applied)?;
     if !applied["metadata"]["managedFields"].is_null() {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }

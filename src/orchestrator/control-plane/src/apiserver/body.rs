@@ -252,7 +252,7 @@ pub(super) fn check_name_and_namespace(target: &Target, object: &Value) -> Resul
 pub(super) fn check_kind(resource: &Resource, object: &Value) -> Result<(), Status> {
     let (version, kind) = (object["apiVersion"].as_str(), object["kind"].as_str());
     let matches = version.is_none_or(|version| version == resource.api_version())
-        && kind.is_none_or(|kind| kind == resource.kind);
+        && kind.is_none_or(|kind| kind == resource.kind.as_str());
     if matches {
         return Ok(());
     }

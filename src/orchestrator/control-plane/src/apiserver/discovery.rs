@@ -3,7 +3,7 @@
 use hyper::header::{ACCEPT, HeaderValue};
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    kinds::{GROUPS, RESOURCES, Resource, versions},
+    kinds::{GROUPS, Resource, builtin, versions},
     openapi,
     status::Status,
 };
@@ -108,19 +108,20 @@ fn verbs(resource: &Resource) -> Vec<&'static str> {
     if !resource.is_stored() {
         return vec!["create"];
     }
-    let is_served = |verb: &&str| *verb != "deletecollection" || resource.kind != "Namespace";
+    let is_served =
+        |verb: &&str| *verb != "deletecollection" || resource.builtin_kind() != "Namespace";
     VERBS.into_iter().filter(is_served).collect()
 }
 
 fn categories(resource: &Resource) -> Option<Value> {
-    resource.is_in_all_category.then(|| json!(["all"]))
+    (!resource.categories.is_empty()).then(|| json!(resource.categories))
 }
 
 /// Builds the unaggregated `APIResourceList` of a group version.
 fn resources(group: &str, version: &str) -> Value {
     let mut list = Vec::new();
     for resource in
-        RESOURCES.iter().filter(|resource| resource.group == group && resource.version == version)
+        builtin().iter().filter(|resource| resource.group == group && resource.version == version)
     {
         let mut entry = json!({
             "name": resource.plural, "singularName": resource.kind.to_lowercase(), "namespaced": resource.is_namespaced,
@@ -133,8 +134,8 @@ fn resources(group: &str, version: &str) -> Value {
             entry["categories"] = categories;
         }
         list.push(entry);
-        for sub in resource.subresources {
-            let (sub_group, version, kind) = sub.kind.unwrap_or(("", "", resource.kind));
+        for sub in &resource.subresources {
+            let (sub_group, version, kind) = sub.kind.unwrap_or(("", "", &resource.kind));
             let mut entry = json!({
                 "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",
                 "namespaced": resource.is_namespaced, "kind": kind, "verbs": sub.verbs,
@@ -155,11 +156,11 @@ fn aggregated_discovery(groups: &[&str]) -> Reply {
     let gvk = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
     let entry = |resource: &Resource| {
         let subresources = resource.subresources.iter().map(|sub| {
-            let kind = sub.kind.unwrap_or((resource.group, resource.version, resource.kind));
+            let kind = sub.kind.unwrap_or((&resource.group, &resource.version, &resource.kind));
             json!({ "subresource": sub.name, "responseKind": gvk(kind), "verbs": sub.verbs })
         });
         let mut entry = json!({
-            "resource": resource.plural, "responseKind": gvk((resource.group, resource.version, resource.kind)),
+            "resource": resource.plural, "responseKind": gvk((&resource.group, &resource.version, &resource.kind)),
             "scope": if resource.is_namespaced { "Namespaced" } else { "Cluster" },
             "singularResource": resource.kind.to_lowercase(), "verbs": verbs(resource),
             "subresources": subresources.collect::<Vec<_>>(),
@@ -176,7 +177,7 @@ fn aggregated_discovery(groups: &[&str]) -> Reply {
         .iter()
         .map(|group| {
             let version = |version: &str| {
-                let resources = RESOURCES
+                let resources = builtin()
                     .iter()
                     .filter(|resource| resource.group == *group && resource.version == version);
                 let resources: Vec<Value> = resources.map(entry).collect();

@@ -12,7 +12,7 @@ pub(super) const HEADER: &str = "tripod-durability";
 /// such as kubectl and third-party controllers.
 const QUORUM_GROUP: &str = "tripod:quorum-writers";
 /// Subresources that accept a POST but store nothing.
-const UNSTORED_SUBRESOURCES: [&str; 4] = ["attach", "exec", "portforward", "token"];
+const UNSTORED_SUBRESOURCES: [&str; 5] = ["attach", "exec", "portforward", "proxy", "token"];
 
 impl ApiServer {
     /// Returns the durability that a request must reach, or refuses the request.
@@ -21,7 +21,8 @@ impl ApiServer {
         target: &Target,
         ctx: &RequestContext,
     ) -> Result<WriteDurability, Status> {
-        let is_review = target.resource.key_prefix.is_empty() && target.resource.kind != "Binding";
+        let is_review =
+            target.resource.key_prefix.is_empty() && target.resource.builtin_kind() != "Binding";
         if [Method::GET, Method::HEAD].contains(&ctx.method)
             || is_review
             || UNSTORED_SUBRESOURCES.contains(&target.subresource.as_str())
@@ -34,7 +35,7 @@ impl ApiServer {
             None if ctx.user.is_in_group(NODES_GROUP) || ctx.user.is_in_group(QUORUM_GROUP) => {
                 Some(WriteDurability::Quorum)
             }
-            None => implied_durability(target.resource, &target.subresource),
+            None => implied_durability(&target.resource, &target.subresource),
         };
         self.registry.store().effective_durability(requested).map_err(|error| {
             Status::unavailable(format!(

@@ -49,9 +49,9 @@ impl Filter {
         let labels = Selector::parse(query.get("labelSelector")).map_err(invalid)?;
         let mut fields = FieldSelector::parse(query.get("fieldSelector")).map_err(invalid)?;
         for (field, _, _) in &mut fields.0 {
-            *field = convert::storage_field_path(target.resource, field);
+            *field = convert::storage_field_path(&target.resource, field);
             let is_common = field == "metadata.name" || field == "metadata.namespace";
-            if !is_common && !target.resource.selectable_fields.contains(&field.as_str()) {
+            if !is_common && !target.resource.selectable_fields.contains(field) {
                 return Err(Status::bad_request(format!("field label not supported: {field}")));
             }
         }
@@ -112,8 +112,8 @@ pub(super) struct Page {
 
 impl ApiServer {
     pub(super) async fn get(&self, target: &Target, ctx: &RequestContext) -> Result<Reply, Status> {
-        let object = self.registry.get(target.resource, &target.namespace, &target.name).await?;
-        Ok(self.render(target.resource, object, ctx).into())
+        let object = self.registry.get(&target.resource, &target.namespace, &target.name).await?;
+        Ok(self.render(&target.resource, object, ctx).into())
     }
 
     /// Renders an object in the requested version and format.
@@ -136,7 +136,7 @@ impl ApiServer {
                 metadata["remainingItemCount"] = remaining.into();
             }
         }
-        let resource = target.resource;
+        let resource = &target.resource;
         let accepts = Accepts::from_headers(&ctx.headers);
         Ok(match accepts.format {
             Format::Unsupported => return Err(Status::not_acceptable()),
@@ -200,7 +200,7 @@ impl ApiServer {
     ) -> Result<Page, Status> {
         let limit = query.number("limit")?.unwrap_or(0).max(0);
         let requested = query.number("resourceVersion")?.unwrap_or(0);
-        let prefix = key_prefix(target.resource, &target.namespace);
+        let prefix = key_prefix(&target.resource, &target.namespace);
         let is_exact = match query.get("resourceVersionMatch") {
             "" => limit > 0 && requested > 0,
             match_mode => is_exact_match(match_mode, query)?,
@@ -240,7 +240,7 @@ impl ApiServer {
             }
             let page_len = response.kvs.len();
             for (index, kv) in response.kvs.iter().enumerate() {
-                let Some(object) = self.decode_cached(target.resource, kv) else { continue };
+                let Some(object) = self.decode_cached(&target.resource, kv) else { continue };
                 if filter.matches(&object) {
                     objects.push(object);
                 }
@@ -290,7 +290,7 @@ impl ApiServer {
     }
 
     /// Decodes a key-value pair, reusing the cached object if it has the same revision.
-    fn decode_cached(&self, resource: &'static Resource, kv: &KeyValue) -> Option<Arc<Object>> {
+    fn decode_cached(&self, resource: &Resource, kv: &KeyValue) -> Option<Arc<Object>> {
         let key = std::str::from_utf8(&kv.key).ok()?;
         let resource = resource.storage_resource();
         let suffix = key.strip_prefix(&key_prefix(resource, ""))?;

@@ -37,14 +37,14 @@ impl ApiServer {
         if ctx.method != Method::POST {
             return Err(Status::method_not_allowed());
         }
-        if target.resource.kind == "Binding" {
+        if target.resource.builtin_kind() == "Binding" {
             return self.bind(target, ctx).await;
         }
         let (mut review, _) = ctx.object(&target.resource.schema_name()).await?;
-        review["kind"] = target.resource.kind.into();
+        review["kind"] = target.resource.kind.as_str().into();
         review["apiVersion"] = target.resource.api_version().into();
         let spec = review["spec"].clone();
-        review["status"] = match target.resource.kind {
+        review["status"] = match target.resource.builtin_kind() {
             "SelfSubjectReview" => json!({ "userInfo": user_info(&ctx.user) }),
             "TokenReview" => {
                 let requested: Vec<&str> =
@@ -108,7 +108,7 @@ impl ApiServer {
     pub(super) async fn wait_for_dependency(&self, target: &Target, object: &Value) {
         const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
         let role = &object["roleRef"];
-        let (resource, namespace, name) = match target.resource.kind {
+        let (resource, namespace, name) = match target.resource.builtin_kind() {
             "CertificateSigningRequest" => (Some(signing_requests()), "", target.name.as_str()),
             "Secret" => {
                 let name = object["metadata"]["annotations"][ACCOUNT_NAME_ANNOTATION]
@@ -143,13 +143,15 @@ impl ApiServer {
         if target.resource.group == RBAC {
             return self.check_escalation(user, target, object);
         }
-        if target.resource.kind == "CertificateSigningRequest" && !target.subresource.is_empty() {
+        if target.resource.builtin_kind() == "CertificateSigningRequest"
+            && !target.subresource.is_empty()
+        {
             self.authorize_signer(user, target)?;
         }
         let Some(node) = node::node_name(user) else { return Ok(()) };
-        match node::write_violation(node, target.resource, object) {
+        match node::write_violation(node, &target.resource, object) {
             Some(reason) => {
-                Err(Status::forbidden(target.resource, text(object, "metadata.name"), &reason))
+                Err(Status::forbidden(&target.resource, text(object, "metadata.name"), &reason))
             }
             None => Ok(()),
         }
@@ -160,7 +162,7 @@ impl ApiServer {
         let cache = &self.registry.cache;
         // Use the stored CSR, since the request body could name a different signer.
         let request = cache.object(signing_requests(), "", &target.name);
-        let request = request.ok_or_else(|| Status::not_found(target.resource, &target.name))?;
+        let request = request.ok_or_else(|| Status::not_found(&target.resource, &target.name))?;
         let request = request.value();
         let signer = text(&request, "spec.signerName");
         let (verb, operation) = match target.subresource.as_str() {
@@ -171,7 +173,7 @@ impl ApiServer {
         let is_allowed = |name: &str| {
             let action = Action {
                 verb,
-                group: target.resource.group,
+                group: &target.resource.group,
                 resource: "signers",
                 subresource: "",
                 namespace: "",
@@ -184,13 +186,13 @@ impl ApiServer {
             return Ok(());
         }
         let reason = format!("user not permitted to {operation} signerName {signer:?}");
-        Err(Status::forbidden(target.resource, &target.name, &reason))
+        Err(Status::forbidden(&target.resource, &target.name, &reason))
     }
 
     /// Prevents users from granting permissions they do not hold, unless they may `escalate` or
     /// `bind`.
     fn check_escalation(&self, user: &User, target: &Target, object: &Value) -> Result<(), Status> {
-        let (resource, cache) = (target.resource, &self.registry.cache);
+        let (resource, cache) = (&target.resource, &self.registry.cache);
         let role = &object["roleRef"];
         let is_binding = role.is_object();
         let is_cluster_role =
@@ -198,7 +200,7 @@ impl ApiServer {
         let (verb, plural) = if is_binding {
             ("bind", if is_cluster_role { "clusterroles" } else { "roles" })
         } else {
-            ("escalate", resource.plural)
+            ("escalate", resource.plural.as_str())
         };
         let name = if is_binding { text(role, "name") } else { text(object, "metadata.name") };
         let namespace = target.namespace.as_str();
@@ -255,12 +257,12 @@ impl ApiServer {
         mut object: Value,
         user: &User,
     ) -> Result<Value, Status> {
-        if resource.kind == "CertificateSigningRequest" {
+        if resource.builtin_kind() == "CertificateSigningRequest" {
             object["spec"]["username"] = user.name.clone().into();
             object["spec"]["groups"] = json!(user.groups);
             object["spec"]["uid"] = user.uid.clone().into();
         }
-        if resource.kind == "Secret"
+        if resource.builtin_kind() == "Secret"
             && text(&object, "type") == "kubernetes.io/service-account-token"
         {
             self.fill_token(&mut object)?;

@@ -169,7 +169,7 @@ fn log_request(target: &Target, query: &Query) -> Result<Value, Status> {
         ));
     }
     if !errors.is_empty() {
-        return Err(Status::invalid(target.resource, &target.name, &errors));
+        return Err(Status::invalid(&target.resource, &target.name, &errors));
     }
     Ok(json!({
         "kind": "log", "follow": query.is_true("follow"), "previous": query.is_true("previous"),

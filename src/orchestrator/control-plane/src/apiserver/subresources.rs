@@ -54,7 +54,7 @@ impl ApiServer {
     }
 
     async fn scale(&self, target: &Target, mut ctx: RequestContext) -> Result<Reply, Status> {
-        let (resource, namespace, name) = (target.resource, &target.namespace, &target.name);
+        let (resource, namespace, name) = (&target.resource, &target.namespace, &target.name);
         if ctx.method == Method::GET {
             let object = self.registry.get(resource, namespace, name).await?;
             return Ok(to_scale(&object).into());
@@ -224,19 +224,19 @@ impl ApiServer {
         bound: Option<(&Resource, &Value)>,
     ) -> Result<(), Status> {
         let Some(node) = node::node_name(user) else { return Ok(()) };
-        let reason = match bound.filter(|(resource, _)| resource.kind == "Pod") {
+        let reason = match bound.filter(|(resource, _)| resource.builtin_kind() == "Pod") {
             None => "node requested token not bound to a pod",
             Some((_, pod)) if text(pod, "spec.nodeName") != node => {
                 "node requested token bound to a pod scheduled on a different node"
             }
             Some(_) => return Ok(()),
         };
-        Err(Status::forbidden(target.resource, &target.name, reason))
+        Err(Status::forbidden(&target.resource, &target.name, reason))
     }
 
     async fn token(&self, target: &Target, mut ctx: RequestContext) -> Result<Reply, Status> {
         let (mut request, _) = ctx.object("authentication.v1.TokenRequest").await?;
-        let account = self.registry.get(target.resource, &target.namespace, &target.name).await?;
+        let account = self.registry.get(&target.resource, &target.namespace, &target.name).await?;
         let ttl_s = request["spec"]["expirationSeconds"].as_i64().unwrap_or(TOKEN_TTL_DEFAULT_S);
         let violation = match ttl_s {
             _ if ttl_s < *TOKEN_TTL_RANGE_S.start() => {

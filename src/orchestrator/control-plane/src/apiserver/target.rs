@@ -1,24 +1,26 @@
 //! Parsing of request paths and query strings.
 
 use hyper::Method;
-use tripod_kube_api::{kinds, kinds::Resource, status::Status};
+use tripod_kube_api::{catalog::Catalog, kinds::Resource, status::Status};
 
 use crate::authz::Action;
 
 /// The object or collection that a request addresses.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
-    pub(super) resource: &'static Resource,
+    pub(super) resource: Resource,
     /// Empty for all namespaces and for cluster-scoped resources.
     pub(super) namespace: String,
     /// Empty for a collection.
     pub(super) name: String,
     pub(super) subresource: String,
+    /// The path after a `proxy` subresource, still percent-encoded. Empty, or starts with a slash.
+    pub(super) proxy_path: String,
 }
 
 impl Target {
     /// Parses a path under `/api/v1/` or `/apis/GROUP/VERSION/`. Returns `None` for other paths.
-    pub(super) fn parse(path: &str) -> Option<Result<Self, Status>> {
+    pub(super) fn parse(catalog: &Catalog, path: &str) -> Option<Result<Self, Status>> {
         let (group, version, rest) = if let Some(rest) = path.strip_prefix("/api/") {
             let (version, rest) = rest.split_once('/')?;
             ("", version, rest)
@@ -30,12 +32,19 @@ impl Target {
         if rest.is_empty() {
             return None;
         }
+        let (rest, proxy_path) = if group.is_empty() { split_proxy_path(rest) } else { (rest, "") };
         let parts: Result<Vec<String>, Status> =
             rest.trim_end_matches('/').split('/').map(decode).collect();
-        Some(parts.and_then(|parts| Self::from_segments(group, version, &parts)))
+        let target = parts.and_then(|parts| Self::from_segments(catalog, group, version, &parts));
+        Some(target.map(|target| Self { proxy_path: proxy_path.to_owned(), ..target }))
     }
 
-    fn from_segments(group: &str, version: &str, parts: &[String]) -> Result<Self, Status> {
+    fn from_segments(
+        catalog: &Catalog,
+        group: &str,
+        version: &str,
+        parts: &[String],
+    ) -> Result<Self, Status> {
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         let (namespace, rest) = match parts.as_slice() {
             // The next segment is a namespaced resource, unless it is a subresource of the
@@ -48,7 +57,7 @@ impl Target {
             _ => ("", parts.clone()),
         };
         let plural = rest.first().copied().unwrap_or_default();
-        let resource = kinds::find(group, version, plural).ok_or_else(Status::no_such_path)?;
+        let resource = catalog.find(group, version, plural).ok_or_else(Status::no_such_path)?;
         if !namespace.is_empty() && !resource.is_namespaced || rest.len() > 3 {
             return Err(Status::no_such_path());
         }
@@ -59,7 +68,13 @@ impl Target {
             return Err(Status::no_such_path());
         }
         let [namespace, name, subresource] = [namespace, name, subresource].map(str::to_owned);
-        Ok(Self { resource, namespace, name, subresource })
+        Ok(Self {
+            resource: resource.clone(),
+            namespace,
+            name,
+            subresource,
+            proxy_path: String::new(),
+        })
     }
 
     /// Returns the authorization attributes of the request.
@@ -80,14 +95,23 @@ impl Target {
         };
         Action {
             verb,
-            group: self.resource.group,
-            resource: self.resource.plural,
+            group: &self.resource.group,
+            resource: &self.resource.plural,
             subresource: &self.subresource,
             namespace: &self.namespace,
             name: &self.name,
             field_selector: query.get("fieldSelector"),
         }
     }
+}
+
+/// Splits a path of the core group after its `proxy` subresource, if it has one.
+fn split_proxy_path(path: &str) -> (&str, &str) {
+    let position = if path.starts_with("namespaces/") { 4 } else { 2 };
+    if path.split('/').nth(position) != Some("proxy") {
+        return (path, "");
+    }
+    path.split_at(path.match_indices('/').nth(position).map_or(path.len(), |(index, _)| index))
 }
 
 /// Percent-decodes a path segment.
@@ -144,9 +168,9 @@ mod tests {
     use super::*;
 
     fn target(path: &str) -> Option<String> {
-        let target = Target::parse(path)?.ok()?;
-        let Target { resource, namespace, name, subresource } = target;
-        Some(format!("{} {namespace} {name} {subresource}", resource.plural))
+        let target = Target::parse(&Catalog::builtin(), path)?.ok()?;
+        let Target { resource, namespace, name, subresource, proxy_path } = target;
+        Some(format!("{} {namespace} {name} {subresource}{proxy_path}", resource.plural))
     }
 
     #[test]
@@ -157,6 +181,9 @@ mod tests {
             ("/api/v1/namespaces/a", "namespaces  a "),
             ("/api/v1/namespaces/a/finalize", "namespaces  a finalize"),
             ("/apis/apps/v1/namespaces/a/deployments/d", "deployments a d "),
+            ("/api/v1/namespaces/a/pods/p:80/proxy/a%20b/", "pods a p:80 proxy/a%20b/"),
+            ("/api/v1/namespaces/a/pods/proxy", "pods a proxy "),
+            ("/api/v1/nodes/n/proxy", "nodes  n proxy"),
             ("/api/v1/nodes/n%2F1", "nodes  n/1 "),
         ] {
             assert_eq!(target(path).as_deref(), Some(want), "{path}");

@@ -37,7 +37,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// Encodes watch events in the negotiated format.
 struct EventEncoder {
-    resource: &'static Resource,
+    resource: Resource,
     format: Format,
     with_object: bool,
     env: Arc<dyn Environment>,
@@ -72,7 +72,7 @@ impl ApiServer {
             return Err(Status::not_acceptable());
         }
         let mut encoder = EventEncoder {
-            resource: target.resource,
+            resource: target.resource.clone(),
             format: accepts.format,
             with_object: query.get("includeObject") == "Object",
             env: Arc::clone(&self.registry.env),
@@ -103,7 +103,7 @@ impl ApiServer {
         } else {
             start_revision
         };
-        let mut watch = self.registry.cache.watch(target.resource, after);
+        let mut watch = self.registry.cache.watch(&target.resource, after);
         // As in Kubernetes, an expired resource version is reported in the stream.
         let (pending, is_done) = match watch.try_next() {
             Ok(pending) => (pending, false),
@@ -207,13 +207,13 @@ fn json_line(event: &Value) -> Vec<u8> {
 
 impl EventEncoder {
     fn event(&mut self, event_type: &str, object: &Object, revision: Revision, out: &mut Vec<u8>) {
-        if self.format == Format::Full && !convert::needs_conversion(self.resource) {
+        if self.format == Format::Full && !convert::needs_conversion(&self.resource) {
             out.extend_from_slice(format!("{{\"type\":\"{event_type}\",\"object\":").as_bytes());
             object.write_json(revision, out);
             out.extend_from_slice(b"}\n");
             return;
         }
-        let mut value = convert::from_storage(self.resource, object.value());
+        let mut value = convert::from_storage(&self.resource, object.value());
         value["metadata"]["resourceVersion"] = revision.to_string().into();
         let rendered = if self.format == Format::Full {
             value
@@ -221,7 +221,7 @@ impl EventEncoder {
             partial_metadata(&value)
         } else {
             let columns = self.columns();
-            let rows = vec![row(self.resource, &value, self.env.now(), self.with_object)];
+            let rows = vec![row(&self.resource, &value, self.env.now(), self.with_object)];
             build_table(json!({ "resourceVersion": revision.to_string() }), columns, rows)
         };
         out.extend(json_line(&json!({ "type": event_type, "object": rendered })));
@@ -231,7 +231,7 @@ impl EventEncoder {
         if std::mem::replace(&mut self.columns_sent, true) {
             Value::Null
         } else {
-            table::columns(self.resource)
+            table::columns(&self.resource)
         }
     }
 
@@ -267,7 +267,7 @@ mod tests {
     #[tokio::test]
     async fn idle_watch_receives_bookmarks() {
         let encoder = EventEncoder {
-            resource: pods(),
+            resource: pods().clone(),
             format: Format::Full,
             with_object: false,
             env: Arc::new(FakeEnvironment::default()),

@@ -58,7 +58,7 @@ fn strip_managed_fields(mut object: Value) -> Value {
 
 /// Returns a warning for kinds that are stored but have no effect.
 fn unenforced_warning(target: &Target) -> Option<String> {
-    let message = match target.resource.kind {
+    let message = match target.resource.builtin_kind() {
         "NetworkPolicy" => "NetworkPolicies are stored and not enforced yet",
         _ => return None,
     };
@@ -71,7 +71,7 @@ impl ApiServer {
         target: &Target,
         mut ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        let resource = target.resource;
+        let resource = &target.resource;
         if !target.name.is_empty() {
             return Err(Status::method_not_allowed());
         }
@@ -109,7 +109,7 @@ impl ApiServer {
             .registry
             .create(resource.storage_resource(), &target.namespace, object, dry_run)
             .await?;
-        if resource.kind == "CertificateSigningRequest" && !dry_run {
+        if resource.builtin_kind() == "CertificateSigningRequest" && !dry_run {
             self.auto_approve_node_csr(&ctx.user, &created).await?;
         }
         warnings.extend(unenforced_warning(target));
@@ -125,13 +125,13 @@ impl ApiServer {
         if target.name.is_empty() {
             return Err(Status::method_not_allowed());
         }
-        let resource = target.resource;
+        let resource = &target.resource;
         let (mut object, mut warnings) = ctx.object(&resource.schema_name()).await?;
         check_kind(resource, &object)?;
         check_name_and_namespace(target, &object)?;
         self.wait_for_dependency(target, &object).await;
         self.authorize_write(&ctx.user, target, &object)?;
-        if resource.kind == "Secret" && text(&object, "data.token").is_empty() {
+        if resource.builtin_kind() == "Secret" && text(&object, "data.token").is_empty() {
             // Replacing the Secret without a token generates a new one.
             child_object_mut(&mut object, "metadata")
                 .insert("namespace".to_owned(), target.namespace.clone().into());
@@ -164,7 +164,7 @@ impl ApiServer {
         if target.name.is_empty() {
             return Err(Status::method_not_allowed());
         }
-        let resource = target.resource;
+        let resource = &target.resource;
         let content_type = ctx.content_type().to_owned();
         if content_type == APPLY_CONTENT_TYPE {
             return self.apply(target, ctx).await;
@@ -209,8 +209,10 @@ impl ApiServer {
         mut ctx: RequestContext,
     ) -> Result<Reply, Status> {
         let (options, preconditions, dry_run) = parse_delete_options(&mut ctx).await?;
-        let resource = target.resource;
-        if resource.kind == "Namespace" && PROTECTED_NAMESPACES.contains(&target.name.as_str()) {
+        let resource = &target.resource;
+        if resource.builtin_kind() == "Namespace"
+            && PROTECTED_NAMESPACES.contains(&target.name.as_str())
+        {
             return Err(Status::forbidden(
                 resource,
                 &target.name,
@@ -230,7 +232,7 @@ impl ApiServer {
             .await?;
         let reply = match outcome {
             DeleteOutcome::Deleted(object)
-                if !RETURN_DELETED_OBJECT_KINDS.contains(&resource.kind) =>
+                if !RETURN_DELETED_OBJECT_KINDS.contains(&resource.builtin_kind()) =>
             {
                 Reply::from(status::deleted(resource, &target.name, text(&object, "metadata.uid")))
             }
@@ -238,7 +240,7 @@ impl ApiServer {
                 Reply::from(self.render(resource, object, &ctx))
             }
         };
-        let orphans_pods = resource.kind == "Job" && options.propagation.is_none();
+        let orphans_pods = resource.builtin_kind() == "Job" && options.propagation.is_none();
         let warning = orphans_pods.then(|| {
             "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove \
              them or set propagationPolicy=Orphan to suppress this warning"
@@ -279,7 +281,7 @@ impl ApiServer {
                 Err(error) => return Err(error),
             }
         }
-        let resource = target.resource;
+        let resource = &target.resource;
         Ok(serde_json::json!({
             "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
             "metadata": { "resourceVersion": page.revision.to_string() }, "items": deleted,

@@ -117,7 +117,7 @@ fn referenced_names(pod: &Value, secrets: bool) -> Vec<String> {
 #[must_use]
 pub fn write_violation(node: &str, resource: &Resource, object: &Value) -> Option<String> {
     let name = text(object, "metadata.name");
-    match resource.kind {
+    match resource.builtin_kind() {
         "Node" if name != node => {
             Some(format!("node {node:?} is not allowed to modify node {name:?}"))
         }

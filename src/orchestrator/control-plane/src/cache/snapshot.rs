@@ -6,7 +6,10 @@ use std::{
     sync::Arc,
 };
 
-use tripod_kube_api::kinds::{RESOURCES, Resource};
+use tripod_kube_api::{
+    catalog::Catalog,
+    kinds::{self, Resource},
+};
 use tripod_storage::Revision;
 
 use crate::{
@@ -21,6 +24,7 @@ type Location = (usize, Key);
 /// All objects at one revision, indexed by UID, owner and node.
 #[derive(Debug, Default)]
 pub struct Snapshot {
+    catalog: Arc<Catalog>,
     revision: Revision,
     kinds: Vec<BTreeMap<Key, Arc<Object>>>,
     by_uid: HashMap<Box<str>, Location>,
@@ -38,7 +42,7 @@ impl Snapshot {
     pub fn new(revision: Revision, objects: Vec<Arc<Object>>) -> Self {
         let mut snapshot = Self {
             revision,
-            kinds: RESOURCES.iter().map(|_| BTreeMap::new()).collect(),
+            kinds: kinds::builtin().iter().map(|_| BTreeMap::new()).collect(),
             ..Self::default()
         };
         for object in objects {
@@ -51,6 +55,12 @@ impl Snapshot {
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// Returns the resources that are served at the snapshot's revision.
+    #[must_use]
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
     /// Applies a change.
@@ -70,7 +80,7 @@ impl Snapshot {
     }
 
     fn add(&mut self, object: Arc<Object>) {
-        let index = resource_index(object.resource);
+        let index = resource_index(&object.resource);
         self.by_uid.insert(object.uid.clone(), (index, object.key.clone()));
         for owner in &object.owners {
             self.by_owner.entry(owner.uid.clone()).or_default().insert((index, object.key.clone()));
@@ -87,7 +97,7 @@ impl Snapshot {
     }
 
     fn remove(&mut self, object: &Object) {
-        let index = resource_index(object.resource);
+        let index = resource_index(&object.resource);
         self.kinds[index].remove(&object.key);
         self.by_uid.remove(&object.uid);
         for owner in &object.owners {
@@ -162,7 +172,7 @@ impl Snapshot {
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let index = resource_index(resource);
         let is_controlled = move |object: &&Arc<Object>| {
-            resource_index(object.resource) == index
+            resource_index(&object.resource) == index
                 && object.controller().is_some_and(|owner| &*owner.uid == uid)
         };
         self.owned_by(uid).filter(is_controlled)

@@ -67,8 +67,9 @@ impl Controller for BootstrapController {
         ];
         // The leader's Lease is the first object of a new cluster. A renewal may mean that a member
         // is back.
-        let is_renewed = object.resource.kind == "Lease" && advertised_address(object).is_some();
-        if kinds.contains(&object.resource.kind)
+        let is_renewed =
+            object.resource.builtin_kind() == "Lease" && advertised_address(object).is_some();
+        if kinds.contains(&object.resource.builtin_kind())
             && (change.new.is_none() || change.old.is_none() || is_renewed)
         {
             vec![singleton_key()]
@@ -79,11 +80,11 @@ impl Controller for BootstrapController {
 
     fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
-        let mut ensure = |resource: &'static Resource, namespace: &str, object: Value| {
+        let mut ensure = |resource: &Resource, namespace: &str, object: Value| {
             let name = tripod_kube_api::meta::name(&object).to_owned();
             if snapshot.get(resource, &Key::new(namespace, &name)).is_none() {
                 plan.writes.push(Write::Create {
-                    resource,
+                    resource: resource.clone(),
                     namespace: namespace.to_owned(),
                     object,
                 });
@@ -176,7 +177,7 @@ impl BootstrapController {
                     "ports": [{ "name": "https", "port": 443, "targetPort": 6443, "protocol": "TCP" }] },
             });
             plan.writes.push(Write::Create {
-                resource: services(),
+                resource: services().clone(),
                 namespace: "default".to_owned(),
                 object,
             });
@@ -244,7 +245,7 @@ impl BootstrapController {
 
 /// Creates an object in the `default` namespace, or updates its `fields`.
 fn create_or_update(
-    resource: &'static Resource,
+    resource: &Resource,
     object: Value,
     fields: &[&str],
     snapshot: &Snapshot,
@@ -254,7 +255,7 @@ fn create_or_update(
     let Some(existing) =
         snapshot.get(resource, &Key::new(&namespace, tripod_kube_api::meta::name(&object)))
     else {
-        plan.writes.push(Write::Create { resource, namespace, object });
+        plan.writes.push(Write::Create { resource: resource.clone(), namespace, object });
         return;
     };
     let mut changed = existing.value();
@@ -343,7 +344,7 @@ mod tests {
         );
         let created = |kind_name: &str| -> Vec<&Value> {
             let objects = plan.writes.iter().filter_map(|write| match write {
-                Write::Create { resource, object, .. } if resource.kind == kind_name => {
+                Write::Create { resource, object, .. } if resource.builtin_kind() == kind_name => {
                     Some(object)
                 }
                 _ => None,

@@ -74,8 +74,12 @@ impl Controller for PodGcController {
             OrphanCause::NodeOutOfService => "PodGC: node is out of service",
         };
         set_disruption_target(&mut marked, "DeletionByPodGC", message, now.seconds);
-        let delete =
-            Write::Delete { resource: pods(), key: key.clone(), uid: pod.uid.to_string(), options };
+        let delete = Write::Delete {
+            resource: pods().clone(),
+            key: key.clone(),
+            uid: pod.uid.to_string(),
+            options,
+        };
         vec![Write::status(pod, marked), delete].into()
     }
 }

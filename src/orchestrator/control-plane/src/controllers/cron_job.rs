@@ -150,7 +150,7 @@ fn start_job(
         }
     }
     plan.writes.push(Write::Create {
-        resource: jobs(),
+        resource: jobs().clone(),
         namespace: object.key.namespace.to_string(),
         object: job,
     });

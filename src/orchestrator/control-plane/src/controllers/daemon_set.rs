@@ -153,7 +153,7 @@ impl Controller for DaemonSetController {
         let mut old = Vec::new();
         let surge = max_surge(&value, desired.len());
         let create_pod = |node: &str| Write::Create {
-            resource: pods(),
+            resource: pods().clone(),
             namespace: key.namespace.to_string(),
             object: build_pod(node, template, &hash, object),
         };

@@ -164,7 +164,9 @@ impl Controller for DeploymentController {
         }
         // Any Deployment in the namespace may adopt an orphaned ReplicaSet.
         let orphan = change.new.as_ref().filter(|set| {
-            set.resource.kind == "ReplicaSet" && set.controller().is_none() && !set.is_terminating
+            set.resource.builtin_kind() == "ReplicaSet"
+                && set.controller().is_none()
+                && !set.is_terminating
         });
         if let Some(set) = orphan {
             let candidates = snapshot.in_namespace(deployments(), &set.key.namespace);
@@ -235,7 +237,7 @@ impl Controller for DeploymentController {
                 }
                 let namespace = key.namespace.to_string();
                 plan.writes.push(Write::Create {
-                    resource: replica_sets(),
+                    resource: replica_sets().clone(),
                     namespace,
                     object: set,
                 });

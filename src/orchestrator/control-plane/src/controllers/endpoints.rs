@@ -254,7 +254,7 @@ pub(super) fn reconcile_slices(
             }
             Some(_) => {}
             None => plan.writes.push(Write::Create {
-                resource: endpoint_slices(),
+                resource: endpoint_slices().clone(),
                 namespace: owner.key.namespace.to_string(),
                 object: slice,
             }),
@@ -325,7 +325,11 @@ fn sync_endpoints(
         Some(_) => {}
         None => {
             let namespace = service.key.namespace.to_string();
-            plan.writes.push(Write::Create { resource: endpoints(), namespace, object: desired });
+            plan.writes.push(Write::Create {
+                resource: endpoints().clone(),
+                namespace,
+                object: desired,
+            });
         }
     }
 }

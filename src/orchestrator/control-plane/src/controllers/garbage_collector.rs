@@ -2,7 +2,7 @@
 //! and orphan deletion.
 
 use serde_json::Value;
-use tripod_kube_api::{kinds::RESOURCES, meta::child_object_mut};
+use tripod_kube_api::meta::child_object_mut;
 
 use super::write_budget::take_batch;
 use crate::{
@@ -61,10 +61,9 @@ impl Controller for GarbageCollector {
         }
         let is_dangling = !object.owners.is_empty()
             && !object.is_terminating
-            && object
-                .owners
-                .iter()
-                .all(|owner| snapshot.get_by_uid(&owner.uid).is_none() && is_served(&owner.kind));
+            && object.owners.iter().all(|owner| {
+                snapshot.get_by_uid(&owner.uid).is_none() && is_served(snapshot, &owner.kind)
+            });
         // UIDs are server-generated, so an owner UID that is missing from the snapshot belongs to a
         // deleted object.
         if is_dangling { vec![Write::delete(object)].into() } else { Plan::default() }
@@ -72,8 +71,8 @@ impl Controller for GarbageCollector {
 }
 
 /// Returns whether `kind` is stored here. Owners of other kinds may exist elsewhere.
-fn is_served(kind: &str) -> bool {
-    RESOURCES.iter().any(|resource| resource.kind == kind && resource.is_stored())
+fn is_served(snapshot: &Snapshot, kind: &str) -> bool {
+    snapshot.catalog().stored().any(|resource| resource.kind == kind)
 }
 
 fn remove_finalizer(object: &Object, finalizer: &str) -> Write {

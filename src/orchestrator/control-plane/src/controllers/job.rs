@@ -462,7 +462,7 @@ fn manage_pods(
             }
         }
         let namespace = object.key.namespace.to_string();
-        plan.writes.push(Write::Create { resource: pods(), namespace, object: pod });
+        plan.writes.push(Write::Create { resource: pods().clone(), namespace, object: pod });
     }
 }
 

@@ -53,7 +53,7 @@ impl Controller for NamespaceController {
             let mut finalized = value;
             finalized["spec"]["finalizers"] = json!([]);
             return vec![Write::Update {
-                resource: namespaces(),
+                resource: namespaces().clone(),
                 subresource: Subresource::Finalize,
                 object: finalized,
             }]

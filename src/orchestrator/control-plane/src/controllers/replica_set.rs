@@ -47,7 +47,7 @@ impl ReplicaSetController {
 
     fn selector(&self, object: &Value) -> Option<Selector> {
         let selector = &object["spec"]["selector"];
-        if self.resource.kind == "ReplicationController" {
+        if self.resource.builtin_kind() == "ReplicationController" {
             Some(Selector::from_labels(selector))
         } else {
             Selector::from_label_selector(selector)
@@ -97,7 +97,11 @@ impl Controller for ReplicaSetController {
                 }
                 let pod = pod_from_template(&value["spec"]["template"], object);
                 let namespace = key.namespace.to_string();
-                plan.writes.push(Write::Create { resource: pods(), namespace, object: pod });
+                plan.writes.push(Write::Create {
+                    resource: pods().clone(),
+                    namespace,
+                    object: pod,
+                });
             }
             let surplus = active.len().saturating_sub(desired).min(BURST_REPLICAS_MAX);
             let center_of = |pod: &Object| {

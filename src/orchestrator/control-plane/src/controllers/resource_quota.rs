@@ -1,7 +1,6 @@
 //! Recalculates ResourceQuota usage. New objects are charged earlier, by quota admission.
 
 use serde_json::json;
-use tripod_kube_api::kinds::RESOURCES;
 
 use crate::{
     admission::quota::calculate_usage,
@@ -27,8 +26,8 @@ impl Controller for ResourceQuotaController {
         let phase = |object: &Option<std::sync::Arc<crate::object::Object>>| {
             object.as_ref().map(|object| object.pod().phase)
         };
-        let affects_usage =
-            phase(&change.old) != phase(&change.new) || change.object().resource.kind == "Service";
+        let affects_usage = phase(&change.old) != phase(&change.new)
+            || change.object().resource.builtin_kind() == "Service";
         let affected = snapshot
             .in_namespace(quotas(), &change.object().key.namespace)
             .filter(|_| affects_usage);
@@ -41,8 +40,8 @@ impl Controller for ResourceQuotaController {
             return Plan::default();
         };
         let value = object.value();
-        let kinds = RESOURCES.iter().filter(|resource| {
-            resource.is_namespaced && resource.is_stored() && resource.kind != "Event"
+        let kinds = snapshot.catalog().stored().filter(|resource| {
+            resource.is_namespaced && resource.is_stored() && resource.builtin_kind() != "Event"
         });
         let kinds = kinds.filter(|resource| std::ptr::eq(resource.storage_resource(), *resource));
         let objects = kinds.flat_map(|kind| {

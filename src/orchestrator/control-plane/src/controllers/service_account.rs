@@ -45,7 +45,7 @@ impl Controller for ServiceAccountController {
         if snapshot.get(service_accounts(), &Key::new(&name, DEFAULT_ACCOUNT)).is_none() {
             let object = json!({ "metadata": { "name": DEFAULT_ACCOUNT } });
             plan.writes.push(Write::Create {
-                resource: service_accounts(),
+                resource: service_accounts().clone(),
                 namespace: name.clone(),
                 object,
             });
@@ -58,7 +58,7 @@ impl Controller for ServiceAccountController {
             if let Some(existing) = existing {
                 let object = json!({ "metadata": { "name": ROOT_CA_CONFIG_MAP }, "data": existing.value()["data"] });
                 plan.writes.push(Write::Create {
-                    resource: config_maps(),
+                    resource: config_maps().clone(),
                     namespace: name,
                     object,
                 });

@@ -322,7 +322,7 @@ impl SetState<'_> {
         }
         self.add_claim_volumes(&name, &mut pod);
         plan.writes.push(Write::Create {
-            resource: pods(),
+            resource: pods().clone(),
             namespace: namespace.to_owned(),
             object: pod,
         });
@@ -344,7 +344,11 @@ impl SetState<'_> {
             let set = &self.object.key.name;
             let text = format!("create Claim {name} Pod {pod_name} in StatefulSet {set} success");
             self.record_event("SuccessfulCreate", text, plan);
-            plan.writes.push(Write::Create { resource: claims(), namespace, object: claim });
+            plan.writes.push(Write::Create {
+                resource: claims().clone(),
+                namespace,
+                object: claim,
+            });
         }
     }
 

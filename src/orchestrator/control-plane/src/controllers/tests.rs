@@ -175,8 +175,7 @@ impl Rollout {
         let (max_pods, min_ready) = (self.bounds.0.max(current.0), self.bounds.1.min(current.1));
         self.bounds = (max_pods, min_ready);
         for write in plan.writes.into_iter().take(applied) {
-            let is_new_pod =
-                matches!(&write, Write::Create { resource, .. } if resource.kind == "Pod");
+            let is_new_pod = matches!(&write, Write::Create { resource, .. } if resource.builtin_kind() == "Pod");
             let before = ready(&self.cluster);
             let _ = self.cluster.write(write);
             let (after, total) = (ready(&self.cluster), active(&self.cluster).len());
@@ -305,11 +304,11 @@ fn delete(cluster: &mut TestCluster, policy: &str) {
 }
 
 /// Deletes the first object of a kind.
-fn delete_first(cluster: &mut TestCluster, resource: &'static Resource, policy: &str) {
+fn delete_first(cluster: &mut TestCluster, resource: &Resource, policy: &str) {
     let object = cluster.snapshot.all(resource).next().unwrap().clone();
     let (key, uid) = (object.key.clone(), object.uid.to_string());
     let options = DeleteOptions { grace_s: None, propagation: Some(policy.to_owned()) };
-    cluster.write(Write::Delete { resource, key, uid, options }).unwrap();
+    cluster.write(Write::Delete { resource: resource.clone(), key, uid, options }).unwrap();
 }
 
 #[test]

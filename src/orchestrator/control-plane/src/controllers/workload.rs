@@ -160,7 +160,7 @@ pub(super) fn claim_eligible_objects<'a>(
             Write::update(object, adopted)
         };
         let namespace = &*owner.key.namespace;
-        writes.extend(if resource.kind == "Pod" {
+        writes.extend(if resource.builtin_kind() == "Pod" {
             take_batch(snapshot.orphan_pods(namespace).filter(is_adoptable).map(adopt))
         } else {
             take_batch(snapshot.in_namespace(resource, namespace).filter(is_adoptable).map(adopt))
@@ -318,7 +318,7 @@ pub(super) fn sync_revision_history(
             });
             let namespace = object.key.namespace.to_string();
             plan.writes.push(Write::Create {
-                resource: controller_revisions(),
+                resource: controller_revisions().clone(),
                 namespace,
                 object: revision,
             });

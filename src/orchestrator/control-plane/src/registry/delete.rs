@@ -19,7 +19,7 @@ impl Registry {
     /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn delete(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         name: &str,
         options: &DeleteOptions,
@@ -34,7 +34,7 @@ impl Registry {
 
     async fn delete_at_quorum(
         &self,
-        resource: &'static Resource,
+        resource: &Resource,
         namespace: &str,
         name: &str,
         options: &DeleteOptions,

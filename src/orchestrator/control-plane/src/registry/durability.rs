@@ -19,7 +19,7 @@ pub(crate) fn implied_durability(
     resource: &Resource,
     subresource: &str,
 ) -> Option<WriteDurability> {
-    (QUORUM_KINDS.contains(&resource.kind) || QUORUM_SUBRESOURCES.contains(&subresource))
+    (QUORUM_KINDS.contains(&resource.builtin_kind()) || QUORUM_SUBRESOURCES.contains(&subresource))
         .then_some(WriteDurability::Quorum)
 }
 

@@ -30,7 +30,7 @@ pub enum Write {
     /// Creates an object.
     Create {
         /// The resource type.
-        resource: &'static Resource,
+        resource: Resource,
         /// The namespace. Empty for cluster-scoped objects.
         namespace: String,
         /// The object.
@@ -39,7 +39,7 @@ pub enum Write {
     /// Updates an object, conditional on its `resourceVersion`.
     Update {
         /// The resource type.
-        resource: &'static Resource,
+        resource: Resource,
         /// The subresource to update.
         subresource: Subresource,
         /// The object.
@@ -48,7 +48,7 @@ pub enum Write {
     /// Deletes an object.
     Delete {
         /// The resource type.
-        resource: &'static Resource,
+        resource: Resource,
         /// The namespace and name.
         key: Key,
         /// UID precondition, which protects a replacement with the same name.
@@ -72,7 +72,7 @@ impl Write {
     #[must_use]
     pub fn delete(object: &Object) -> Self {
         Self::Delete {
-            resource: object.resource,
+            resource: object.resource.clone(),
             key: object.key.clone(),
             uid: object.uid.to_string(),
             options: DeleteOptions { grace_s: None, propagation: Some("Background".to_owned()) },
@@ -82,13 +82,21 @@ impl Write {
     /// Updates the status of an object.
     #[must_use]
     pub fn status(object: &Object, value: Value) -> Self {
-        Self::Update { resource: object.resource, subresource: Subresource::Status, object: value }
+        Self::Update {
+            resource: object.resource.clone(),
+            subresource: Subresource::Status,
+            object: value,
+        }
     }
 
     /// Updates an object, except for its status.
     #[must_use]
     pub fn update(object: &Object, value: Value) -> Self {
-        Self::Update { resource: object.resource, subresource: Subresource::Main, object: value }
+        Self::Update {
+            resource: object.resource.clone(),
+            subresource: Subresource::Main,
+            object: value,
+        }
     }
 
     /// Returns the approximate JSON size of the object that this write holds, if any.
@@ -169,8 +177,7 @@ pub type ControllerFactory = Arc<dyn Fn() -> Box<dyn Controller> + Send + Sync>;
 #[must_use]
 pub fn key_if_kind(change: &Change, resource: &Resource) -> Option<Key> {
     let object = change.object();
-    (object.resource.kind == resource.kind && object.resource.group == resource.group)
-        .then(|| object.key.clone())
+    object.resource.is(resource).then(|| object.key.clone())
 }
 
 /// Returns the keys of the changed object's old and new controlling owners of type `resource`.

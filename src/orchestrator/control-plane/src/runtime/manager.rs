@@ -368,7 +368,7 @@ async fn execute_write(
     let revision =
         |object: &serde_json::Value| text(object, "metadata.resourceVersion").parse().unwrap_or(0);
     match write {
-        Write::Create { resource, namespace, object } => {
+        Write::Create { ref resource, namespace, object } => {
             match registry.create(resource, &namespace, object, false).await {
                 Ok(object) => {
                     if let Some(event) = Event::pod_created(&object) {
@@ -383,7 +383,7 @@ async fn execute_write(
                 Err(error) => Err(error),
             }
         }
-        Write::Update { resource, subresource, object } => {
+        Write::Update { ref resource, subresource, object } => {
             let (namespace, name) =
                 (text(&object, "metadata.namespace"), text(&object, "metadata.name"));
             let replace = |_: &serde_json::Value| Ok(object.clone());
@@ -391,7 +391,7 @@ async fn execute_write(
                 registry.update(resource, namespace, name, subresource, false, replace).await;
             ignore_not_found(updated.map(|object| revision(&object)))
         }
-        Write::Delete { resource, key, uid, options } => {
+        Write::Delete { ref resource, key, uid, options } => {
             let bytes = registry
                 .cache
                 .object(resource, &key.namespace, &key.name)

@@ -100,7 +100,11 @@ fn runs_init_containers_and_sidecars() {
     );
     set_condition(&mut late, json!({ "type": "example.com/open", "status": "True" }));
     cluster
-        .write(Write::Update { resource: pods(), subresource: Subresource::Status, object: late })
+        .write(Write::Update {
+            resource: pods().clone(),
+            subresource: Subresource::Status,
+            object: late,
+        })
         .unwrap();
     cluster.run_until_idle();
     assert!(cluster.snapshot.get(pods(), &key).unwrap().pod().is_ready);

@@ -216,7 +216,7 @@ fn index_counts_once_when_deleted_pod_also_succeeds() {
     run_pod(&mut cluster, &first, true);
     let options = DeleteOptions { grace_s: Some(30), propagation: None };
     let (pod_key, uid) = (first.key.clone(), first.uid.to_string());
-    cluster.write(Write::Delete { resource: pods(), key: pod_key, uid, options }).unwrap();
+    cluster.write(Write::Delete { resource: pods().clone(), key: pod_key, uid, options }).unwrap();
     cluster.run_until_idle();
     let second = active(&cluster).into_iter().find(|pod| is_index_zero(pod)).unwrap();
     cluster.finish_pod(&first.key, "Succeeded");
@@ -242,7 +242,11 @@ fn legacy_job_does_not_rerun_pods() {
     let mut old = cluster.snapshot.get(jobs(), &key).unwrap().value();
     old["status"] = json!({ "active": 2, "startTime": old["status"]["startTime"] });
     cluster
-        .write(Write::Update { resource: jobs(), subresource: Subresource::Status, object: old })
+        .write(Write::Update {
+            resource: jobs().clone(),
+            subresource: Subresource::Status,
+            object: old,
+        })
         .unwrap();
     let job_pods = cluster.pods();
     // The pod finishes before the new leader's first reconcile.
@@ -262,7 +266,11 @@ fn fail_pod(cluster: &mut TestCluster, key: &Key, code: i64) {
     pod["status"]["containerStatuses"] = json!([finished]);
     pod["status"]["phase"] = "Failed".into();
     cluster
-        .write(Write::Update { resource: pods(), subresource: Subresource::Status, object: pod })
+        .write(Write::Update {
+            resource: pods().clone(),
+            subresource: Subresource::Status,
+            object: pod,
+        })
         .unwrap();
     cluster.run_until_idle();
 }

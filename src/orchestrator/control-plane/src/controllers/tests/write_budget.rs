@@ -40,8 +40,8 @@ fn run_in_batches(cluster: &mut TestCluster) {
         let mut updates = 0;
         for write in plan.writes {
             match &write {
-                Write::Create { resource, .. } => assert_ne!(resource.kind, "Pod"),
-                Write::Update { resource, .. } if resource.kind == "Pod" => updates += 1,
+                Write::Create { resource, .. } => assert_ne!(resource.builtin_kind(), "Pod"),
+                Write::Update { resource, .. } if resource.builtin_kind() == "Pod" => updates += 1,
                 _ => {}
             }
             cluster.write(write).unwrap();
@@ -92,7 +92,7 @@ fn stateful_set_pods_are_adopted_and_orphaned_in_batches() {
     assert_eq!(cluster.snapshot.owned_by(&uid).filter(|owned| owned.pod.is_some()).count(), PODS);
 
     let options = DeleteOptions { grace_s: None, propagation: Some("Orphan".to_owned()) };
-    cluster.write(Write::Delete { resource: stateful_sets(), key, uid, options }).unwrap();
+    cluster.write(Write::Delete { resource: stateful_sets().clone(), key, uid, options }).unwrap();
     run_in_batches(&mut cluster);
     assert_eq!(cluster.pods().iter().filter(|pod| pod.owners.is_empty()).count(), 2 * PODS);
 }
