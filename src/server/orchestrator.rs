@@ -188,6 +188,7 @@ pub(super) async fn start(
         ),
         authorizer: Authorizer::default(),
         tunnels: Arc::new(Tunnels::default()),
+        openapi: Default::default(),
         version: concat!("tripod.", env!("CARGO_PKG_VERSION")).to_owned(),
     });
     let stats_cache = Arc::clone(&cache);

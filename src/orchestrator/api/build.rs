@@ -5,9 +5,6 @@
 
 #[path = "build/documents.rs"]
 mod documents;
-#[path = "src/kinds.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the library uses the rest")]
-mod kinds;
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +46,7 @@ struct FieldMetadata {
 }
 
 fn main() {
-    for file in ["build.rs", "build/documents.rs", "src/kinds.rs", "field_metadata.txt"] {
+    for file in ["build.rs", "build/documents.rs", "field_metadata.txt"] {
         println!("cargo::rerun-if-changed={file}");
     }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));

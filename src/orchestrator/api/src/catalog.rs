@@ -8,7 +8,10 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use crate::kinds::{self, Resource, ResourceId};
+use crate::{
+    kinds::{self, GROUPS, Resource, ResourceId},
+    resource_info::version_rank,
+};
 
 /// The served resources.
 #[derive(Clone, Debug)]
@@ -49,6 +52,31 @@ impl Catalog {
     /// Returns the served resources of a group, in all versions.
     pub fn in_group<'a>(&'a self, group: &str) -> impl Iterator<Item = &'a Resource> + use<'a> {
         self.groups.get(group).into_iter().flatten()
+    }
+
+    /// Returns the served resources of a group version.
+    pub fn in_version<'a>(
+        &'a self,
+        group: &str,
+        version: &'a str,
+    ) -> impl Iterator<Item = &'a Resource> + use<'a> {
+        self.in_group(group).filter(move |resource| resource.version == version)
+    }
+
+    /// Returns the groups in discovery order: the core group, the other built-in groups, and then
+    /// those of custom resources by name.
+    pub fn groups(&self) -> impl Iterator<Item = &str> {
+        let custom = self.groups.keys().map(String::as_str).filter(|group| !GROUPS.contains(group));
+        GROUPS.iter().copied().chain(custom)
+    }
+
+    /// Returns the served versions of a group, preferred version first.
+    #[must_use]
+    pub fn versions(&self, group: &str) -> Vec<&str> {
+        let mut versions: Vec<&str> = self.in_group(group).map(|found| &*found.version).collect();
+        versions.sort_by_key(|version| version_rank(version));
+        versions.dedup();
+        versions
     }
 
     /// Finds a served resource by group, version and plural name.

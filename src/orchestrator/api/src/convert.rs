@@ -6,8 +6,8 @@
 use serde_json::{Value, json};
 
 use crate::{
-    kinds::Resource,
     meta::{child_object_mut, items, object_mut, text},
+    resource::Resource,
 };
 
 /// Event field names in the core group and in `events.k8s.io`.
@@ -36,10 +36,7 @@ pub fn from_storage(resource: &Resource, mut object: Value) -> Value {
     if !needs_conversion(resource) {
         return object;
     }
-    match resource.builtin_kind() {
-        "Event" => rename_event_fields(&mut object, |(core, events_v1)| (core, events_v1)),
-        _ => hpa_to_v1(&mut object),
-    }
+    resource.strategy().convert_from_storage(&mut object);
     object["apiVersion"] = resource.api_version().into();
     object
 }
@@ -50,10 +47,7 @@ pub fn to_storage(resource: &Resource, mut object: Value) -> Value {
     if !needs_conversion(resource) {
         return object;
     }
-    match resource.builtin_kind() {
-        "Event" => rename_event_fields(&mut object, |(core, events_v1)| (events_v1, core)),
-        _ => hpa_to_v2(&mut object),
-    }
+    resource.strategy().convert_to_storage(&mut object);
     object["apiVersion"] = resource.storage_resource().api_version().into();
     object
 }
@@ -69,6 +63,14 @@ pub fn storage_field_path(resource: &Resource, name: &str) -> String {
         .filter(|_| resource.builtin_kind() == "Event");
     let first = mapping.map_or(first, |(core, _)| core);
     rest.map_or_else(|| first.to_owned(), |rest| format!("{first}.{rest}"))
+}
+
+pub(crate) fn event_to_core(object: &mut Value) {
+    rename_event_fields(object, |(core, events_v1)| (events_v1, core));
+}
+
+pub(crate) fn event_from_core(object: &mut Value) {
+    rename_event_fields(object, |pair| pair);
 }
 
 fn rename_event_fields(
@@ -90,7 +92,7 @@ fn cpu_utilization(metric: &Value) -> Option<i64> {
     metric["resource"]["target"]["averageUtilization"].as_i64().filter(|_| is_cpu)
 }
 
-fn hpa_to_v1(object: &mut Value) {
+pub(crate) fn hpa_to_v1(object: &mut Value) {
     let metrics: Vec<Value> = items(object, "spec.metrics").cloned().collect();
     let utilization = metrics.iter().find_map(cpu_utilization);
     let others: Vec<&Value> =
@@ -116,7 +118,7 @@ fn hpa_to_v1(object: &mut Value) {
     }
 }
 
-fn hpa_to_v2(object: &mut Value) {
+pub(crate) fn hpa_to_v2(object: &mut Value) {
     let mut take_annotation = |name: &str| {
         let annotations =
             child_object_mut(object, "metadata").get_mut("annotations")?.as_object_mut()?;

@@ -3,7 +3,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `kinds` | built-in resources: names, key prefixes, subresources |
+//! | `kinds` | the built-in kinds: names, key prefixes, subresources, strategies |
+//! | `resource`, `resource_info`, `strategy` | a resource type, its names and its behaviour |
 //! | `catalog` | all resources served at one revision |
 //! | `schema` | type schemas, generated from `k8s-openapi` and `field_metadata.txt` |
 //! | `decode`, `protobuf` | request decoding: unknown fields, type errors, `omitempty` |
@@ -34,9 +35,12 @@ pub mod openapi;
 pub mod patch;
 pub mod protobuf;
 pub mod quantity;
+mod resource;
+mod resource_info;
 pub mod schema;
 pub mod selector;
 pub mod status;
+pub mod strategy;
 pub mod table;
 pub mod time;
 pub mod validate;

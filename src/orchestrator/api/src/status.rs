@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value, json};
 
-use crate::kinds::Resource;
+use crate::resource_info::ResourceInfo;
 
 /// An API error, serialized as a `Status` object.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -100,7 +100,7 @@ impl Status {
         Self { code, reason, message: message.into(), details: Value::Null }
     }
 
-    fn with_details(mut self, resource: &Resource, name: &str) -> Self {
+    fn with_details(mut self, resource: &ResourceInfo, name: &str) -> Self {
         let mut details = Map::new();
         if !name.is_empty() {
             details.insert("name".to_owned(), name.into());
@@ -115,7 +115,7 @@ impl Status {
 
     /// The object does not exist.
     #[must_use]
-    pub fn not_found(resource: &Resource, name: &str) -> Self {
+    pub fn not_found(resource: &ResourceInfo, name: &str) -> Self {
         let message = format!("{} \"{name}\" not found", resource.qualified_name());
         Self::new(404, "NotFound", message).with_details(resource, name)
     }
@@ -129,14 +129,14 @@ impl Status {
 
     /// An object with this name already exists.
     #[must_use]
-    pub fn already_exists(resource: &Resource, name: &str) -> Self {
+    pub fn already_exists(resource: &ResourceInfo, name: &str) -> Self {
         let message = format!("{} \"{name}\" already exists", resource.qualified_name());
         Self::new(409, "AlreadyExists", message).with_details(resource, name)
     }
 
     /// The object was modified concurrently.
     #[must_use]
-    pub fn modified(resource: &Resource, name: &str) -> Self {
+    pub fn modified(resource: &ResourceInfo, name: &str) -> Self {
         const MESSAGE: &str = "the object has been modified; please apply your changes to the latest version and try again";
         Self::conflict(resource, name, MESSAGE)
     }
@@ -169,7 +169,7 @@ impl Status {
 
     /// The request conflicts with the object's current state.
     #[must_use]
-    pub fn conflict(resource: &Resource, name: &str, detail: &str) -> Self {
+    pub fn conflict(resource: &ResourceInfo, name: &str, detail: &str) -> Self {
         let message = format!(
             "Operation cannot be fulfilled on {} \"{name}\": {detail}",
             resource.qualified_name()
@@ -179,7 +179,7 @@ impl Status {
 
     /// The object failed validation.
     #[must_use]
-    pub fn invalid(resource: &Resource, name: &str, errors: &[FieldError]) -> Self {
+    pub fn invalid(resource: &ResourceInfo, name: &str, errors: &[FieldError]) -> Self {
         Self::invalid_kind(&resource.group, &resource.kind, name, errors)
     }
 
@@ -241,7 +241,7 @@ impl Status {
 
     /// The operation is forbidden on the object, or on the collection if `name` is empty.
     #[must_use]
-    pub fn forbidden(resource: &Resource, name: &str, detail: &str) -> Self {
+    pub fn forbidden(resource: &ResourceInfo, name: &str, detail: &str) -> Self {
         let quoted_name = if name.is_empty() { String::new() } else { format!(" \"{name}\"") };
         let message = format!("{}{quoted_name} is forbidden: {detail}", resource.qualified_name());
         Self::new(403, "Forbidden", message).with_details(resource, name)
@@ -365,7 +365,7 @@ impl Status {
 
 /// Returns the `Status` response for a completed deletion.
 #[must_use]
-pub fn deleted(resource: &Resource, name: &str, uid: &str) -> Value {
+pub fn deleted(resource: &ResourceInfo, name: &str, uid: &str) -> Value {
     let details = Status::new(200, "", "").with_details(resource, name).details;
     let mut object = json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details,

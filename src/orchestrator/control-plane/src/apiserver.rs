@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `target` | path and query parsing |
 //! | `body`, `response` | request decoding; encoding of tables, lists and errors |
-//! | `discovery` | groups, resources, OpenAPI, versions |
+//! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
 //! | `write` | create, update, patch, delete |
@@ -21,6 +21,7 @@ mod body;
 mod discovery;
 mod durability;
 mod impersonation;
+mod openapi;
 mod read;
 mod response;
 mod reviews;
@@ -36,6 +37,7 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Method, Request, Response};
+pub use openapi::OpenApiCache;
 use response::Reply;
 use target::{Query, Target};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -87,13 +89,11 @@ pub struct Shared {
     pub authorizer: Authorizer,
     /// Tunnels to the node agents.
     pub tunnels: Arc<Tunnels>,
+    /// The OpenAPI documents that were requested.
+    pub openapi: OpenApiCache,
     /// Build version that `/version` appends to the Kubernetes version.
     pub version: String,
 }
-
-/// Warning attached to every Endpoints response.
-const ENDPOINTS_DEPRECATION_WARNING: &str =
-    "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
 /// A per-thread Kubernetes API server.
 #[derive(Debug)]
@@ -154,12 +154,12 @@ impl ApiServer {
         };
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &action, &target)?;
-        let is_deprecated = target.resource.builtin_kind() == "Endpoints";
+        let deprecation_warning = target.resource.deprecation_warning.clone();
         let required = self.required_durability(&target, &ctx)?;
         let outcome = self.handle(target, ctx).await;
         let (mut reply, reached) = self.registry.confirm(required, outcome).await?;
         reply.is_site_durable = reached == WriteDurability::Site;
-        reply.warnings.extend(is_deprecated.then(|| ENDPOINTS_DEPRECATION_WARNING.to_owned()));
+        reply.warnings.extend(deprecation_warning);
         Ok(reply)
     }
 
@@ -179,8 +179,7 @@ impl ApiServer {
             "update" => self.put(&target, ctx).await,
             "patch" => self.patch(&target, ctx).await,
             "delete" => self.delete(&target, ctx).await,
-            // A single request must not be able to delete all namespaces.
-            "deletecollection" if target.resource.builtin_kind() != "Namespace" => {
+            "deletecollection" if target.resource.verbs.contains(&verb) => {
                 self.delete_collection(&target, ctx).await
             }
             _ => Err(Status::method_not_allowed()),
@@ -208,6 +207,6 @@ impl ApiServer {
             // Agents and load balancers must leave a member that has no leader.
             self.read_revision().await?;
         }
-        discovery::handle(path, ctx, &self.shared.version)
+        self.discovery(path, ctx).await
     }
 }

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 use tripod_kube_api::{
     kinds::Resource,
-    meta::{child_object_mut, is_terminating, items, object_mut, text, value_at},
+    meta::{child_object_mut, is_terminating, items, object_mut, value_at},
     time,
 };
 
@@ -37,25 +37,6 @@ fn has_status(resource: &Resource) -> bool {
     resource.has_subresource("status")
 }
 
-/// Returns whether the kind maintains `metadata.generation`.
-fn has_generation(resource: &Resource) -> bool {
-    const KINDS: &[&str] = &[
-        "Pod",
-        "Deployment",
-        "ReplicaSet",
-        "DaemonSet",
-        "StatefulSet",
-        "ReplicationController",
-        "Job",
-        "CronJob",
-        "Ingress",
-        "NetworkPolicy",
-        "PodDisruptionBudget",
-        "PriorityClass",
-    ];
-    KINDS.contains(&resource.builtin_kind())
-}
-
 /// Sets the server-managed fields of a new object. `now` is in Unix seconds.
 pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
     let meta = child_object_mut(object, "metadata");
@@ -70,31 +51,10 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
     }
     meta.insert("uid".to_owned(), uid.into());
     meta.insert("creationTimestamp".to_owned(), time::format(now).into());
-    if has_generation(resource) {
+    if resource.has_generation {
         meta.insert("generation".to_owned(), 1.into());
     }
-    if has_status(resource) && !["Namespace", "Node"].contains(&resource.builtin_kind()) {
-        object_mut(object).insert("status".to_owned(), json!({}));
-    }
-    match resource.builtin_kind() {
-        "Pod" => {
-            let class = qos_class(&object["spec"]);
-            object["status"] = json!({ "phase": "Pending", "qosClass": class });
-            if items(object, "spec.schedulingGates").next().is_some() {
-                object["status"]["conditions"] = json!([{
-                    "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
-                    "message": "Scheduling is blocked due to non-empty scheduling gates",
-                    "lastProbeTime": null, "lastTransitionTime": null,
-                }]);
-            }
-        }
-        "Namespace" => object["spec"] = json!({ "finalizers": ["kubernetes"] }),
-        "Service" | "Ingress" => object["status"] = json!({ "loadBalancer": {} }),
-        "PersistentVolume" | "PersistentVolumeClaim" => {
-            object["status"] = json!({ "phase": "Pending" })
-        }
-        _ => {}
-    }
+    resource.strategy().prepare_for_create(object);
     set_type_meta(resource, object);
 }
 
@@ -129,30 +89,6 @@ fn set_type_meta(resource: &Resource, object: &mut Value) {
     fields.insert("kind".to_owned(), resource.kind.as_str().into());
 }
 
-/// Computes a pod's QoS class from its requests and limits.
-fn qos_class(spec: &Value) -> &'static str {
-    let containers = || items(spec, "containers").chain(items(spec, "initContainers"));
-    let quantities = |container: &Value, kind: &str| {
-        ["cpu", "memory"].map(|name| container["resources"][kind][name].as_str().map(str::to_owned))
-    };
-    let is_guaranteed = |container: &Value| {
-        let limits = quantities(container, "limits");
-        limits.iter().all(Option::is_some) && quantities(container, "requests") == limits
-    };
-    let is_best_effort = |container: &Value| {
-        ["limits", "requests"]
-            .iter()
-            .all(|kind| quantities(container, kind).iter().all(Option::is_none))
-    };
-    if containers().all(is_best_effort) {
-        "BestEffort"
-    } else if containers().all(is_guaranteed) {
-        "Guaranteed"
-    } else {
-        "Burstable"
-    }
-}
-
 /// Returns the object to store, with `subresource` taken from `new` and the rest from `old`.
 #[must_use]
 pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Subresource) -> Value {
@@ -171,27 +107,16 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
             if has_status(resource) {
                 keep(&mut new, "status");
             }
-            if resource.builtin_kind() == "Namespace" {
-                keep(&mut new, "spec");
-            }
+            resource.strategy().prepare_for_update(old, &mut new);
         }
         Subresource::Status | Subresource::Approval => {
-            let (status, meta) = (new["status"].take(), new["metadata"].take());
-            new = old.clone();
-            if !status.is_null() {
-                new["status"] = status;
-            }
+            let mut stored = old.clone();
             // Only server-side apply passes `managedFields` here.
-            if !meta["managedFields"].is_null() {
-                new["metadata"]["managedFields"] = meta["managedFields"].clone();
+            if !new["metadata"]["managedFields"].is_null() {
+                stored["metadata"]["managedFields"] = new["metadata"]["managedFields"].take();
             }
-            // A Node status update may also change labels and annotations.
-            for field in ["labels", "annotations"] {
-                if resource.builtin_kind() == "Node" && !meta[field].is_null() {
-                    new["metadata"][field] = meta[field].clone();
-                }
-            }
-            return new;
+            resource.strategy().prepare_for_status_update(new, &mut stored);
+            return stored;
         }
         Subresource::EphemeralContainers => {
             let containers = new["spec"]["ephemeralContainers"].take();
@@ -234,7 +159,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
         !value.as_array().is_some_and(Vec::is_empty)
             && !value.as_object().is_some_and(Map::is_empty)
     });
-    if has_generation(resource) && spec_changed(old, &new) {
+    if resource.has_generation && spec_changed(resource, old, &new) {
         let generation = old["metadata"]["generation"].as_i64().unwrap_or(0) + 1;
         new["metadata"]["generation"] = generation.into();
     }
@@ -242,16 +167,15 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
     new
 }
 
-/// Returns whether anything other than metadata and status differs.
-fn spec_changed(old: &Value, new: &Value) -> bool {
-    let content = |object: &Value| {
-        let mut rest = object.as_object().cloned().unwrap_or_default();
-        for field in ["metadata", "status", "apiVersion", "kind"] {
-            rest.remove(field);
-        }
-        rest
+/// Returns whether anything differs other than metadata and the `status` subresource.
+fn spec_changed(resource: &Resource, old: &Value, new: &Value) -> bool {
+    let is_spec = |field: &&String| match field.as_str() {
+        "metadata" | "apiVersion" | "kind" => false,
+        "status" => !has_status(resource),
+        _ => true,
     };
-    content(old) != content(new)
+    let fields = [old, new].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+    fields.filter(is_spec).any(|field| old.get(field) != new.get(field))
 }
 
 /// Options of a delete request.
@@ -278,12 +202,10 @@ pub enum DeleteAction {
 #[must_use]
 pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i64) -> DeleteAction {
     let mut new = old.clone();
-    let grace = grace_period(resource, old, options);
+    let grace = resource.strategy().grace_period(old, options.grace_s);
     set_propagation(resource, &mut new, options);
-    let has_finalizers = items(&new, "metadata.finalizers").next().is_some()
-        || resource.builtin_kind() == "Namespace"
-            && items(&new, "spec.finalizers").next().is_some();
-    if grace == 0 && !has_finalizers {
+    resource.strategy().prepare_for_delete(&mut new, now);
+    if grace == 0 && !has_finalizers(resource, &new) {
         return DeleteAction::Remove;
     }
     let meta = child_object_mut(&mut new, "metadata");
@@ -293,38 +215,19 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
         meta.insert("deletionTimestamp".to_owned(), time::format(now.saturating_add(grace)).into());
         meta.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
     }
-    if resource.builtin_kind() == "Namespace" {
-        child_object_mut(&mut new, "status").insert("phase".to_owned(), "Terminating".into());
-    }
     if new == *old { DeleteAction::Unchanged } else { DeleteAction::MarkTerminating(new) }
 }
 
-/// Returns the grace period in seconds. Only bound, non-terminal pods have one.
-fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i64 {
-    if resource.builtin_kind() != "Pod" {
-        return 0;
-    }
-    let is_terminal = ["Succeeded", "Failed"].contains(&text(old, "status.phase"));
-    if text(old, "spec.nodeName").is_empty() || is_terminal {
-        return 0;
-    }
-    let default_s = old["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
-    let requested = options.grace_s.unwrap_or(default_s).max(0);
-    // The grace period of a terminating object can only be shortened.
-    match old["metadata"]["deletionGracePeriodSeconds"].as_i64() {
-        Some(existing) if options.grace_s.is_none() => existing,
-        Some(existing) => requested.min(existing),
-        None => requested,
-    }
+fn has_finalizers(resource: &Resource, object: &Value) -> bool {
+    items(object, "metadata.finalizers").next().is_some()
+        || resource.strategy().has_own_finalizers(object)
 }
 
 fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions) {
-    // As in Kubernetes, these kinds orphan their pods by default.
-    let orphans_by_default = ["Job", "ReplicationController"].contains(&resource.builtin_kind());
     let finalizer = match options.propagation.as_deref() {
         Some("Foreground") => Some(FOREGROUND_FINALIZER),
         Some("Orphan") => Some(ORPHAN_FINALIZER),
-        None if orphans_by_default => Some(ORPHAN_FINALIZER),
+        None if resource.orphans_by_default => Some(ORPHAN_FINALIZER),
         None if is_terminating(new) => return,
         _ => None,
     };
@@ -344,13 +247,11 @@ fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions
 /// period left.
 #[must_use]
 pub fn should_delete_after_update(resource: &Resource, old: &Value, new: &Value) -> bool {
-    let had_finalizers = items(old, "metadata.finalizers").next().is_some()
-        || items(old, "spec.finalizers").next().is_some();
-    let has_no_finalizers = items(new, "metadata.finalizers").next().is_none()
-        && (resource.builtin_kind() != "Namespace"
-            || items(new, "spec.finalizers").next().is_none());
     let grace = new["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
-    is_terminating(new) && has_no_finalizers && had_finalizers && grace == 0
+    is_terminating(new)
+        && !has_finalizers(resource, new)
+        && has_finalizers(resource, old)
+        && grace == 0
 }
 
 /// Sets a pod's `nodeName` and its `PodScheduled` condition.

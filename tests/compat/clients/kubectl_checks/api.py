@@ -99,9 +99,10 @@ def accepts_protobuf_bodies(kube):
     assert (status, response["reason"]) == (400, "BadRequest"), response
 
 
-def serves_openapi_v2_stub_and_v3(kube):
-    """OpenAPI v2 is a stub for old clients; v3 covers every kind."""
+def serves_openapi_v2_and_v3(kube):
+    """OpenAPI v2 and v3 cover every kind."""
     status, output = kube.http("GET", "/openapi/v2")
-    assert status == 200 and len(output) < 200, output
+    assert status == 200 and "io.k8s.api.apps.v1.Deployment" in output["definitions"], status
+    assert_contains(kube("explain", "pod.spec.containers", "--output=plaintext-openapiv2"), "livenessProbe")
     _, output = kube.http("GET", "/openapi/v3")
     assert_contains(output["paths"]["apis/apps/v1"]["serverRelativeURL"], "/openapi/v3/apis/apps/v1?hash=")

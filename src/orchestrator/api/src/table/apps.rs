@@ -20,7 +20,7 @@ fn wide_cells(object: &Value) -> [Value; 3] {
     ]
 }
 
-pub(super) fn deployment(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn deployment(object: &Value, now: i64) -> Vec<Value> {
     let ready =
         format!("{}/{}", count(object, "status.readyReplicas"), count(object, "spec.replicas"));
     let mut cells = vec![
@@ -34,7 +34,7 @@ pub(super) fn deployment(object: &Value, now: i64) -> Vec<Value> {
     cells
 }
 
-pub(super) fn replicas(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn replicas(object: &Value, now: i64) -> Vec<Value> {
     let mut cells = vec![
         name(object),
         count(object, "spec.replicas").into(),
@@ -46,7 +46,7 @@ pub(super) fn replicas(object: &Value, now: i64) -> Vec<Value> {
     cells
 }
 
-pub(super) fn daemon_set(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn daemon_set(object: &Value, now: i64) -> Vec<Value> {
     let mut cells = vec![name(object)];
     for field in [
         "desiredNumberScheduled",
@@ -63,14 +63,14 @@ pub(super) fn daemon_set(object: &Value, now: i64) -> Vec<Value> {
     cells
 }
 
-pub(super) fn stateful_set(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn stateful_set(object: &Value, now: i64) -> Vec<Value> {
     let ready =
         format!("{}/{}", count(object, "status.readyReplicas"), count(object, "spec.replicas"));
     let [names, images] = containers(&object["spec"]["template"]["spec"]);
     vec![name(object), ready.into(), age(object, now), names, images]
 }
 
-pub(super) fn job(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn job(object: &Value, now: i64) -> Vec<Value> {
     let state = if is_condition_true(object, "Complete") {
         "Complete"
     } else if is_condition_true(object, "Failed") {
@@ -98,7 +98,7 @@ pub(super) fn job(object: &Value, now: i64) -> Vec<Value> {
     cells
 }
 
-pub(super) fn cron_job(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn cron_job(object: &Value, now: i64) -> Vec<Value> {
     let last = text(object, "status.lastScheduleTime");
     let last = if last.is_empty() { String::new() } else { format_elapsed(last, now) };
     let suspended = if object["spec"]["suspend"] == true { "True" } else { "False" };

@@ -10,7 +10,7 @@ use crate::meta::{self, is_condition_true, is_terminating, items, text, value_at
 /// Maximum number of endpoints listed in a cell. The rest are shown as a count.
 const ENDPOINTS_SHOWN_MAX: usize = 3;
 
-pub(super) fn config_map(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn config_map(object: &Value, now: i64) -> Vec<Value> {
     let size = |field: &str| object[field].as_object().map_or(0, |data| data.len());
     vec![name(object), (size("data") + size("binaryData")).into(), age(object, now)]
 }
@@ -54,7 +54,7 @@ fn init_status(pod: &Value) -> Option<String> {
     None
 }
 
-pub(super) fn pod(pod: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn pod(pod: &Value, now: i64) -> Vec<Value> {
     let sidecars =
         items(pod, "spec.initContainers").filter(|spec| text(spec, "restartPolicy") == "Always");
     let total = items(pod, "spec.containers").count() + sidecars.count();
@@ -127,7 +127,7 @@ pub(super) fn pod(pod: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn node(node: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn node(node: &Value, now: i64) -> Vec<Value> {
     let mut state = match meta::condition(node, "Ready").map(|condition| text(condition, "status"))
     {
         Some("True") => "Ready".to_owned(),
@@ -169,7 +169,7 @@ pub(super) fn node(node: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn service(service: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn service(service: &Value, now: i64) -> Vec<Value> {
     let service_type = text(service, "spec.type");
     let external: Vec<&str> =
         items(service, "spec.externalIPs").filter_map(Value::as_str).collect();
@@ -218,7 +218,7 @@ fn truncated_list(entries: &[String], limit: usize) -> Value {
     or_none(&text)
 }
 
-pub(super) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
     let mut entries = Vec::new();
     for subset in items(object, "subsets") {
         for address in items(subset, "addresses") {
@@ -233,7 +233,7 @@ pub(super) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
     vec![name(object), truncated_list(&entries, ENDPOINTS_SHOWN_MAX), age(object, now)]
 }
 
-pub(super) fn endpoint_slice(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn endpoint_slice(object: &Value, now: i64) -> Vec<Value> {
     let port = |port: &Value| port["port"].as_i64().map_or("*".to_owned(), |port| port.to_string());
     let ports: Vec<String> = items(object, "ports").map(port).collect();
     let addresses = items(object, "endpoints").flat_map(|endpoint| items(endpoint, "addresses"));

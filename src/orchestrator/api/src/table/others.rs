@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{NONE, age, count, format_elapsed, name, or_none};
 use crate::meta::{items, text, value_at};
 
-pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn event(object: &Value, now: i64) -> Vec<Value> {
     let first_non_empty = |paths: &[&str]| {
         let found = paths.iter().map(|path| text(object, path)).find(|value| !value.is_empty());
         found.unwrap_or_default().to_owned()
@@ -40,7 +40,7 @@ pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn quota(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn quota(object: &Value, now: i64) -> Vec<Value> {
     let (mut requests, mut limits) = (Vec::new(), Vec::new());
     for (resource, hard) in value_at(object, "status.hard").as_object().into_iter().flatten() {
         let used = text(&object["status"]["used"], resource);
@@ -51,7 +51,7 @@ pub(super) fn quota(object: &Value, now: i64) -> Vec<Value> {
     vec![name(object), age(object, now), requests.join(", ").into(), limits.join(", ").into()]
 }
 
-pub(super) fn revision(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn revision(object: &Value, now: i64) -> Vec<Value> {
     let owner = crate::meta::controller(object);
     let owner = owner
         .map(|owner| format!("{}/{}", text(owner, "kind").to_lowercase(), text(owner, "name")));
@@ -63,7 +63,7 @@ pub(super) fn revision(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn signing_request(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn signing_request(object: &Value, now: i64) -> Vec<Value> {
     let mut states: Vec<&str> =
         items(object, "status.conditions").map(|condition| text(condition, "type")).collect();
     if states.is_empty() {
@@ -83,7 +83,7 @@ pub(super) fn signing_request(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn ingress(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn ingress(object: &Value, now: i64) -> Vec<Value> {
     let hosts: Vec<&str> = items(object, "spec.rules").map(|rule| text(rule, "host")).collect();
     let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).collect();
     let address = |ingress: &Value| {
@@ -104,7 +104,7 @@ pub(super) fn ingress(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn disruption_budget(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn disruption_budget(object: &Value, now: i64) -> Vec<Value> {
     let threshold = |field: &str| match &object["spec"][field] {
         Value::Number(number) => number.to_string(),
         Value::String(text) => text.clone(),
@@ -119,7 +119,7 @@ pub(super) fn disruption_budget(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn binding(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn binding(object: &Value, now: i64) -> Vec<Value> {
     let subjects_of_kind = |kind: &str| {
         let subjects = items(object, "subjects").filter(|subject| text(subject, "kind") == kind);
         let display_name = |subject: &Value| match text(subject, "namespace") {

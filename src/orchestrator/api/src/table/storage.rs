@@ -21,7 +21,7 @@ fn or_unset(text: &str) -> Value {
     if text.is_empty() { "<unset>" } else { text }.into()
 }
 
-pub(super) fn claim(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn claim(object: &Value, now: i64) -> Vec<Value> {
     let phase = if is_terminating(object) { "Terminating" } else { text(object, "status.phase") };
     vec![
         name(object),
@@ -36,7 +36,7 @@ pub(super) fn claim(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn volume(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn volume(object: &Value, now: i64) -> Vec<Value> {
     let claim = match text(object, "spec.claimRef.name") {
         "" => String::new(),
         name => format!("{}/{name}", text(object, "spec.claimRef.namespace")),
@@ -56,7 +56,7 @@ pub(super) fn volume(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn class(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn class(object: &Value, now: i64) -> Vec<Value> {
     const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
     let is_default = object["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true";
     let display_name = if is_default {
@@ -94,7 +94,7 @@ fn format_metric(metric: &Value, object: &Value) -> String {
     format!("{resource}: {current}/{}", text(target, "averageValue"))
 }
 
-pub(super) fn autoscaler(object: &Value, now: i64) -> Vec<Value> {
+pub(crate) fn autoscaler(object: &Value, now: i64) -> Vec<Value> {
     let scale_target = &object["spec"]["scaleTargetRef"];
     let mut targets: Vec<String> =
         items(object, "spec.metrics").map(|metric| format_metric(metric, object)).collect();

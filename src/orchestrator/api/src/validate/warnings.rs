@@ -30,7 +30,7 @@ pub fn warnings(resource: &Resource, object: &Value) -> Vec<String> {
         | "Job"
         | "ReplicationController" => "spec.template.spec",
         "CronJob" => "spec.jobTemplate.spec.template.spec",
-        _ => return Vec::new(),
+        _ => return resource.strategy().warnings(object),
     };
     let spec = value_at(object, path);
     let mut messages = Vec::new();

@@ -2,81 +2,72 @@
 
 use hyper::header::{ACCEPT, HeaderValue};
 use serde_json::{Value, json};
-use tripod_kube_api::{
-    kinds::{GROUPS, Resource, builtin, versions},
-    openapi,
-    status::Status,
-};
+use tripod_kube_api::{catalog::Catalog, kinds::Resource, status::Status};
 
 use super::{
-    RequestContext,
+    ApiServer, RequestContext,
     response::{Content, Reply},
 };
 
 /// Minor version of the Kubernetes API that is served.
 pub(super) const MINOR: u8 = 36;
-/// Verbs supported by stored resources.
-const VERBS: [&str; 8] =
-    ["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
-/// An empty OpenAPI v2 document. kubectl requests one before it reads a `List`.
-const EMPTY_OPENAPI_V2: &[u8] = b"\x0a\x032.0";
 
-/// Handles a non-resource URL.
-pub(super) fn handle(path: &str, ctx: &RequestContext, version: &str) -> Result<Reply, Status> {
-    let accept = ctx.headers.get(ACCEPT).and_then(|value: &HeaderValue| value.to_str().ok());
-    let is_aggregated = accept.is_some_and(|accept| {
-        accept.split(',').any(|entry| {
+impl ApiServer {
+    /// Handles a non-resource URL.
+    pub(super) async fn discovery(
+        &self,
+        path: &str,
+        ctx: &RequestContext,
+    ) -> Result<Reply, Status> {
+        let accept = ctx.headers.get(ACCEPT).and_then(|value: &HeaderValue| value.to_str().ok());
+        let accept = accept.unwrap_or_default();
+        let is_aggregated = accept.split(',').any(|entry| {
             entry.contains("as=APIGroupDiscoveryList")
                 && entry.contains("v=v2")
                 && !entry.contains("v2beta1")
+        });
+        let catalog = self.registry.cache.catalog();
+        let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
+        Ok(match parts.as_slice() {
+            ["api"] if is_aggregated => aggregated_list(vec![aggregated_group(&catalog, "")]),
+            ["apis"] if is_aggregated => {
+                let groups = catalog.groups().skip(1).map(|group| aggregated_group(&catalog, group));
+                aggregated_list(groups.collect())
+            }
+            ["api"] => {
+                json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] })
+                    .into()
+            }
+            ["apis"] => {
+                let groups = catalog.groups().skip(1).map(|group| api_group(group, &catalog.versions(group)));
+                let groups: Vec<Value> = groups.collect();
+                json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups }).into()
+            }
+            ["api", "v1"] => resource_list(&catalog, "", "v1").into(),
+            ["apis", group] if !group.is_empty() && !catalog.versions(group).is_empty() => {
+                let mut object = api_group(group, &catalog.versions(group));
+                object["kind"] = "APIGroup".into();
+                object["apiVersion"] = "v1".into();
+                object.into()
+            }
+            ["apis", group, version] if !group.is_empty() && catalog.versions(group).contains(version) => {
+                resource_list(&catalog, group, version).into()
+            }
+            ["version"] => version_info(&self.shared.version).into(),
+            [name @ ("healthz" | "livez" | "readyz")] if ctx.query.is_true("verbose") => {
+                Reply::text(&format!("[+]ping ok\n[+]etcd ok\n{name} check passed\n"))
+            }
+            ["healthz" | "livez" | "readyz", ..] => Reply::text("ok"),
+            ["openapi", rest @ ..] => self.shared.openapi.handle(catalog, rest, accept).await?,
+            [""] => {
+                let groups = catalog.groups().skip(1).map(|group| format!("/apis/{group}"));
+                let paths: Vec<String> =
+                    ["/api", "/api/v1", "/apis"].map(str::to_owned).into_iter().chain(groups).collect();
+                json!({ "paths": paths }).into()
+            }
+            _ => return Err(Status::no_such_path()),
         })
-    });
-    let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    Ok(match parts.as_slice() {
-        ["api"] if is_aggregated => aggregated_discovery(&[""]),
-        ["apis"] if is_aggregated => aggregated_discovery(GROUPS.get(1..).unwrap_or_default()),
-        ["api"] => {
-            json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] })
-                .into()
-        }
-        ["apis"] => {
-            let groups: Vec<Value> = GROUPS.iter().skip(1).map(|group| api_group(group)).collect();
-            json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups }).into()
-        }
-        ["api", "v1"] => resources("", "v1").into(),
-        ["apis", group] if GROUPS.contains(group) && !group.is_empty() => {
-            let mut object = api_group(group);
-            object["kind"] = "APIGroup".into();
-            object["apiVersion"] = "v1".into();
-            object.into()
-        }
-        ["apis", group, version] if !group.is_empty() && versions(group).contains(version) => {
-            resources(group, version).into()
-        }
-        ["version"] => version_info(version).into(),
-        [name @ ("healthz" | "livez" | "readyz")] if ctx.query.is_true("verbose") => {
-            Reply::text(&format!("[+]ping ok\n[+]etcd ok\n{name} check passed\n"))
-        }
-        ["healthz" | "livez" | "readyz", ..] => Reply::text("ok"),
-        ["openapi", "v2"] => Reply::new(Content::Bytes {
-            content_type: "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
-            bytes: EMPTY_OPENAPI_V2.into(),
-            is_gzipped: false,
-        }),
-        ["openapi", "v3"] => openapi_index().into(),
-        ["openapi", "v3", rest @ ..] => {
-            let document = openapi::document(&rest.join("/")).ok_or_else(Status::no_such_path)?;
-            let bytes = document.gzipped.into();
-            Reply::new(Content::Bytes { content_type: "application/json", bytes, is_gzipped: true })
-        }
-        [""] => {
-            let groups = GROUPS.iter().skip(1).map(|group| format!("/apis/{group}"));
-            let paths: Vec<String> =
-                ["/api", "/api/v1", "/apis"].map(str::to_owned).into_iter().chain(groups).collect();
-            json!({ "paths": paths }).into()
-        }
-        _ => return Err(Status::no_such_path()),
-    })
+    }
 }
 
 fn version_info(version: &str) -> Value {
@@ -87,53 +78,40 @@ fn version_info(version: &str) -> Value {
     })
 }
 
-fn openapi_index() -> Value {
-    let paths = openapi::DOCUMENTS.iter().map(|document| {
-        let path = document.path();
-        let location =
-            json!({ "serverRelativeURL": format!("/openapi/v3/{path}?hash={}", document.hash) });
-        (path, location)
-    });
-    json!({ "paths": paths.collect::<serde_json::Map<_, _>>() })
-}
-
-fn api_group(group: &str) -> Value {
-    let version =
-        |version: &str| json!({ "groupVersion": format!("{group}/{version}"), "version": version });
-    let versions: Vec<Value> = versions(group).into_iter().map(version).collect();
+/// Builds an `APIGroup`. The first of `versions` is the preferred one.
+fn api_group(group: &str, versions: &[&str]) -> Value {
+    let version = |version: &&str| json!({ "groupVersion": format!("{group}/{version}"), "version": version });
+    let versions: Vec<Value> = versions.iter().map(version).collect();
     json!({ "name": group, "versions": versions, "preferredVersion": versions.first() })
 }
 
-fn verbs(resource: &Resource) -> Vec<&'static str> {
-    if !resource.is_stored() {
-        return vec!["create"];
-    }
-    let is_served =
-        |verb: &&str| *verb != "deletecollection" || resource.builtin_kind() != "Namespace";
-    VERBS.into_iter().filter(is_served).collect()
+/// Returns the resources of a group version, sorted by name.
+fn sorted<'a>(catalog: &'a Catalog, group: &str, version: &'a str) -> Vec<&'a Resource> {
+    let mut resources: Vec<&Resource> = catalog.in_version(group, version).collect();
+    resources.sort_by_key(|resource| &resource.plural);
+    resources
 }
 
-fn categories(resource: &Resource) -> Option<Value> {
-    (!resource.categories.is_empty()).then(|| json!(resource.categories))
+fn with_aliases(resource: &Resource, mut entry: Value) -> Value {
+    for (field, names) in
+        [("shortNames", &resource.short_names), ("categories", &resource.categories)]
+    {
+        if !names.is_empty() {
+            entry[field] = json!(names);
+        }
+    }
+    entry
 }
 
 /// Builds the unaggregated `APIResourceList` of a group version.
-fn resources(group: &str, version: &str) -> Value {
+fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Value {
     let mut list = Vec::new();
-    for resource in
-        builtin().iter().filter(|resource| resource.group == group && resource.version == version)
-    {
-        let mut entry = json!({
-            "name": resource.plural, "singularName": resource.kind.to_lowercase(), "namespaced": resource.is_namespaced,
-            "kind": resource.kind, "verbs": verbs(resource),
+    for resource in sorted(catalog, group, version) {
+        let entry = json!({
+            "name": resource.plural, "singularName": resource.singular,
+            "namespaced": resource.is_namespaced, "kind": resource.kind, "verbs": resource.verbs,
         });
-        if !resource.short_names.is_empty() {
-            entry["shortNames"] = json!(resource.short_names);
-        }
-        if let Some(categories) = categories(resource) {
-            entry["categories"] = categories;
-        }
-        list.push(entry);
+        list.push(with_aliases(resource, entry));
         for sub in &resource.subresources {
             let (sub_group, version, kind) = sub.kind.unwrap_or(("", "", &resource.kind));
             let mut entry = json!({
@@ -151,45 +129,37 @@ fn resources(group: &str, version: &str) -> Value {
     json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": list })
 }
 
-/// Builds the aggregated discovery response, which lists all resources of `groups`.
-fn aggregated_discovery(groups: &[&str]) -> Reply {
+/// Builds the `APIGroupDiscovery` of a group, which lists all its resources.
+fn aggregated_group(catalog: &Catalog, group: &str) -> Value {
     let gvk = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
     let entry = |resource: &Resource| {
+        let own_kind = (&*resource.group, &*resource.version, &*resource.kind);
         let subresources = resource.subresources.iter().map(|sub| {
-            let kind = sub.kind.unwrap_or((&resource.group, &resource.version, &resource.kind));
-            json!({ "subresource": sub.name, "responseKind": gvk(kind), "verbs": sub.verbs })
+            let kind = gvk(sub.kind.unwrap_or(own_kind));
+            json!({ "subresource": sub.name, "responseKind": kind, "verbs": sub.verbs })
         });
-        let mut entry = json!({
-            "resource": resource.plural, "responseKind": gvk((&resource.group, &resource.version, &resource.kind)),
+        let entry = json!({
+            "resource": resource.plural, "responseKind": gvk(own_kind),
             "scope": if resource.is_namespaced { "Namespaced" } else { "Cluster" },
-            "singularResource": resource.kind.to_lowercase(), "verbs": verbs(resource),
+            "singularResource": resource.singular, "verbs": resource.verbs,
             "subresources": subresources.collect::<Vec<_>>(),
         });
-        if !resource.short_names.is_empty() {
-            entry["shortNames"] = json!(resource.short_names);
-        }
-        if let Some(categories) = categories(resource) {
-            entry["categories"] = categories;
-        }
-        entry
+        with_aliases(resource, entry)
     };
-    let items: Vec<Value> = groups
-        .iter()
-        .map(|group| {
-            let version = |version: &str| {
-                let resources = builtin()
-                    .iter()
-                    .filter(|resource| resource.group == *group && resource.version == version);
-                let resources: Vec<Value> = resources.map(entry).collect();
-                json!({ "version": version, "resources": resources, "freshness": "Current" })
-            };
-            let versions: Vec<Value> = versions(group).into_iter().map(version).collect();
-            json!({ "metadata": { "name": group }, "versions": versions })
-        })
-        .collect();
-    let list = json!({
-        "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items,
+    let version = |version: &str| {
+        let resources: Vec<Value> =
+            sorted(catalog, group, version).into_iter().map(entry).collect();
+        json!({ "version": version, "resources": resources, "freshness": "Current" })
+    };
+    let versions: Vec<Value> = catalog.versions(group).into_iter().map(version).collect();
+    json!({ "metadata": { "name": group }, "versions": versions })
+}
+
+fn aggregated_list(groups: Vec<Value>) -> Reply {
+    let mut list = json!({
+        "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {},
     });
+    list["items"] = groups.into();
     Reply::new(Content::Bytes {
         content_type: "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
         bytes: list.to_string().into(),

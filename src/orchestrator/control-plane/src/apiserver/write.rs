@@ -56,15 +56,6 @@ fn strip_managed_fields(mut object: Value) -> Value {
     object
 }
 
-/// Returns a warning for kinds that are stored but have no effect.
-fn unenforced_warning(target: &Target) -> Option<String> {
-    let message = match target.resource.builtin_kind() {
-        "NetworkPolicy" => "NetworkPolicies are stored and not enforced yet",
-        _ => return None,
-    };
-    Some(message.to_owned())
-}
-
 impl ApiServer {
     pub(super) async fn create(
         &self,
@@ -112,7 +103,6 @@ impl ApiServer {
         if resource.builtin_kind() == "CertificateSigningRequest" && !dry_run {
             self.auto_approve_node_csr(&ctx.user, &created).await?;
         }
-        warnings.extend(unenforced_warning(target));
         warnings.extend(validate::warnings(resource, &created));
         Ok(Reply::created(self.render(resource, created, &ctx)).with_warnings(warnings))
     }

@@ -1,0 +1,73 @@
+//! Kinds that extend the API: admission, custom resources and aggregation.
+
+use serde_json::Value;
+
+use super::builder::{Kind, cluster_scoped};
+use crate::{
+    meta::{condition, text},
+    table::{self, age, name},
+};
+
+pub(super) fn kinds() -> Vec<Kind> {
+    let admission = |kind, plural| {
+        cluster_scoped("admissionregistration.k8s.io/v1", kind, plural)
+            .category("api-extensions")
+            .generation()
+    };
+    let webhooks = |kind, plural| {
+        admission(kind, plural)
+            .table("Name|Webhooks|Age", |object, now| table::length(object, "webhooks", now))
+    };
+    let policy = |kind, plural| {
+        admission(kind, plural).no_effect("admission policies are not enforced; use a webhook")
+    };
+    let binding = |kind, plural| {
+        policy(kind, plural).table("Name|PolicyName|ParamRef|Age", |object, now| {
+            table::fields(object, &["spec.policyName", "spec.paramRef.name"], now)
+        })
+    };
+    vec![
+        policy("MutatingAdmissionPolicy", "mutatingadmissionpolicies")
+            .table("Name|Mutations|Age", |object, now| {
+                table::length(object, "spec.mutations", now)
+            }),
+        binding("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings"),
+        webhooks("MutatingWebhookConfiguration", "mutatingwebhookconfigurations"),
+        policy("ValidatingAdmissionPolicy", "validatingadmissionpolicies")
+            .status()
+            .table("Name|Validations|Age", |object, now| {
+                table::length(object, "spec.validations", now)
+            }),
+        binding("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
+        webhooks("ValidatingWebhookConfiguration", "validatingwebhookconfigurations"),
+        cluster_scoped(
+            "apiextensions.k8s.io/v1",
+            "CustomResourceDefinition",
+            "customresourcedefinitions",
+        )
+        .key_prefix("apiextensions.k8s.io/customresourcedefinitions")
+        .short_names(&["crd", "crds"])
+        .category("api-extensions")
+        .status()
+        .generation()
+        .table("Name|Created At", table::created_at),
+        cluster_scoped("apiregistration.k8s.io/v1", "APIService", "apiservices")
+            .key_prefix("apiregistration.k8s.io/apiservices")
+            .category("api-extensions")
+            .status()
+            .table("Name|Service|Available|Age", api_service_row),
+    ]
+}
+
+fn api_service_row(object: &Value, now: i64) -> Vec<Value> {
+    let service = match &object["spec"]["service"] {
+        Value::Null => "Local".to_owned(),
+        service => format!("{}/{}", text(service, "namespace"), text(service, "name")),
+    };
+    let available = match condition(object, "Available") {
+        None => "Unknown".to_owned(),
+        Some(found) if found["status"] == "True" => "True".to_owned(),
+        Some(found) => format!("{} ({})", text(found, "status"), text(found, "reason")),
+    };
+    vec![name(object), service.into(), available.into(), age(object, now)]
+}

@@ -1,0 +1,64 @@
+//! Kinds for Services, their endpoints and other networking.
+
+use serde_json::{Value, json};
+
+use super::builder::{Kind, cluster_scoped, namespaced};
+use crate::table::{self, age, name};
+
+const NETWORKING: &str = "networking.k8s.io/v1";
+
+pub(super) fn kinds() -> Vec<Kind> {
+    let no_load_balancer = |object: &mut Value| object["status"] = json!({ "loadBalancer": {} });
+    let fixed_range = "Service addresses come from the range that the members are started with";
+    vec![
+        namespaced("v1", "Endpoints", "endpoints")
+            .key_prefix("services/endpoints")
+            .short_names(&["ep"])
+            .deprecated(
+                "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
+            )
+            .table("Name|Endpoints|Age", table::core::endpoints),
+        namespaced("v1", "Service", "services")
+            .key_prefix("services/specs")
+            .short_names(&["svc"])
+            .category("all")
+            .status()
+            .proxy("ServiceProxyOptions")
+            .selectable_fields(&["spec.clusterIP", "spec.type"])
+            .on_create(no_load_balancer)
+            .table("Name|Type|Cluster-IP|External-IP|Port(s)|Age|Selector+", table::core::service),
+        namespaced("discovery.k8s.io/v1", "EndpointSlice", "endpointslices")
+            .generation()
+            .table("Name|AddressType|Ports|Endpoints|Age", table::core::endpoint_slice),
+        namespaced(NETWORKING, "Ingress", "ingresses")
+            .key_prefix("ingress")
+            .short_names(&["ing"])
+            .status()
+            .generation()
+            .on_create(no_load_balancer)
+            .table("Name|Class|Hosts|Address|Ports|Age", table::others::ingress),
+        cluster_scoped(NETWORKING, "IngressClass", "ingressclasses")
+            .generation()
+            .table("Name|Controller|Parameters|Age", |object, now| {
+                table::fields(object, &["spec.controller", "spec.parameters.name"], now)
+            }),
+        cluster_scoped(NETWORKING, "IPAddress", "ipaddresses")
+            .short_names(&["ip"])
+            .no_effect(fixed_range),
+        namespaced(NETWORKING, "NetworkPolicy", "networkpolicies")
+            .short_names(&["netpol"])
+            .generation()
+            .warnings(|_| vec!["NetworkPolicies are stored and not enforced yet".to_owned()])
+            .table("Name|Pod-Selector|Age", |object, now| {
+                vec![
+                    name(object),
+                    table::selector(&object["spec"]["podSelector"]),
+                    age(object, now),
+                ]
+            }),
+        cluster_scoped(NETWORKING, "ServiceCIDR", "servicecidrs")
+            .status()
+            .no_effect(fixed_range)
+            .table("Name|CIDRs|Age", |object, now| table::fields(object, &["spec.cidrs"], now)),
+    ]
+}

@@ -1,0 +1,70 @@
+//! Kinds for persistent volumes.
+
+use serde_json::{Value, json};
+
+use super::builder::{Kind, cluster_scoped, namespaced};
+use crate::table;
+
+const STORAGE: &str = "storage.k8s.io/v1";
+
+pub(super) fn kinds() -> Vec<Kind> {
+    let pending = |object: &mut Value| object["status"] = json!({ "phase": "Pending" });
+    let claim = "Name|Status|Volume|Capacity|Access Modes|StorageClass|VolumeAttributesClass|Age|VolumeMode+";
+    let volume = "Name|Capacity|Access Modes|Reclaim Policy|Status|Claim|StorageClass|\
+                  VolumeAttributesClass|Reason|Age|VolumeMode+";
+    let class = "Name|Provisioner|ReclaimPolicy|VolumeBindingMode|AllowVolumeExpansion|Age";
+    let mut kinds = vec![
+        namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+            .short_names(&["pvc"])
+            .status()
+            .on_create(pending)
+            .table(claim, table::storage::claim),
+        cluster_scoped("v1", "PersistentVolume", "persistentvolumes")
+            .short_names(&["pv"])
+            .status()
+            .on_create(pending)
+            .table(volume, table::storage::volume),
+        cluster_scoped(STORAGE, "StorageClass", "storageclasses")
+            .short_names(&["sc"])
+            .no_effect("volumes are not provisioned dynamically")
+            .table(class, table::storage::class),
+    ];
+    kinds.extend(csi().map(|kind| kind.no_effect("nodes do not run CSI drivers")));
+    kinds
+}
+
+fn csi() -> [Kind; 5] {
+    [
+        cluster_scoped(STORAGE, "CSIDriver", "csidrivers").table(
+            "Name|AttachRequired|PodInfoOnMount|StorageCapacity|Modes|Age",
+            |object, now| {
+                let paths = [
+                    "spec.attachRequired",
+                    "spec.podInfoOnMount",
+                    "spec.storageCapacity",
+                    "spec.volumeLifecycleModes",
+                ];
+                table::fields(object, &paths, now)
+            },
+        ),
+        cluster_scoped(STORAGE, "CSINode", "csinodes")
+            .table("Name|Drivers|Age", |object, now| table::length(object, "spec.drivers", now)),
+        namespaced(STORAGE, "CSIStorageCapacity", "csistoragecapacities")
+            .table("Name|StorageClassName|Capacity|Age", |object, now| {
+                table::fields(object, &["storageClassName", "capacity"], now)
+            }),
+        cluster_scoped(STORAGE, "VolumeAttachment", "volumeattachments").status().table(
+            "Name|Attacher|PV|Node|Attached|Age",
+            |object, now| {
+                let volume = "spec.source.persistentVolumeName";
+                let paths = ["spec.attacher", volume, "spec.nodeName", "status.attached"];
+                table::fields(object, &paths, now)
+            },
+        ),
+        cluster_scoped(STORAGE, "VolumeAttributesClass", "volumeattributesclasses")
+            .short_names(&["vac"])
+            .table("Name|DriverName|Age", |object, now| {
+                table::fields(object, &["driverName"], now)
+            }),
+    ]
+}

@@ -1,0 +1,110 @@
+//! The `/openapi` endpoints.
+//!
+//! A document is built on first use, off the API threads, and kept compressed until one of its
+//! resources changes. A change of the catalog itself costs nothing here.
+
+use std::{collections::BTreeMap, io::Write as _, sync::Arc};
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use serde_json::{Map, Value, json};
+use tokio::sync::Mutex;
+use tripod_kube_api::{catalog::Catalog, kinds::Resource, openapi, status::Status};
+
+use super::response::{Content, Reply};
+
+const PROTOBUF_CONTENT_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
+
+/// Identifies a document.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Document {
+    V2Json,
+    V2Protobuf,
+    V3 { group: String, version: String },
+}
+
+impl Document {
+    fn resources(&self, catalog: &Catalog) -> Vec<Resource> {
+        match self {
+            Self::V3 { group, version } => catalog.in_version(group, version).cloned().collect(),
+            _ => catalog.groups().flat_map(|group| catalog.in_group(group)).cloned().collect(),
+        }
+    }
+
+    fn build(&self, resources: &[Resource]) -> std::io::Result<Bytes> {
+        let bytes = match self {
+            Self::V2Json => serde_json::to_vec(&openapi::v2(resources))?,
+            Self::V2Protobuf => openapi::encode_v2(&openapi::v2(resources)),
+            Self::V3 { .. } => serde_json::to_vec(&openapi::v3(resources))?,
+        };
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&bytes)?;
+        Ok(encoder.finish()?.into())
+    }
+}
+
+/// The gzipped OpenAPI documents that were requested, each with the hash of its resources.
+#[derive(Debug, Default)]
+pub struct OpenApiCache(Arc<Mutex<BTreeMap<Document, (String, Bytes)>>>);
+
+impl OpenApiCache {
+    /// Handles the path segments after `/openapi`.
+    pub(super) async fn handle(
+        &self,
+        catalog: Arc<Catalog>,
+        segments: &[&str],
+        accept: &str,
+    ) -> Result<Reply, Status> {
+        let v3 = |group: &str, version: &str| Document::V3 {
+            group: group.to_owned(),
+            version: version.to_owned(),
+        };
+        let (document, content_type) = match segments {
+            ["v2"] if accept.contains("protobuf") => (Document::V2Protobuf, PROTOBUF_CONTENT_TYPE),
+            ["v2"] => (Document::V2Json, "application/json"),
+            ["v3"] => return Ok(index(&catalog).into()),
+            ["v3", "api", version] => (v3("", version), "application/json"),
+            ["v3", "apis", group, version] => (v3(group, version), "application/json"),
+            _ => return Err(Status::no_such_path()),
+        };
+        let bytes = self.get(catalog, document).await?;
+        Ok(Reply::new(Content::Bytes { content_type, bytes, is_gzipped: true }))
+    }
+
+    async fn get(&self, catalog: Arc<Catalog>, document: Document) -> Result<Bytes, Status> {
+        let resources = document.resources(&catalog);
+        if resources.is_empty() {
+            return Err(Status::no_such_path());
+        }
+        let hash = openapi::hash(&resources);
+        // The build owns the lock, so at most one runs even if its client disconnects.
+        let mut documents = Arc::clone(&self.0).lock_owned().await;
+        if let Some((_, bytes)) = documents.get(&document).filter(|(cached, _)| *cached == hash) {
+            return Ok(bytes.clone());
+        }
+        let build = move || {
+            documents.retain(|other, (hash, _)| *hash == openapi::hash(&other.resources(&catalog)));
+            let bytes = document.build(&resources)?;
+            documents.insert(document, (hash, bytes.clone()));
+            std::io::Result::Ok(bytes)
+        };
+        tokio::task::spawn_blocking(build)
+            .await
+            .map_err(Status::internal)?
+            .map_err(Status::internal)
+    }
+}
+
+/// Lists the v3 documents.
+fn index(catalog: &Catalog) -> Value {
+    let mut paths = Map::new();
+    for group in catalog.groups() {
+        for version in catalog.versions(group) {
+            let root = if group.is_empty() { "api".to_owned() } else { format!("apis/{group}") };
+            let hash = openapi::hash(catalog.in_version(group, version));
+            let url = format!("/openapi/v3/{root}/{version}?hash={hash}");
+            paths.insert(format!("{root}/{version}"), json!({ "serverRelativeURL": url }));
+        }
+    }
+    json!({ "paths": paths })
+}
