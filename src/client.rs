@@ -209,7 +209,10 @@ impl Client {
     /// requests to the leader.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn internal(&self) -> Self {
-        Self { is_internal: true, ..self.clone() }
+        // `--max-txn-ops` protects against etcd clients. A pod group or a Service's node ports need
+        // more operations in one transaction, and the request size limit still applies.
+        let limits = Limits { max_txn_ops: usize::MAX, ..self.limits };
+        Self { is_internal: true, limits, ..self.clone() }
     }
 
     /// Returns this member's client statistics, summed over all threads.
