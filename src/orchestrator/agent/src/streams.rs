@@ -1,4 +1,4 @@
-//! Serves logs, exec, attach and port-forward over reverse tunnels.
+//! Serves logs, exec, attach, port-forward and connections to pods over reverse tunnels.
 //!
 //! The agent keeps a tunnel to every member and receives requests on it as JSON lines. For each
 //! request it opens a new connection, sends one status line and then streams data. Exec and attach
@@ -8,7 +8,7 @@
 mod attach;
 mod exec;
 
-use std::{collections::BTreeSet, io, time::Duration};
+use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::Empty;
@@ -31,6 +31,8 @@ use crate::{AgentContext, Stream, cri::proto, logs, pod::POD_UID_LABEL};
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Idle time after which a tunnel is considered dead. Members send keepalives more often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for connecting to a pod on a member's behalf.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a request line.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
@@ -130,13 +132,21 @@ async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> 
                 Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
             }
         }
-        "portforward" => match connect(agent, uid, request).await {
-            Ok(mut socket) => {
-                stream.write_all(OK_LINE.as_bytes()).await?;
-                copy_bidirectional(&mut stream, &mut socket).await?;
+        kind @ ("portforward" | "dial") => {
+            let socket = if kind == "dial" {
+                dial(request).await
+            } else {
+                connect(agent, uid, request).await
+            };
+            match socket {
+                Ok(mut socket) => {
+                    stream.write_all(OK_LINE.as_bytes()).await?;
+                    stream.flush().await?;
+                    copy_bidirectional(&mut stream, &mut socket).await?;
+                }
+                Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
             }
-            Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
-        },
+        }
         kind => match running_container_id(agent, uid, container).await {
             Some(id) => {
                 stream.write_all(OK_LINE.as_bytes()).await?;
@@ -166,6 +176,17 @@ async fn running_container_id(agent: &AgentContext, uid: &str, name: &str) -> Op
             && container.state == i32::from(proto::ContainerState::ContainerRunning)
     };
     containers.into_iter().find(is_match).map(|container| container.id)
+}
+
+/// Connects from the node's network to the address of a webhook, API server or proxy target. The
+/// member has checked the address.
+async fn dial(request: &Value) -> Result<TcpStream, String> {
+    let address: SocketAddr = text(request, "address").parse().map_err(|_| "invalid address")?;
+    let socket = timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await;
+    let socket = socket.map_err(|_| "i/o timeout")?;
+    let socket = socket.map_err(|error| format!("connect: {}", error.kind()))?;
+    socket.set_nodelay(true).map_err(|error| error.to_string())?;
+    Ok(socket)
 }
 
 /// Connects to a loopback port in the pod's network namespace.
