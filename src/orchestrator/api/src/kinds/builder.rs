@@ -69,7 +69,7 @@ pub(super) fn namespaced(api_version: &str, kind: &'static str, plural: &str) ->
         resets_status: false,
         create: |_| {},
         update: |_, _| {},
-        status_metadata: &[],
+        status_metadata: &["annotations", "labels"],
         delete: |_, _| {},
         grace_period: |_, _| 0,
         has_own_finalizers: |_| false,
@@ -136,7 +136,8 @@ impl Kind {
         self.subresource(Subresource::STATUS)
     }
 
-    /// Lets a status update change these fields of `metadata` too.
+    /// Sets the fields of `metadata` that a status update changes too. By default, they are the
+    /// labels and annotations.
     pub(super) fn status_metadata(mut self, fields: &'static [&'static str]) -> Self {
         self.strategy.status_metadata = fields;
         self
@@ -275,8 +276,9 @@ impl Strategy for Builtin {
             object["status"] = submitted["status"].take();
         }
         for field in self.status_metadata {
-            if !submitted["metadata"][field].is_null() {
-                object["metadata"][field] = submitted["metadata"][field].take();
+            match submitted["metadata"][field].take() {
+                Value::Object(map) if !map.is_empty() => object["metadata"][field] = map.into(),
+                _ => drop(crate::meta::child_object_mut(object, "metadata").remove(*field)),
             }
         }
     }

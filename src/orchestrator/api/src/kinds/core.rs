@@ -92,7 +92,6 @@ fn node() -> Kind {
         .short_names(&["no"])
         // A node registers together with its status.
         .subresource(Subresource::STATUS)
-        .status_metadata(&["labels", "annotations"])
         .proxy("NodeProxyOptions")
         .selectable_fields(&["spec.unschedulable"])
         .table(columns, table::core::node)

@@ -45,6 +45,7 @@ pub(super) fn kinds() -> Vec<Kind> {
             "CustomResourceDefinition",
             "customresourcedefinitions",
         )
+        .status_metadata(&[])
         .key_prefix("apiextensions.k8s.io/customresourcedefinitions")
         .short_names(&["crd", "crds"])
         .category("api-extensions")
@@ -52,6 +53,7 @@ pub(super) fn kinds() -> Vec<Kind> {
         .generation()
         .table("Name|Created At", table::created_at),
         cluster_scoped("apiregistration.k8s.io/v1", "APIService", "apiservices")
+            .status_metadata(&[])
             .key_prefix("apiregistration.k8s.io/apiservices")
             .category("api-extensions")
             .status()

@@ -41,6 +41,7 @@ fn controllers() -> Vec<Kind> {
             .short_names(&["ds"])
             .table(daemon_set, table::apps::daemon_set),
         workload("apps/v1", "Deployment", "deployments")
+            .status_metadata(&["annotations"])
             .short_names(&["deploy"])
             .scale()
             .table(deployment, table::apps::deployment),
