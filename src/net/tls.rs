@@ -10,6 +10,7 @@
 //! | `reload` | hot reloading of changed files |
 //! | `half_open`, `rejections` | limits on incomplete handshakes and on logging failed ones |
 //! | `server`, `client` | the acceptor and the connector |
+//! | `in_memory` | client handshakes with certificates that come from API objects |
 //! | `alert` | Go-compatible messages for received alerts |
 //! | `generate` | certificate generation |
 //!
@@ -30,6 +31,8 @@ mod crl;
 mod files;
 mod generate;
 mod half_open;
+#[cfg(feature = "kubernetes")]
+pub(crate) mod in_memory;
 mod rejections;
 mod reload;
 mod server;

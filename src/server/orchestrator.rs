@@ -5,6 +5,7 @@
 //! management.
 
 mod files;
+mod network;
 mod store;
 
 use std::{
@@ -20,6 +21,7 @@ use std::{
 pub use files::kubeconfig_path;
 use futures::future::LocalBoxFuture;
 use hyper::{Request, Response};
+use network::SystemNetwork;
 use store::{StoreClient, WatchSource};
 use tokio::{sync::watch, task::LocalSet, time::Instant};
 use tripod_control_plane::{
@@ -32,7 +34,7 @@ use tripod_control_plane::{
     center_stats::{CenterStats, center_stats},
     controllers,
     controllers::{BootstrapController, CsrSigner, NodeLifecycleController, Outages, Promotion},
-    metrics::Metrics,
+    outbound::{self, Network},
     registry::Registry,
     runtime::{
         controller::{Controller, ControllerFactory},
@@ -77,7 +79,7 @@ type LostCenters = watch::Receiver<BTreeSet<String>>;
 pub(super) struct OrchestratorHandle {
     /// `None` if the port was in use.
     handle: Option<FrontendHandle>,
-    shared_state: SharedState,
+    registry: Registry,
 }
 
 impl OrchestratorHandle {
@@ -87,7 +89,7 @@ impl OrchestratorHandle {
 
     /// Returns in-process access to Kubernetes objects.
     pub(super) fn registry(&self, client: &Client) -> Registry {
-        self.shared_state.registry(client)
+        local_registry(&self.registry, client)
     }
 
     /// Returns the API front end for the caller to stop. The other threads exit with the store.
@@ -144,7 +146,7 @@ pub(super) async fn start(
         Arc::new(Settings { pods: pods.into(), services: services.into(), ..Settings::default() });
     let client = &client.internal();
     let store = StoreClient::new(client);
-    let ca = store::load_or_create_ca(&store, env.now())
+    let ca = store::load_or_create_ca(&store, ca::STORAGE_KEY, env.now())
         .await
         .map_err(|reason| start_error("load the cluster CA", reason))?;
     let mut addresses =
@@ -196,12 +198,16 @@ pub(super) async fn start(
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
         center_stats(&stats_cache).into_iter().map(workload).collect()
     }));
+    let (_, network) = outbound_network(&store, config, address.port(), env.now()).await?;
+    let transports = Some((network, Arc::clone(&shared.tunnels)));
+    let outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
     let ca_cert = ca.certificate.as_str().into();
-    let shared_state = SharedState { cache, env, settings, ca_cert, metrics: Arc::default() };
+    let mut registry = Registry::new(cache, Arc::new(store), env, settings, ca_cert);
+    registry.outbound = Arc::new(outbound);
     let signing_ca = ca.clone();
-    let (base, thread_state) = (client.clone(), shared_state.clone());
+    let (base, base_registry) = (client.clone(), registry.clone());
     let factory = Arc::new(move || {
-        let registry = thread_state.registry(&thread_local_client(&base));
+        let registry = local_registry(&base_registry, &thread_local_client(&base));
         Handlers {
             services: Rc::new(NoServices("the Kubernetes API does not support gRPC")),
             http: Rc::new(ApiHandler(ApiServer::new(registry, Arc::clone(&shared)))),
@@ -209,13 +215,13 @@ pub(super) async fn start(
         }
     });
     let handle = bound.map(|bound| bound.run(factory)).transpose()?;
-    let started = OrchestratorHandle { handle, shared_state: shared_state.clone() };
+    let started = OrchestratorHandle { handle, registry: registry.clone() };
     let api_address = started.address().map(|address| {
         tracing::info!(address = %address, "serving the Kubernetes API");
         SocketAddr::new(advertise_address(address.ip()), address.port())
     });
     let bootstrap = BootstrapController {
-        settings: (*shared_state.settings).clone(),
+        settings: (*registry.settings).clone(),
         local_address: api_address,
         fork_revision: 0,
     };
@@ -229,10 +235,10 @@ pub(super) async fn start(
         all
     };
     let started_at = Instant::now();
-    let (cache_client, cache) = (client.clone(), Arc::clone(&shared_state.cache));
+    let (cache_client, cache) = (client.clone(), Arc::clone(&registry.cache));
     spawn("tripod-cache", move || feed_cache(&cache_client, &cache, started_at))?;
     spawn("tripod-kube", move || {
-        run(client, &name, api_address, &shared_state, &controllers, started_at)
+        run(client, &name, api_address, &registry, &controllers, started_at)
     })?;
     Ok(started)
 }
@@ -269,30 +275,29 @@ fn simulated_nodes(config: &Orchestrator) -> NodeSimulator {
     NodeSimulator { nodes: numbered.collect(), is_explicit: true }
 }
 
-/// State shared by all orchestrator threads.
-#[derive(Clone)]
-struct SharedState {
-    cache: Arc<WatchCache>,
-    env: Arc<dyn Environment>,
-    settings: Arc<Settings>,
-    ca_cert: Arc<str>,
-    metrics: Arc<Metrics>,
+/// Returns a copy of `registry` on top of `client`, which should be local to the calling thread.
+fn local_registry(registry: &Registry, client: &Client) -> Registry {
+    registry.with_store(Arc::new(StoreClient::new(client)))
 }
 
-impl SharedState {
-    /// Creates a registry on top of `client`, which should be local to the calling thread.
-    fn registry(&self, client: &Client) -> Registry {
-        let (store, cache) = (Arc::new(StoreClient::new(client)), Arc::clone(&self.cache));
-        let mut registry = Registry::new(
-            cache,
-            store,
-            Arc::clone(&self.env),
-            Arc::clone(&self.settings),
-            Arc::clone(&self.ca_cert),
-        );
-        registry.metrics = Arc::clone(&self.metrics);
-        registry
-    }
+/// Loads the front-proxy CA, and returns its certificate and a network that holds a client
+/// certificate from it.
+async fn outbound_network(
+    store: &StoreClient,
+    config: &Config,
+    api_port: u16,
+    now: i64,
+) -> Result<(String, Arc<dyn Network>), StartError> {
+    const ACTION: &str = "load the front-proxy CA";
+    let ca = store::load_or_create_ca(store, ca::FRONT_PROXY_STORAGE_KEY, now).await;
+    let ca = ca.map_err(|reason| start_error(ACTION, reason))?;
+    let subject = ca::Subject {
+        name: ca::FRONT_PROXY_USER.to_owned(),
+        groups: Vec::new(),
+        hosts: Vec::new(),
+    };
+    let identity = ca.issue(&subject, now).map_err(|reason| start_error(ACTION, reason))?;
+    Ok((ca.certificate, Arc::new(SystemNetwork::new(config, api_port, identity))))
 }
 
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
@@ -326,13 +331,13 @@ fn run(
     client: Client,
     name: &str,
     api_address: Option<SocketAddr>,
-    shared_state: &SharedState,
+    registry: &Registry,
     controllers: &impl Fn(&Client, LostCenters) -> Vec<Box<dyn Controller>>,
     started: Instant,
 ) {
     block_on(async {
         let client = thread_local_client(&client);
-        let registry = shared_state.registry(&client);
+        let registry = local_registry(registry, &client);
         let lead = async {
             let mut leadership = client.leadership();
             let mut state = leadership.next().await;

@@ -51,7 +51,7 @@ fn check_revoked(
 /// The certificates of the trust file, which are also accepted as leaves. One self-signed
 /// certificate often serves as CA, server and client, but webpki rejects a CA used as a leaf.
 #[derive(Debug, Default)]
-pub(super) struct PinnedCerts(Vec<CertificateDer<'static>>);
+pub(super) struct PinnedCerts(pub(super) Vec<CertificateDer<'static>>);
 
 impl PinnedCerts {
     pub(super) fn read(file: &Path) -> Result<Self, Error> {

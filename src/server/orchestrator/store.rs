@@ -2,7 +2,6 @@
 
 use futures::future::BoxFuture;
 use tripod_control_plane::{
-    ca,
     ca::ClusterCa,
     store::{ROOT, Source, Store, StoreError, WatchEvent, WriteDurability},
 };
@@ -124,15 +123,19 @@ impl Source for WatchSource {
     }
 }
 
-/// Loads the cluster CA, creating it if this member is the first.
-pub(super) async fn load_or_create_ca(store: &StoreClient, now: i64) -> Result<ClusterCa, String> {
+/// Loads the CA at `key`, creating it if this member is the first.
+pub(super) async fn load_or_create_ca(
+    store: &StoreClient,
+    key: &'static str,
+    now: i64,
+) -> Result<ClusterCa, String> {
     let describe = |error: &dyn std::fmt::Display| error.to_string();
-    let existing = when_available(|| store.0.get(ca::STORAGE_KEY)).await;
+    let existing = when_available(|| store.0.get(key)).await;
     let mut existing = existing.map_err(|error| describe(&error))?;
     if existing.is_none() {
         let created = ClusterCa::generate(now).map_err(|error| describe(&error))?;
         let value = serde_json::to_vec(&created).map_err(|error| describe(&error))?;
-        let put = Put { key: ca::STORAGE_KEY.into(), value: value.into(), ..Put::default() };
+        let put = Put { key: key.into(), value: value.into(), ..Put::default() };
         let outcome = when_available(|| store.0.put_if(put.clone(), 0)).await;
         match outcome.map_err(|error| describe(&error))? {
             CasOutcome::Written(_) => return Ok(created),

@@ -1,253 +1,194 @@
-//! Admission for new objects: service accounts, priority, default tolerations and default classes.
+//! Admission control: the plugins and webhooks that may change or reject a write.
+//!
+//! A built-in plugin is a synchronous function of the request's [`Attributes`] and its object, and
+//! is listed in [`MUTATING`] or [`VALIDATING`]. The registry runs the mutating plugins and webhooks
+//! before validation, and the validating ones after it. Quota comes last.
 
+mod defaults;
 mod limit_ranger;
+mod priority;
 pub(crate) mod quota;
+pub(crate) mod service_account;
+pub(crate) mod webhook;
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    kinds::Resource,
-    meta::{child_object_mut, items, text},
-    status::Status,
-    validate,
-};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use tripod_kube_api::{kinds::Resource, meta::text, status::Status};
 
 use crate::{
-    object::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
-    registry::{ROOT_CA_CONFIG_MAP, Registry},
-    resources::{kind, pods, priority_classes, service_accounts},
-    settings::name_suffix,
+    authn::User, cache::WatchCache, object::Object, resources::namespaces, settings::Environment,
+    store::object_key,
 };
 
-/// Annotation that selected an Ingress's class before IngressClass existed.
-const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// Mount path of the service account token.
-const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Lifetime of a projected token in seconds. It is renewed well before it expires.
-const TOKEN_TTL_S: i64 = 3607;
-/// How long pods tolerate a not-ready or unreachable node by default, in seconds.
-const DEFAULT_TOLERATION_S: i64 = 300;
+/// Changes the object of a create or update. It runs again after a webhook changed the object and
+/// after a cache miss, so it must be idempotent.
+type Mutator = fn(&Attributes<'_>, &mut Value) -> Result<(), Status>;
+/// Checks any operation. The object is null for a delete.
+type Validator = fn(&Attributes<'_>, &Value) -> Result<(), Status>;
 
-/// Returns a new pod's name for error messages, falling back to `generateName`.
-pub(super) fn display_name(pod: &Value) -> &str {
-    let name = text(pod, "metadata.name");
-    if name.is_empty() { text(pod, "metadata.generateName") } else { name }
+/// Mutating plugins, in order.
+const MUTATING: &[Mutator] = &[
+    limit_ranger::mutate,
+    service_account::mutate,
+    priority::mutate,
+    defaults::add_tolerations,
+    defaults::set_class,
+    defaults::add_protection_finalizer,
+    defaults::reject_runtime_class,
+];
+
+/// Validating plugins, in order.
+const VALIDATING: &[Validator] = &[limit_ranger::validate, priority::validate];
+
+/// Maximum number of warnings in a response.
+const WARNINGS_MAX: usize = 32;
+
+/// The kind of access that is being admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Create,
+    Update,
+    Delete,
+    /// Exec, attach, port-forward or proxy.
+    Connect,
 }
 
-impl Registry {
-    /// Runs mutating and validating admission on a new object.
-    pub(super) async fn admit(
+impl Operation {
+    /// Returns the name used in webhook rules and reviews.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
+}
+
+/// The distinct warnings of one request. Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
+
+impl Warnings {
+    fn add(&self, message: String) {
+        let mut messages = self.0.lock();
+        if !message.is_empty() && messages.len() < WARNINGS_MAX && !messages.contains(&message) {
+            messages.push(message);
+        }
+    }
+
+    /// Removes and returns all warnings.
+    pub(crate) fn take(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.lock())
+    }
+}
+
+/// Who writes, and through which API request.
+#[derive(Debug, Default)]
+pub(crate) struct Caller {
+    pub(crate) user: User,
+    /// The resource in the request's URL. Controllers use the storage version.
+    pub(crate) requested: Option<Resource>,
+    /// The request's `fieldManager` and `fieldValidation`, or null.
+    pub(crate) options: Value,
+    /// `None` if nobody reads them.
+    pub(crate) warnings: Option<Warnings>,
+}
+
+/// Everything about a request except its object.
+pub(crate) struct Attributes<'a> {
+    pub(crate) user: &'a User,
+    pub(crate) operation: Operation,
+    /// The resource, in the version of `old` and of the object.
+    pub(crate) resource: &'a Resource,
+    /// Empty for the main resource.
+    pub(crate) subresource: &'a str,
+    pub(crate) namespace: &'a str,
+    /// Empty until a name is generated.
+    pub(crate) name: &'a str,
+    /// The stored object: for an update or delete, and the pod of a binding or eviction.
+    pub(crate) old: Option<&'a Value>,
+    /// The revision of `old`, which holds no `resourceVersion`.
+    pub(crate) old_revision: i64,
+    pub(crate) dry_run: bool,
+    /// The fields of `DeleteOptions`, for a delete.
+    pub(crate) delete_options: Option<&'a Value>,
+    pub(crate) caller: &'a Caller,
+    pub(crate) cache: &'a WatchCache,
+    pub(crate) env: &'a (dyn Environment + 'static),
+    pub(crate) misses: Mutex<CacheMisses>,
+}
+
+/// The objects that [`Attributes::lookup`] did not find, by store key.
+#[derive(Debug, Default)]
+pub(crate) struct CacheMisses {
+    last: Option<String>,
+    /// Keys that the request has already waited for.
+    awaited: Vec<String>,
+}
+
+impl Attributes<'_> {
+    /// Returns whether the request is for `resource` or one of its subresources.
+    pub(crate) fn is(&self, resource: &Resource) -> bool {
+        self.resource.is(resource)
+    }
+
+    /// Returns whether the request creates an object of `resource`.
+    pub(crate) fn creates(&self, resource: &Resource) -> bool {
+        self.operation == Operation::Create && self.subresource.is_empty() && self.is(resource)
+    }
+
+    /// Returns an object from the cache. If a plugin rejects the request after a miss, and the
+    /// store has the object, the plugins run again once the cache has caught up.
+    pub(crate) fn lookup(
         &self,
         resource: &Resource,
         namespace: &str,
-        object: &mut Value,
-    ) -> Result<(), Status> {
-        let errors = validate::on_create(resource, object);
-        if !errors.is_empty() {
-            return Err(Status::invalid(resource, text(object, "metadata.name"), &errors));
+        name: &str,
+    ) -> Option<Arc<Object>> {
+        let found = self.cache.object(resource, namespace, name);
+        if found.is_none() {
+            self.misses.lock().last = Some(object_key(resource, namespace, name));
         }
-        let finalizer = match resource.builtin_kind() {
-            "PersistentVolumeClaim" => Some(PVC_PROTECTION_FINALIZER),
-            "PersistentVolume" => Some(PV_PROTECTION_FINALIZER),
-            _ => None,
-        };
-        if let Some(finalizer) = finalizer {
-            let finalizers = child_object_mut(object, "metadata")
-                .entry("finalizers")
-                .or_insert_with(|| json!([]));
-            if let Value::Array(finalizers) = finalizers
-                && !finalizers.iter().any(|existing| existing == finalizer)
-            {
-                finalizers.push(finalizer.into());
-            }
-        }
-        self.admit_default_class(resource, object);
-        let class = text(object, "spec.runtimeClassName");
-        if resource.builtin_kind() == "Pod" && !class.is_empty() {
-            let reason = format!("pod rejected: RuntimeClass {class:?} not found");
-            return Err(Status::forbidden(resource, display_name(object), &reason));
-        }
-        match resource.builtin_kind() {
-            "PriorityClass" => return self.admit_priority_class(object),
-            "PersistentVolumeClaim" => return self.admit_claim(namespace, object),
-            _ => {}
-        }
-        if resource.builtin_kind() != "Pod" {
-            return Ok(());
-        }
-        self.admit_limits(namespace, object)?;
-        self.admit_service_account(namespace, object).await?;
-        self.admit_priority(object).await?;
-        let tolerations =
-            child_object_mut(object, "spec").entry("tolerations").or_insert_with(|| json!([]));
-        if let Value::Array(list) = tolerations {
-            for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
-                let covers = |toleration: &Value| {
-                    let (tolerated_key, effect) =
-                        (text(toleration, "key"), text(toleration, "effect"));
-                    (tolerated_key == key || tolerated_key.is_empty())
-                        && (effect == "NoExecute" || effect.is_empty())
-                };
-                if !list.iter().any(covers) {
-                    list.push(json!({
-                        "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": DEFAULT_TOLERATION_S,
-                    }));
-                }
-            }
-        }
-        Ok(())
+        found
     }
 
-    /// Sets the default IngressClass or StorageClass if none is given. The newest default wins. An
-    /// empty name opts out.
-    fn admit_default_class(&self, resource: &Resource, object: &mut Value) {
-        let (classes, default_annotation, field) = match resource.builtin_kind() {
-            "Ingress"
-                if object["metadata"]["annotations"][LEGACY_INGRESS_CLASS_ANNOTATION].is_null() =>
-            {
-                (
-                    kind("networking.k8s.io/v1", "IngressClass"),
-                    "ingressclass.kubernetes.io/is-default-class",
-                    "ingressClassName",
-                )
-            }
-            "PersistentVolumeClaim" => (
-                kind("storage.k8s.io/v1", "StorageClass"),
-                "storageclass.kubernetes.io/is-default-class",
-                "storageClassName",
-            ),
-            _ => return,
-        };
-        if !object["spec"][field].is_null() {
-            return;
-        }
-        let is_default =
-            |class: &Value| class["metadata"]["annotations"][default_annotation] == "true";
-        let objects = self.cache.objects(classes, "");
-        let defaults = objects.iter().map(|class| class.value()).filter(is_default);
-        let newest =
-            defaults.max_by_key(|class| text(class, "metadata.creationTimestamp").to_owned());
-        if let Some(class) = newest {
-            child_object_mut(object, "spec")
-                .insert(field.to_owned(), class["metadata"]["name"].clone());
+    /// Returns the key of the last missed object, unless it was returned before.
+    pub(crate) fn take_missed_key(&self) -> Option<String> {
+        let mut misses = self.misses.lock();
+        let key = misses.last.take().filter(|key| !misses.awaited.contains(key))?;
+        misses.awaited.push(key.clone());
+        Some(key)
+    }
+
+    /// Returns the request's Namespace, or `None` for a cluster-scoped resource.
+    pub(crate) fn namespace_object(&self) -> Option<Arc<Object>> {
+        self.resource.is_namespaced.then(|| self.lookup(namespaces(), "", self.namespace))?
+    }
+
+    /// Adds a warning to the response.
+    pub(crate) fn warn(&self, message: String) {
+        if let Some(warnings) = &self.caller.warnings {
+            warnings.add(message);
         }
     }
 
-    /// Rejects a second global default PriorityClass.
-    fn admit_priority_class(&self, class: &Value) -> Result<(), Status> {
-        let objects = self.cache.objects(priority_classes(), "");
-        let mut defaults = objects
-            .iter()
-            .map(|other| other.value())
-            .filter(|other| other["globalDefault"] == true);
-        let Some(existing) = defaults.next().filter(|_| class["globalDefault"] == true) else {
-            return Ok(());
-        };
-        let reason = format!(
-            "PriorityClass {} is already marked as default. Only one default can exist",
-            text(&existing, "metadata.name")
-        );
-        Err(Status::forbidden(priority_classes(), text(class, "metadata.name"), &reason))
-    }
-
-    async fn admit_service_account(&self, namespace: &str, pod: &mut Value) -> Result<(), Status> {
-        let spec = child_object_mut(pod, "spec");
+    /// Returns a `Forbidden` error that names the object, by `generateName` if it has no name yet.
+    pub(crate) fn forbidden(&self, object: &Value, reason: &str) -> Status {
         let name =
-            spec.get("serviceAccountName").and_then(Value::as_str).filter(|name| !name.is_empty());
-        let name = name.unwrap_or("default").to_owned();
-        spec.insert("serviceAccountName".to_owned(), name.clone().into());
-        spec.insert("serviceAccount".to_owned(), name.clone().into());
-        let account = self.get_cached(service_accounts(), namespace, &name).await.map_err(|error| {
-            if !error.is_not_found() {
-                return error;
-            }
-            let reason = format!("error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not found");
-            Status::forbidden(pods(), display_name(pod), &reason)
-        })?;
-        let spec = child_object_mut(pod, "spec");
-        if !spec.contains_key("imagePullSecrets") && !account["imagePullSecrets"].is_null() {
-            spec.insert("imagePullSecrets".to_owned(), account["imagePullSecrets"].clone());
-        }
-        let automount = spec.get("automountServiceAccountToken").and_then(Value::as_bool);
-        if automount.or(account["automountServiceAccountToken"].as_bool()) != Some(false) {
-            mount_token(pod, &format!("kube-api-access-{}", name_suffix(self.env.random(), 5)));
-        }
-        Ok(())
-    }
-
-    async fn admit_priority(&self, pod: &mut Value) -> Result<(), Status> {
-        let name = text(pod, "spec.priorityClassName").to_owned();
-        let class = if name.is_empty() {
-            let objects = self.cache.objects(priority_classes(), "");
-            objects.iter().map(|class| class.value()).find(|class| class["globalDefault"] == true)
-        } else {
-            let found = self.get_cached(priority_classes(), "", &name).await.map_err(|error| {
-                let reason = format!("no PriorityClass with name {name} was found");
-                if error.is_not_found() {
-                    Status::forbidden(pods(), display_name(pod), &reason)
-                } else {
-                    error
-                }
-            })?;
-            Some(found)
-        };
-        let value = class.as_ref().and_then(|class| class["value"].as_i64()).unwrap_or(0);
-        let policy = class
-            .as_ref()
-            .map(|class| text(class, "preemptionPolicy"))
-            .filter(|policy| !policy.is_empty());
-        let policy = policy.unwrap_or("PreemptLowerPriority").to_owned();
-        // Both fields are derived from the class. Explicit values must match.
-        for (description, field, computed) in [
-            ("integer value of priority", "priority", json!(value)),
-            ("string value of PreemptionPolicy", "preemptionPolicy", json!(policy)),
-        ] {
-            let specified = &pod["spec"][field];
-            if !specified.is_null() && *specified != computed {
-                let reason = format!(
-                    "the {description} ({}) must not be provided in pod spec; priority admission controller computed {} from \
-                     the given PriorityClass name",
-                    specified.to_string().trim_matches('"'),
-                    computed.to_string().trim_matches('"')
-                );
-                return Err(Status::forbidden(pods(), text(pod, "metadata.name"), &reason));
-            }
-        }
-        let spec = child_object_mut(pod, "spec");
-        if let Some(class) = &class {
-            spec.insert("priorityClassName".to_owned(), text(class, "metadata.name").into());
-        }
-        spec.insert("priority".to_owned(), value.into());
-        spec.insert("preemptionPolicy".to_owned(), policy.into());
-        Ok(())
+            if self.name.is_empty() { text(object, "metadata.generateName") } else { self.name };
+        Status::forbidden(self.resource, name, reason)
     }
 }
 
-/// Mounts the token, CA certificate and namespace into every container without a mount at that
-/// path.
-fn mount_token(pod: &mut Value, volume: &str) {
-    let mut is_used = false;
-    for list in ["initContainers", "containers"] {
-        let containers = child_object_mut(pod, "spec").get_mut(list).and_then(Value::as_array_mut);
-        for container in containers.into_iter().flatten() {
-            if items(container, "volumeMounts").any(|mount| text(mount, "mountPath") == TOKEN_DIR) {
-                continue;
-            }
-            let mounts = tripod_kube_api::meta::object_mut(container)
-                .entry("volumeMounts")
-                .or_insert_with(|| json!([]));
-            if let Value::Array(mounts) = mounts {
-                mounts.push(json!({ "name": volume, "readOnly": true, "mountPath": TOKEN_DIR }));
-                is_used = true;
-            }
-        }
-    }
-    let volumes = child_object_mut(pod, "spec").entry("volumes").or_insert_with(|| json!([]));
-    if let (Value::Array(volumes), true) = (volumes, is_used) {
-        let namespace = json!({ "path": "namespace", "fieldRef": { "apiVersion": "v1", "fieldPath": "metadata.namespace" } });
-        volumes.push(json!({ "name": volume, "projected": { "defaultMode": 420, "sources": [
-            { "serviceAccountToken": { "expirationSeconds": TOKEN_TTL_S, "path": "token" } },
-            { "configMap": { "name": ROOT_CA_CONFIG_MAP, "items": [{ "key": "ca.crt", "path": "ca.crt" }] } },
-            { "downwardAPI": { "items": [namespace] } },
-        ] } }));
-    }
+/// Runs the mutating plugins.
+pub(crate) fn mutate(attrs: &Attributes<'_>, object: &mut Value) -> Result<(), Status> {
+    MUTATING.iter().try_for_each(|plugin| plugin(attrs, object))
+}
+
+/// Runs the validating plugins.
+pub(crate) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    VALIDATING.iter().try_for_each(|plugin| plugin(attrs, object))
 }

@@ -44,6 +44,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::status::Status;
 
 use crate::{
+    admission::Warnings,
     authn::{Authenticator, Certificate, User},
     authz::{Action, Authorizer},
     registry::Registry,
@@ -110,6 +111,8 @@ struct RequestContext {
     user: User,
     body: Option<Body>,
     upgrade: Option<Box<dyn FnOnce(UpgradeHandler)>>,
+    /// Warnings from admission, which also accompany an error.
+    warnings: Warnings,
 }
 
 impl ApiServer {
@@ -137,11 +140,15 @@ impl ApiServer {
             user,
             body: Some(body),
             upgrade: api_request.upgrade,
+            warnings: Warnings::default(),
         };
-        match self.route(head.uri.path(), ctx).await {
+        let warnings = ctx.warnings.clone();
+        let mut response = match self.route(head.uri.path(), ctx).await {
             Ok(reply) => reply.into_response(&accepts),
             Err(status) => response::error(&status),
-        }
+        };
+        response::add_warnings(response.response.headers_mut(), &warnings.take());
+        response
     }
 
     async fn route(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {

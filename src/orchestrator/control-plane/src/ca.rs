@@ -23,6 +23,11 @@ use time::{Duration, OffsetDateTime};
 pub const MASTERS_GROUP: &str = "system:masters";
 /// The store key of the CA.
 pub const STORAGE_KEY: &str = "/registry/tripod.io/authority";
+/// Store key of the CA that signs only the members' client certificates for aggregated API servers.
+/// It is separate so that no approved CSR can yield a certificate that may speak for other users.
+pub const FRONT_PROXY_STORAGE_KEY: &str = "/registry/tripod.io/front-proxy-authority";
+/// Common name of those client certificates.
+pub const FRONT_PROXY_USER: &str = "front-proxy-client";
 /// Certificates are backdated by this much to tolerate clock skew.
 const BACKDATE_S: i64 = 3600;
 const YEAR_S: i64 = 365 * 24 * 3600;

@@ -15,6 +15,7 @@
 //! | `runtime` | runs controllers against a consistent snapshot |
 //! | `controllers`, `scheduler` | reconcile logic, as pure functions of that snapshot |
 //! | `sim` | simulated nodes |
+//! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
 //! | `tunnels` | reverse tunnels to node agents |
 //! | `metrics` | counters, gauges and histograms |
 //! | `center_stats` | node and pod counts per center |
@@ -32,9 +33,11 @@ pub mod center_stats;
 pub mod controllers;
 pub mod metrics;
 pub mod object;
+pub mod outbound;
 pub mod registry;
 pub mod resources;
 pub mod runtime;
+mod scale;
 pub mod scheduler;
 pub mod settings;
 pub mod sim;

@@ -13,6 +13,9 @@ pub trait Environment: Debug + Send + Sync {
     fn random(&self) -> u64;
 }
 
+/// Name prefix of simulated nodes, which have no agent.
+pub const SIMULATED_NODE_PREFIX: &str = "simulated-";
+
 /// Alphabet of generated names. As in Kubernetes, it cannot form words.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Name prefix reserved for simulated nodes.
-pub const PREFIX: &str = "simulated-";
+pub const PREFIX: &str = crate::settings::SIMULATED_NODE_PREFIX;
 /// Label that marks a node as simulated.
 pub const LABEL: &str = "tripod.io/simulated";
 /// Error message for exec, attach and port-forward on a simulated pod.

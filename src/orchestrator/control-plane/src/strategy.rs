@@ -20,7 +20,9 @@ pub const ORPHAN_FINALIZER: &str = "orphan";
 pub enum Subresource {
     /// Everything but `status`.
     Main,
-    /// Only `status`.
+    /// Like `Main`, but admitted as the `scale` subresource.
+    Scale,
+    /// `status`, labels and annotations.
     Status,
     /// A CertificateSigningRequest's approval.
     Approval,
@@ -30,6 +32,21 @@ pub enum Subresource {
     EphemeralContainers,
     /// The entire object. Available only to controllers, never to API requests.
     All,
+}
+
+impl Subresource {
+    /// Returns the name that admission sees. It is empty for the main resource.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Main => "",
+            Self::Scale => "scale",
+            Self::Status | Self::All => "status",
+            Self::Approval => "approval",
+            Self::Finalize => "finalize",
+            Self::EphemeralContainers => "ephemeralcontainers",
+        }
+    }
 }
 
 /// Returns whether `status` is a subresource, and is thus ignored in writes to the main resource.
@@ -83,7 +100,8 @@ pub fn generate_job_selector(job: &mut Value) {
     }
 }
 
-fn set_type_meta(resource: &Resource, object: &mut Value) {
+/// Sets `apiVersion` and `kind`.
+pub(crate) fn set_type_meta(resource: &Resource, object: &mut Value) {
     let fields = object_mut(object);
     fields.insert("apiVersion".to_owned(), resource.api_version().into());
     fields.insert("kind".to_owned(), resource.kind.as_str().into());
@@ -103,7 +121,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
             child_object_mut(&mut new, "metadata").remove("resourceVersion");
             return new;
         }
-        Subresource::Main => {
+        Subresource::Main | Subresource::Scale => {
             if has_status(resource) {
                 keep(&mut new, "status");
             }

@@ -182,6 +182,12 @@ impl Tunnels {
         }
     }
 
+    /// Returns whether `node` has a tunnel to this member.
+    #[must_use]
+    pub fn is_connected(&self, node: &str) -> bool {
+        self.state.lock().nodes.contains_key(node)
+    }
+
     /// Waits until `node` has a tunnel and returns its request sender.
     async fn wait_for_tunnel(&self, node: &str) -> mpsc::Sender<String> {
         let mut generations = self.generations.subscribe();

@@ -7,78 +7,98 @@ use tripod_kube_api::{
     status::Status,
 };
 
+use super::{Attributes, Operation};
 use crate::{
     object::ResourceList,
-    registry::Registry,
     resources::{claims, limit_ranges, pods},
 };
 
 const LIMIT_RANGER_ANNOTATION: &str = "kubernetes.io/limit-ranger";
+/// Number of violations after which the remaining containers are not checked.
+const VIOLATIONS_MAX: usize = 100;
 
-impl Registry {
-    /// Applies the namespace's LimitRange defaults to a new pod, and rejects it if it violates the
-    /// bounds.
-    pub(super) fn admit_limits(&self, namespace: &str, pod: &mut Value) -> Result<(), Status> {
-        let ranges = self.cache.objects(limit_ranges(), namespace);
-        let limits: Vec<Value> = ranges
-            .iter()
-            .flat_map(|range| items(&range.value(), "spec.limits").cloned().collect::<Vec<_>>())
-            .collect();
-        let mut notes = Vec::new();
-        for limit in limits.iter().filter(|limit| text(limit, "type") == "Container") {
-            for list in ["containers", "initContainers"] {
-                let containers =
-                    child_object_mut(pod, "spec").get_mut(list).and_then(Value::as_array_mut);
-                for container in containers.into_iter().flatten() {
-                    notes.extend(apply_defaults(limit, container, list == "initContainers"));
-                }
+/// Returns the limits of all LimitRanges in the request's namespace.
+fn limits(attrs: &Attributes<'_>) -> Vec<Value> {
+    let ranges = attrs.cache.objects(limit_ranges(), attrs.namespace);
+    ranges
+        .iter()
+        .flat_map(|range| items(&range.value(), "spec.limits").cloned().collect::<Vec<_>>())
+        .collect()
+}
+
+/// Applies the default requests and limits to a new pod.
+pub(super) fn mutate(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
+    if !attrs.creates(pods()) {
+        return Ok(());
+    }
+    let mut notes = Vec::new();
+    for limit in limits(attrs).iter().filter(|limit| text(limit, "type") == "Container") {
+        for list in ["containers", "initContainers"] {
+            let containers =
+                child_object_mut(pod, "spec").get_mut(list).and_then(Value::as_array_mut);
+            for container in containers.into_iter().flatten() {
+                notes.extend(apply_defaults(limit, container, list == "initContainers"));
             }
         }
-        if !notes.is_empty() {
-            let note = format!("LimitRanger plugin set: {}", notes.join("; "));
-            child_object_mut(&mut pod["metadata"], "annotations")
-                .insert(LIMIT_RANGER_ANNOTATION.to_owned(), note.into());
-        }
-        let mut violations = Vec::new();
-        for limit in &limits {
-            match text(limit, "type") {
-                "Container" => {
-                    for container in
-                        items(pod, "spec.containers").chain(items(pod, "spec.initContainers"))
-                    {
-                        let lookup = |kind: &str, name: &str| {
-                            Quantity::parse(container["resources"][kind][name].as_str()?)
-                        };
-                        check_bounds(limit, &lookup, &mut violations);
+    }
+    if !notes.is_empty() {
+        let note = format!("LimitRanger plugin set: {}", notes.join("; "));
+        child_object_mut(&mut pod["metadata"], "annotations")
+            .insert(LIMIT_RANGER_ANNOTATION.to_owned(), note.into());
+    }
+    Ok(())
+}
+
+/// Rejects a new pod, or a new or resized claim, that is out of bounds.
+pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    let resizes_claim = || {
+        let requests = |claim: &Value| claim["spec"]["resources"]["requests"].clone();
+        attrs.is(claims())
+            && attrs.operation == Operation::Update
+            && attrs.old.is_some_and(|old| requests(old) != requests(object))
+    };
+    let violations = if attrs.creates(pods()) {
+        check_pod(&limits(attrs), object)
+    } else if attrs.creates(claims()) || resizes_claim() {
+        let limits = limits(attrs);
+        let limits = limits.iter().filter(|limit| text(limit, "type") == "PersistentVolumeClaim");
+        limits.filter_map(|limit| check_claim(limit, object)).take(1).collect()
+    } else {
+        return Ok(());
+    };
+    match violations.as_slice() {
+        [] => Ok(()),
+        [only] => Err(attrs.forbidden(object, only)),
+        _ => Err(attrs.forbidden(object, &format!("[{}]", violations.join(", ")))),
+    }
+}
+
+/// Returns the bounds that a pod violates, at most about [`VIOLATIONS_MAX`].
+fn check_pod(limits: &[Value], pod: &Value) -> Vec<String> {
+    let mut violations = Vec::new();
+    for limit in limits {
+        match text(limit, "type") {
+            "Container" => {
+                for container in
+                    items(pod, "spec.containers").chain(items(pod, "spec.initContainers"))
+                {
+                    let lookup = |kind: &str, name: &str| {
+                        Quantity::parse(container["resources"][kind][name].as_str()?)
+                    };
+                    check_bounds(limit, &lookup, &mut violations);
+                    if violations.len() >= VIOLATIONS_MAX {
+                        return violations;
                     }
                 }
-                "Pod" => {
-                    let lookup = |kind: &str, name: &str| pod_total(&pod["spec"], kind, name);
-                    check_bounds(limit, &lookup, &mut violations);
-                }
-                _ => {}
             }
-        }
-        let reason = match violations.as_slice() {
-            [] => return Ok(()),
-            [only] => only.clone(),
-            _ => format!("[{}]", violations.join(", ")),
-        };
-        Err(Status::forbidden(pods(), crate::admission::display_name(pod), &reason))
-    }
-
-    /// Rejects a new claim that violates a LimitRange in its namespace.
-    pub(super) fn admit_claim(&self, namespace: &str, claim: &Value) -> Result<(), Status> {
-        for range in self.cache.objects(limit_ranges(), namespace) {
-            let range = range.value();
-            let mut limits = items(&range, "spec.limits")
-                .filter(|limit| text(limit, "type") == "PersistentVolumeClaim");
-            if let Some(reason) = limits.find_map(|limit| check_claim(limit, claim)) {
-                return Err(Status::forbidden(claims(), text(claim, "metadata.name"), &reason));
+            "Pod" => {
+                let lookup = |kind: &str, name: &str| pod_total(&pod["spec"], kind, name);
+                check_bounds(limit, &lookup, &mut violations);
             }
+            _ => {}
         }
-        Ok(())
     }
+    violations
 }
 
 /// Returns the reason if a claim's storage request is out of bounds.

@@ -7,21 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::Resource,
-    meta::{child_object_mut, items, text},
+    meta::{items, text},
     quantity::Quantity,
     status::Status,
 };
-use tripod_storage::command::{Compare, TxnOp};
 
-use crate::{
-    object::{ResourceList, with_revision},
-    registry::{Registry, compare, put, without_revision},
-    resources::quotas,
-    store::object_key,
-};
+use super::Attributes;
+use crate::{object::ResourceList, resources::pods};
 
 /// Quantities by quota resource name.
-type Usage = BTreeMap<String, Quantity>;
+pub(crate) type Usage = BTreeMap<String, Quantity>;
 
 /// Resources that are also counted without the `count/` prefix.
 const LEGACY_COUNT_RESOURCES: [&str; 6] = [
@@ -33,15 +28,18 @@ const LEGACY_COUNT_RESOURCES: [&str; 6] = [
     "services",
 ];
 
+/// Annotation that takes precedence over a claim's `storageClassName`.
+const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+
 fn count(number: usize) -> Quantity {
     Quantity::from_milli(i64::try_from(number).unwrap_or(0).saturating_mul(1000))
 }
 
 /// Returns the quota usage of an object.
-fn usage(resource: &Resource, object: &Value) -> Usage {
+pub(crate) fn usage(resource: &Resource, object: &Value) -> Usage {
     let mut usage = Usage::from([(format!("count/{}", resource.qualified_name()), count(1))]);
     if resource.group.is_empty() && LEGACY_COUNT_RESOURCES.contains(&resource.plural.as_str()) {
-        usage.insert(resource.plural.clone(), count(1));
+        usage.insert(resource.plural.to_owned(), count(1));
     }
     match resource.builtin_kind() {
         "Pod" if !["Succeeded", "Failed"].contains(&text(object, "status.phase")) => {
@@ -49,8 +47,12 @@ fn usage(resource: &Resource, object: &Value) -> Usage {
         }
         "Service" => {
             let service_type = text(object, "spec.type");
-            let ports =
-                if service_type == "ClusterIP" { 0 } else { items(object, "spec.ports").count() };
+            let allocates_all = service_type == "NodePort"
+                || service_type == "LoadBalancer"
+                    && object["spec"]["allocateLoadBalancerNodePorts"] != false;
+            let has_node_port =
+                |port: &&Value| allocates_all || port["nodePort"].as_i64().unwrap_or(0) > 0;
+            let ports = items(object, "spec.ports").filter(has_node_port).count();
             usage.insert("services.nodeports".to_owned(), count(ports));
             usage.insert(
                 "services.loadbalancers".to_owned(),
@@ -59,7 +61,15 @@ fn usage(resource: &Resource, object: &Value) -> Usage {
         }
         "PersistentVolumeClaim" => {
             let requested = Quantity::parse(text(object, "spec.resources.requests.storage"));
-            usage.insert("requests.storage".to_owned(), requested.unwrap_or_default());
+            let requested = requested.unwrap_or_default();
+            usage.insert("requests.storage".to_owned(), requested);
+            let annotation = object["metadata"]["annotations"][STORAGE_CLASS_ANNOTATION].as_str();
+            let class = annotation.unwrap_or_else(|| text(object, "spec.storageClassName"));
+            if !class.is_empty() {
+                let prefix = format!("{class}.storageclass.storage.k8s.io");
+                usage.insert(format!("{prefix}/persistentvolumeclaims"), count(1));
+                usage.insert(format!("{prefix}/requests.storage"), requested);
+            }
         }
         _ => {}
     }
@@ -90,7 +100,7 @@ fn add_pod_usage(spec: &Value, usage: &mut Usage) {
 }
 
 /// Returns whether a quota applies to an object. A scoped quota applies only to matching pods.
-fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
+pub(crate) fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
     let names = items(quota, "spec.scopes").filter_map(Value::as_str);
     let mut scopes: Vec<(&str, &str, Vec<&str>)> =
         names.map(|scope| (scope, "Exists", Vec::new())).collect();
@@ -108,6 +118,7 @@ fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
             "NotBestEffort" => text(object, "status.qosClass") != "BestEffort",
             "Terminating" => has_deadline,
             "NotTerminating" => !has_deadline,
+            "CrossNamespacePodAffinity" => has_cross_namespace_affinity(object),
             "PriorityClass" => match *operator {
                 "In" => values.contains(&class),
                 "NotIn" => !values.contains(&class),
@@ -117,7 +128,20 @@ fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
             _ => false,
         }
     };
-    scopes.is_empty() || resource.builtin_kind() == "Pod" && scopes.iter().all(scope_matches)
+    scopes.is_empty() || resource.is(pods()) && scopes.iter().all(scope_matches)
+}
+
+/// Returns whether a pod affinity or anti-affinity term selects other namespaces.
+fn has_cross_namespace_affinity(pod: &Value) -> bool {
+    ["podAffinity", "podAntiAffinity"].into_iter().any(|field| {
+        let rules = &pod["spec"]["affinity"][field];
+        let preferred = items(rules, "preferredDuringSchedulingIgnoredDuringExecution");
+        items(rules, "requiredDuringSchedulingIgnoredDuringExecution")
+            .chain(preferred.map(|weighted| &weighted["podAffinityTerm"]))
+            .any(|term| {
+                term["namespaceSelector"].is_object() || items(term, "namespaces").next().is_some()
+            })
+    })
 }
 
 /// Computes a quota's `status.used` from the objects in its namespace.
@@ -148,7 +172,9 @@ fn usage_to_json(usage: &Usage) -> Value {
 }
 
 fn format_quantity(name: &str, amount: Quantity) -> String {
-    amount.format(name.ends_with("memory") || name.ends_with("storage"))
+    amount.format(
+        name.ends_with("memory") || name.ends_with("storage") || name.contains("hugepages-"),
+    )
 }
 
 /// Returns the requests and limits that the quota requires but the pod omits.
@@ -181,116 +207,96 @@ fn format_usage(names: &[&String], usage: &Usage) -> String {
     names.iter().map(entry).collect::<Vec<_>>().join(",")
 }
 
-impl Registry {
-    /// Returns the comparisons and writes that charge an object to its namespace's quotas.
-    pub(crate) async fn charge_quotas(
-        &self,
-        resource: &Resource,
-        namespace: &str,
-        old: &Value,
-        object: &Value,
-    ) -> Result<(Vec<Compare>, Vec<TxnOp>), Status> {
-        let (mut compares, mut writes) = (Vec::new(), Vec::new());
-        if !resource.is_namespaced || resource.builtin_kind() == "Event" {
-            return Ok((compares, writes));
-        }
-        for cached in self.cache.objects(quotas(), namespace) {
-            let key = object_key(quotas(), namespace, &cached.key.name);
-            let Some(kv) = self.read(&key).await? else { continue };
-            let quota = without_revision(with_revision(&kv.value, kv.mod_revision));
-            if !matches_scopes(&quota, resource, object) {
-                continue;
-            }
-            if let Some(charged) = self.charge_quota(resource, namespace, (old, object), quota)? {
-                compares.push(compare(&key, kv.mod_revision));
-                writes.push(put(&key, &charged));
-            }
-        }
-        Ok((compares, writes))
-    }
+fn parse_usage(map: &Value) -> Usage {
+    let entries = map.as_object().into_iter().flatten();
+    entries
+        .filter_map(|(name, value)| Some((name.clone(), Quantity::parse(value.as_str()?)?)))
+        .collect()
+}
 
-    /// Returns the quota with the object's usage added, or `None` if it is unaffected.
-    fn charge_quota(
-        &self,
-        resource: &Resource,
-        namespace: &str,
-        (old, object): (&Value, &Value),
-        mut quota: Value,
-    ) -> Result<Option<Value>, Status> {
-        let parse_usage = |map: &Value| -> Usage {
-            let entries = map.as_object().into_iter().flatten();
-            entries
-                .filter_map(|(name, value)| Some((name.clone(), Quantity::parse(value.as_str()?)?)))
-                .collect()
-        };
-        let (name, hard) =
-            (text(&quota, "metadata.name").to_owned(), parse_usage(&quota["spec"]["hard"]));
-        let reject = |reason: String| {
-            Err(Status::forbidden(resource, text(object, "metadata.name"), &reason))
-        };
-        let missing = if resource.builtin_kind() == "Pod" {
-            missing_requirements(&hard, object)
-        } else {
-            Vec::new()
-        };
-        if !missing.is_empty() {
-            return reject(format!("failed quota: {name}: must specify {}", missing.join("; ")));
-        }
-        let mut requested = usage(resource, object);
-        // On update, charge only the increase.
-        let previous = if old.is_null() { Usage::default() } else { usage(resource, old) };
-        for (name, amount) in &mut requested {
-            *amount = amount.saturating_sub(previous.get(name).copied().unwrap_or_default());
-        }
-        requested.retain(|name, amount| hard.contains_key(name) && *amount != Quantity::default());
-        if requested.is_empty() {
-            return Ok(None);
-        }
-        if quota["status"]["used"].is_null() {
-            // The controller has not computed the usage yet.
-            let catalog = self.cache.catalog();
-            let kinds = catalog
-                .stored()
-                .filter(|kind| kind.is_namespaced && kind.builtin_kind() != "Event");
-            let kinds = kinds.filter(|kind| std::ptr::eq(kind.storage_resource(), *kind));
-            let objects = kinds.flat_map(|kind| {
-                self.cache
-                    .objects(kind, namespace)
-                    .into_iter()
-                    .map(move |object| (kind, object.value()))
-            });
-            let used = calculate_usage(&quota, objects);
-            child_object_mut(&mut quota, "status").insert("used".to_owned(), used);
-        }
-        let mut current = parse_usage(&quota["status"]["used"]);
-        let sum = |name: &String| {
-            current.get(name).copied().unwrap_or_default().saturating_add(requested[name])
-        };
-        let exceeded: Vec<&String> =
-            requested.keys().filter(|name| sum(name) > hard[*name]).collect();
-        if !exceeded.is_empty() {
-            let (requested, current, hard) = (
-                format_usage(&exceeded, &requested),
-                format_usage(&exceeded, &current),
-                format_usage(&exceeded, &hard),
-            );
-            return reject(format!(
-                "exceeded quota: {name}, requested: {requested}, used: {current}, limited: {hard}"
-            ));
-        }
-        for (name, amount) in requested {
-            let sum = current.entry(name).or_default();
-            *sum = sum.saturating_add(amount);
-        }
-        quota["status"] = json!({ "hard": quota["spec"]["hard"], "used": usage_to_json(&current) });
-        Ok(Some(quota))
+/// Returns whether a write can increase the usage of a quota.
+pub(crate) fn may_charge(attrs: &Attributes<'_>, object: &Value) -> bool {
+    let Some(old) = attrs.old else {
+        return attrs.resource.is_namespaced && attrs.resource.builtin_kind() != "Event";
+    };
+    // A deadline moves a pod into the `Terminating` scope.
+    let has_deadline = |pod: &Value| pod["spec"]["activeDeadlineSeconds"].is_i64();
+    match attrs.resource.builtin_kind() {
+        "PersistentVolumeClaim" | "Service" => attrs.subresource.is_empty(),
+        "Pod" => has_deadline(old) != has_deadline(object),
+        _ => false,
     }
+}
+
+/// Returns the usage that a write adds to the resources that `hard` limits.
+fn increase(attrs: &Attributes<'_>, object: &Value, quota: &Value, hard: &Usage) -> Usage {
+    let previous = attrs.old.filter(|old| matches_scopes(quota, attrs.resource, old));
+    let previous = previous.map(|old| usage(attrs.resource, old)).unwrap_or_default();
+    let mut requested = usage(attrs.resource, object);
+    requested.retain(|name, amount| {
+        *amount = amount.saturating_sub(previous.get(name).copied().unwrap_or_default());
+        hard.contains_key(name) && *amount > Quantity::default()
+    });
+    requested
+}
+
+/// Adds the usage of a write to `quota`'s status. Returns whether the quota is affected.
+///
+/// Cost: independent of the number of objects, except for the first write after a limit is added.
+///
+/// # Errors
+/// Returns `Forbidden` if the write exceeds the quota or omits a request that it requires.
+pub(crate) fn charge(
+    attrs: &Attributes<'_>,
+    object: &Value,
+    quota: &mut Value,
+) -> Result<bool, Status> {
+    if !matches_scopes(quota, attrs.resource, object) {
+        return Ok(false);
+    }
+    let (name, hard) = (text(quota, "metadata.name"), parse_usage(&quota["spec"]["hard"]));
+    let missing =
+        if attrs.creates(pods()) { missing_requirements(&hard, object) } else { Vec::new() };
+    if !missing.is_empty() {
+        let reason = format!("failed quota: {name}: must specify {}", missing.join("; "));
+        return Err(attrs.forbidden(object, &reason));
+    }
+    let requested = increase(attrs, object, quota, &hard);
+    if requested.is_empty() {
+        return Ok(false);
+    }
+    let mut used = parse_usage(&quota["status"]["used"]);
+    if requested.keys().any(|name| !used.contains_key(name)) {
+        // The controller has not computed this usage yet. Only this resource contributes to it.
+        let existing = attrs.cache.objects(attrs.resource, attrs.namespace);
+        let existing = existing.iter().map(|existing| (attrs.resource, existing.value()));
+        let calculated = parse_usage(&calculate_usage(quota, existing));
+        for name in requested.keys() {
+            used.entry(name.clone()).or_insert(calculated.get(name).copied().unwrap_or_default());
+        }
+    }
+    let exceeds = |name: &&String| used[*name].saturating_add(requested[*name]) > hard[*name];
+    let exceeded: Vec<&String> = requested.keys().filter(exceeds).collect();
+    if !exceeded.is_empty() {
+        let [requested, used, hard] =
+            [&requested, &used, &hard].map(|usage| format_usage(&exceeded, usage));
+        let reason = format!(
+            "exceeded quota: {name}, requested: {requested}, used: {used}, limited: {hard}"
+        );
+        return Err(attrs.forbidden(object, &reason));
+    }
+    for (name, amount) in requested {
+        let sum = used.entry(name).or_default();
+        *sum = sum.saturating_add(amount);
+    }
+    quota["status"] = json!({ "hard": quota["spec"]["hard"], "used": usage_to_json(&used) });
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resources::{config_maps, pods};
+    use crate::resources::config_maps;
 
     #[test]
     fn usage_respects_scopes() {

@@ -100,6 +100,7 @@ impl ApiServer {
         let (force, dry_run) = (ctx.query.is_true("force"), ctx.is_dry_run()?);
         let stored = resource.storage_resource();
         self.wait_for_dependency(target, &applied).await;
+        let writer = self.writer(target, &ctx);
         for _ in 0..ATTEMPTS_MAX {
             let change = |old: &Value| {
                 let old = convert::from_storage(resource, old.clone());
@@ -112,8 +113,7 @@ impl ApiServer {
                 Ok(convert::to_storage(resource, new))
             };
             let (namespace, name) = (&target.namespace, &target.name);
-            match self.registry.update(stored, namespace, name, subresource, dry_run, change).await
-            {
+            match writer.update(stored, namespace, name, subresource, dry_run, change).await {
                 Err(error) if error.is_not_found() && subresource == Subresource::Main => {}
                 updated => {
                     let updated = updated?;
@@ -130,7 +130,7 @@ impl ApiServer {
             self.authorize_write(&ctx.user, target, &new)?;
             let new =
                 convert::to_storage(resource, self.fill_server_fields(resource, new, &ctx.user)?);
-            match self.registry.create(stored, namespace, new, dry_run).await {
+            match writer.create(stored, namespace, new, dry_run).await {
                 Err(error) if error.is_already_exists() => {}
                 created => {
                     let created = created?;

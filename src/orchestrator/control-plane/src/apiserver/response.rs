@@ -149,14 +149,19 @@ impl Reply {
         if self.is_site_durable {
             headers.insert(super::durability::HEADER, HeaderValue::from_static("site"));
         }
-        for warning in &self.warnings {
-            headers.extend(warning_header(warning).map(|value| (WARNING, value)));
-        }
+        add_warnings(headers, &self.warnings);
         if !is_long_running {
             let bytes = encode_body(bytes, is_gzipped, accepts.gzip, headers);
             *response.body_mut() = full_body(bytes);
         }
         ApiResponse { response, is_long_running }
+    }
+}
+
+/// Adds one `Warning` header per warning.
+pub(super) fn add_warnings(headers: &mut HeaderMap, warnings: &[String]) {
+    for value in warnings.iter().filter_map(|warning| warning_header(warning)) {
+        headers.append(WARNING, value);
     }
 }
 

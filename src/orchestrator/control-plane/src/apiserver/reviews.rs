@@ -258,9 +258,13 @@ impl ApiServer {
         user: &User,
     ) -> Result<Value, Status> {
         if resource.builtin_kind() == "CertificateSigningRequest" {
-            object["spec"]["username"] = user.name.clone().into();
-            object["spec"]["groups"] = json!(user.groups);
-            object["spec"]["uid"] = user.uid.clone().into();
+            let spec = child_object_mut(&mut object, "spec");
+            spec.retain(|field, _| !["uid", "extra"].contains(&field.as_str()));
+            spec.insert("username".to_owned(), user.name.clone().into());
+            spec.insert("groups".to_owned(), json!(user.groups));
+            if !user.uid.is_empty() {
+                spec.insert("uid".to_owned(), user.uid.clone().into());
+            }
         }
         if resource.builtin_kind() == "Secret"
             && text(&object, "type") == "kubernetes.io/service-account-token"

@@ -298,6 +298,7 @@ impl ApiServer {
         // A websocket handshake is a GET, but these operations need more than read access.
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &Action { verb: "create", ..action }, target)?;
+        self.admit_connect(target, &ctx).await?;
         let pod = self.get_scheduled_pod(target).await?;
         if target.subresource == "portforward" {
             return self.port_forward(&pod, ctx);

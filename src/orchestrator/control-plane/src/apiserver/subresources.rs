@@ -3,26 +3,32 @@
 use hyper::Method;
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    kinds::{Resource, find_by_kind},
+    kinds::{Resource, find_by_kind, schema_name},
     managed_fields::FieldManager,
     meta::{child_object_mut, condition, items, set_disruption_target, text},
     selector::Selector,
     status::{FieldError, Status},
 };
 
-use super::{ApiServer, RequestContext, response::Reply, target::Target, write::parse_patch};
+use super::{
+    ApiServer, RequestContext, body::check_name_and_namespace, response::Reply, target::Target,
+    write::parse_patch,
+};
 use crate::{
+    admission::{Attributes, Operation},
     authn::User,
     authz::node,
     ca::BOUND_KINDS,
-    registry::{DeleteOutcome, Preconditions},
+    registry::Preconditions,
     resources::{disruption_budgets, pods},
+    scale,
     strategy::{DeleteOptions, Subresource},
 };
 
 /// Allowed range of token lifetimes, in seconds.
 const TOKEN_TTL_RANGE_S: std::ops::RangeInclusive<i64> = 600..=4_294_967_296;
 const TOKEN_TTL_DEFAULT_S: i64 = 3600;
+const SCALE_SCHEMA: &str = "autoscaling.v1.Scale";
 
 impl ApiServer {
     pub(super) async fn subresource(
@@ -57,37 +63,60 @@ impl ApiServer {
         let (resource, namespace, name) = (&target.resource, &target.namespace, &target.name);
         if ctx.method == Method::GET {
             let object = self.registry.get(resource, namespace, name).await?;
-            return Ok(to_scale(&object).into());
+            return Ok(scale::from_parent(resource, &object).into());
         }
         let dry_run = ctx.is_dry_run()?;
         let manager =
             FieldManager { subresource: "scale".to_owned(), ..self.field_manager(resource, &ctx) };
-        let rescale = |old: &Value, desired: &Value| {
-            Ok(Self::track_managed_fields(resource, old, apply_scale(old, desired), &manager))
-        };
-        let updated = if ctx.method == Method::PUT {
-            let (desired, _) = ctx.object("autoscaling.v1.Scale").await?;
-            let change = |old: &Value| rescale(old, &desired);
-            self.registry
-                .update(resource, namespace, name, Subresource::Main, dry_run, change)
-                .await?
+        let (mut replacement, mut patch, mut warnings) = (Value::Null, None, Vec::new());
+        if ctx.method == Method::PUT {
+            (replacement, warnings) = ctx.object(SCALE_SCHEMA).await?;
+            check_name_and_namespace(target, &replacement)?;
         } else {
-            let content_type = ctx.content_type().to_owned();
-            let apply = parse_patch(&content_type, &ctx.bytes().await?, "autoscaling.v1.Scale")?;
-            let change = |old: &Value| {
-                let before = to_scale(old);
-                let mut desired = before.clone();
+            let bytes = ctx.bytes().await?;
+            patch = Some((parse_patch(ctx.content_type(), &bytes, SCALE_SCHEMA)?, bytes));
+        }
+        let change = |old: &Value| {
+            let mut desired = replacement.clone();
+            if let Some((apply, bytes)) = &patch {
+                desired = scale::from_parent(resource, old);
                 apply(&mut desired)?;
-                if desired["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"] {
-                    child_object_mut(&mut desired, "metadata").remove("resourceVersion");
+                (desired, warnings) = ctx.normalize_patched(desired, SCALE_SCHEMA, bytes)?;
+            }
+            let mut new = scale::apply_to_parent(resource, old.clone(), &desired);
+            for field in ["resourceVersion", "uid"] {
+                if let Some(precondition) = desired["metadata"].get(field) {
+                    new["metadata"][field] = precondition.clone();
                 }
-                rescale(old, &desired)
-            };
-            self.registry
-                .update(resource, namespace, name, Subresource::Main, dry_run, change)
-                .await?
+            }
+            Ok(Self::track_managed_fields(resource, old, new, &manager))
         };
-        Ok(to_scale(&updated).into())
+        let writer = self.writer(target, &ctx);
+        let updated =
+            writer.update(resource, namespace, name, Subresource::Scale, dry_run, change).await?;
+        Ok(Reply::from(scale::from_parent(resource, &updated)).with_warnings(warnings))
+    }
+
+    /// Decodes the body of a POST to a subresource, and fills in its type, name and namespace.
+    async fn subresource_object(
+        target: &Target,
+        ctx: &mut RequestContext,
+        (group, kind): (&str, &str),
+    ) -> Result<Value, Status> {
+        let (mut object, _) = ctx.object(&schema_name(group, "v1", kind)).await?;
+        let name = text(&object, "metadata.name");
+        if !name.is_empty() && !target.name.is_empty() && name != target.name {
+            let reason = format!("name in URL does not match name in {kind} object");
+            return Err(Status::bad_request(reason));
+        }
+        let meta = child_object_mut(&mut object, "metadata");
+        if !target.name.is_empty() {
+            meta.insert("name".to_owned(), target.name.clone().into());
+        }
+        meta.insert("namespace".to_owned(), target.namespace.clone().into());
+        object["apiVersion"] = format!("{group}/v1").trim_start_matches('/').into();
+        object["kind"] = kind.into();
+        Ok(object)
     }
 
     pub(super) async fn bind(
@@ -95,73 +124,89 @@ impl ApiServer {
         target: &Target,
         mut ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        let (binding, _) = ctx.object("core.v1.Binding").await?;
-        let name =
-            if target.name.is_empty() { text(&binding, "metadata.name") } else { &target.name };
-        let node = text(&binding, "target.name");
-        if node.is_empty() {
-            return Err(Status::bad_request("target.name: Required value"));
-        }
-        let uid = text(&binding, "metadata.uid");
-        self.registry.bind(&target.namespace, name, uid, node).await?;
-        Ok(Reply::created(
-            json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201 }),
-        ))
+        let bindings = [Self::subresource_object(target, &mut ctx, ("", "Binding")).await?];
+        let writer = self.writer(target, &ctx);
+        writer.create_bindings(&target.namespace, &bindings, ctx.is_dry_run()?).await?;
+        Ok(created_status())
     }
 
     async fn evict(&self, target: &Target, mut ctx: RequestContext) -> Result<Reply, Status> {
-        let (eviction, _) = ctx.object("policy.v1.Eviction").await?;
+        let mut eviction =
+            Self::subresource_object(target, &mut ctx, ("policy", "Eviction")).await?;
         let (namespace, name) = (&target.namespace, &target.name);
         let pod = self.registry.get(pods(), namespace, name).await?;
-        let grace_s = eviction["deleteOptions"]["gracePeriodSeconds"].as_i64();
-        let uid = eviction["deleteOptions"]["preconditions"]["uid"].as_str().map(str::to_owned);
         let dry_run =
             ctx.is_dry_run()? || items(&eviction, "deleteOptions.dryRun").next().is_some();
+        let writer = self.writer(target, &ctx);
+        let attrs = writer.attributes(Operation::Create, pods(), "eviction", namespace, name);
+        writer.admit(&Attributes { old: Some(&pod), dry_run, ..attrs }, &mut eviction).await?;
+        // The decision applies to this pod, not to a replacement with the same name.
+        let uid = eviction["deleteOptions"]["preconditions"]["uid"].as_str();
+        let uid = uid.unwrap_or_else(|| text(&pod, "metadata.uid"));
         let is_terminal = ["Succeeded", "Failed"].contains(&text(&pod, "status.phase"));
         let needs_budget = !is_terminal
             && text(&pod, "status.phase") != "Pending"
-            && !tripod_kube_api::meta::is_terminating(&pod);
-        if needs_budget && !dry_run {
-            self.consume_disruption_budget(&pod).await?;
+            && !tripod_kube_api::meta::is_terminating(&pod)
+            && uid == text(&pod, "metadata.uid");
+        if needs_budget {
+            self.consume_disruption_budget(&pod, dry_run).await?;
         }
+        let writer = writer.without_admission();
         if !is_terminal && !dry_run {
             let now = self.registry.env.now();
             let add_condition = |pod: &Value| {
                 let mut pod = pod.clone();
-                set_disruption_target(
-                    &mut pod,
-                    "EvictionByEvictionAPI",
-                    "Eviction API: evicting",
-                    now,
-                );
-                let meta = child_object_mut(&mut pod, "metadata");
-                meta.remove("resourceVersion");
-                if let Some(uid) = &uid {
-                    // Makes the update fail if the pod was replaced by another with the same name.
-                    meta.insert("uid".to_owned(), uid.as_str().into());
-                }
+                let (reason, message) = ("EvictionByEvictionAPI", "Eviction API: evicting");
+                set_disruption_target(&mut pod, reason, message, now);
+                pod["metadata"]["uid"] = uid.into();
                 Ok(pod)
             };
-            self.registry
+            writer
                 .update(pods(), namespace, name, Subresource::Status, false, add_condition)
                 .await?;
         }
-        let (options, preconditions) =
-            (DeleteOptions { grace_s, propagation: None }, Preconditions { uid, revision: None });
-        match self
-            .registry
-            .delete(pods(), namespace, name, &options, &preconditions, dry_run)
-            .await?
-        {
-            DeleteOutcome::Deleted(_) | DeleteOutcome::Terminating(_) => {}
+        let grace_s = eviction["deleteOptions"]["gracePeriodSeconds"].as_i64();
+        let options = DeleteOptions { grace_s, propagation: None };
+        let preconditions = Preconditions { uid: Some(uid.to_owned()), revision: None };
+        writer.delete(pods(), namespace, name, &options, &preconditions, dry_run).await?;
+        Ok(created_status())
+    }
+
+    /// Runs CONNECT admission for exec, attach, port-forward or proxy.
+    pub(super) async fn admit_connect(
+        &self,
+        target: &Target,
+        ctx: &RequestContext,
+    ) -> Result<(), Status> {
+        let Target { resource, namespace, name, subresource, .. } = target;
+        let declared =
+            resource.subresources.iter().find(|found| found.name == subresource.as_str());
+        let kind = declared.and_then(|declared| declared.kind).map_or("", |(_, _, kind)| kind);
+        let mut options = json!({ "apiVersion": "v1", "kind": kind });
+        for flag in ["stdin", "stdout", "stderr", "tty"] {
+            if ["exec", "attach"].contains(&subresource.as_str()) && ctx.query.is_true(flag) {
+                options[flag] = true.into();
+            }
         }
-        Ok(Reply::created(
-            json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201 }),
-        ))
+        let ports = ctx.query.all("ports").flat_map(|ports| ports.split(','));
+        let ports: Vec<u16> = ports.filter_map(|port| port.parse().ok()).collect();
+        for (applies, field, value) in [
+            (&["exec", "attach"][..], "container", json!(ctx.query.get("container"))),
+            (&["exec"][..], "command", json!(ctx.query.all("command").collect::<Vec<_>>())),
+            (&["portforward"][..], "ports", json!(ports)),
+            (&["proxy"][..], "path", json!(target.proxy_path)),
+        ] {
+            if applies.contains(&subresource.as_str()) && value != "" && value != json!([]) {
+                options[field] = value;
+            }
+        }
+        let writer = self.writer(target, ctx);
+        let attrs = writer.attributes(Operation::Connect, resource, subresource, namespace, name);
+        writer.admit(&attrs, &mut options).await
     }
 
     /// Consumes one disruption from the pod's PodDisruptionBudget.
-    async fn consume_disruption_budget(&self, pod: &Value) -> Result<(), Status> {
+    async fn consume_disruption_budget(&self, pod: &Value, dry_run: bool) -> Result<(), Status> {
         let namespace = text(pod, "metadata.namespace");
         let budgets = self.registry.cache.objects(disruption_budgets(), namespace);
         let selects_pod = |budget: &Value| {
@@ -211,7 +256,7 @@ impl ApiServer {
             Ok(new)
         };
         self.registry
-            .update(disruption_budgets(), namespace, name, Subresource::Status, false, decrement)
+            .update(disruption_budgets(), namespace, name, Subresource::Status, dry_run, decrement)
             .await?;
         Ok(())
     }
@@ -235,7 +280,12 @@ impl ApiServer {
     }
 
     async fn token(&self, target: &Target, mut ctx: RequestContext) -> Result<Reply, Status> {
-        let (mut request, _) = ctx.object("authentication.v1.TokenRequest").await?;
+        let kind = ("authentication.k8s.io", "TokenRequest");
+        let mut request = Self::subresource_object(target, &mut ctx, kind).await?;
+        let Target { resource, namespace, name, .. } = target;
+        let writer = self.writer(target, &ctx);
+        let attrs = writer.attributes(Operation::Create, resource, "token", namespace, name);
+        writer.admit(&attrs, &mut request).await?;
         let account = self.registry.get(&target.resource, &target.namespace, &target.name).await?;
         let ttl_s = request["spec"]["expirationSeconds"].as_i64().unwrap_or(TOKEN_TTL_DEFAULT_S);
         let violation = match ttl_s {
@@ -295,38 +345,13 @@ impl ApiServer {
         let token = token.map_err(Status::internal)?;
         request["status"] = json!({ "token": token, "expirationTimestamp": tripod_kube_api::time::format(expires) });
         request["spec"]["expirationSeconds"] = ttl_s.into();
-        request["kind"] = "TokenRequest".into();
-        request["apiVersion"] = "authentication.k8s.io/v1".into();
         Ok(Reply::created(request))
     }
 }
 
-/// Returns the `Scale` representation of an object.
-fn to_scale(object: &Value) -> Value {
-    let meta = &object["metadata"];
-    let selector = &object["spec"]["selector"];
-    let is_label_map = selector["matchLabels"].is_null() && selector["matchExpressions"].is_null();
-    let selector = if is_label_map { json!({ "matchLabels": selector }) } else { selector.clone() };
-    json!({
-        "kind": "Scale", "apiVersion": "autoscaling/v1",
-        "metadata": {
-            "name": meta["name"], "namespace": meta["namespace"], "uid": meta["uid"],
-            "resourceVersion": meta["resourceVersion"], "creationTimestamp": meta["creationTimestamp"],
-        },
-        "spec": { "replicas": object["spec"]["replicas"] },
-        "status": { "replicas": object["status"]["replicas"].as_i64().unwrap_or(0), "selector": tripod_kube_api::selector::format_selector(&selector) },
-    })
-}
-
-fn apply_scale(old: &Value, desired: &Value) -> Value {
-    let replicas = desired["spec"]["replicas"].as_i64().unwrap_or(0);
-    let mut new = old.clone();
-    new["spec"]["replicas"] = replicas.into();
-    match &desired["metadata"]["resourceVersion"] {
-        Value::String(revision) => new["metadata"]["resourceVersion"] = revision.clone().into(),
-        _ => {
-            child_object_mut(&mut new, "metadata").remove("resourceVersion");
-        }
-    }
-    new
+/// Returns the response to a binding or eviction.
+fn created_status() -> Reply {
+    Reply::created(
+        json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201 }),
+    )
 }

@@ -1,6 +1,6 @@
 //! Create, update, patch and delete.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tripod_kube_api::{
     convert,
     meta::{child_object_mut, items, text},
@@ -19,7 +19,8 @@ use super::{
     target::Target,
 };
 use crate::{
-    registry::{DeleteOutcome, Preconditions},
+    admission::Caller,
+    registry::{DeleteOutcome, Preconditions, Registry},
     strategy::{DeleteOptions, Subresource},
 };
 
@@ -57,6 +58,17 @@ fn strip_managed_fields(mut object: Value) -> Value {
 }
 
 impl ApiServer {
+    /// Returns the registry that admits writes as those of the request's user.
+    pub(super) fn writer(&self, target: &Target, ctx: &RequestContext) -> Registry {
+        let option = |name| ctx.query.get(name);
+        self.registry.as_caller(Caller {
+            user: ctx.user.clone(),
+            requested: Some(target.resource.clone()),
+            options: json!({ "fieldManager": option("fieldManager"), "fieldValidation": option("fieldValidation") }),
+            warnings: Some(ctx.warnings.clone()),
+        })
+    }
+
     pub(super) async fn create(
         &self,
         target: &Target,
@@ -97,7 +109,7 @@ impl ApiServer {
         );
         let dry_run = ctx.is_dry_run()?;
         let created = self
-            .registry
+            .writer(target, &ctx)
             .create(resource.storage_resource(), &target.namespace, object, dry_run)
             .await?;
         if resource.builtin_kind() == "CertificateSigningRequest" && !dry_run {
@@ -139,7 +151,7 @@ impl ApiServer {
         };
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self
-            .registry
+            .writer(target, &ctx)
             .update(resource.storage_resource(), namespace, name, subresource, dry_run, change)
             .await?;
         warnings.extend(validate::warnings(resource, &updated));
@@ -186,7 +198,7 @@ impl ApiServer {
         };
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self
-            .registry
+            .writer(target, &ctx)
             .update(resource.storage_resource(), namespace, name, subresource, dry_run, change)
             .await?;
         warnings.extend(validate::warnings(resource, &updated));
@@ -210,7 +222,7 @@ impl ApiServer {
             ));
         }
         let outcome = self
-            .registry
+            .writer(target, &ctx)
             .delete(
                 resource.storage_resource(),
                 &target.namespace,
@@ -252,7 +264,7 @@ impl ApiServer {
             let (namespace, name) = (&object.key.namespace, &object.key.name);
             let preconditions = Preconditions { uid: Some(object.uid.to_string()), revision: None };
             match self
-                .registry
+                .writer(target, &ctx)
                 .delete(
                     target.resource.storage_resource(),
                     namespace,
@@ -272,7 +284,7 @@ impl ApiServer {
             }
         }
         let resource = &target.resource;
-        Ok(serde_json::json!({
+        Ok(json!({
             "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
             "metadata": { "resourceVersion": page.revision.to_string() }, "items": deleted,
         })

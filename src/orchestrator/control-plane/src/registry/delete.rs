@@ -1,12 +1,14 @@
 //! Deletes objects, immediately or gracefully.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tripod_kube_api::{kinds::Resource, meta::text, status::Status};
 use tripod_storage::Revision;
 
-use super::{ATTEMPTS_MAX, DeleteOutcome, Preconditions, Registry, set_revision, without_revision};
+use super::{
+    ATTEMPTS_MAX, DeleteOutcome, Preconditions, Registry, set_revision, transaction::Transaction,
+};
 use crate::{
-    object::with_revision,
+    admission::{Attributes, Operation},
     store::object_key,
     strategy,
     strategy::{DeleteAction, DeleteOptions},
@@ -42,23 +44,43 @@ impl Registry {
         dry_run: bool,
     ) -> Result<DeleteOutcome, Status> {
         let key = object_key(resource, namespace, name);
-        let _guard = self.key_locks.lock(&key).await;
-        for _ in 0..ATTEMPTS_MAX {
-            let kv = self.read(&key).await?.ok_or_else(|| Status::not_found(resource, name))?;
-            let current = with_revision(&kv.value, kv.mod_revision);
-            check_preconditions(resource, name, &current, kv.mod_revision, preconditions)?;
-            let old = without_revision(current);
-            let new = match strategy::delete(resource, &old, options, self.env.now()) {
-                DeleteAction::Unchanged => {
-                    return Ok(DeleteOutcome::Terminating(set_revision(old, kv.mod_revision)));
+        let webhooks = self.matching_webhooks(Operation::Delete, resource, "");
+        let _guard = self.lock_unless_called(&key, &webhooks).await;
+        let delete_options = (!webhooks.is_empty()).then(|| {
+            json!({ "gracePeriodSeconds": options.grace_s, "propagationPolicy": options.propagation })
+        });
+        for attempt in 0..ATTEMPTS_MAX {
+            let may_be_stale = attempt == 0 && !dry_run && webhooks.is_empty();
+            let loaded = self.load(resource, namespace, name, may_be_stale).await?;
+            let old = loaded.parse();
+            let attrs = Attributes {
+                old: Some(&old),
+                old_revision: loaded.revision,
+                dry_run,
+                delete_options: delete_options.as_ref(),
+                ..self.attributes(Operation::Delete, resource, "", namespace, name)
+            };
+            let admitted = async {
+                check_preconditions(resource, name, &old, loaded.revision, preconditions)?;
+                self.admit_mutating(&attrs, &webhooks, &mut Value::Null).await?;
+                self.admit_validating(&attrs, &webhooks, &Value::Null).await?;
+                Ok::<_, Status>(strategy::delete(resource, &old, options, self.env.now()))
+            };
+            let new = match admitted.await {
+                Ok(DeleteAction::Remove) => None,
+                Ok(DeleteAction::MarkTerminating(new)) => Some(new),
+                _ if !loaded.is_fresh => continue,
+                Ok(DeleteAction::Unchanged) => {
+                    return Ok(DeleteOutcome::Terminating(set_revision(old, loaded.revision)));
                 }
-                DeleteAction::Remove => None,
-                DeleteAction::MarkTerminating(new) => Some(new),
+                Err(error) => return Err(error),
             };
             let revision = if dry_run {
-                Some(kv.mod_revision)
+                Some(loaded.revision)
             } else {
-                self.replace(&key, kv.mod_revision, &old, new.as_ref(), Default::default()).await?
+                let mut transaction = Transaction::default();
+                transaction.write(resource, &key, loaded.revision, Some(&old), new.as_ref());
+                self.commit(transaction).await?
             };
             if let Some(revision) = revision {
                 return Ok(match new {

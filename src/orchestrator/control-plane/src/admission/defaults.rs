@@ -1,0 +1,108 @@
+//! Admission plugins that only add defaults: tolerations, classes and protection finalizers.
+
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    meta::{child_object_mut, text},
+    status::Status,
+};
+
+use super::{Attributes, Operation};
+use crate::{
+    object::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
+    resources::{claims, kind, pods, volumes},
+};
+
+/// Annotation that selected an Ingress's class before IngressClass existed.
+const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+/// How long pods tolerate a not-ready or unreachable node by default, in seconds.
+const DEFAULT_TOLERATION_S: i64 = 300;
+
+/// Lets a new pod stay on a not-ready or unreachable node for a while.
+pub(super) fn add_tolerations(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
+    if !attrs.creates(pods()) {
+        return Ok(());
+    }
+    let tolerations =
+        child_object_mut(pod, "spec").entry("tolerations").or_insert_with(|| json!([]));
+    let Value::Array(tolerations) = tolerations else { return Ok(()) };
+    for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+        let covers = |toleration: &Value| {
+            let (tolerated_key, effect) = (text(toleration, "key"), text(toleration, "effect"));
+            (tolerated_key == key || tolerated_key.is_empty())
+                && (effect == "NoExecute" || effect.is_empty())
+        };
+        if !tolerations.iter().any(covers) {
+            tolerations.push(json!({
+                "key": key, "operator": "Exists", "effect": "NoExecute",
+                "tolerationSeconds": DEFAULT_TOLERATION_S,
+            }));
+        }
+    }
+    Ok(())
+}
+
+/// Sets the default IngressClass or StorageClass if none is given. The newest default wins. An
+/// empty name opts out.
+pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<(), Status> {
+    let (classes, default_annotation, field) = match attrs.resource.builtin_kind() {
+        _ if attrs.operation != Operation::Create => return Ok(()),
+        "Ingress"
+            if object["metadata"]["annotations"][LEGACY_INGRESS_CLASS_ANNOTATION].is_null() =>
+        {
+            (
+                kind("networking.k8s.io/v1", "IngressClass"),
+                "ingressclass.kubernetes.io/is-default-class",
+                "ingressClassName",
+            )
+        }
+        "PersistentVolumeClaim" => (
+            kind("storage.k8s.io/v1", "StorageClass"),
+            "storageclass.kubernetes.io/is-default-class",
+            "storageClassName",
+        ),
+        _ => return Ok(()),
+    };
+    if !object["spec"][field].is_null() {
+        return Ok(());
+    }
+    let is_default = |class: &Value| class["metadata"]["annotations"][default_annotation] == "true";
+    let classes = attrs.cache.objects(classes, "");
+    let defaults = classes.iter().map(|class| class.value()).filter(is_default);
+    let newest = defaults.max_by_key(|class| text(class, "metadata.creationTimestamp").to_owned());
+    if let Some(class) = newest {
+        child_object_mut(object, "spec")
+            .insert(field.to_owned(), class["metadata"]["name"].clone());
+    }
+    Ok(())
+}
+
+/// Protects a new claim or volume from deletion while it is in use.
+pub(super) fn add_protection_finalizer(
+    attrs: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    let finalizer = if attrs.creates(claims()) {
+        PVC_PROTECTION_FINALIZER
+    } else if attrs.creates(volumes()) {
+        PV_PROTECTION_FINALIZER
+    } else {
+        return Ok(());
+    };
+    let finalizers =
+        child_object_mut(object, "metadata").entry("finalizers").or_insert_with(|| json!([]));
+    if let Value::Array(finalizers) = finalizers
+        && !finalizers.iter().any(|existing| existing == finalizer)
+    {
+        finalizers.push(finalizer.into());
+    }
+    Ok(())
+}
+
+/// Rejects a pod that names a RuntimeClass.
+pub(super) fn reject_runtime_class(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
+    let class = text(pod, "spec.runtimeClassName");
+    if !attrs.creates(pods()) || class.is_empty() {
+        return Ok(());
+    }
+    Err(attrs.forbidden(pod, &format!("pod rejected: RuntimeClass {class:?} not found")))
+}

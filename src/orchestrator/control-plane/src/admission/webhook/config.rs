@@ -1,0 +1,236 @@
+//! Parses webhook configurations and matches their rules.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::RwLock;
+use serde_json::Value;
+use tripod_kube_api::{
+    kinds::Resource,
+    meta::{items, text},
+    selector::Selector,
+};
+use tripod_storage::Revision;
+
+use super::{Invocation, Matches};
+use crate::{
+    admission::Operation,
+    cache::WatchCache,
+    outbound::{self, Destination},
+    resources::{mutating_webhook_configurations, validating_webhook_configurations},
+};
+
+/// Webhooks never see this group, so a broken webhook can always be removed.
+const EXEMPT_GROUP: &str = "admissionregistration.k8s.io";
+/// The group that also serves core Events.
+const EVENTS_GROUP: &str = "events.k8s.io";
+const TIMEOUT_DEFAULT_S: u64 = 10;
+const TIMEOUT_MAX_S: u64 = 30;
+
+/// One entry of a configuration's `webhooks`.
+#[derive(Debug)]
+pub(super) struct Webhook {
+    pub(super) name: String,
+    pub(super) is_mutating: bool,
+    pub(super) destination: Result<Destination, outbound::Error>,
+    rules: Vec<Rule>,
+    /// Whether `matchPolicy` is `Exact`.
+    is_exact: bool,
+    pub(super) namespace_selector: Selector,
+    pub(super) object_selector: Selector,
+    pub(super) has_conditions: bool,
+    /// Whether `failurePolicy` is `Ignore`.
+    pub(super) fails_open: bool,
+    pub(super) timeout: Duration,
+    /// Whether the webhook must not be called for a dry run.
+    pub(super) has_side_effects: bool,
+    /// Whether `reinvocationPolicy` is `IfNeeded`.
+    pub(super) is_reinvoked: bool,
+    /// The first supported entry of `admissionReviewVersions`.
+    pub(super) review_version: Option<&'static str>,
+}
+
+fn strings(object: &Value, field: &str) -> Vec<String> {
+    items(object, field).filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+impl Webhook {
+    fn parse(webhook: &Value, is_mutating: bool) -> Self {
+        let selector = |field| Selector::from_label_selector(&webhook[field]).unwrap_or_default();
+        let timeout_s = webhook["timeoutSeconds"].as_u64().unwrap_or(TIMEOUT_DEFAULT_S);
+        let review_version = items(webhook, "admissionReviewVersions")
+            .find_map(|version| ["v1", "v1beta1"].into_iter().find(|known| version == known));
+        Self {
+            name: text(webhook, "name").to_owned(),
+            is_mutating,
+            destination: Destination::from_client_config(&webhook["clientConfig"]),
+            rules: items(webhook, "rules").map(Rule::parse).collect(),
+            is_exact: webhook["matchPolicy"] == "Exact",
+            namespace_selector: selector("namespaceSelector"),
+            object_selector: selector("objectSelector"),
+            has_conditions: items(webhook, "matchConditions").next().is_some(),
+            fails_open: webhook["failurePolicy"] == "Ignore",
+            timeout: Duration::from_secs(timeout_s.clamp(1, TIMEOUT_MAX_S)),
+            has_side_effects: !["None", "NoneOnDryRun"].contains(&text(webhook, "sideEffects")),
+            is_reinvoked: webhook["reinvocationPolicy"] == "IfNeeded",
+            review_version,
+        }
+    }
+
+    /// Returns the `type` label of the webhook's metrics.
+    pub(super) fn step(&self) -> &'static str {
+        if self.is_mutating { "admit" } else { "validating" }
+    }
+}
+
+/// A `RuleWithOperations`.
+#[derive(Debug)]
+struct Rule {
+    operations: Vec<String>,
+    groups: Vec<String>,
+    versions: Vec<String>,
+    resources: Vec<String>,
+    scope: String,
+}
+
+impl Rule {
+    fn parse(rule: &Value) -> Self {
+        Self {
+            operations: strings(rule, "operations"),
+            groups: strings(rule, "apiGroups"),
+            versions: strings(rule, "apiVersions"),
+            resources: strings(rule, "resources"),
+            scope: text(rule, "scope").to_owned(),
+        }
+    }
+
+    /// Matches a request. `None` stands for any operation.
+    fn matches(
+        &self,
+        operation: Option<Operation>,
+        resource: &Resource,
+        subresource: &str,
+    ) -> bool {
+        let is_match = |pattern: &str, value: &str| pattern == "*" || pattern == value;
+        let lists = |patterns: &[String], value: &str| {
+            patterns.iter().any(|pattern| is_match(pattern, value))
+        };
+        let names_resource = |pattern: &String| {
+            let (main, sub) = pattern.split_once('/').unwrap_or((pattern, ""));
+            is_match(main, &resource.plural) && is_match(sub, subresource)
+        };
+        let excluded_scope = if resource.is_namespaced { "Cluster" } else { "Namespaced" };
+        lists(&self.groups, &resource.group)
+            && self.resources.iter().any(names_resource)
+            && lists(&self.versions, &resource.version)
+            && operation.is_none_or(|operation| lists(&self.operations, operation.as_str()))
+            && self.scope != excluded_scope
+    }
+}
+
+/// All webhooks at one revision, mutating ones first.
+#[derive(Debug, Default)]
+pub(crate) struct Webhooks {
+    revision: Revision,
+    all: Vec<Arc<Webhook>>,
+}
+
+impl Webhooks {
+    /// Returns the webhooks whose rules match a request for `requested`. An `operation` of `None`
+    /// stands for any.
+    pub(crate) fn matching(
+        &self,
+        cache: &WatchCache,
+        operation: Option<Operation>,
+        requested: &Resource,
+        subresource: &str,
+    ) -> Matches {
+        let mut matches = Matches::default();
+        if self.all.is_empty() || requested.group == EXEMPT_GROUP {
+            return matches;
+        }
+        let catalog = cache.catalog();
+        let equivalents: Vec<&Resource> = catalog
+            .in_group(&requested.storage_resource().group)
+            .chain(catalog.in_group(EVENTS_GROUP))
+            .filter(|other| other.is(requested) && *other != requested)
+            .filter(|other| subresource.is_empty() || other.has_subresource(subresource))
+            .collect();
+        for webhook in &self.all {
+            let is_match = |resource: &&Resource| {
+                webhook.rules.iter().any(|rule| rule.matches(operation, resource, subresource))
+            };
+            let others = equivalents.iter().copied().filter(|_| !webhook.is_exact);
+            if let Some(resource) = std::iter::once(requested).chain(others).find(is_match) {
+                let list = if webhook.is_mutating {
+                    &mut matches.mutating
+                } else {
+                    &mut matches.validating
+                };
+                list.push(Invocation { webhook: Arc::clone(webhook), resource: resource.clone() });
+            }
+        }
+        matches
+    }
+}
+
+/// The parsed webhooks, which are rebuilt when a configuration changes.
+#[derive(Debug, Default)]
+pub(crate) struct WebhookCache(RwLock<Arc<Webhooks>>);
+
+impl WebhookCache {
+    /// Returns the webhooks that `cache` holds now.
+    pub(crate) fn current(&self, cache: &WatchCache) -> Arc<Webhooks> {
+        let resources = [mutating_webhook_configurations(), validating_webhook_configurations()];
+        // Read the revision first. A later change then causes another rebuild.
+        let revision = cache.latest_revision(&resources);
+        let current = Arc::clone(&self.0.read());
+        if current.revision == revision {
+            return current;
+        }
+        let mut all = Vec::new();
+        for (resource, is_mutating) in resources.into_iter().zip([true, false]) {
+            for configuration in cache.objects(resource, "") {
+                let parse = |webhook| Arc::new(Webhook::parse(webhook, is_mutating));
+                let configuration = configuration.value();
+                all.extend(items(&configuration, "webhooks").map(parse));
+            }
+        }
+        let rebuilt = Arc::new(Webhooks { revision, all });
+        *self.0.write() = Arc::clone(&rebuilt);
+        rebuilt
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::resources::{namespaces, pods};
+
+    #[test]
+    fn rules_match_resources_subresources_and_scope() {
+        for (pattern, scope, resource, subresource, want) in [
+            ("pods", "*", pods(), "", true),
+            ("pods", "*", pods(), "status", false),
+            ("*", "*", pods(), "", true),
+            ("*", "*", pods(), "exec", false),
+            ("pods/*", "*", pods(), "exec", true),
+            ("pods/*", "*", pods(), "", true),
+            ("*/status", "*", pods(), "status", true),
+            ("*/status", "*", pods(), "", false),
+            ("*/*", "Namespaced", pods(), "", true),
+            ("*/*", "Cluster", pods(), "status", false),
+            ("*", "Cluster", namespaces(), "", true),
+            ("*", "Namespaced", namespaces(), "", false),
+        ] {
+            let rule = Rule::parse(&json!({
+                "operations": ["UPDATE"], "apiGroups": [""], "apiVersions": ["*"],
+                "resources": [pattern], "scope": scope,
+            }));
+            let got = rule.matches(Some(Operation::Update), resource, subresource);
+            assert_eq!(got, want, "{pattern} {scope} {resource:?} {subresource}");
+            assert!(!rule.matches(Some(Operation::Create), resource, subresource));
+        }
+    }
+}

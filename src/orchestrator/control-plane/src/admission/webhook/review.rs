@@ -1,0 +1,340 @@
+//! Builds an `AdmissionReview`, and interprets a webhook's response.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    convert, decode, defaults,
+    kinds::{Resource, schema_name},
+    meta::{child_object_mut, items, text},
+    patch,
+    schema::Schema,
+    status::Status,
+};
+
+use super::{Invocation, config::Webhook};
+use crate::{
+    admission::{Attributes, Operation},
+    outbound, scale,
+};
+
+/// Maximum length of a denial's message, in characters.
+const MESSAGE_CHARS_MAX: usize = 32 << 10;
+/// Reasons of a denial that are passed on. Clients act on these.
+const REASONS: [&str; 12] = [
+    "AlreadyExists",
+    "BadRequest",
+    "Conflict",
+    "Forbidden",
+    "Gone",
+    "InternalError",
+    "Invalid",
+    "MethodNotAllowed",
+    "NotFound",
+    "ServiceUnavailable",
+    "TooManyRequests",
+    "Unauthorized",
+];
+
+/// Why a webhook did not allow a request.
+pub(super) enum Failure {
+    /// The webhook denied it.
+    Denied(Status),
+    /// The call failed or its response is malformed. The failure policy applies.
+    Call(String),
+}
+
+/// A request as one webhook sees it.
+pub(super) struct Review<'a> {
+    attrs: &'a Attributes<'a>,
+    invocation: &'a Invocation,
+    client: &'a outbound::Client,
+    /// The `AdmissionRequest` without its objects.
+    request: Value,
+    object: Value,
+    old_object: Value,
+}
+
+/// Returns the `oldObject` of a review. A binding or eviction has none.
+pub(super) fn old_object<'a>(attrs: &Attributes<'a>) -> Option<&'a Value> {
+    attrs.old.filter(|_| matches!(attrs.operation, Operation::Update | Operation::Delete))
+}
+
+/// Returns the group, version and kind of a subresource that has a kind of its own.
+fn own_kind(
+    resource: &Resource,
+    subresource: &str,
+) -> Option<(&'static str, &'static str, &'static str)> {
+    resource.subresources.iter().find(|found| found.name == subresource)?.kind
+}
+
+fn group_version_kind(resource: &Resource, subresource: &str) -> Value {
+    let parent = (&*resource.group, &*resource.version, &*resource.kind);
+    let (group, version, kind) = own_kind(resource, subresource).unwrap_or(parent);
+    json!({ "group": group, "version": version, "kind": kind })
+}
+
+fn group_version_resource(resource: &Resource) -> Value {
+    json!({ "group": resource.group, "version": resource.version, "resource": resource.plural })
+}
+
+/// Returns the `options` of a review.
+fn options(attrs: &Attributes<'_>) -> Value {
+    let (kind, fields) = match attrs.operation {
+        Operation::Create => ("CreateOptions", &attrs.caller.options),
+        Operation::Update => ("UpdateOptions", &attrs.caller.options),
+        Operation::Delete => ("DeleteOptions", attrs.delete_options.unwrap_or(&Value::Null)),
+        Operation::Connect => return Value::Null,
+    };
+    let mut options = json!({ "apiVersion": "meta.k8s.io/v1", "kind": kind });
+    for (name, value) in fields.as_object().into_iter().flatten() {
+        if !value.is_null() && *value != "" {
+            options[name] = value.clone();
+        }
+    }
+    if attrs.dry_run {
+        options["dryRun"] = json!(["All"]);
+    }
+    options
+}
+
+fn admission_request(attrs: &Attributes<'_>, resource: &Resource) -> Value {
+    let (user, subresource) = (attrs.user, attrs.subresource);
+    let requested = attrs.caller.requested.as_ref().filter(|requested| attrs.is(requested));
+    let requested = requested.unwrap_or(attrs.resource);
+    let mut request = json!({
+        "uid": attrs.env.uid(),
+        "kind": group_version_kind(resource, subresource),
+        "resource": group_version_resource(resource),
+        "requestKind": group_version_kind(requested, subresource),
+        "requestResource": group_version_resource(requested),
+        "operation": attrs.operation.as_str(),
+        "userInfo": { "username": user.name, "groups": user.groups },
+        "dryRun": attrs.dry_run,
+        "options": options(attrs),
+    });
+    // Kubernetes reports an existing Namespace as being in itself.
+    let namespace = match resource.builtin_kind() {
+        "Namespace" => attrs.name,
+        _ => attrs.namespace,
+    };
+    for (field, value) in [
+        ("subResource", subresource),
+        ("requestSubResource", subresource),
+        ("name", attrs.name),
+        ("namespace", namespace),
+    ] {
+        if !value.is_empty() {
+            request[field] = value.into();
+        }
+    }
+    if !user.uid.is_empty() {
+        request["userInfo"]["uid"] = user.uid.clone().into();
+    }
+    request
+}
+
+impl<'a> Review<'a> {
+    pub(super) async fn new(
+        attrs: &'a Attributes<'a>,
+        invocation: &'a Invocation,
+        object: &Value,
+        client: &'a outbound::Client,
+    ) -> Result<Self, Status> {
+        let request = admission_request(attrs, &invocation.resource);
+        let mut review = Self {
+            attrs,
+            invocation,
+            client,
+            request,
+            object: Value::Null,
+            old_object: Value::Null,
+        };
+        review.object = review.present(object).await?;
+        review.old_object = review.present(old_object(attrs).unwrap_or(&Value::Null)).await?;
+        Ok(review)
+    }
+
+    pub(super) fn webhook(&self) -> &'a Webhook {
+        &self.invocation.webhook
+    }
+
+    /// Converts an object between two versions of the request's resource.
+    async fn convert(
+        &self,
+        from: &Resource,
+        to: &Resource,
+        object: Value,
+    ) -> Result<Value, Status> {
+        Ok(convert::from_storage(to, convert::to_storage(from, object)))
+    }
+
+    /// Returns an object of the request in the form that the webhook expects.
+    async fn present(&self, object: &Value) -> Result<Value, Status> {
+        let (attrs, mut object) = (self.attrs, object.clone());
+        if object.is_null() {
+            return Ok(object);
+        }
+        if old_object(attrs).is_some() {
+            child_object_mut(&mut object, "metadata")
+                .insert("resourceVersion".to_owned(), attrs.old_revision.to_string().into());
+        }
+        if attrs.subresource == "scale" {
+            return Ok(scale::from_parent(attrs.resource, &object));
+        }
+        if own_kind(attrs.resource, attrs.subresource).is_some() {
+            return Ok(object);
+        }
+        self.convert(attrs.resource, &self.invocation.resource, object).await
+    }
+
+    /// Evaluates the match conditions. One that is false outweighs one that fails.
+    pub(super) fn matches_conditions(&self) -> Result<bool, String> {
+        if self.webhook().has_conditions {
+            return Err("matchConditions are not supported".to_owned());
+        }
+        Ok(true)
+    }
+
+    /// Sends the review. Returns the JSON patch of an allowing response, if it has one.
+    pub(super) async fn send(&self) -> Result<Option<Value>, Failure> {
+        let webhook = self.webhook();
+        let failed =
+            |error: &outbound::Error| Failure::Call(format!("failed to call webhook: {error}"));
+        let version = webhook.review_version.ok_or_else(|| {
+            Failure::Call("the webhook accepts neither AdmissionReview v1 nor v1beta1".to_owned())
+        })?;
+        let api_version = format!("admission.k8s.io/{version}");
+        let mut review = json!({ "apiVersion": api_version, "kind": "AdmissionReview", "request": self.request });
+        review["request"]["object"] = self.object.clone();
+        review["request"]["oldObject"] = self.old_object.clone();
+        let body = std::mem::take(&mut review).to_string().into_bytes();
+        let destination = webhook.destination.as_ref().map_err(failed)?;
+        let reply = self.client.post_json(destination, body, webhook.timeout).await;
+        let reply = reply.map_err(|error| failed(&error))?;
+        let invalid =
+            |reason: String| Failure::Call(format!("received invalid webhook response: {reason}"));
+        let response = &reply["response"];
+        if !response.is_object() {
+            return Err(invalid("webhook response was absent".to_owned()));
+        }
+        if version == "v1" {
+            self.verify_v1(&reply, &api_version).map_err(invalid)?;
+        }
+        for warning in items(response, "warnings").filter_map(Value::as_str) {
+            self.attrs.warn(warning.to_owned());
+        }
+        if response["allowed"] != true {
+            return Err(Failure::Denied(denial(&webhook.name, &response["status"])));
+        }
+        if text(response, "patch").is_empty() || !webhook.is_mutating {
+            return Ok(None);
+        }
+        let patch = STANDARD.decode(text(response, "patch")).ok();
+        match patch.and_then(|patch| serde_json::from_slice(&patch).ok()) {
+            Some(Value::Null) => Ok(None),
+            Some(Value::Array(steps)) => Ok((!steps.is_empty()).then_some(Value::Array(steps))),
+            _ => Err(Failure::Call("received undecodable patch in webhook response".to_owned())),
+        }
+    }
+
+    /// Checks what `admission.k8s.io/v1` requires of a response.
+    fn verify_v1(&self, reply: &Value, api_version: &str) -> Result<(), String> {
+        let response = &reply["response"];
+        let (uid, patch_type) = (&self.request["uid"], text(response, "patchType"));
+        let has_patch = !text(response, "patch").is_empty();
+        let problem = if response["uid"] != *uid {
+            return Err(format!("expected response.uid={uid}, got {:?}", text(response, "uid")));
+        } else if reply["apiVersion"] != api_version || reply["kind"] != "AdmissionReview" {
+            return Err(format!(
+                "expected webhook response of {api_version}, Kind=AdmissionReview, got {}, Kind={}",
+                text(reply, "apiVersion"),
+                text(reply, "kind")
+            ));
+        } else if !self.webhook().is_mutating && (has_patch || !patch_type.is_empty()) {
+            "validating webhook may not return response.patch"
+        } else if has_patch && patch_type != "JSONPatch" {
+            "webhook returned response.patch but not response.patchType JSONPatch"
+        } else if !has_patch && !patch_type.is_empty() {
+            "webhook returned response.patchType but not response.patch"
+        } else {
+            return Ok(());
+        };
+        Err(problem.to_owned())
+    }
+
+    /// Returns `current` with the webhook's patch applied, decoded and defaulted like a request.
+    pub(super) async fn apply_patch(
+        &self,
+        patch: &Value,
+        current: &Value,
+    ) -> Result<Value, Status> {
+        let (attrs, resource, name) = (self.attrs, &self.invocation.resource, &self.webhook().name);
+        let invalid = |error: &dyn std::fmt::Display| {
+            Status::internal(format!("failed to apply the patch of webhook {name:?}: {error}"))
+        };
+        if current.is_null() {
+            return Err(Status::internal(format!(
+                "admission webhook {name:?} attempted to modify the object, which is not supported \
+                 for this operation"
+            )));
+        }
+        let mut patched = self.object.clone();
+        patch::json(&mut patched, patch).map_err(|error| invalid(&error))?;
+        if ["apiVersion", "kind"].into_iter().any(|field| patched[field] != self.object[field]) {
+            return Err(invalid(&"apiVersion and kind are immutable"));
+        }
+        let kind = own_kind(resource, attrs.subresource);
+        let schema = match kind {
+            Some((group, version, kind)) => Schema::by_name(&schema_name(group, version, kind)),
+            None => Schema::by_name(&resource.schema_name()),
+        };
+        if let Some(schema) = schema {
+            decode::normalize(&mut patched, schema).map_err(|error| invalid(&error))?;
+        }
+        if attrs.subresource == "scale" {
+            return Ok(scale::apply_to_parent(attrs.resource, current.clone(), &patched));
+        }
+        if kind.is_none() {
+            patched = self.convert(resource, attrs.resource, patched).await?;
+            defaults::apply_defaults(attrs.resource, &mut patched);
+        }
+        // Authorization and the storage key rest on these fields.
+        let names_new_object = attrs.operation == Operation::Create && kind.is_none();
+        for field in ["namespace", "resourceVersion", "name"] {
+            match current["metadata"].get(field) {
+                _ if attrs.operation == Operation::Connect
+                    || field == "name" && names_new_object =>
+                {
+                    None
+                }
+                Some(value) => child_object_mut(&mut patched, "metadata")
+                    .insert(field.to_owned(), value.clone()),
+                None => child_object_mut(&mut patched, "metadata").remove(field),
+            };
+        }
+        Ok(patched)
+    }
+}
+
+/// Builds the error for a response that does not allow the request.
+fn denial(name: &str, status: &Value) -> Status {
+    let explanation = [text(status, "message"), text(status, "reason")]
+        .into_iter()
+        .find(|explanation| !explanation.is_empty())
+        .map(|explanation| explanation.chars().take(MESSAGE_CHARS_MAX).collect::<String>());
+    let denied = format!("admission webhook {name:?} denied the request");
+    let code = status["code"].as_u64().and_then(|code| u16::try_from(code).ok());
+    Status {
+        code: code.filter(|code| (400..600).contains(code)).unwrap_or(400),
+        reason: REASONS.into_iter().find(|reason| status["reason"] == *reason).unwrap_or_default(),
+        message: match explanation {
+            Some(explanation) => format!("{denied}: {explanation}"),
+            None => format!("{denied} without explanation"),
+        },
+        details: if status["details"].is_object() {
+            status["details"].clone()
+        } else {
+            Value::Null
+        },
+    }
+}

@@ -1,0 +1,160 @@
+//! Updates objects and their subresources.
+
+use serde_json::Value;
+use tokio::sync::MutexGuard;
+use tripod_kube_api::{defaults, kinds::Resource, meta::text, status::Status, validate};
+
+use super::{
+    ATTEMPTS_MAX, Registry, service_allocator, set_revision, transaction::Transaction,
+    without_revision,
+};
+use crate::{
+    admission::{Attributes, Operation, webhook::Matches},
+    object::with_revision,
+    resources::services,
+    store::object_key,
+    strategy,
+    strategy::Subresource,
+};
+
+impl Registry {
+    /// Updates an object. `change` maps the current object to the new one and is called again on
+    /// conflict. A `resourceVersion` in its result is a precondition.
+    ///
+    /// # Errors
+    /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
+    pub async fn update(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: &str,
+        subresource: Subresource,
+        dry_run: bool,
+        change: impl FnMut(&Value) -> Result<Value, Status>,
+    ) -> Result<Value, Status> {
+        let part = if subresource == Subresource::Status { "status" } else { "" };
+        let required = self.required_durability(resource, part, dry_run)?;
+        let outcome =
+            self.update_at_quorum(resource, namespace, name, subresource, dry_run, change).await;
+        Ok(self.confirm(required, outcome).await?.0)
+    }
+
+    async fn update_at_quorum(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: &str,
+        subresource: Subresource,
+        dry_run: bool,
+        mut change: impl FnMut(&Value) -> Result<Value, Status>,
+    ) -> Result<Value, Status> {
+        let key = object_key(resource, namespace, name);
+        let webhooks = self.matching_webhooks(Operation::Update, resource, subresource.name());
+        let _guard = self.lock_unless_called(&key, &webhooks).await;
+        for attempt in 0..ATTEMPTS_MAX {
+            // A store read is much cheaper than calling a webhook twice.
+            let may_be_stale = attempt == 0 && !dry_run && webhooks.is_empty();
+            let loaded = self.load(resource, namespace, name, may_be_stale).await?;
+            let current = with_revision(&loaded.raw, loaded.revision);
+            let desired = change(&current);
+            let old = without_revision(current);
+            let attrs = Attributes {
+                old: Some(&old),
+                old_revision: loaded.revision,
+                dry_run,
+                ..self.attributes(Operation::Update, resource, subresource.name(), namespace, name)
+            };
+            let prepared = match desired {
+                Ok(desired) => {
+                    self.prepare_update(&attrs, &webhooks, &old, desired, subresource).await
+                }
+                Err(error) => Err(error),
+            };
+            let new = match prepared {
+                Ok(new) if new != old => new,
+                _ if !loaded.is_fresh => continue,
+                Ok(new) => return Ok(set_revision(new, loaded.revision)),
+                Err(error) => return Err(error),
+            };
+            let should_delete = strategy::should_delete_after_update(resource, &old, &new);
+            let mut transaction = Transaction::default();
+            let next = (!should_delete).then_some(&new);
+            transaction.write(resource, &key, loaded.revision, Some(&old), next);
+            match self.commit_with_quota(&attrs, &new, transaction).await? {
+                Some(_) if dry_run => return Ok(set_revision(new, loaded.revision)),
+                Some(revision) => return Ok(set_revision(new, revision)),
+                None => {}
+            }
+        }
+        Err(Status::modified(resource, name))
+    }
+
+    /// Serializes this thread's writes to `key`, so that they do not conflict with each other. A
+    /// write that may call a webhook takes no lock, since unrelated keys share it.
+    pub(super) async fn lock_unless_called(
+        &self,
+        key: &str,
+        webhooks: &Matches,
+    ) -> Option<MutexGuard<'_, ()>> {
+        if webhooks.is_empty() { Some(self.key_locks.lock(key).await) } else { None }
+    }
+
+    /// Runs all steps before quota. Returns the object to store.
+    async fn prepare_update(
+        &self,
+        attrs: &Attributes<'_>,
+        webhooks: &Matches,
+        old: &Value,
+        mut desired: Value,
+        subresource: Subresource,
+    ) -> Result<Value, Status> {
+        let resource = attrs.resource;
+        check_preconditions(attrs, old, &desired)?;
+        let changes_spec = matches!(
+            subresource,
+            Subresource::Main | Subresource::Scale | Subresource::EphemeralContainers
+        );
+        strategy::set_type_meta(resource, &mut desired);
+        if changes_spec {
+            defaults::apply_defaults(resource, &mut desired);
+        }
+        // Without validation, a webhook's changes could store an invalid object.
+        if subresource != Subresource::All {
+            self.admit_mutating(attrs, webhooks, &mut desired).await?;
+        }
+        let mut new = strategy::update(resource, old, desired, subresource);
+        if changes_spec && resource.is(services()) {
+            Box::pin(service_allocator::allocate(self, &mut new, Some(old))).await?;
+        }
+        let errors = match subresource {
+            Subresource::Main | Subresource::Scale | Subresource::Finalize => {
+                validate::on_update(resource, old, &new)
+            }
+            Subresource::Status => validate::validate_status(resource, old, &new),
+            Subresource::Approval => validate::validate_approval(old, &new),
+            Subresource::EphemeralContainers => validate::ephemeral_containers(old, &new),
+            Subresource::All => Vec::new(),
+        };
+        if !errors.is_empty() {
+            return Err(Status::invalid(resource, attrs.name, &errors));
+        }
+        self.admit_validating(attrs, webhooks, &new).await?;
+        Ok(new)
+    }
+}
+
+/// Checks the `resourceVersion` and `uid` of the desired object, where it has them.
+fn check_preconditions(attrs: &Attributes<'_>, old: &Value, desired: &Value) -> Result<(), Status> {
+    let requested = text(desired, "metadata.resourceVersion");
+    if !requested.is_empty() && requested != "0" && requested.parse() != Ok(attrs.old_revision) {
+        return Err(Status::modified(attrs.resource, attrs.name));
+    }
+    let (uid, actual) = (text(desired, "metadata.uid"), text(old, "metadata.uid"));
+    if !uid.is_empty() && uid != actual {
+        let reason = format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {actual}"
+        );
+        return Err(Status::conflict(attrs.resource, attrs.name, &reason));
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Sockets, DNS and TLS for the control plane's outbound requests.
+
+use std::{io, net::SocketAddr};
+
+use futures::future::BoxFuture;
+use tokio::net::{TcpStream, lookup_host};
+use tripod_control_plane::{
+    ca::CertAndKey,
+    outbound::{Connection, Network, Tls, Trust},
+};
+
+use crate::{
+    config::Config,
+    net::tls::in_memory::{self, Roots},
+};
+
+/// Implements [`Network`] on the operating system.
+#[derive(Debug)]
+pub(super) struct SystemNetwork {
+    /// The client certificate for aggregated API servers.
+    front_proxy: CertAndKey,
+    member_ports: Vec<u16>,
+}
+
+impl SystemNetwork {
+    pub(super) fn new(config: &Config, api_port: u16, front_proxy: CertAndKey) -> Self {
+        let listeners = [
+            &config.listen_client_urls,
+            &config.listen_client_http_urls,
+            &config.listen_peer_urls,
+            &config.listen_metrics_urls,
+        ];
+        let ports = listeners.into_iter().flat_map(|urls| urls.iter().map(|url| url.port()));
+        Self { front_proxy, member_ports: ports.chain([api_port]).collect() }
+    }
+}
+
+impl Network for SystemNetwork {
+    fn resolve(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        let host = host.to_owned();
+        Box::pin(async move { Ok(lookup_host((host, port)).await?.collect()) })
+    }
+
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Connection>> {
+        Box::pin(async move {
+            let socket = TcpStream::connect(address).await?;
+            socket.set_nodelay(true)?;
+            Ok(Box::new(socket) as Connection)
+        })
+    }
+
+    fn handshake(
+        &self,
+        connection: Connection,
+        tls: &Tls,
+    ) -> BoxFuture<'static, io::Result<Connection>> {
+        let roots = match &tls.trust {
+            Trust::Bundle(bundle) => Roots::Pem(bundle),
+            Trust::System => Roots::System,
+            Trust::Any => Roots::Any,
+        };
+        let CertAndKey { certificate, key } = &self.front_proxy;
+        let identity = tls.is_front_proxy.then_some((certificate.as_str(), key.as_str()));
+        let (connector, host) = (in_memory::connector(roots, identity), tls.server_name.clone());
+        Box::pin(async move {
+            Ok(Box::new(in_memory::connect(connector?, host, connection).await?) as Connection)
+        })
+    }
+
+    fn is_member_port(&self, port: u16) -> bool {
+        self.member_ports.contains(&port)
+    }
+}
