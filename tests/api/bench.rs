@@ -17,14 +17,18 @@ fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let run = |extra: &[&str]| {
         let base_args =
-            ["bench", "orchestrator", "--nodes=20", "--pods=200", "--templates=10", "--dir"];
+            ["bench", "orchestrator", "--nodes=30", "--pods=60", "--templates=10", "--dir"];
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
         command.args(base_args).arg(dir.path()).args(extra).output()
     };
-    let good = run(&["--deadline=120", "--p99-max=60000"])?;
+    let good = run(&["--deadline=120", "--p99-max=60000", "--ratio-max=1000"])?;
     let (stdout, stderr) = (String::from_utf8(good.stdout)?, String::from_utf8(good.stderr)?);
     anyhow::ensure!(good.status.success(), "{stderr}");
     anyhow::ensure!(stdout.contains("all running after") && stdout.contains("p99 ms"), "{stdout}");
+    let ratios = stdout.split_once("server CPU ms per").map_or("", |(_, table)| table);
+    for change in ["Service", "node update", "standalone pod", "replaced pod"] {
+        anyhow::ensure!(ratios.contains(change), "{stdout}");
+    }
     for (bound, reason) in
         [("--p99-max=0.001", "p99 latency of"), ("--deadline=0.1", "pods running")]
     {

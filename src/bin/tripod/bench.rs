@@ -43,33 +43,62 @@ pub(crate) struct OrchestratorArgs {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=5000))]
     nodes: u16,
     /// Total number of pods
-    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=500_000))]
     pods: u32,
-    /// Number of Deployments, each with a distinct pod template
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=1000))]
-    templates: u16,
+    /// Number of Deployments, each with a distinct pod template and a Service [default: one per 30
+    /// pods]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=20_000))]
+    templates: Option<u16>,
+    /// Number of namespaces [default: one per 3,000 pods]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    namespaces: Option<u16>,
     /// Directory for the member's data
     #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
-    /// Maximum time to wait for all pods to be running
-    #[arg(long, default_value_t = 120.0, value_name = "SECONDS")]
+    /// The Tripod binary to measure [default: this one]
+    #[arg(long, value_name = "FILE")]
+    server: Option<PathBuf>,
+    /// Maximum time to wait for each phase, such as for all pods to be running
+    #[arg(long, default_value_t = 900.0, value_name = "SECONDS")]
     deadline: f64,
     /// Fail if the p99 latency of any API call exceeds this many milliseconds
     #[arg(long, value_name = "MS")]
     p99_max: Option<f64>,
+    /// Also run at a tenth of the size, print the ratios of CPU time per change, and fail if one
+    /// exceeds this
+    #[arg(long, value_name = "RATIO")]
+    ratio_max: Option<f64>,
 }
 
 fn run_orchestrator(args: &OrchestratorArgs) -> anyhow::Result<()> {
+    // One connection per node.
+    crate::serve::raise_file_limit();
+    let pods = usize::try_from(args.pods)?;
     let plan = orchestrator::Plan {
         nodes: args.nodes.into(),
-        pods: usize::try_from(args.pods)?,
-        templates: args.templates.into(),
+        pods,
+        templates: args.templates.map_or(pods.div_ceil(30), usize::from),
+        namespaces: args.namespaces.map_or(pods.div_ceil(3000), usize::from),
         dir: args.dir.clone(),
         timeout: duration_from_flag("deadline", args.deadline)?,
     };
-    let mut progress = Progress::new(u64::from(args.pods));
-    let report = orchestrator::run(&plan, &std::env::current_exe()?, &mut progress)?;
-    output::print_line(&report.to_text());
+    let server = args.server.clone().map_or_else(std::env::current_exe, Ok)?;
+    let run = |plan: &orchestrator::Plan| {
+        let report = orchestrator::run(plan, &server, &mut Progress::new(plan.pods as u64))?;
+        output::print_line(&report.to_text());
+        anyhow::Ok(report)
+    };
+    let small = args.ratio_max.map(|_| run(&plan.tenth())).transpose()?;
+    let report = run(&plan)?;
+    if let Some((small, limit)) = small.as_ref().zip(args.ratio_max) {
+        let scaling = orchestrator::Scaling { small, large: &report };
+        output::print_line(&scaling.to_text());
+        let (change, ratio) = scaling.worst().context("failed to read the server's CPU time")?;
+        anyhow::ensure!(
+            ratio <= limit,
+            "CPU time per {change} grew {ratio:.2} times, which exceeds the limit of {limit}"
+        );
+    }
     let (slowest, p99_ms) = report.slowest();
     if let Some(limit) = args.p99_max.filter(|limit| p99_ms > *limit) {
         anyhow::bail!("{slowest}: p99 latency of {p99_ms:.1} ms exceeds the limit of {limit} ms");

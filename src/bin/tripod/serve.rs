@@ -90,7 +90,7 @@ fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
 
 /// Raises the soft open file limit to the hard limit. The low default exists only for `select`,
 /// which Tripod does not use.
-fn raise_file_limit() {
+pub(crate) fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {

@@ -1,0 +1,134 @@
+//! A minimal client of the Kubernetes API.
+
+use std::{fs, path::Path, time::Instant};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{
+    Method, Request, Response,
+    body::Incoming,
+    client::conn::http1::{self, SendRequest},
+    header,
+};
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+
+use super::{Error, POLL_INTERVAL, START_TIMEOUT, api_error};
+use crate::bench::{
+    plan::{TlsConnectors, TlsFiles},
+    wire::Stream,
+};
+
+/// Address and credentials of the API server.
+#[derive(Clone, Debug)]
+pub(super) struct ApiClient {
+    address: String,
+    tls: TlsConnectors,
+}
+
+impl ApiClient {
+    /// Loads the admin certificate, which the member writes once it is serving.
+    pub(super) async fn open(address: String, dir: &Path) -> Result<Self, Error> {
+        let to_error = |reason: &dyn std::fmt::Display| {
+            api_error("read the administrator's certificate")(reason)
+        };
+        let started = Instant::now();
+        let config = loop {
+            match fs::read_to_string(dir.join("admin.kubeconfig")) {
+                Ok(config) => break config,
+                Err(error) if started.elapsed() > START_TIMEOUT => return Err(to_error(&error)),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
+        let mut files = TlsFiles { cacert: dir.join("ca.crt"), ..TlsFiles::default() };
+        for (field, path, name) in [
+            ("client-certificate-data: ", &mut files.cert, "admin.crt"),
+            ("client-key-data: ", &mut files.key, "admin.key"),
+        ] {
+            let data =
+                config.lines().find_map(|line| line.trim().strip_prefix(field)).unwrap_or_default();
+            let text = STANDARD.decode(data).map_err(|error| to_error(&error))?;
+            *path = dir.join(name);
+            // Only the owner can access this directory.
+            fs::write(&path, text).map_err(|error| to_error(&error))?;
+        }
+        Ok(Self { address, tls: TlsConnectors::new(&files).map_err(|error| to_error(&error))? })
+    }
+
+    pub(super) async fn connect(&self) -> Result<Connection, Error> {
+        let to_error = api_error("connect to the API server");
+        let started = Instant::now();
+        let stream = loop {
+            match Stream::connect(&self.address, Some(&self.tls.http)).await {
+                Ok(stream) => break stream,
+                Err(error) if started.elapsed() > START_TIMEOUT => return Err(to_error(&error)),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
+        let (sender, driver) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| to_error(&error))?;
+        tokio::spawn(driver);
+        Ok(Connection { sender, host: self.address.clone() })
+    }
+}
+
+/// One connection, one request at a time.
+pub(super) struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    host: String,
+}
+
+impl Connection {
+    pub(super) async fn send(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<Response<Incoming>, Error> {
+        let operation = format!("{method} {path}");
+        let content_type = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        let request = Request::builder().method(method).uri(path);
+        let request =
+            request.header(header::HOST, &self.host).header(header::CONTENT_TYPE, content_type);
+        let request =
+            request.body(Full::new(body)).map_err(|error| api_error(&operation)(&error))?;
+        self.sender.ready().await.map_err(|error| api_error(&operation)(&error))?;
+        let response = self
+            .sender
+            .send_request(request)
+            .await
+            .map_err(|error| api_error(&operation)(&error))?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let status = response.status();
+        let text = response
+            .into_body()
+            .collect()
+            .await
+            .map(|collected| collected.to_bytes())
+            .unwrap_or_default();
+        Err(api_error(&operation)(&format!("{status}: {}", String::from_utf8_lossy(&text))))
+    }
+
+    pub(super) async fn call(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<Bytes, Error> {
+        let response = self.send(method, path, body).await?;
+        Ok(response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|error| api_error(path)(&error))?
+            .to_bytes())
+    }
+}
