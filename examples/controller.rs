@@ -33,7 +33,7 @@ impl Controller for Expose {
 
     // A pure function of the cluster state. It runs again after its own writes, so it must
     // converge.
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _: Now) -> Plan {
         let Some(deployment) = snapshot.get(deployments(), key) else { return Plan::default() };
         let port = deployment.label("expose").and_then(|port| port.parse::<u16>().ok());
         let (Some(port), None) = (port, snapshot.get(services(), key)) else {

@@ -13,7 +13,7 @@ mod downgrade;
 mod durability;
 mod error;
 mod lease;
-mod list_watch;
+pub(crate) mod list_watch;
 mod maintenance;
 mod members;
 mod metrics;

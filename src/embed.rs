@@ -423,7 +423,7 @@ mod tests {
             fn keys_to_reconcile(&self, _: &Change, _: &Snapshot) -> Vec<Key> {
                 Vec::new()
             }
-            fn reconcile(&self, _: &Key, _: &Snapshot, _: Now) -> Plan {
+            fn reconcile(&mut self, _: &Key, _: &Snapshot, _: Now) -> Plan {
                 Plan::default()
             }
         }
@@ -455,7 +455,7 @@ mod tests {
         fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
             key_if_kind(change, deployments()).into_iter().collect()
         }
-        fn reconcile(&self, _: &Key, _: &Snapshot, _: Now) -> Plan {
+        fn reconcile(&mut self, _: &Key, _: &Snapshot, _: Now) -> Plan {
             self.0.fetch_add(1, Ordering::SeqCst);
             panic!("intentional test panic")
         }

@@ -136,7 +136,7 @@ pub mod admin {
 #[cfg(feature = "kubernetes")]
 pub mod orchestrator {
     pub use tripod_control_plane::{
-        cache, object, objects, registry, resources,
+        cache, k8s_openapi, object, objects, registry, resources,
         runtime::controller,
         store::WriteDurability,
         strategy::{DeleteOptions, Subresource},

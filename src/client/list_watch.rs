@@ -28,6 +28,14 @@ pub enum WatchEvent {
     Events(Vec<Event>),
 }
 
+/// A [`WatchEvent`] or a requested progress notification.
+pub(crate) enum Update {
+    Event(WatchEvent),
+    /// All events up to this revision have been delivered.
+    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "read by the watch cache"))]
+    Progress(tripod_storage::Revision),
+}
+
 /// The stream returned by [`Client::list_watch`]. Dropping it cancels the watch.
 ///
 /// # Examples
@@ -74,6 +82,23 @@ impl ListWatcher {
     /// Returns [`Error::Stopped`] if the member stops, and [`Error::Rejected`] if the caller may
     /// not read the prefix.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
+        loop {
+            if let Update::Event(event) = self.next_update().await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Asks for an [`Update::Progress`]. While relisting, the listing takes its place.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn request_progress(&mut self) {
+        if let Some(watcher) = &mut self.watcher {
+            watcher.request_progress();
+        }
+    }
+
+    /// Like [`ListWatcher::next`], but also returns progress notifications.
+    pub(crate) async fn next_update(&mut self) -> Result<Update, Error> {
         let Self { client, prefix, watcher, leadership } = self;
         tokio::select! {
             update = next(client, prefix, watcher) => update,
@@ -86,11 +111,13 @@ async fn next(
     client: &Client,
     prefix: &Bytes,
     watcher: &mut Option<Watcher>,
-) -> Result<WatchEvent, Error> {
+) -> Result<Update, Error> {
     while let Some(active) = watcher {
         match active.next().await {
-            Ok(WatchUpdate::Events(events)) => return Ok(WatchEvent::Events(events)),
-            Ok(WatchUpdate::Progress(_)) => {}
+            Ok(WatchUpdate::Events(events)) => {
+                return Ok(Update::Event(WatchEvent::Events(events)));
+            }
+            Ok(WatchUpdate::Progress(revision)) => return Ok(Update::Progress(revision)),
             Err(WatchError::Compacted { .. }) => *watcher = None,
             Err(WatchError::Stopped) => return Err(Error::Stopped),
             Err(WatchError::Rejected(reason)) => {
@@ -117,7 +144,7 @@ async fn next(
         prev_kv: true,
         ..WatchRequest::default()
     }));
-    Ok(WatchEvent::Listing(listing))
+    Ok(Update::Event(WatchEvent::Listing(listing)))
 }
 
 /// Returns whether a retry may succeed once there is a leader or the load drops.

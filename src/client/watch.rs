@@ -91,6 +91,11 @@ impl WatchRequest {
 }
 
 impl Watcher {
+    /// Asks for a [`WatchUpdate::Progress`], which follows once all earlier events are delivered.
+    pub fn request_progress(&mut self) {
+        self.session.request_progress();
+    }
+
     /// Waits for the next events or progress notification. Cancel safe.
     ///
     /// # Errors

@@ -38,6 +38,7 @@ use tripod_control_plane::{
     registry::Registry,
     runtime::{
         controller::{Controller, ControllerFactory},
+        health::ControllerHealth,
         manager::ControllerManager,
     },
     scheduler::Scheduler,
@@ -181,7 +182,7 @@ pub(super) async fn start(
             None
         }
     };
-    let cache = Arc::new(WatchCache::default());
+    let (cache, health) = (Arc::new(WatchCache::default()), ControllerHealth::default());
     let shared = Arc::new(Shared {
         authenticator: Authenticator::new(
             ca.token_key().map_err(|reason| start_error("load the cluster CA", reason))?,
@@ -236,9 +237,10 @@ pub(super) async fn start(
     };
     let started_at = Instant::now();
     let (cache_client, cache) = (client.clone(), Arc::clone(&registry.cache));
-    spawn("tripod-cache", move || feed_cache(&cache_client, &cache, started_at))?;
+    let cache_health = health.clone();
+    spawn("tripod-cache", move || feed_cache(&cache_client, &cache, &cache_health, started_at))?;
     spawn("tripod-kube", move || {
-        run(client, &name, api_address, &registry, &controllers, started_at)
+        run(client, &name, api_address, &registry, &controllers, &health, started_at)
     })?;
     Ok(started)
 }
@@ -317,13 +319,20 @@ fn block_on(work: impl Future<Output = ()>) {
 
 /// Feeds the watch cache until the store stops. Runs on its own thread so that busy controllers do
 /// not delay watchers.
-fn feed_cache(client: &Client, cache: &WatchCache, started: Instant) {
-    block_on(async {
+fn feed_cache(client: &Client, cache: &WatchCache, health: &ControllerHealth, started: Instant) {
+    // A restart begins with a list, which replaces whatever a panic left behind.
+    block_on(health.supervise("watch-cache", || async {
         let mut source = WatchSource::new(&thread_local_client(client));
-        while let Some(event) = source.next().await {
-            cache.apply(event, started.elapsed());
+        loop {
+            tokio::select! {
+                event = source.next() => match event {
+                    Some(event) => cache.apply(event, started.elapsed()),
+                    None => return,
+                },
+                () = cache.progress_requested() => source.request_progress(),
+            }
         }
-    });
+    }));
 }
 
 /// Runs the controllers while this member is the leader. Returns when the store stops.
@@ -333,12 +342,13 @@ fn run(
     api_address: Option<SocketAddr>,
     registry: &Registry,
     controllers: &impl Fn(&Client, LostCenters) -> Vec<Box<dyn Controller>>,
+    health: &ControllerHealth,
     started: Instant,
 ) {
     block_on(async {
         let client = thread_local_client(&client);
         let registry = local_registry(registry, &client);
-        let lead = async {
+        let lead = health.supervise("controller-manager", || async {
             let mut leadership = client.leadership();
             let mut state = leadership.next().await;
             while let Some(current) = state {
@@ -351,11 +361,11 @@ fn run(
                 let controllers = controllers(&client, lost_centers);
                 tokio::select! {
                     () = lost::monitor(client.node(), &lost_sender) => return,
-                    () = run_controllers(registry, name, controllers, started) => return,
+                    () = run_controllers(registry, name, controllers, health, started) => return,
                     next = leadership.next() => state = next,
                 }
             }
-        };
+        });
         let renew = async {
             match api_address {
                 Some(api_address) => renew_lease(registry.clone(), name, api_address).await,
@@ -421,6 +431,7 @@ async fn run_controllers(
     registry: Registry,
     name: &str,
     controllers: Vec<Box<dyn Controller>>,
+    health: &ControllerHealth,
     started: Instant,
 ) {
     let from = loop {
@@ -433,7 +444,10 @@ async fn run_controllers(
         }
     };
     tracing::info!("starting controllers on this member");
-    ControllerManager::new(registry, controllers, started).run(from).await;
+    ControllerManager::new(registry, controllers, started)
+        .with_health(health.clone())
+        .run(from)
+        .await;
 }
 
 /// Adapts front-end HTTP requests to the Kubernetes API server.

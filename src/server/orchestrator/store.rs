@@ -11,7 +11,7 @@ use tripod_storage::{
 };
 
 use crate::{
-    client::{self, CasOutcome, Client, Error, ListWatcher},
+    client::{self, CasOutcome, Client, Error, ListWatcher, list_watch::Update},
     durability::Durability,
 };
 
@@ -113,13 +113,18 @@ impl WatchSource {
 impl Source for WatchSource {
     fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>> {
         Box::pin(async {
-            Some(match self.0.next().await.ok()? {
-                client::WatchEvent::Listing(listing) => {
+            Some(match self.0.next_update().await.ok()? {
+                Update::Event(client::WatchEvent::Listing(listing)) => {
                     WatchEvent::List { revision: listing.revision, kvs: listing.kvs }
                 }
-                client::WatchEvent::Events(events) => WatchEvent::Events(events),
+                Update::Event(client::WatchEvent::Events(events)) => WatchEvent::Events(events),
+                Update::Progress(revision) => WatchEvent::Progress(revision),
             })
         })
+    }
+
+    fn request_progress(&mut self) {
+        self.0.request_progress();
     }
 }
 

@@ -1,43 +1,46 @@
 //! The watch cache: the current state of all objects and the recent changes of each resource.
 //!
-//! One task feeds it with the store's applied events. API threads, controllers and informers read
+//! One thread feeds it with the store's applied events. API threads, controllers and informers read
 //! from it. Invariants:
+//! - every read sees the state of one revision;
 //! - a watcher never misses a change: if the history was evicted, it gets [`TooOld`];
-//! - each object is decoded once and shared by all readers;
+//! - each object is decoded once, outside the lock, and shared by all readers;
 //! - a slow watcher uses no extra memory, because it holds a revision instead of a queue.
 
+mod history;
+pub mod index;
+mod indexer;
+pub mod lister;
 pub mod snapshot;
+mod state;
+#[cfg(test)]
+mod tests;
+mod watch;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use parking_lot::RwLock;
-use tokio::sync::watch;
-use tripod_kube_api::{
-    catalog::Catalog,
-    kinds::{self, Resource},
-};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+use tripod_kube_api::{catalog::Catalog, kinds::Resource, selector::Selector};
 use tripod_storage::{
     KeyValue, Revision,
     command::{Event, EventKind},
 };
 
+pub use self::{history::Scope, watch::Watch};
+use self::{
+    indexer::{Indexer, Term},
+    snapshot::Snapshot,
+    state::{Backlog, State},
+};
 use crate::{
-    object::{Key, Object},
+    object::{
+        Key, Object,
+        typed::{GroupKind, Kind},
+    },
+    resources::pods,
     store::{ROOT, WatchEvent},
 };
-
-/// Maximum number of changes retained per resource for watchers.
-const CHANGES_MAX: usize = 4096;
-/// Maximum object bytes retained per resource by those changes.
-const CHANGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of changes in the log that this member's controllers read.
-const LOG_MAX: usize = 65_536;
-/// Maximum object bytes retained by that log. A reader that falls further behind must resync.
-const LOG_BYTES_MAX: usize = 64 << 20;
 
 /// The creation, update or deletion of an object.
 #[derive(Clone, Debug)]
@@ -60,9 +63,39 @@ impl Change {
         self.new.as_ref().or(self.old.as_ref()).expect("a change has an old or a new state")
     }
 
-    /// Returns the size of the objects that this change retains.
-    fn bytes(&self) -> usize {
-        [&self.old, &self.new].into_iter().flatten().map(|object| object.raw.len()).sum()
+    /// Returns the old state and then the new one, where they exist.
+    pub fn states(&self) -> impl Iterator<Item = &Arc<Object>> {
+        self.old.iter().chain(&self.new)
+    }
+
+    /// Returns whether the object is of kind `K`.
+    #[must_use]
+    pub fn is<K: Kind>(&self) -> bool {
+        GroupKind::of::<K>().matches(&self.object().resource)
+    }
+
+    /// Returns whether `property` differs between the states. True for creations and deletions.
+    pub fn changed<'a, T: PartialEq>(&'a self, property: impl Fn(&'a Object) -> T) -> bool {
+        self.old.as_deref().map(&property) != self.new.as_deref().map(&property)
+    }
+
+    /// Returns whether `metadata.generation` changed, or the object started terminating.
+    #[must_use]
+    pub fn generation_changed(&self) -> bool {
+        self.changed(|object| (object.generation, object.is_terminating))
+    }
+
+    /// Returns whether the labels changed.
+    #[must_use]
+    pub fn labels_changed(&self) -> bool {
+        self.changed(|object| &object.labels)
+    }
+
+    /// Returns the approximate memory that this change keeps alive. Its new state is not counted,
+    /// because that is either current or the old state of a later change.
+    fn retained_bytes(&self) -> usize {
+        const OVERHEAD: usize = 64;
+        OVERHEAD + self.old.as_ref().map_or(0, |object| object.raw.len())
     }
 }
 
@@ -76,75 +109,43 @@ pub struct TooOld {
     pub oldest: Revision,
 }
 
-/// The objects and recent changes of one resource.
-#[derive(Debug)]
-struct ResourceCache {
-    objects: BTreeMap<Key, Arc<Object>>,
-    changes: VecDeque<Arc<Change>>,
-    bytes: usize,
-    /// Every change after this revision is in `changes`.
-    oldest_revision: Revision,
-}
-
 /// A member's in-memory cache of all API objects and their recent changes.
-#[derive(Debug)]
-pub struct WatchCache {
-    catalog: RwLock<Arc<Catalog>>,
-    resources: Vec<RwLock<ResourceCache>>,
-    /// Publishes the revision of each resource's last change.
-    notifiers: Vec<watch::Sender<Revision>>,
-    /// Recent changes of all resources, addressed by sequence number.
-    log: RwLock<ChangeLog>,
-    revision: watch::Sender<Revision>,
-}
-
 #[derive(Debug, Default)]
-struct ChangeLog {
-    first_seq: u64,
-    changes: VecDeque<Arc<Change>>,
-    bytes: usize,
-    /// Incremented on every relist. A reader with a different epoch must resync.
-    epoch: u64,
+pub struct WatchCache {
+    state: RwLock<State>,
+    /// Publishes the revision of `state`.
+    revision: tokio::sync::watch::Sender<Revision>,
+    progress_request: Notify,
 }
 
-/// The result of reading the change log.
+/// A subscription to the changes of all resources.
 #[derive(Debug)]
-pub(crate) enum Deltas {
-    /// Changes in order.
-    Changes(Vec<Arc<Change>>),
-    /// The reader fell behind and must take a new snapshot.
-    Resync,
+pub(crate) struct Subscription(Arc<Mutex<Backlog>>);
+
+/// The changes since a [`Subscription`] was last read.
+#[derive(Debug)]
+pub(crate) struct Deltas {
+    /// The changes, in order.
+    pub(crate) changes: Vec<Arc<Change>>,
+    /// The revision and catalog after the changes.
+    pub(crate) revision: Revision,
+    pub(crate) catalog: Arc<Catalog>,
 }
 
-impl Default for WatchCache {
-    fn default() -> Self {
-        let resource_cache = || ResourceCache {
-            objects: BTreeMap::new(),
-            changes: VecDeque::new(),
-            bytes: 0,
-            oldest_revision: Revision::MAX,
-        };
-        Self {
-            resources: kinds::builtin().iter().map(|_| RwLock::new(resource_cache())).collect(),
-            notifiers: kinds::builtin().iter().map(|_| watch::Sender::new(0)).collect(),
-            catalog: RwLock::new(Catalog::builtin()),
-            log: RwLock::default(),
-            revision: watch::Sender::new(0),
-        }
+/// Parses a store key into its resource and object key.
+fn parse_key<'a>(catalog: &'a Catalog, key: &[u8]) -> Option<(&'a Resource, Key)> {
+    let path = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?;
+    let (resource, namespace, name) = catalog.parse_key(path)?;
+    Some((resource, Key::new(namespace, name)))
+}
+
+fn decode(resource: &Resource, key: &Key, kv: &KeyValue, now: Duration) -> Option<Arc<Object>> {
+    let object = Object::decode(resource, key, kv, now);
+    if object.is_none() {
+        let kind = &resource.kind;
+        tracing::warn!(kind, name = %key, "ignoring stored value that is not a valid object");
     }
-}
-
-/// Returns the cache index of a resource. Resources with the same key prefix share an index.
-#[must_use]
-pub fn resource_index(resource: &Resource) -> usize {
-    kinds::builtin().iter().position(|candidate| candidate.is(resource)).unwrap_or(0)
-}
-
-/// Parses a store key into its resource, cache index and object key.
-fn parse_storage_key(key: &str) -> Option<(Resource, usize, Key)> {
-    let catalog = Catalog::builtin();
-    let (resource, namespace, name) = catalog.parse_key(key.strip_prefix(ROOT)?)?;
-    Some((resource.clone(), resource_index(resource), Key::new(namespace, name)))
+    object.map(Arc::new)
 }
 
 impl WatchCache {
@@ -152,97 +153,52 @@ impl WatchCache {
     pub fn apply(&self, watch_event: WatchEvent, observed_at: Duration) {
         match watch_event {
             WatchEvent::List { revision, kvs } => self.replace(revision, &kvs, observed_at),
-            WatchEvent::Events(events) => {
-                let (mut revision, mut changed) = (self.revision(), BTreeMap::new());
-                for event in &events {
-                    revision = revision.max(event.kv.mod_revision);
-                    changed.extend(self.apply_event(event, observed_at));
-                }
-                // Publish last, so that all changes of a revision become visible together.
-                self.revision.send_replace(revision);
-                for (index, revision) in changed {
-                    self.notifiers[index].send_replace(revision);
-                }
+            WatchEvent::Events(events) => self.apply_events(&events, observed_at),
+            WatchEvent::Progress(revision) => {
+                let mut state = self.state.write();
+                state.revision = state.revision.max(revision);
             }
         }
-    }
-
-    fn replace(&self, revision: Revision, kvs: &[KeyValue], observed_at: Duration) {
-        let mut objects: Vec<BTreeMap<Key, Arc<Object>>> =
-            kinds::builtin().iter().map(|_| BTreeMap::new()).collect();
-        for kv in kvs {
-            if let Some((index, key, object)) = decode(kv, observed_at) {
-                objects[index].insert(key, Arc::new(object));
-            }
-        }
-        for ((resource_cache, objects), notifier) in
-            self.resources.iter().zip(objects).zip(&self.notifiers)
-        {
-            let mut resource_cache = resource_cache.write();
-            *resource_cache = ResourceCache {
-                objects,
-                changes: VecDeque::new(),
-                bytes: 0,
-                oldest_revision: revision,
-            };
-            drop(resource_cache);
-            notifier.send_replace(revision);
-        }
-        {
-            let mut log = self.log.write();
-            log.first_seq += u64::try_from(log.changes.len()).unwrap_or(0);
-            log.changes.clear();
-            log.bytes = 0;
-            log.epoch += 1;
-        }
+        let revision = self.state.read().revision;
         self.revision.send_replace(revision);
     }
 
-    /// Applies one event. Returns the resource index and revision if it changed an object.
-    fn apply_event(&self, event: &Event, observed_at: Duration) -> Option<(usize, Revision)> {
-        let text = std::str::from_utf8(&event.kv.key).ok()?;
-        let (_, index, key) = parse_storage_key(text)?;
-        let revision = event.kv.mod_revision;
-        let new = match event.kind {
-            EventKind::Delete => None,
-            EventKind::Put => decode(&event.kv, observed_at).map(|(_, _, object)| Arc::new(object)),
+    fn replace(&self, revision: Revision, kvs: &[KeyValue], observed_at: Duration) {
+        let catalog = self.catalog();
+        let decode_pair = |kv: &KeyValue| {
+            let (resource, key) = parse_key(&catalog, &kv.key)?;
+            decode(resource, &key, kv, observed_at)
         };
-        let mut resource_cache = self.resources[index].write();
-        let old = match &new {
-            Some(new) => resource_cache.objects.insert(key, Arc::clone(new)),
-            None => resource_cache.objects.remove(&key),
-        };
-        if old.is_none() && new.is_none() {
-            return None;
+        let objects: Vec<_> = kvs.iter().filter_map(decode_pair).collect();
+        let mut state = self.state.write();
+        state.replace(revision, &objects);
+        state.set_catalog(catalog);
+    }
+
+    fn apply_events(&self, events: &[Event], observed_at: Duration) {
+        let catalog = self.catalog();
+        let mut updates = Vec::with_capacity(events.len());
+        for Event { kind, kv, .. } in events {
+            let Some((resource, key)) = parse_key(&catalog, &kv.key) else { continue };
+            let new = match kind {
+                EventKind::Put => decode(resource, &key, kv, observed_at),
+                EventKind::Delete => None,
+            };
+            updates.push((kv.mod_revision, resource.id, key, new));
         }
-        let change = Arc::new(Change { revision, old, new });
-        resource_cache.bytes += change.bytes();
-        resource_cache.changes.push_back(Arc::clone(&change));
-        while resource_cache.changes.len() > CHANGES_MAX
-            || resource_cache.bytes > CHANGE_BYTES_MAX && resource_cache.changes.len() > 1
-        {
-            let Some(evicted) = resource_cache.changes.pop_front() else { break };
-            resource_cache.bytes -= evicted.bytes();
-            resource_cache.oldest_revision = evicted.revision;
+        let mut state = self.state.write();
+        for (revision, id, key, new) in updates {
+            state.change(revision, id, &key, new);
         }
-        drop(resource_cache);
-        {
-            let mut log = self.log.write();
-            log.bytes += change.bytes();
-            log.changes.push_back(change);
-            while log.changes.len() > LOG_MAX || log.bytes > LOG_BYTES_MAX {
-                let Some(evicted) = log.changes.pop_front() else { break };
-                log.bytes -= evicted.bytes();
-                log.first_seq += 1;
-            }
-        }
-        Some((index, revision))
+        let revision = events.last().map_or(0, |event| event.kv.mod_revision);
+        state.revision = state.revision.max(revision);
+        state.set_catalog(catalog);
     }
 
     /// Returns the resources that are served at the cache's revision.
     #[must_use]
     pub fn catalog(&self) -> Arc<Catalog> {
-        Arc::clone(&self.catalog.read())
+        Arc::clone(&self.state.read().catalog)
     }
 
     /// Returns the revision up to which the cache is complete.
@@ -254,148 +210,133 @@ impl WatchCache {
     /// Waits until the cache has reached `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut receiver = self.revision.subscribe();
+        if self.revision() < revision {
+            self.request_progress();
+        }
         // The channel cannot close, because `self` owns the sender.
         let _ = receiver.wait_for(|current| *current >= revision).await;
     }
 
+    /// Asks to be advanced to the store's revision, which may belong to a write outside the API's
+    /// keys and then produces no event.
+    pub(crate) fn request_progress(&self) {
+        self.progress_request.notify_one();
+    }
+
+    /// Waits until a reader needs a [`WatchEvent::Progress`]. For the thread that feeds the cache.
+    pub async fn progress_requested(&self) {
+        self.progress_request.notified().await;
+    }
+
     /// Subscribes to the cache revision.
-    pub(crate) fn revisions(&self) -> watch::Receiver<Revision> {
+    pub(crate) fn revisions(&self) -> tokio::sync::watch::Receiver<Revision> {
         self.revision.subscribe()
     }
 
     /// Returns the revision of the last change to any of `resources`.
     #[must_use]
     pub fn latest_revision(&self, resources: &[&Resource]) -> Revision {
-        resources
-            .iter()
-            .map(|resource| *self.notifiers[resource_index(resource)].borrow())
-            .max()
-            .unwrap_or(0)
+        let state = self.state.read();
+        let collections =
+            resources.iter().filter_map(|resource| state.collections.get(&resource.id));
+        collections.map(|collection| collection.revision).max().unwrap_or(0)
+    }
+
+    /// Runs a query on the objects of a resource. An unknown resource gives the default result.
+    fn query<T: Default>(&self, resource: &Resource, query: impl FnOnce(&Indexer) -> T) -> T {
+        self.state.read().objects(resource.id).map(query).unwrap_or_default()
     }
 
     /// Returns the current state of an object.
     #[must_use]
     pub fn object(&self, resource: &Resource, namespace: &str, name: &str) -> Option<Arc<Object>> {
-        let resource_cache = self.resources[resource_index(resource)].read();
-        resource_cache.objects.get(&Key::new(namespace, name)).cloned()
+        let key = Key::new(namespace, name);
+        self.query(resource, |objects| objects.get(&key).cloned())
     }
 
     /// Returns all objects of a resource in `namespace`, or in all namespaces if it is empty.
     #[must_use]
     pub fn objects(&self, resource: &Resource, namespace: &str) -> Vec<Arc<Object>> {
-        let resource_cache = self.resources[resource_index(resource)].read();
-        if namespace.is_empty() {
-            return resource_cache.objects.values().cloned().collect();
-        }
-        let range = resource_cache.objects.range(Key::new(namespace, "")..);
-        range
-            .take_while(|(key, _)| &*key.namespace == namespace)
-            .map(|(_, object)| Arc::clone(object))
-            .collect()
+        self.query(resource, |objects| objects.in_namespace(namespace).cloned().collect())
     }
 
-    /// Returns a change log cursor, the cache revision and all objects.
-    pub(crate) fn snapshot(&self) -> (Cursor, Revision, Vec<Arc<Object>>) {
-        // Take the cursor first. Concurrent changes are then replayed as deltas, which is harmless.
-        let cursor = {
-            let log = self.log.read();
-            let length = u64::try_from(log.changes.len()).unwrap_or(0);
-            Cursor { next_seq: log.first_seq + length, epoch: log.epoch }
-        };
-        let objects = self.resources.iter().flat_map(|resource_cache| {
-            resource_cache.read().objects.values().cloned().collect::<Vec<_>>()
-        });
-        (cursor, self.revision(), objects.collect())
-    }
-
-    /// Returns the changes since `cursor` and advances it.
-    pub(crate) fn deltas(&self, cursor: &mut Cursor) -> Deltas {
-        let log = self.log.read();
-        if log.epoch != cursor.epoch || cursor.next_seq < log.first_seq {
-            return Deltas::Resync;
-        }
-        let skipped = usize::try_from(cursor.next_seq - log.first_seq).unwrap_or(usize::MAX);
-        let changes: Vec<_> =
-            log.changes.range(skipped.min(log.changes.len())..).cloned().collect();
-        cursor.next_seq += u64::try_from(changes.len()).unwrap_or(0);
-        Deltas::Changes(changes)
-    }
-
-    /// Watches a resource for changes after the given revision.
+    /// Like [`WatchCache::objects`], but returns only those that match `selector`. Uses the label
+    /// index if the selector has an equality or `In` term.
     #[must_use]
-    pub fn watch(self: &Arc<Self>, resource: &Resource, after: Revision) -> Watch {
-        let index = resource_index(resource);
-        let mut notifier = self.notifiers[index].subscribe();
-        notifier.mark_changed();
-        Watch { cache: Arc::clone(self), index, after, notifier }
+    pub fn matching(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        selector: &Selector,
+    ) -> Vec<Arc<Object>> {
+        let (_, mut objects) = self.candidates(resource, namespace, &Scope::All, selector);
+        objects.retain(|object| selector.matches(|key| object.label(key)));
+        objects
     }
-}
 
-/// A position in the change log.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Cursor {
-    next_seq: u64,
-    epoch: u64,
-}
-
-fn decode(kv: &KeyValue, observed_at: Duration) -> Option<(usize, Key, Object)> {
-    let text = std::str::from_utf8(&kv.key).ok()?;
-    let (resource, index, key) = parse_storage_key(text)?;
-    let object = Object::decode(&resource, &key, kv, observed_at);
-    if object.is_none() {
-        tracing::warn!(key = text, "ignoring stored value that is not a valid object");
-    }
-    Some((index, key, object?))
-}
-
-/// A watch on one resource.
-#[derive(Debug)]
-pub struct Watch {
-    cache: Arc<WatchCache>,
-    index: usize,
-    after: Revision,
-    notifier: watch::Receiver<Revision>,
-}
-
-impl Watch {
-    /// Waits for at least one change. Cancel safe.
-    ///
-    /// # Errors
-    /// Returns [`TooOld`] if the next changes were evicted.
-    pub async fn next(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
-        loop {
-            // The channel cannot close, because the watch keeps the cache alive.
-            let _ = self.notifier.changed().await;
-            self.notifier.borrow_and_update();
-            let changes = self.try_next()?;
-            if !changes.is_empty() {
-                return Ok(changes);
+    /// Returns the cache's revision and, in key order, a superset of the objects in `namespace` and
+    /// `scope` that match `selector`, using the best index. The caller filters them outside the
+    /// lock.
+    pub(crate) fn candidates(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        scope: &Scope,
+        selector: &Selector,
+    ) -> (Revision, Vec<Arc<Object>>) {
+        let state = self.state.read();
+        let found = state.objects(resource.id).map(|objects| match scope {
+            Scope::Node(node) if !node.is_empty() => {
+                objects.with_term(Term::node(node), namespace).collect()
             }
-        }
+            Scope::Name(name) if resource.is_namespaced != namespace.is_empty() => {
+                objects.get(&Key::new(namespace, name)).into_iter().collect()
+            }
+            _ => objects.candidates(namespace, selector),
+        });
+        (state.revision, found.into_iter().flatten().cloned().collect())
     }
 
-    /// Returns the available changes without waiting.
-    ///
-    /// # Errors
-    /// Same as [`Watch::next`].
-    pub fn try_next(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
-        // Read the revision before locking, so that all changes up to it are present.
-        let cache_revision = self.cache.revision();
-        let resource_cache = self.cache.resources[self.index].read();
-        if resource_cache.oldest_revision > self.after {
-            return Err(TooOld { requested: self.after, oldest: resource_cache.oldest_revision });
-        }
-        let start = resource_cache.changes.partition_point(|change| change.revision <= self.after);
-        let rest = resource_cache.changes.iter().skip(start);
-        let changes =
-            rest.take_while(|change| change.revision <= cache_revision).cloned().collect();
-        self.after = self.after.max(cache_revision);
-        Ok(changes)
-    }
-
-    /// Returns the revision up to which all changes have been delivered.
+    /// Returns the pods bound to `node`, in key order.
     #[must_use]
-    pub fn revision(&self) -> Revision {
-        self.after
+    pub fn pods_on_node(&self, node: &str) -> Vec<Arc<Object>> {
+        self.query(pods(), |pods| pods.with_term(Term::node(node), "").cloned().collect())
+    }
+
+    /// Returns the number of objects of a resource.
+    #[must_use]
+    pub fn count(&self, resource: &Resource) -> usize {
+        self.query(resource, Indexer::len)
+    }
+
+    /// Returns the number of objects of all resources in `namespace`, and their JSON size in bytes.
+    #[must_use]
+    pub fn namespace_usage(&self, namespace: &str) -> (usize, usize) {
+        self.state.read().namespace_usage.get(namespace).copied().unwrap_or_default()
+    }
+
+    /// Returns a snapshot of all objects and a subscription to exactly the changes after it.
+    pub(crate) fn subscribe(&self) -> (Snapshot, Subscription) {
+        let backlog = Arc::default();
+        let mut state = self.state.write();
+        state.subscribers.push(Arc::downgrade(&backlog));
+        let state = parking_lot::RwLockWriteGuard::downgrade(state);
+        let (revision, catalog) = (state.revision, Arc::clone(&state.catalog));
+        let collections = state.collections.iter();
+        let collections = collections.map(|(id, found)| (*id, found.objects.clone())).collect();
+        drop(state);
+        (Snapshot::from_collections(revision, catalog, collections), Subscription(backlog))
+    }
+
+    /// Takes the unread changes. Returns `None` if the subscriber fell too far behind or the cache
+    /// was relisted, so that it must subscribe again.
+    pub(crate) fn deltas(&self, subscription: &Subscription) -> Option<Deltas> {
+        let state = self.state.read();
+        let mut backlog = subscription.0.lock();
+        if backlog.is_lost {
+            return None;
+        }
+        let changes = std::mem::take(&mut *backlog).changes;
+        Some(Deltas { changes, revision: state.revision, catalog: Arc::clone(&state.catalog) })
     }
 }

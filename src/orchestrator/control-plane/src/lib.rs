@@ -47,4 +47,5 @@ pub mod strategy;
 mod testing;
 pub mod tunnels;
 
+pub use k8s_openapi;
 pub use tripod_kube_api as objects;

@@ -1,6 +1,14 @@
 //! Cached objects: the stored JSON and frequently used fields in decoded form.
 
-use std::{cmp::Ordering, sync::Arc, time::Duration};
+mod projection;
+pub mod typed;
+
+use std::{
+    any::Any,
+    cmp::Ordering,
+    sync::{Arc, LazyLock, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -11,6 +19,8 @@ use tripod_kube_api::{
     time,
 };
 use tripod_storage::{KeyValue, Revision};
+
+use self::projection::Projection;
 
 /// Finalizer that protects a claim while pods use it. Added on create.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
@@ -54,11 +64,16 @@ impl std::fmt::Display for Key {
 /// A host port: protocol, host IP and port number.
 pub type HostPort = (Box<str>, Box<str>, i64);
 
+/// A container port with a name: name, protocol and port number.
+pub type NamedPort = (Box<str>, Box<str>, i64);
+
 /// An owner reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     /// The owner's UID.
     pub uid: Box<str>,
+    /// The owner's API group.
+    pub group: Box<str>,
     /// The owner's kind.
     pub kind: Box<str>,
     /// The owner's name.
@@ -84,6 +99,10 @@ pub struct Object {
     pub observed_at: Duration,
     /// `metadata.uid`.
     pub uid: Box<str>,
+    /// `metadata.generation`, or zero.
+    pub generation: i64,
+    /// Creation time in Unix seconds.
+    pub created_at: i64,
     /// Labels, sorted by key.
     pub labels: Box<[(Box<str>, Box<str>)]>,
     /// Owner references.
@@ -98,6 +117,8 @@ pub struct Object {
     pub pod: Option<Box<PodInfo>>,
     /// Offset in `raw` at which `resourceVersion` is inserted.
     splice_offset: Option<usize>,
+    /// The typed form, once a controller has asked for it.
+    decoded: OnceLock<Option<Arc<dyn Any + Send + Sync>>>,
 }
 
 /// Pod fields that the scheduler and the controllers read frequently.
@@ -117,6 +138,10 @@ pub struct PodInfo {
     pub restarts: i64,
     /// The pod IP. Empty until assigned.
     pub ip: Box<str>,
+    /// `spec.hostname` and `spec.subdomain`, if both are set.
+    pub dns_name: Option<Box<[Box<str>; 2]>>,
+    /// The named ports of the containers and sidecars.
+    pub named_ports: Box<[NamedPort]>,
     /// Effective resource requests.
     pub requests: ResourceList,
     /// `spec.priority`.
@@ -237,6 +262,77 @@ fn boxed(text: &str) -> Box<str> {
     text.into()
 }
 
+/// The paths that [`Object::decode`] parses in every object. It skips all others.
+const METADATA_PATHS: [&str; 8] = [
+    "metadata.uid",
+    "metadata.generation",
+    "metadata.creationTimestamp",
+    "metadata.deletionTimestamp",
+    "metadata.labels",
+    "metadata.ownerReferences",
+    "metadata.finalizers",
+    "metadata.resourceVersion",
+];
+
+/// The other paths that [`PodInfo`] is built from. A path passes through arrays.
+const POD_PATHS: &[&str] = &[
+    "spec.nodeName",
+    "spec.hostname",
+    "spec.subdomain",
+    "spec.priority",
+    "spec.overhead",
+    "spec.affinity.podAntiAffinity",
+    "spec.containers.ports",
+    "spec.containers.resources.requests",
+    "spec.initContainers.ports",
+    "spec.initContainers.resources.requests",
+    "spec.initContainers.restartPolicy",
+    "status.phase",
+    "status.podIP",
+    "status.conditions.type",
+    "status.conditions.status",
+    "status.conditions.lastTransitionTime",
+    "status.containerStatuses.restartCount",
+];
+
+/// The paths that [`selector_field_path`] resolves aliases to.
+const ALIASED_PATHS: [&str; 2] = ["status.succeeded", "reportingComponent"];
+
+/// Parses the parts of an object that its summary is built from.
+fn parse_summary(resource: &Resource, json: &[u8]) -> Option<Value> {
+    static METADATA: LazyLock<Projection> = LazyLock::new(|| Projection::new(METADATA_PATHS));
+    static POD: OnceLock<Projection> = OnceLock::new();
+    let projection = |paths: &[&str]| {
+        let selectable = resource.selectable_fields.iter().map(String::as_str);
+        Projection::new(METADATA_PATHS.into_iter().chain(paths.iter().copied()).chain(selectable))
+    };
+    if resource.builtin_kind() == "Pod" {
+        let summary = POD.get_or_init(|| projection(POD_PATHS)).parse(json)?;
+        #[cfg(test)]
+        assert_eq!(
+            PodInfo::from_pod(&summary),
+            PodInfo::from_pod(&with_revision(json, 0)),
+            "POD_PATHS lacks a path"
+        );
+        Some(summary)
+    } else if resource.selectable_fields.is_empty() {
+        METADATA.parse(json)
+    } else {
+        projection(&ALIASED_PATHS).parse(json)
+    }
+}
+
+fn named_ports(pod: &Value) -> Box<[NamedPort]> {
+    let is_sidecar = |container: &&Value| text(container, "restartPolicy") == "Always";
+    let sidecars = items(pod, "spec.initContainers").filter(is_sidecar);
+    let containers = items(pod, "spec.containers").chain(sidecars);
+    let named = |port: &Value| {
+        let name = port["name"].as_str().filter(|name| !name.is_empty())?;
+        Some((boxed(name), boxed(text(port, "protocol")), port["containerPort"].as_i64()?))
+    };
+    containers.flat_map(|container| items(container, "ports")).filter_map(named).collect()
+}
+
 impl PodInfo {
     fn from_pod(pod: &Value) -> Self {
         let ready = tripod_kube_api::meta::condition(pod, "Ready");
@@ -269,6 +365,10 @@ impl PodInfo {
             created_at: time::parse(text(pod, "metadata.creationTimestamp")).unwrap_or(0),
             restarts: restarts.sum(),
             ip: text(pod, "status.podIP").into(),
+            dns_name: Some([text(pod, "spec.hostname"), text(pod, "spec.subdomain")])
+                .filter(|parts| !parts.contains(&""))
+                .map(|parts| Box::new(parts.map(boxed))),
+            named_ports: named_ports(pod),
             requests: ResourceList::from_pod_spec(&pod["spec"], "requests"),
             priority: pod["spec"]["priority"].as_i64().unwrap_or(0),
             host_ports: host_ports.into(),
@@ -298,7 +398,7 @@ impl Object {
         kv: &KeyValue,
         observed_at: Duration,
     ) -> Option<Self> {
-        let value: Value = serde_json::from_slice(&kv.value).ok()?;
+        let value = parse_summary(resource, &kv.value)?;
         let meta = value.get("metadata")?;
         let labels = meta["labels"].as_object().into_iter().flatten();
         let label = |(key, value): (&String, &Value)| {
@@ -308,6 +408,7 @@ impl Object {
         labels.sort_unstable();
         let owner = |owner: &Value| Owner {
             uid: text(owner, "uid").into(),
+            group: text(owner, "apiVersion").split_once('/').map_or("", |(group, _)| group).into(),
             kind: text(owner, "kind").into(),
             name: text(owner, "name").into(),
             is_controller: owner["controller"] == true,
@@ -326,6 +427,8 @@ impl Object {
             raw: kv.value.clone(),
             observed_at,
             uid: text(meta, "uid").into(),
+            generation: meta["generation"].as_i64().unwrap_or(0),
+            created_at: time::parse(text(meta, "creationTimestamp")).unwrap_or(0),
             labels: labels.into(),
             owners: items(meta, "ownerReferences").map(owner).collect(),
             is_terminating: meta["deletionTimestamp"].is_string(),
@@ -333,6 +436,7 @@ impl Object {
             fields: resource.selectable_fields.iter().map(field).collect(),
             pod: (resource.builtin_kind() == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
+            decoded: OnceLock::new(),
         })
     }
 
@@ -398,7 +502,7 @@ impl Object {
     /// Returns the pod fields, or defaults if the object is not a pod.
     #[must_use]
     pub fn pod(&self) -> &PodInfo {
-        static EMPTY: std::sync::LazyLock<PodInfo> = std::sync::LazyLock::new(PodInfo::default);
+        static EMPTY: LazyLock<PodInfo> = LazyLock::new(PodInfo::default);
         self.pod.as_deref().unwrap_or(&EMPTY)
     }
 }

@@ -110,7 +110,7 @@ impl Controller for Scheduler {
         if is_relevant { vec![singleton_key()] } else { Vec::new() }
     }
 
-    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut pending: Vec<&Arc<Object>> =
             snapshot.all(pods()).filter(|pod| is_pending(pod)).collect();
         if pending.is_empty() {

@@ -291,7 +291,7 @@ impl Controller for NodeSimulator {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         if key.namespace.is_empty() {
             self.reconcile_node(key, snapshot, now)
         } else {

@@ -109,12 +109,17 @@ pub enum WatchEvent {
     },
     /// Subsequent changes in order. A revision is never split.
     Events(Vec<Event>),
+    /// All changes up to this revision have been delivered.
+    Progress(Revision),
 }
 
 /// A watch on all keys under [`ROOT`].
 pub trait Source {
     /// Returns the next update, or `None` once the store has stopped.
     fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>>;
+
+    /// Asks for a [`WatchEvent::Progress`] with the store's current revision.
+    fn request_progress(&mut self);
 }
 
 /// The prefix of all orchestrator keys.

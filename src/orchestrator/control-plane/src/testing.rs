@@ -22,7 +22,10 @@ use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
     resources::pods,
-    runtime::controller::{Controller, Now, Plan, Write},
+    runtime::{
+        controller::{Controller, Now, Plan, PodBinding, Write},
+        router::{Routed, Router},
+    },
     settings::{Environment, name_suffix, tests::FakeEnvironment},
     strategy,
     strategy::{DeleteAction, DeleteOptions, Subresource},
@@ -39,7 +42,8 @@ pub(crate) struct Conflict;
 pub(crate) struct TestCluster {
     pub(crate) snapshot: Snapshot,
     pub(crate) now: Now,
-    controllers: Vec<Box<dyn Controller>>,
+    router: Router,
+    reconciles: u64,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Duration>,
     revision: Revision,
@@ -48,15 +52,19 @@ pub(crate) struct TestCluster {
 
 impl TestCluster {
     pub(crate) fn new(controllers: Vec<Box<dyn Controller>>) -> Self {
-        Self {
+        let mut cluster = Self {
             snapshot: Snapshot::new(0, Vec::new()),
             now: Now { seconds: 1_000, monotonic: Duration::from_secs(1_000) },
-            controllers,
+            router: Router::new(controllers),
+            reconciles: 0,
             queue: BTreeSet::new(),
             timers: BTreeMap::new(),
             revision: 0,
             env: FakeEnvironment(AtomicU64::new(1)),
-        }
+        };
+        cluster.router.add_indexes(&mut cluster.snapshot);
+        cluster.restart();
+        cluster
     }
 
     /// Stores a new object and returns its key.
@@ -109,31 +117,47 @@ impl TestCluster {
         }
         let change = Change { revision: self.revision, old, new };
         self.snapshot.apply(&change);
-        self.enqueue_affected(&change);
+        let routed = self.router.route(&change, &self.snapshot);
+        self.enqueue(routed);
     }
 
-    fn enqueue_affected(&mut self, change: &Change) {
-        for (index, controller) in self.controllers.iter().enumerate() {
-            self.queue.extend(
-                controller
-                    .keys_to_reconcile(change, &self.snapshot)
-                    .into_iter()
-                    .map(|key| (index, key)),
-            );
-        }
+    fn enqueue(&mut self, routed: Routed) {
+        assert!(routed.panics.is_empty(), "{:?}", routed.panics);
+        self.queue.extend(routed.keys);
     }
 
-    /// Simulates a leader change: clears all timers and resyncs every object.
+    /// Simulates a leader change: clears all timers, resets the controllers and replays every
+    /// object.
     pub(crate) fn restart(&mut self) {
         (self.queue, self.timers) = Default::default();
-        let objects: Vec<Arc<Object>> = self.snapshot.all_objects().cloned().collect();
-        for object in objects {
-            self.enqueue_affected(&Change {
-                revision: object.revision,
-                old: None,
-                new: Some(object),
-            });
+        for index in 0..self.router.registrations.len() {
+            let routed = self.router.start(index, &self.snapshot).expect("the controller starts");
+            self.enqueue(routed);
         }
+    }
+
+    /// Returns the number of reconciles plus the number of objects read from the snapshot so far,
+    /// including the test's own reads.
+    pub(crate) fn work(&self) -> u64 {
+        self.reconciles + self.snapshot.reads()
+    }
+
+    /// Binds all pods at one revision, or none of them.
+    fn bind_group(&mut self, namespace: &str, bindings: Vec<PodBinding>) -> Result<(), Conflict> {
+        let is_bindable = |binding: &PodBinding| {
+            self.snapshot.get(pods(), &Key::new(namespace, &binding.name)).is_some_and(|pod| {
+                *pod.uid == *binding.uid && pod.pod().node.is_empty() && !pod.is_terminating
+            })
+        };
+        if !bindings.iter().all(is_bindable) {
+            return Err(Conflict);
+        }
+        let before = self.revision;
+        for PodBinding { name, uid, node } in bindings {
+            self.revision = before;
+            self.write(Write::Bind { key: Key::new(namespace, &name), uid, node })?;
+        }
+        Ok(())
     }
 
     /// Edits an object as a user would.
@@ -160,6 +184,13 @@ impl TestCluster {
                 }
                 self.create(resource, &namespace, object);
             }
+            Write::CreateCustom { namespace, object } => {
+                let (api_version, kind) = (text(&object, "apiVersion"), text(&object, "kind"));
+                let resource = self.snapshot.catalog().find_by_kind(api_version, kind);
+                let resource = resource.expect("the kind is served").clone();
+                self.write(Write::Create { resource, namespace, object })?;
+            }
+            Write::BindGroup { namespace, pods } => self.bind_group(&namespace, pods)?,
             Write::Update { ref resource, subresource, object } => {
                 let key =
                     Key::new(text(&object, "metadata.namespace"), text(&object, "metadata.name"));
@@ -223,9 +254,13 @@ impl TestCluster {
         }
         let item = self.queue.iter().nth(choice % self.queue.len().max(1))?.clone();
         self.queue.remove(&item);
-        let plan = self.controllers[item.0].reconcile(&item.1, &self.snapshot, self.now);
+        self.timers.remove(&item);
+        self.reconciles += 1;
+        let controller = &mut self.router.registrations[item.0].controller;
+        let plan = controller.reconcile(&item.1, &self.snapshot, self.now);
+        self.queue.extend(plan.enqueued.iter().map(|key| (item.0, key.clone())));
         if let Some(delay) = plan.requeue_delay {
-            self.timers.insert(item.clone(), self.now.monotonic + delay);
+            self.timers.insert(item.clone(), self.now.monotonic.saturating_add(delay));
         }
         if !plan.writes.is_empty() {
             // Requeue like the manager does, since the plan may be an intermediate step or may

@@ -1,7 +1,8 @@
 //! Get and list handlers.
 //!
-//! A list reads the store at a single revision, so its pages are consistent. Objects that the watch
-//! cache holds at the same version are not decoded again.
+//! A list of the current state is answered from the watch cache's indexes, once the cache has
+//! reached the store's revision. Later pages and past revisions are read from the store at a single
+//! revision, so pages are consistent.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,14 +26,18 @@ use super::{
     target::{Query, Target},
 };
 use crate::{
+    cache::Scope,
     object::{Key, Object},
-    store::key_prefix,
+    store::{key_prefix, object_key},
 };
 
 /// Maximum number of objects per store read when filtering a paginated list.
 const PAGE_SIZE: i64 = 1000;
 /// How long a list waits for a revision that the store has not reached.
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a list waits for the cache to catch up before it reads the store instead.
+const CACHE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The namespace and selectors of a list or watch.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +68,17 @@ impl Filter {
 
     pub(super) fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.fields.0.is_empty()
+    }
+
+    /// Returns the narrowest indexed scope that contains all matching objects.
+    pub(super) fn scope(&self, resource: &Resource) -> Scope {
+        let node = self.fields.exact("spec.nodeName").filter(|_| resource.builtin_kind() == "Pod");
+        match (self.fields.exact("metadata.name"), node) {
+            (Some(name), _) => Scope::Name(name.into()),
+            (None, Some(node)) => Scope::Node(node.into()),
+            (None, None) if self.namespace.is_empty() => Scope::All,
+            (None, None) => Scope::Namespace(self.namespace.as_str().into()),
+        }
     }
 
     pub(super) fn matches(&self, object: &Object) -> bool {
@@ -217,10 +233,62 @@ impl ApiServer {
         } else if requested > 0 && !is_exact {
             self.wait_for_revision(requested).await?;
         }
-        let end = Bytes::from(prefix_end(&prefix));
+        // Without a selector, the store reads just one page, whereas the cache would copy all.
+        if revision == 0
+            && start == prefix
+            && (limit == 0 || !filter.is_empty())
+            && (allows_stale && self.registry.cache.revision() > 0 || self.sync_cache().await?)
+        {
+            return Ok(self.read_cache(&target.resource, filter, limit));
+        }
+        let range = (start, Bytes::from(prefix_end(&prefix)));
+        self.read_store(target, query, filter, range, revision, limit).await
+    }
+
+    /// Waits for the cache to include all acknowledged writes. Returns `false` if it lags behind.
+    async fn sync_cache(&self) -> Result<bool, Status> {
+        let synced = self.registry.cache.wait_for_revision(self.read_revision().await?);
+        Ok(tokio::time::timeout(CACHE_WAIT_TIMEOUT, synced).await.is_ok())
+    }
+
+    /// Reads the first page of a list from the cache. A `limit` of zero means no limit.
+    fn read_cache(&self, resource: &Resource, filter: &Filter, limit: i64) -> Page {
+        let (cache, scope) = (&self.registry.cache, filter.scope(resource));
+        let (revision, mut objects) =
+            cache.candidates(resource, &filter.namespace, &scope, &filter.labels);
+        objects.retain(|object| filter.matches(object));
+        // Use the order of the store's keys, in which the next page continues.
+        let slash =
+            |object: &Object| object.key.namespace.bytes().chain([b'/']).collect::<Vec<_>>();
+        if filter.namespace.is_empty() && resource.is_namespaced {
+            objects.sort_by(|a, b| {
+                let is_same = a.key.namespace == b.key.namespace;
+                if is_same { std::cmp::Ordering::Equal } else { slash(a).cmp(&slash(b)) }
+            });
+        }
+        let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let next = objects.get(limit).map(|first| ContinueToken {
+            revision,
+            start: object_key(resource, &first.key.namespace, &first.key.name),
+        });
+        objects.truncate(limit);
+        Page { revision, objects, next, remaining: None }
+    }
+
+    /// Reads one page of a key range from the store, at `revision` or, if that is zero, the newest.
+    async fn read_store(
+        &self,
+        target: &Target,
+        query: &Query,
+        filter: &Filter,
+        (mut start, end): (String, Bytes),
+        mut revision: Revision,
+        limit: i64,
+    ) -> Result<Page, Status> {
+        let allows_stale = query.get("resourceVersion") == "0";
         let mut objects = Vec::new();
         loop {
-            let page_limit = if filter.is_empty() { limit } else { limit.min(PAGE_SIZE) };
+            let page_limit = if filter.is_empty() { limit } else { PAGE_SIZE };
             let range = Range {
                 key: start.clone().into(),
                 range_end: end.clone(),

@@ -51,8 +51,10 @@ struct WatchStream {
     encoder: EventEncoder,
     watch: Watch,
     pending: VecDeque<Arc<Change>>,
-    /// Encoded events to send before any change.
-    initial_events: Option<Vec<u8>>,
+    /// Objects to send before any change. They are encoded only as the client reads.
+    initial_objects: std::vec::IntoIter<Arc<Object>>,
+    /// The revision of the bookmark that follows them, if the client asked for it.
+    initial_bookmark: Option<Revision>,
     /// Time of the next bookmark, and the bookmark interval.
     bookmarks: Option<(Instant, Duration)>,
     deadline: Instant,
@@ -71,7 +73,7 @@ impl ApiServer {
         if accepts.format == Format::Unsupported {
             return Err(Status::not_acceptable());
         }
-        let mut encoder = EventEncoder {
+        let encoder = EventEncoder {
             resource: target.resource.clone(),
             format: accepts.format,
             with_object: query.get("includeObject") == "Object",
@@ -84,7 +86,7 @@ impl ApiServer {
             timeout.filter(|seconds| *seconds > 0).map_or(TIMEOUT_DEFAULT, Duration::from_secs);
         let send_initial_events = query.is_true("sendInitialEvents");
         let start_revision = query.number("resourceVersion")?.unwrap_or(0);
-        let mut initial_events = Vec::new();
+        let mut initial_objects = Vec::new();
         let after = if start_revision == 0 || send_initial_events {
             let list = Query::parse(if query.get("resourceVersion") == "0" {
                 "resourceVersion=0"
@@ -93,37 +95,26 @@ impl ApiServer {
             });
             let collection = Target { name: String::new(), ..target.clone() };
             let page = self.read_page(&collection, &list, &filter).await?;
-            for object in &page.objects {
-                encoder.event("ADDED", object, object.revision, &mut initial_events);
-            }
-            if send_initial_events {
-                encoder.bookmark(page.revision, true, &mut initial_events);
-            }
+            initial_objects = page.objects;
             page.revision
         } else {
             start_revision
         };
-        let mut watch = self.registry.cache.watch(&target.resource, after);
-        // As in Kubernetes, an expired resource version is reported in the stream.
-        let (pending, is_done) = match watch.try_next() {
-            Ok(pending) => (pending, false),
-            Err(error) => {
-                initial_events = expired_event(&error);
-                (Vec::new(), true)
-            }
-        };
+        let scope = filter.scope(&target.resource);
+        let watch = self.registry.cache.watch_scope(&target.resource, scope, after);
         let now = Instant::now();
         let watch_stream = WatchStream {
             filter,
             encoder,
             watch,
-            pending: pending.into(),
-            initial_events: (!initial_events.is_empty()).then_some(initial_events),
+            pending: VecDeque::new(),
+            initial_objects: initial_objects.into_iter(),
+            initial_bookmark: send_initial_events.then_some(after),
             bookmarks: query
                 .is_true("allowWatchBookmarks")
                 .then_some((now + BOOKMARK_INTERVAL, BOOKMARK_INTERVAL)),
             deadline: now + timeout.min(TIMEOUT_MAX),
-            is_done,
+            is_done: false,
         };
         let chunks = stream::unfold(watch_stream, |mut watch_stream| async {
             let chunk = watch_stream.next().await?;
@@ -137,41 +128,57 @@ impl ApiServer {
 impl WatchStream {
     /// Returns the next non-empty chunk of events, or `None` when the watch is over.
     async fn next(&mut self) -> Option<Vec<u8>> {
-        if let Some(initial_events) = self.initial_events.take() {
-            return Some(initial_events);
-        }
-        loop {
-            if self.is_done {
-                return None;
-            }
+        while !self.is_done {
             let chunk = self.encode_pending();
             if !chunk.is_empty() {
                 return Some(chunk);
             }
             let (bookmark, interval) = self.bookmarks.unwrap_or((self.deadline, Duration::ZERO));
+            let mut is_bookmark_due = false;
             tokio::select! {
                 biased;
-                changes = self.watch.next() => match changes {
-                    Ok(changes) => self.pending.extend(changes),
-                    Err(error) => {
-                        self.is_done = true;
-                        return Some(expired_event(&error));
-                    }
-                },
                 () = sleep_until(self.deadline) => self.is_done = true,
-                () = sleep_until(bookmark), if self.bookmarks.is_some() => {
-                    self.bookmarks = Some((Instant::now() + interval, interval));
-                    let mut chunk = Vec::new();
-                    self.encoder.bookmark(self.watch.revision(), false, &mut chunk);
-                    return Some(chunk);
+                () = sleep_until(bookmark), if self.bookmarks.is_some() => is_bookmark_due = true,
+                () = self.watch.changed() => {}
+            }
+            // An idle watch also advances here, so that its bookmark has a recent revision.
+            match self.watch.read() {
+                Ok((changes, _)) => self.pending.extend(changes),
+                Err(error) => {
+                    self.is_done = true;
+                    // As in Kubernetes, an expired resource version is reported in the stream.
+                    return (!self.watch.is_resource_removed()).then(|| expired_event(&error));
                 }
             }
+            if is_bookmark_due {
+                self.bookmarks = Some((Instant::now() + interval, interval));
+                let mut chunk = Vec::new();
+                let undelivered = self.pending.front().map(|change| change.revision - 1);
+                self.encoder.bookmark(
+                    undelivered.unwrap_or(self.watch.revision()),
+                    false,
+                    &mut chunk,
+                );
+                return Some(chunk);
+            }
         }
+        None
     }
 
-    /// Encodes up to one chunk of the pending changes that match the filter.
+    /// Encodes up to one chunk of the initial objects and of the pending changes that match the
+    /// filter.
     fn encode_pending(&mut self) -> Vec<u8> {
         let mut chunk = Vec::new();
+        for object in self.initial_objects.by_ref() {
+            self.encoder.event("ADDED", &object, object.revision, &mut chunk);
+            if chunk.len() >= CHUNK_BYTES {
+                return chunk;
+            }
+        }
+        self.initial_objects = Vec::new().into_iter();
+        if let Some(revision) = self.initial_bookmark.take() {
+            self.encoder.bookmark(revision, true, &mut chunk);
+        }
         while chunk.len() < CHUNK_BYTES
             && let Some(change) = self.pending.pop_front()
         {
@@ -281,7 +288,8 @@ mod tests {
             encoder,
             watch: cache.watch(pods(), 7),
             pending: VecDeque::new(),
-            initial_events: None,
+            initial_objects: Vec::new().into_iter(),
+            initial_bookmark: None,
             bookmarks: Some((now + interval, interval)),
             deadline: now + interval * 5 / 2,
             is_done: false,

@@ -43,7 +43,7 @@ impl Controller for HpaController {
         hpas.filter(|hpa| targets_object(&hpa.value())).map(|hpa| hpa.key.clone()).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) = snapshot.get(autoscalers(), key).filter(|hpa| !hpa.is_terminating)
         else {
             return Plan::default();

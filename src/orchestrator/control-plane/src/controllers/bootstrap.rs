@@ -78,7 +78,7 @@ impl Controller for BootstrapController {
         }
     }
 
-    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
         let mut ensure = |resource: &Resource, namespace: &str, object: Value| {
             let name = tripod_kube_api::meta::name(&object).to_owned();
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn aggregation_migration_preserves_custom_rules() {
-        let bootstrap = BootstrapController {
+        let mut bootstrap = BootstrapController {
             settings: Settings::default(),
             local_address: "10.0.0.1:6443".parse().ok(),
             fork_revision: 0,
@@ -303,7 +303,7 @@ mod tests {
             Arc::new(Object::decode(kind(RBAC, "ClusterRole"), &key, &kv, Duration::ZERO).unwrap())
         };
         let now = Now { seconds: 0, monotonic: Duration::ZERO };
-        let written = |objects: &[&Value], name: &str| {
+        let mut written = |objects: &[&Value], name: &str| {
             let snapshot = Snapshot::new(9, objects.iter().map(|value| stored(value)).collect());
             let object = |write: Write| match write {
                 Write::Create { object, .. } | Write::Update { object, .. } => object,

@@ -49,7 +49,7 @@ impl Controller for PodGcController {
         key_if_kind(change, pods()).filter(is_orphaned).into_iter().collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(pod) = snapshot.get(pods(), key) else { return Plan::default() };
         let Some(cause) = find_orphan_cause(pod, snapshot) else { return Plan::default() };
         let age = now.monotonic.saturating_sub(pod.observed_at);
@@ -121,7 +121,7 @@ impl Controller for EventGcController {
         if is_first { vec![Key::new("", "all")] } else { Vec::new() }
     }
 
-    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let is_expired = |event: &&std::sync::Arc<Object>| {
             // Skip decoding recently observed Events, which cannot have expired.
             if now.monotonic.saturating_sub(event.observed_at).as_secs() < 60

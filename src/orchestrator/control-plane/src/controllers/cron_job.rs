@@ -37,7 +37,7 @@ impl Controller for CronJobController {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) =
             snapshot.get(cron_jobs(), key).filter(|cron_job| !cron_job.is_terminating)
         else {
@@ -104,7 +104,13 @@ impl Controller for CronJobController {
         plan
     }
 
-    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, _now: Now, error: &Status) -> Plan {
+    fn on_write_rejected(
+        &mut self,
+        key: &Key,
+        snapshot: &Snapshot,
+        _now: Now,
+        error: &Status,
+    ) -> Plan {
         report_failed_create(cron_jobs(), key, snapshot, COMPONENT, error)
     }
 }

@@ -48,7 +48,7 @@ impl Controller for CsrSigner {
         key_if_kind(change, signing_requests()).into_iter().collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) = snapshot.get(signing_requests(), key) else { return Plan::default() };
         let mut request = object.value();
         let is_approved = has_condition(&request, "Approved")

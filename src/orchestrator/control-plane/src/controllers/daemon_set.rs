@@ -115,7 +115,7 @@ impl Controller for DaemonSetController {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) = snapshot.get(daemon_sets(), key) else { return Plan::default() };
         let value = object.value();
         let Some(selector) = Selector::from_label_selector(&value["spec"]["selector"]) else {
@@ -233,7 +233,13 @@ impl Controller for DaemonSetController {
         plan
     }
 
-    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, _now: Now, error: &Status) -> Plan {
+    fn on_write_rejected(
+        &mut self,
+        key: &Key,
+        snapshot: &Snapshot,
+        _now: Now,
+        error: &Status,
+    ) -> Plan {
         report_failed_create(daemon_sets(), key, snapshot, self.name(), error)
     }
 }

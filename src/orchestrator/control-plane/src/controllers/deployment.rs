@@ -176,7 +176,7 @@ impl Controller for DeploymentController {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
         let Some(object) = snapshot.get(deployments(), key) else { return plan };
         let deployment = object.value();

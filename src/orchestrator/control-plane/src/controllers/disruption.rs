@@ -36,7 +36,7 @@ impl Controller for DisruptionController {
         budget_key.into_iter().chain(affected).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) = snapshot.get(disruption_budgets(), key) else { return Plan::default() };
         let value = object.value();
         let Some(selector) = Selector::from_label_selector(&value["spec"]["selector"])

@@ -65,7 +65,7 @@ impl Controller for EndpointsController {
         candidates.filter(is_affected).map(|service| service.key.clone()).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let mut plan = Plan::default();
         let existing: Vec<&Arc<Object>> = snapshot
             .in_namespace(endpoint_slices(), &key.namespace)

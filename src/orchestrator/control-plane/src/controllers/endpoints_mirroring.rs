@@ -47,7 +47,7 @@ impl Controller for MirroringController {
             .collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let mut plan = Plan::default();
         // The slices of deleted Endpoints are garbage-collected.
         let Some(object) = snapshot.get(endpoints(), key).filter(|object| !object.is_terminating)

@@ -51,7 +51,7 @@ impl Controller for GarbageCollector {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let Some(object) = snapshot.get_by_uid(&key.name) else { return Plan::default() };
         if is_waiting_on_finalizer(object, ORPHAN_FINALIZER) {
             return orphan_dependents(object, snapshot);

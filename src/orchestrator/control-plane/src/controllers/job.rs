@@ -76,7 +76,7 @@ impl Controller for JobController {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         if let Some(name) = key.name.strip_prefix(ORPHAN_KEY_PREFIX) {
             let pod = snapshot.get(pods(), &Key::new(&key.namespace, name));
             let pod = pod.filter(|pod| is_orphan(pod, snapshot));
@@ -201,7 +201,13 @@ impl Controller for JobController {
         plan
     }
 
-    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, _now: Now, error: &Status) -> Plan {
+    fn on_write_rejected(
+        &mut self,
+        key: &Key,
+        snapshot: &Snapshot,
+        _now: Now,
+        error: &Status,
+    ) -> Plan {
         report_failed_create(jobs(), key, snapshot, COMPONENT, error)
     }
 }

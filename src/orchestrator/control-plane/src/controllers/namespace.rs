@@ -37,7 +37,7 @@ impl Controller for NamespaceController {
         if is_terminating { vec![namespace_key] } else { Vec::new() }
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(namespace) =
             snapshot.get(namespaces(), key).filter(|object| object.is_terminating)
         else {

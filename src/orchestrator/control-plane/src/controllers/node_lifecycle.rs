@@ -117,7 +117,7 @@ impl Controller for NodeLifecycleController {
         heartbeat.or(key_if_kind(change, nodes())).into_iter().collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
         let Some(node) = snapshot.get(nodes(), key).filter(|node| !node.is_terminating) else {
             return plan;

@@ -36,7 +36,7 @@ impl Controller for PodCidrAllocator {
         key_if_kind(change, nodes()).map(|_| Key::new("", "all")).into_iter().collect()
     }
 
-    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let all_nodes: Vec<_> = snapshot.all(nodes()).map(|node| (node, node.value())).collect();
         let allocated: BTreeSet<&str> =
             all_nodes.iter().map(|(_, value)| text(value, "spec.podCIDR")).collect();

@@ -76,7 +76,7 @@ impl Controller for ReplicaSetController {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) = snapshot.get(self.resource, key) else { return Plan::default() };
         let value = object.value();
         let Some(selector) = self.selector(&value).filter(|selector| !selector.is_empty()) else {
@@ -122,7 +122,13 @@ impl Controller for ReplicaSetController {
         plan
     }
 
-    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, now: Now, error: &Status) -> Plan {
+    fn on_write_rejected(
+        &mut self,
+        key: &Key,
+        snapshot: &Snapshot,
+        now: Now,
+        error: &Status,
+    ) -> Plan {
         let mut plan = Plan::default();
         let Some(object) = snapshot.get(self.resource, key) else { return plan };
         let mut value = object.value();

@@ -34,7 +34,7 @@ impl Controller for ResourceQuotaController {
         affected.map(|quota| quota.key.clone()).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let Some(object) = snapshot.get(quotas(), key).filter(|object| !object.is_terminating)
         else {
             return Plan::default();

@@ -30,7 +30,7 @@ impl Controller for RoleAggregationController {
         snapshot.all(roles()).map(|role| role.key.clone()).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let Some(role) = snapshot.get(roles(), key).filter(|role| !role.is_terminating) else {
             return Plan::default();
         };

@@ -34,7 +34,7 @@ impl Controller for ServiceAccountController {
         namespace.into_iter().collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let Some(namespace) =
             snapshot.get(namespaces(), key).filter(|namespace| !namespace.is_terminating)
         else {

@@ -67,7 +67,7 @@ impl Controller for StatefulSetController {
         keys
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(object) = snapshot.get(stateful_sets(), key) else { return Plan::default() };
         let value = object.value();
         let hash = template_hash(&value["spec"]["template"], 0);
@@ -114,7 +114,13 @@ impl Controller for StatefulSetController {
         plan
     }
 
-    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, _now: Now, error: &Status) -> Plan {
+    fn on_write_rejected(
+        &mut self,
+        key: &Key,
+        snapshot: &Snapshot,
+        _now: Now,
+        error: &Status,
+    ) -> Plan {
         report_failed_create(stateful_sets(), key, snapshot, COMPONENT, error)
     }
 }

@@ -76,7 +76,7 @@ impl Controller for VolumeBinder {
         volume.into_iter().chain([claim]).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         if key.namespace.is_empty() {
             sync_volume(key, snapshot)
         } else {

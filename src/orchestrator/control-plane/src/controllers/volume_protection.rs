@@ -44,7 +44,7 @@ impl Controller for VolumeProtectionController {
         volume.into_iter().chain([claim]).collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let is_volume = key.namespace.is_empty();
         let (resource, finalizer) = if is_volume {
             (volumes(), PV_PROTECTION_FINALIZER)

@@ -13,7 +13,7 @@ use tripod_kube_api::{
 };
 
 use super::Registry;
-use crate::{resources::events, strategy::Subresource};
+use crate::{object::Object, resources::events, strategy::Subresource};
 
 /// Capacity of the deduplication cache, which is cleared when full.
 const CORRELATOR_ENTRIES_MAX: usize = 4096;
@@ -59,6 +59,55 @@ impl Event {
         message: String,
     ) -> Self {
         Self { is_warning: true, ..Self::normal(object, component, reason, message) }
+    }
+
+    /// Creates a `Normal` Event about a cached object, without parsing it.
+    #[must_use]
+    pub fn normal_for(
+        object: &Object,
+        component: &'static str,
+        reason: &'static str,
+        message: String,
+    ) -> Self {
+        let involved_object = json!({
+            "apiVersion": object.resource.api_version(), "kind": object.resource.kind,
+            "namespace": *object.key.namespace, "name": *object.key.name, "uid": *object.uid,
+        });
+        Self { involved_object, is_warning: false, reason, message, component }
+    }
+
+    /// Creates a `Warning` Event about a cached object, without parsing it.
+    #[must_use]
+    pub fn warning_for(
+        object: &Object,
+        component: &'static str,
+        reason: &'static str,
+        message: String,
+    ) -> Self {
+        Self { is_warning: true, ..Self::normal_for(object, component, reason, message) }
+    }
+
+    /// Returns the namespace of the object that the Event is about.
+    pub(crate) fn namespace(&self) -> &str {
+        text(&self.involved_object, "namespace")
+    }
+
+    pub(crate) fn is_warning(&self) -> bool {
+        self.is_warning
+    }
+
+    /// Returns the key that Events share if they differ only in their message.
+    pub(crate) fn series_key(&self) -> String {
+        format!("{}{}{}", self.involved_object["uid"], self.reason, self.component)
+    }
+
+    /// Shortens the message, which may quote user input, to at most `bytes`.
+    pub(crate) fn truncated(mut self, bytes: usize) -> Self {
+        if let Some(end) = (0..=bytes).rev().find(|end| self.message.is_char_boundary(*end)) {
+            self.message.truncate(end);
+            self.message.shrink_to_fit();
+        }
+        self
     }
 
     /// Returns the `SuccessfulCreate` Event for the controller of a new pod.

@@ -1,18 +1,25 @@
-//! The controller interface: map a change to keys, and reconcile one key.
+//! The controller interface: declare the inputs, and reconcile one key.
 //!
-//! Both are pure functions of a snapshot, so they can be tested without a runtime.
-//! [`crate::runtime::manager`] queues the keys and performs the writes.
+//! A controller has no I/O, clock or randomness. It maps a snapshot to a [`Plan`], so it can be
+//! tested without a runtime. [`crate::runtime::manager`] queues the keys and performs the writes.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use serde_json::Value;
-use tripod_kube_api::{kinds::Resource, status::Status};
+use k8s_openapi::{
+    apimachinery::pkg::apis::meta::v1::{LabelSelector, Time},
+    jiff::Timestamp,
+};
+use tripod_kube_api::{kinds::Resource, selector::Selector, status::Status};
 
-use crate::{
-    cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
-    registry::Event,
-    strategy::{DeleteOptions, Subresource},
+pub(crate) use super::write::json_size;
+pub use super::{plan::Plan, watches::Watches, write::Write};
+pub use crate::{
+    cache::{Change, index::Index, lister::Lister, snapshot::Snapshot},
+    object::{
+        Key,
+        typed::{Kind, Typed},
+    },
+    registry::{Event, PodBinding},
 };
 
 /// The current time during a reconcile.
@@ -20,153 +27,88 @@ use crate::{
 pub struct Now {
     /// Unix seconds, as used in object timestamps.
     pub seconds: i64,
-    /// This member's monotonic clock, comparable with [`Object::observed_at`].
+    /// This member's monotonic clock, comparable with [`crate::object::Object::observed_at`].
     pub monotonic: Duration,
 }
 
-/// A write computed from a snapshot. It succeeds only if the object has not changed since.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Write {
-    /// Creates an object.
-    Create {
-        /// The resource type.
-        resource: Resource,
-        /// The namespace. Empty for cluster-scoped objects.
-        namespace: String,
-        /// The object.
-        object: Value,
-    },
-    /// Updates an object, conditional on its `resourceVersion`.
-    Update {
-        /// The resource type.
-        resource: Resource,
-        /// The subresource to update.
-        subresource: Subresource,
-        /// The object.
-        object: Value,
-    },
-    /// Deletes an object.
-    Delete {
-        /// The resource type.
-        resource: Resource,
-        /// The namespace and name.
-        key: Key,
-        /// UID precondition, which protects a replacement with the same name.
-        uid: String,
-        /// Grace period and propagation policy.
-        options: DeleteOptions,
-    },
-    /// Binds a pod to a node.
-    Bind {
-        /// The pod's namespace and name.
-        key: Key,
-        /// The pod's UID.
-        uid: String,
-        /// The node name.
-        node: String,
-    },
-}
-
-impl Write {
-    /// Deletes an object with background propagation.
+impl Now {
+    /// Returns the current time as an object timestamp.
     #[must_use]
-    pub fn delete(object: &Object) -> Self {
-        Self::Delete {
-            resource: object.resource.clone(),
-            key: object.key.clone(),
-            uid: object.uid.to_string(),
-            options: DeleteOptions { grace_s: None, propagation: Some("Background".to_owned()) },
-        }
+    pub fn time(self) -> Time {
+        Time(Timestamp::from_second(self.seconds).unwrap_or(Timestamp::MAX))
     }
 
-    /// Updates the status of an object.
+    /// Returns the time until `unix_seconds`, or zero if that has passed. Never overflows.
     #[must_use]
-    pub fn status(object: &Object, value: Value) -> Self {
-        Self::Update {
-            resource: object.resource.clone(),
-            subresource: Subresource::Status,
-            object: value,
-        }
-    }
-
-    /// Updates an object, except for its status.
-    #[must_use]
-    pub fn update(object: &Object, value: Value) -> Self {
-        Self::Update {
-            resource: object.resource.clone(),
-            subresource: Subresource::Main,
-            object: value,
-        }
-    }
-
-    /// Returns the approximate JSON size of the object that this write holds, if any.
-    pub(crate) fn object_size(&self) -> Option<usize> {
-        match self {
-            Self::Create { object, .. } | Self::Update { object, .. } => Some(json_size(object)),
-            Self::Delete { .. } | Self::Bind { .. } => None,
-        }
+    pub fn until(self, unix_seconds: i64) -> Duration {
+        Duration::from_secs(unix_seconds.saturating_sub(self.seconds).max(0).unsigned_abs())
     }
 }
 
-/// Estimates the JSON size of a value without serializing it.
-pub(crate) fn json_size(value: &Value) -> usize {
-    // Quotes or brackets, and a separator.
-    const PUNCTUATION: usize = 3;
-    let field_size = |(name, value): (&String, &Value)| PUNCTUATION + name.len() + json_size(value);
-    let content = match value {
-        Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(json_size).sum(),
-        Value::Object(fields) => fields.iter().map(field_size).sum(),
-        Value::Null | Value::Bool(_) | Value::Number(_) => 2,
-    };
-    PUNCTUATION + content
+/// Returns a timestamp in Unix seconds.
+#[must_use]
+pub fn unix_seconds(time: &Time) -> i64 {
+    time.0.as_second()
 }
 
-/// The result of reconciling one key.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Plan {
-    /// Writes to perform. They may run concurrently.
-    pub writes: Vec<Write>,
-    /// Events to record.
-    pub events: Vec<Event>,
-    /// Delay after which the key is reconciled again even if nothing changes.
-    pub requeue_delay: Option<Duration>,
+/// Converts a `LabelSelector`. Returns `None`, which selects nothing, if it is absent or invalid.
+#[must_use]
+pub fn label_selector(selector: Option<&LabelSelector>) -> Option<Selector> {
+    Selector::from_label_selector(&serde_json::to_value(selector?).ok()?)
 }
 
-impl From<Vec<Write>> for Plan {
-    fn from(writes: Vec<Write>) -> Self {
-        Self { writes, ..Self::default() }
-    }
-}
-
-impl Plan {
-    /// Requeues the key after `delay`, unless an earlier requeue is already set.
-    pub fn requeue_after(&mut self, delay: Duration) {
-        self.requeue_delay = Some(self.requeue_delay.map_or(delay, |existing| existing.min(delay)));
-    }
+/// Converts a plain label map, as used by Services and ReplicationControllers.
+#[must_use]
+pub fn map_selector(labels: &BTreeMap<String, String>) -> Selector {
+    Selector::from_labels(
+        &labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect(),
+    )
 }
 
 /// A control loop that moves the observed state toward the desired state.
+///
+/// After a plan with writes, its key is always reconciled again, but not before all of the writes
+/// have finished and the snapshot includes those that succeeded. Failures are retried with
+/// exponential backoff. A panic backs off the key and is reported as an Event.
 pub trait Controller {
-    /// Returns the name used in logs.
+    /// Returns the name used in logs, metrics and Events.
     fn name(&self) -> &'static str;
 
-    /// Returns the keys affected by a change. The objects need not exist.
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key>;
+    /// Declares the controller's inputs. Called once.
+    fn watches(&self) -> Watches {
+        Watches::new().observes_all()
+    }
 
-    /// Computes the plan for `key`. Called again once the plan's writes have been observed.
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan;
+    /// Computes the plan for `key`. All controllers share a thread, so split work that takes more
+    /// than about 20 ms with [`Plan::enqueue`].
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan;
 
-    /// Returns a plan that reports a rejected write for `key`. The write itself is retried with
-    /// exponential backoff.
+    /// Returns a plan that reports a rejected write for `key`. Not called for conflicts. For a
+    /// rejected create, the status details have the `verb` `create` and the plural `kind`.
     fn on_write_rejected(
-        &self,
+        &mut self,
         _key: &Key,
         _snapshot: &Snapshot,
         _now: Now,
         _status: &Status,
     ) -> Plan {
         Plan::default()
+    }
+
+    /// Updates the controller's own state and returns the keys to enqueue. Receives the changes
+    /// declared with [`Watches::observes`] in order, each after it was applied to `snapshot`.
+    fn observe(&mut self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        self.keys_to_reconcile(change, snapshot)
+    }
+
+    /// Drops all state derived from changes. Every existing object is then delivered again as a
+    /// creation, with the kinds in no particular order. Called when the controller starts, when it
+    /// has missed changes, and after it has panicked.
+    fn reset(&mut self) {}
+
+    /// Returns the keys affected by a change, for a controller that declares no watches.
+    fn keys_to_reconcile(&self, _change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        Vec::new()
     }
 }
 
@@ -184,7 +126,7 @@ pub fn key_if_kind(change: &Change, resource: &Resource) -> Option<Key> {
 #[must_use]
 pub fn owner_keys(change: &Change, resource: &Resource) -> Vec<Key> {
     let mut keys = Vec::new();
-    for object in [&change.old, &change.new].into_iter().flatten() {
+    for object in change.states() {
         if let Some(owner) = object.controller().filter(|owner| *owner.kind == *resource.kind) {
             keys.push(Key::new(&object.key.namespace, &owner.name));
         }

@@ -1,94 +1,94 @@
-//! Runs the controllers on the leader, with one shared snapshot and one work queue.
+//! Runs the controllers on the leader, with one shared snapshot and a work queue per controller.
 //!
 //! Invariants:
 //! - a key is reconciled again only after the snapshot includes its previous writes, so a
 //!   controller always observes its own writes;
 //! - writes are fenced by the Raft term, so the store rejects those of a deposed leader;
-//! - failures are retried with exponential backoff, and write concurrency is bounded.
+//! - busy controllers get equal CPU time, and each serves its namespaces in turn;
+//! - changes, timers and writes make progress however long the queues are;
+//! - a panic backs off its key. A controller that keeps state is also restarted, and is reported
+//!   as failed until then.
 
-use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
-    panic::{self, AssertUnwindSafe},
-    pin::Pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::{
-    sync::Semaphore,
+    sync::mpsc,
+    task::JoinSet,
     time::{Instant, sleep_until},
 };
-use tripod_kube_api::{meta::text, status::Status};
 use tripod_storage::Revision;
 
+use super::{
+    controller::{Controller, Now, Plan, Write},
+    event_sink,
+    executor::{Executor, Outcome},
+    health::ControllerHealth,
+    in_flight::{InFlight, Reservation},
+    router::{Routed, Router, catch_panic},
+    work_queue::WorkQueue,
+};
 use crate::{
-    cache::{Change, Deltas, snapshot::Snapshot},
-    object::Key,
-    registry::{DeleteOutcome, Event, Preconditions, Registry},
-    runtime::controller::{Controller, Now, Plan, Write},
+    cache::{Deltas, Subscription, snapshot::Snapshot},
+    object::{Key, Object},
+    registry::{Event, Registry},
 };
 
-/// Maximum number of work items with writes in flight.
-const IN_FLIGHT_MAX: usize = 256;
-/// JSON size of the creates and updates in flight at which reconciling pauses.
-const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// Maximum JSON size of the objects being deleted at once. Each delete parses its object.
-const DELETE_BYTES_MAX: u32 = 4 << 20;
-/// Base retry backoff. It doubles with each consecutive failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of reconciles before new changes are applied to the snapshot.
-const RECONCILE_BATCH_MAX: usize = 512;
-/// Longest requeue delay. Delays come from objects and could otherwise overflow an `Instant`.
-const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long reconciles run before changes, timers and writes get a turn.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+/// Shortest time between two starts of a controller that panics.
+const RESTART_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The time between two starts is also at least this multiple of the time that a start takes.
+const RESTART_COST_FACTOR: u32 = 10;
+/// Maximum length of an Event's message.
+const EVENT_MESSAGE_BYTES_MAX: usize = 4096;
+/// How long the manager sleeps if nothing is due.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A controller index and the key to reconcile.
-type WorkItem = (usize, Key);
-/// A work item, the highest revision that it wrote, and the error if a write failed.
-type Completion = (WorkItem, Revision, Result<(), Status>);
-type InFlight = FuturesUnordered<Pin<Box<dyn Future<Output = Completion>>>>;
+/// The finished writes of a plan.
+struct Completion {
+    controller: usize,
+    key: Key,
+    reservation: Reservation,
+    /// Whether the plan only reported an earlier rejection, which is still to be retried.
+    is_report: bool,
+    outcome: Outcome,
+}
 
-/// Scheduling state of a work item.
-#[derive(Debug, Default)]
-struct ItemState {
-    is_queued: bool,
-    /// Whether the item has writes in flight.
-    is_in_flight: bool,
-    /// JSON size of the objects in those writes.
-    in_flight_bytes: usize,
-    /// The snapshot must reach this revision before the next reconcile.
-    min_revision: Revision,
-    /// Number of consecutive failures.
-    failures: u32,
-    /// Key of the item's requeue timer.
-    timer: Option<(Instant, u64)>,
+/// The run-time state of one controller.
+struct Worker {
+    name: &'static str,
+    registry: Arc<Registry>,
+    queue: WorkQueue,
+    /// CPU time used for reconciles. The ready controller that has used the least runs next.
+    cpu_time: Duration,
+    plans_in_flight: usize,
+    /// The revision of its last write.
+    written_revision: Revision,
+    /// The earliest time for its next start.
+    next_start: Instant,
+    next_resync: Option<Instant>,
 }
 
 /// Drives a set of controllers and executes their plans.
 pub struct ControllerManager {
     registry: Registry,
-    controllers: Vec<Box<dyn Controller>>,
+    health: ControllerHealth,
+    router: Router,
+    /// In the same order as the router's controllers.
+    workers: Vec<Worker>,
     snapshot: Snapshot,
-    states: HashMap<WorkItem, ItemState>,
-    queue: VecDeque<WorkItem>,
-    /// Delayed items, by deadline and sequence number.
-    timers: BTreeMap<(Instant, u64), WorkItem>,
-    timer_seq: u64,
-    /// Items waiting for the snapshot to reach a revision.
-    waiting: BTreeMap<Revision, Vec<WorkItem>>,
+    in_flight: InFlight,
+    writes: JoinSet<Completion>,
+    events: mpsc::Sender<Event>,
+    event_receiver: Option<mpsc::Receiver<Event>>,
+    /// The CPU time of the controller that ran last. Idle controllers cannot save up beyond it.
+    cpu_time_floor: Duration,
     started: Instant,
-    /// Sum of [`ItemState::in_flight_bytes`] over all items.
-    in_flight_bytes: usize,
-    /// One permit per byte of [`DELETE_BYTES_MAX`].
-    delete_permits: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for ControllerManager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ControllerManager")
-            .field("queue", &self.queue.len())
-            .finish_non_exhaustive()
+        f.debug_struct("ControllerManager").field("health", &self.health).finish_non_exhaustive()
     }
 }
 
@@ -101,324 +101,307 @@ impl ControllerManager {
         controllers: Vec<Box<dyn Controller>>,
         started: Instant,
     ) -> Self {
+        let worker = |name: &'static str| Worker {
+            name,
+            registry: Arc::new(registry.as_controller(name)),
+            queue: WorkQueue::new(name, &registry.metrics),
+            cpu_time: Duration::ZERO,
+            plans_in_flight: 0,
+            written_revision: 0,
+            next_start: Instant::now(),
+            next_resync: None,
+        };
+        let workers = controllers.iter().map(|controller| worker(controller.name())).collect();
+        let (events, event_receiver) = mpsc::channel(event_sink::CHANNEL_EVENTS_MAX);
         Self {
             registry,
-            controllers,
+            health: ControllerHealth::default(),
+            router: Router::new(controllers),
+            workers,
             snapshot: Snapshot::default(),
-            states: HashMap::new(),
-            queue: VecDeque::new(),
-            timers: BTreeMap::new(),
-            timer_seq: 0,
-            waiting: BTreeMap::new(),
+            in_flight: InFlight::default(),
+            writes: JoinSet::new(),
+            events,
+            event_receiver: Some(event_receiver),
+            cpu_time_floor: Duration::ZERO,
             started,
-            in_flight_bytes: 0,
-            delete_permits: Arc::new(Semaphore::new(DELETE_BYTES_MAX as usize)),
         }
     }
 
-    /// Runs until dropped. First waits for the cache to reach `start_revision`, which covers the
-    /// writes of earlier leaders.
+    /// Reports failed controllers to `health`.
+    #[must_use]
+    pub fn with_health(mut self, health: ControllerHealth) -> Self {
+        self.health = health;
+        self
+    }
+
+    /// Runs until dropped, which cancels the writes in flight. First waits for the cache to reach
+    /// `start_revision`, which covers the writes of earlier leaders.
     pub async fn run(mut self, start_revision: Revision) {
         let cache = Arc::clone(&self.registry.cache);
         cache.wait_for_revision(start_revision).await;
+        let mut sink = JoinSet::new();
+        if let Some(receiver) = self.event_receiver.take() {
+            sink.spawn(event_sink::run(self.registry.clone(), receiver));
+        }
         let mut revisions = cache.revisions();
-        let mut in_flight = InFlight::new();
+        let mut subscription = self.subscribe();
         loop {
-            let (mut cursor, revision, objects) = cache.snapshot();
-            self.resync(Snapshot::new(revision, objects));
-            loop {
-                // Read the revision first, so that the deltas include all changes up to it.
-                let revision = *revisions.borrow_and_update();
-                match cache.deltas(&mut cursor) {
-                    Deltas::Resync => break,
-                    Deltas::Changes(changes) => self.apply_changes(revision, &changes),
+            revisions.mark_unchanged();
+            match cache.deltas(&subscription) {
+                Some(deltas) => self.apply(deltas),
+                None => subscription = self.subscribe(),
+            }
+            while let Some(completion) = self.writes.try_join_next() {
+                self.complete(completion.expect("writes catch their panics"));
+            }
+            let now = Instant::now();
+            (0..self.workers.len()).for_each(|index| self.advance(index, now));
+            if self.reconcile_until(Instant::now() + TIME_SLICE) {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            let deadline = self.next_deadline();
+            tokio::select! {
+                changed = revisions.changed() => if changed.is_err() { return },
+                Some(completion) = self.writes.join_next() => {
+                    self.complete(completion.expect("writes catch their panics"));
                 }
-                self.process_queue(&mut in_flight);
-                if !self.queue.is_empty() && self.has_capacity(&in_flight) {
-                    // Let other tasks on this thread run.
-                    tokio::task::yield_now().await;
-                    continue;
-                }
-                let next = self.timers.keys().next().map(|(deadline, _)| *deadline);
-                let next = next.unwrap_or_else(|| Instant::now() + BACKOFF_MAX);
-                tokio::select! {
-                    changed = revisions.changed() => if changed.is_err() { return },
-                    Some(completion) = in_flight.next(), if !in_flight.is_empty() => self.complete(completion, &mut in_flight),
-                    () = sleep_until(next) => self.fire_timers(),
-                }
+                () = sleep_until(deadline) => {}
             }
         }
-    }
-
-    fn has_capacity(&self, in_flight: &InFlight) -> bool {
-        in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
     }
 
     fn now(&self) -> Now {
         Now { seconds: self.registry.env.now(), monotonic: self.started.elapsed() }
     }
 
-    /// Replaces the snapshot and handles every object as newly created.
-    fn resync(&mut self, snapshot: Snapshot) {
+    /// Takes a new snapshot. The controllers have missed changes, so all must start again.
+    fn subscribe(&mut self) -> Subscription {
+        // Free the old snapshot first, since both may be large.
+        self.snapshot = Snapshot::default();
+        let (snapshot, subscription) = self.registry.cache.subscribe();
         self.snapshot = snapshot;
-        let changes: Vec<Change> = self
-            .snapshot
-            .all_objects()
-            .map(|object| Change {
-                revision: object.revision,
-                old: None,
-                new: Some(Arc::clone(object)),
-            })
-            .collect();
-        for change in &changes {
-            self.enqueue_affected(change);
+        self.router.add_indexes(&mut self.snapshot);
+        for registration in &mut self.router.registrations {
+            registration.is_running = false;
         }
+        subscription
     }
 
-    fn apply_changes(&mut self, revision: Revision, changes: &[Arc<Change>]) {
+    fn apply(&mut self, Deltas { changes, revision, catalog }: Deltas) {
+        self.snapshot.set_catalog(catalog);
+        let now = Instant::now();
         for change in changes {
-            self.snapshot.apply(change);
-            self.enqueue_affected(change);
+            self.snapshot.apply(&change);
+            let routed = self.router.route(&change, &self.snapshot);
+            for panic in routed.panics.iter().filter(|panic| panic.is_in_observer) {
+                self.stop(panic.controller, &panic.message);
+            }
+            self.enqueue(routed, now);
         }
         self.snapshot.advance_to(revision);
-        let observed = self.snapshot.revision();
-        while let Some(entry) = self.waiting.first_entry()
-            && *entry.key() <= observed
-        {
-            for item in entry.remove() {
-                self.enqueue(item);
+    }
+
+    fn enqueue(&mut self, Routed { keys, panics }: Routed, now: Instant) {
+        for (index, key) in keys {
+            self.workers[index].queue.add(key, now);
+        }
+        for panic in panics {
+            let object = &panic.object;
+            self.report_panic(panic.controller, &object.key, Some(object), &panic.message);
+        }
+    }
+
+    fn report_panic(&self, index: usize, key: &Key, object: Option<&Arc<Object>>, cause: &str) {
+        let controller = self.workers[index].name;
+        tracing::error!(controller, name = %key, cause, "controller panicked");
+        if let Some(object) = object {
+            let message = format!("Failed to reconcile: {controller} panicked: {cause}");
+            self.record(Event::warning_for(object, controller, "ControllerPanic", message));
+        }
+    }
+
+    fn record(&self, event: Event) {
+        // Events are best effort.
+        let _ = self.events.try_send(event.truncated(EVENT_MESSAGE_BYTES_MAX));
+    }
+
+    /// Stops a controller whose state may be inconsistent. It is started again by `advance`.
+    fn stop(&mut self, index: usize, cause: &str) {
+        self.router.registrations[index].is_running = false;
+        self.health.set_failed(self.workers[index].name, cause.to_owned());
+    }
+
+    /// Returns whether a stopped controller only waits for its start time. One that keeps state
+    /// must also see all its earlier writes, because it is about to forget them.
+    fn can_start(&self, index: usize) -> bool {
+        let (worker, registration) = (&self.workers[index], &self.router.registrations[index]);
+        let is_settled =
+            worker.plans_in_flight == 0 && worker.written_revision <= self.snapshot.revision();
+        !registration.is_running && (is_settled || !registration.is_stateful())
+    }
+
+    /// Starts a stopped controller, and enqueues the keys that are due.
+    fn advance(&mut self, index: usize, now: Instant) {
+        if self.can_start(index) && self.workers[index].next_start <= now {
+            self.start(index);
+        }
+        let worker = &mut self.workers[index];
+        worker.queue.advance(self.snapshot.revision(), now);
+        if worker.next_resync.is_none_or(|due| due <= now) {
+            let watches = self.router.registrations[index].watches.as_ref().ok();
+            let next = watches.and_then(|watches| watches.resync_period).map(|period| now + period);
+            if std::mem::replace(&mut worker.next_resync, next).is_some() {
+                let keys = self.router.resync_keys(index, &self.snapshot);
+                keys.into_iter().for_each(|key| worker.queue.add(key, now));
             }
         }
     }
 
-    fn enqueue_affected(&mut self, change: &Change) {
-        let affected: Vec<WorkItem> = self
-            .controllers
-            .iter()
-            .enumerate()
-            .flat_map(|(index, controller)| {
-                let keys = catch_panic(&**controller, || {
-                    controller.keys_to_reconcile(change, &self.snapshot)
-                });
-                keys.unwrap_or_default().into_iter().map(move |key| (index, key))
-            })
-            .collect();
-        for item in affected {
-            self.enqueue(item);
-        }
-    }
-
-    fn enqueue(&mut self, item: WorkItem) {
-        let state = self.states.entry(item.clone()).or_default();
-        // An in-flight item is requeued when its writes complete.
-        if !state.is_in_flight && !state.is_queued {
-            state.is_queued = true;
-            self.queue.push_back(item);
-        }
-    }
-
-    fn fire_timers(&mut self) {
-        let now = Instant::now();
-        while let Some(entry) = self.timers.first_entry()
-            && entry.key().0 <= now
-        {
-            let item = entry.remove();
-            self.enqueue(item);
-        }
-    }
-
-    fn enqueue_after(&mut self, item: WorkItem, delay: Duration) {
-        self.timer_seq += 1;
-        let deadline = (Instant::now() + delay.min(REQUEUE_DELAY_MAX), self.timer_seq);
-        if let Some(state) = self.states.get_mut(&item)
-            && let Some(old) = state.timer.replace(deadline)
-        {
-            self.timers.remove(&old);
-        }
-        self.timers.insert(deadline, item);
-    }
-
-    /// Reconciles a batch of queued items, up to the in-flight limit.
-    fn process_queue(&mut self, in_flight: &mut InFlight) {
-        let now = self.now();
-        for _ in 0..RECONCILE_BATCH_MAX {
-            if !self.has_capacity(in_flight) {
-                return;
+    fn start(&mut self, index: usize) {
+        let (name, began) = (self.workers[index].name, Instant::now());
+        match self.router.start(index, &self.snapshot) {
+            // An object that causes a panic here is skipped. Another restart would not help.
+            Ok(routed) => {
+                self.health.set_healthy(name);
+                self.enqueue(routed, began);
             }
-            let Some(item) = self.queue.pop_front() else { return };
-            let observed = self.snapshot.revision();
-            let Some(state) = self.states.get_mut(&item) else { continue };
-            state.is_queued = false;
-            if state.min_revision > observed {
-                self.waiting.entry(state.min_revision).or_default().push(item);
-                continue;
+            Err(cause) => {
+                tracing::error!(controller = name, cause, "failed to start controller; retrying");
+                self.health.set_failed(name, cause);
             }
-            let controller = &*self.controllers[item.0];
-            let plan =
-                catch_panic(controller, || controller.reconcile(&item.1, &self.snapshot, now));
-            let plan = plan.unwrap_or_else(|| {
-                let mut retry = Plan::default();
-                retry.requeue_after(BACKOFF_MAX);
-                retry
-            });
-            self.execute_plan(item, plan, in_flight);
         }
+        let interval = (began.elapsed() * RESTART_COST_FACTOR).max(RESTART_INTERVAL_MIN);
+        self.workers[index].next_start = began + interval;
     }
 
-    fn execute_plan(&mut self, item: WorkItem, plan: Plan, in_flight: &mut InFlight) {
-        for event in plan.events {
-            let registry = self.registry.clone();
-            let record = async move {
-                registry.record_event(&event).await;
-                ((usize::MAX, Key::new("", "")), 0, Ok(()))
+    fn next_deadline(&self) -> Instant {
+        let deadlines = self.workers.iter().enumerate().flat_map(|(index, worker)| {
+            let start = self.can_start(index).then_some(worker.next_start);
+            [worker.queue.next_deadline(), worker.next_resync, start]
+        });
+        deadlines.flatten().min().unwrap_or_else(|| Instant::now() + IDLE_INTERVAL)
+    }
+
+    /// Reconciles queued keys. Returns whether it stopped because of `deadline`.
+    fn reconcile_until(&mut self, deadline: Instant) -> bool {
+        let mut began = Instant::now();
+        while !self.in_flight.is_full() {
+            let is_ready = |index: &usize| {
+                self.workers[*index].queue.is_ready()
+                    && self.router.registrations[*index].is_running
             };
-            in_flight.push(Box::pin(record));
-        }
-        if let Some(delay) = plan.requeue_delay {
-            self.enqueue_after(item.clone(), delay);
-        }
-        if plan.writes.is_empty() {
-            if plan.requeue_delay.is_none() {
-                self.states.remove(&item);
+            let ready = (0..self.workers.len()).filter(is_ready);
+            let Some(index) = ready.min_by_key(|index| self.workers[*index].cpu_time) else {
+                break;
+            };
+            let has_capacity = |namespace: &str| self.in_flight.has_capacity(index, namespace);
+            let queue = &mut self.workers[index].queue;
+            let Some(key) = queue.pop(self.snapshot.revision(), began, has_capacity) else {
+                continue;
+            };
+            self.reconcile(index, key, began);
+            let (worker, finished) = (&mut self.workers[index], Instant::now());
+            worker.queue.work_duration.observe(finished - began);
+            self.cpu_time_floor = self.cpu_time_floor.max(worker.cpu_time);
+            worker.cpu_time = self.cpu_time_floor + (finished - began);
+            if finished >= deadline {
+                return true;
             }
-            return;
+            began = finished;
         }
-        if let Some(state) = self.states.get_mut(&item) {
-            state.is_in_flight = true;
-            state.in_flight_bytes = plan.writes.iter().filter_map(Write::object_size).sum();
-            self.in_flight_bytes += state.in_flight_bytes;
-        }
-        let permits = Arc::clone(&self.delete_permits);
-        let registry = self.registry.clone();
-        in_flight.push(Box::pin(async move {
-            let writes =
-                plan.writes.into_iter().map(|write| execute_write(&registry, &permits, write));
-            let (mut latest, mut outcome) = (0, Ok(()));
-            for result in join_all(writes).await {
-                match result {
-                    Ok(revision) => latest = latest.max(revision),
-                    // A timed-out write may still commit. The barrier is ordered after it.
-                    Err(error) if error.reason == "Timeout" => {
-                        latest = latest.max(registry.write_barrier().await);
-                        outcome = Err(error);
-                    }
-                    // Prefer other errors over conflicts, since they are more informative.
-                    Err(error) if outcome.as_ref().err().is_none_or(Status::is_conflict) => {
-                        outcome = Err(error);
-                    }
-                    Err(_) => {}
-                }
-            }
-            (item, latest, outcome)
-        }));
+        false
     }
 
-    fn complete(&mut self, (item, revision, outcome): Completion, in_flight: &mut InFlight) {
-        let Some(name) = self.controllers.get(item.0).map(|controller| controller.name()) else {
-            return;
-        };
+    fn reconcile(&mut self, index: usize, key: Key, began: Instant) {
         let now = self.now();
-        let Some(state) = self.states.get_mut(&item) else { return };
-        state.is_in_flight = false;
-        self.in_flight_bytes -= std::mem::take(&mut state.in_flight_bytes);
-        // Set this on failure too, because other writes of the plan may have succeeded.
-        state.min_revision = revision;
-        match outcome {
-            Ok(()) => {
-                state.failures = 0;
-                // Reconcile again, since the plan may have been an intermediate step.
-                self.enqueue(item);
+        let controller = &mut self.router.registrations[index].controller;
+        match catch_panic(|| controller.reconcile(&key, &self.snapshot, now)) {
+            Ok(plan) => {
+                let queue = &mut self.workers[index].queue;
+                queue.reconciled(&key, !plan.writes.is_empty(), plan.requeue_delay, began);
+                self.execute(index, key, plan, false);
             }
-            Err(error) => {
-                state.failures += 1;
-                let factor = 2_u32.saturating_pow(state.failures.min(20));
-                let backoff = BACKOFF_MIN.saturating_mul(factor).min(BACKOFF_MAX);
-                let mut plan = Plan::default();
-                if !error.is_conflict() {
-                    tracing::debug!(controller = name, object = %item.1, %error, ?backoff, "controller write failed; retrying");
-                    let controller = &*self.controllers[item.0];
-                    let report = catch_panic(controller, || {
-                        controller.on_write_rejected(&item.1, &self.snapshot, now, &error)
-                    });
-                    plan = report.unwrap_or_default();
-                }
-                plan.requeue_after(backoff);
-                self.execute_plan(item, plan, in_flight);
+            Err(cause) => {
+                self.workers[index].queue.suspend(&key, began);
+                self.handle_panic(index, &key, &cause);
             }
         }
     }
-}
 
-/// Calls into a controller and returns `None` on panic, so that other work items are unaffected.
-fn catch_panic<T>(controller: &dyn Controller, call: impl FnOnce() -> T) -> Option<T> {
-    let result = panic::catch_unwind(AssertUnwindSafe(call));
-    if result.is_err() {
-        // The panic message has already been logged.
-        tracing::error!(controller = controller.name(), "controller panicked");
-    }
-    result.ok()
-}
-
-/// Performs one write. Returns the revision that the snapshot must reach before the next reconcile.
-async fn execute_write(
-    registry: &Registry,
-    delete_permits: &Semaphore,
-    write: Write,
-) -> Result<Revision, Status> {
-    let revision =
-        |object: &serde_json::Value| text(object, "metadata.resourceVersion").parse().unwrap_or(0);
-    match write {
-        Write::Create { ref resource, namespace, object } => {
-            match registry.create(resource, &namespace, object, false).await {
-                Ok(object) => {
-                    if let Some(event) = Event::pod_created(&object) {
-                        registry.record_event(&event).await;
-                    }
-                    Ok(revision(&object))
-                }
-                // Created concurrently. Treat it as a conflict until the snapshot catches up.
-                Err(error) if error.reason == "AlreadyExists" => {
-                    Err(Status { reason: "Conflict", ..error })
-                }
-                Err(error) => Err(error),
-            }
-        }
-        Write::Update { ref resource, subresource, object } => {
-            let (namespace, name) =
-                (text(&object, "metadata.namespace"), text(&object, "metadata.name"));
-            let replace = |_: &serde_json::Value| Ok(object.clone());
-            let updated =
-                registry.update(resource, namespace, name, subresource, false, replace).await;
-            ignore_not_found(updated.map(|object| revision(&object)))
-        }
-        Write::Delete { ref resource, key, uid, options } => {
-            let bytes = registry
-                .cache
-                .object(resource, &key.namespace, &key.name)
-                .map_or(0, |object| u32::try_from(object.raw.len()).unwrap_or(u32::MAX));
-            // The semaphore is never closed.
-            let _permit = delete_permits.acquire_many(bytes.min(DELETE_BYTES_MAX)).await;
-            let preconditions = Preconditions { uid: Some(uid), revision: None };
-            let outcome = registry
-                .delete(resource, &key.namespace, &key.name, &options, &preconditions, false)
-                .await;
-            ignore_not_found(outcome.map(|outcome| match outcome {
-                DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object) => {
-                    revision(&object)
-                }
-            }))
-        }
-        Write::Bind { key, uid, node } => {
-            let bound = registry.bind(&key.namespace, &key.name, &uid, &node).await;
-            ignore_not_found(bound.map(|object| revision(&object)))
+    fn handle_panic(&mut self, index: usize, key: &Key, cause: &str) {
+        let primary = self.router.primary(index, &self.snapshot);
+        let object = primary.and_then(|resource| self.snapshot.get(resource, key));
+        self.report_panic(index, key, object, cause);
+        if self.router.registrations[index].is_stateful() {
+            self.stop(index, cause);
         }
     }
+
+    fn execute(&mut self, index: usize, key: Key, plan: Plan, is_report: bool) {
+        plan.events.into_iter().for_each(|event| self.record(event));
+        for other in plan.enqueued {
+            self.workers[index].queue.add(other, Instant::now());
+        }
+        if !plan.writes.is_empty() {
+            self.spawn_writes(index, key, plan.writes, is_report);
+        }
+    }
+
+    fn spawn_writes(&mut self, controller: usize, key: Key, writes: Vec<Write>, is_report: bool) {
+        let worker = &mut self.workers[controller];
+        worker.plans_in_flight += 1;
+        let (reservation, parse_permits) =
+            self.in_flight.reserve(controller, &key.namespace, &writes);
+        let (registry, events) = (Arc::clone(&worker.registry), self.events.clone());
+        self.writes.spawn(async move {
+            let outcome = Executor { registry, parse_permits, events }.run(writes).await;
+            Completion { controller, key, reservation, is_report, outcome }
+        });
+    }
+
+    fn complete(&mut self, completion: Completion) {
+        let Completion { controller: index, key, reservation, is_report, outcome } = completion;
+        self.in_flight.release(reservation);
+        self.workers.iter_mut().for_each(|worker| worker.queue.unpark(&key.namespace));
+        let worker = &mut self.workers[index];
+        worker.plans_in_flight -= 1;
+        worker.written_revision = worker.written_revision.max(outcome.revision);
+        let report = if is_report { Plan::default() } else { self.report(index, &key, &outcome) };
+        let queue = &mut self.workers[index].queue;
+        if report.writes.is_empty() {
+            let has_failed = is_report || outcome.error.is_some();
+            queue.written(key.clone(), outcome.revision, has_failed, Instant::now());
+        } else {
+            queue.require_revision(&key, outcome.revision);
+        }
+        self.execute(index, key, report, true);
+    }
+
+    /// Returns the controller's plan for reporting a rejected write, if there was one.
+    fn report(&mut self, index: usize, key: &Key, outcome: &Outcome) -> Plan {
+        let Some(error) = outcome.error.as_ref().filter(|_| outcome.is_rejected()) else {
+            return Plan::default();
+        };
+        let (name, now) = (self.workers[index].name, self.now());
+        tracing::debug!(controller = name, name = %key, %error, "controller write failed; retrying");
+        let registration = &mut self.router.registrations[index];
+        if !registration.is_running {
+            return Plan::default();
+        }
+        let controller = &mut registration.controller;
+        let plan = catch_panic(|| controller.on_write_rejected(key, &self.snapshot, now, error));
+        plan.unwrap_or_else(|cause| {
+            self.handle_panic(index, key, &cause);
+            Plan::default()
+        })
+    }
 }
 
-/// Treats `NotFound` as success.
-fn ignore_not_found(outcome: Result<Revision, Status>) -> Result<Revision, Status> {
-    match outcome {
-        Err(error) if error.is_not_found() => Ok(0),
-        other => other,
+impl Drop for ControllerManager {
+    fn drop(&mut self) {
+        // A member that no longer leads runs no controllers, so none of them has failed.
+        self.workers.iter().for_each(|worker| self.health.set_healthy(worker.name));
     }
 }

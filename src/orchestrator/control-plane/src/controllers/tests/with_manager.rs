@@ -114,7 +114,10 @@ impl Store for MapStore {
         *peak = Arc::strong_count(&self.pending).max(*peak);
         let (revision, pending) = (state.0, Arc::clone(&self.pending));
         Box::pin(async move {
-            tokio::task::yield_now().await;
+            // Respond only after the manager has had enough turns to start all it may.
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
             drop(pending);
             Ok((revision, TxnResponse { succeeded, responses }))
         })
@@ -194,7 +197,7 @@ impl Controller for WriteLabeledPods {
         key_if_kind(change, pods()).into_iter().collect()
     }
 
-    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let pod = snapshot.get(pods(), key).filter(|pod| !pod.labels.is_empty());
         pod.map(|pod| vec![self.0(pod)].into()).unwrap_or_default()
     }
