@@ -19,6 +19,17 @@ pub struct Orchestrator {
     pub service_network: String,
     /// Number of simulated nodes. They run no containers and remain when real nodes join.
     pub sim_nodes: u32,
+    /// Pod Security level of namespaces without an `enforce` label, other than `kube-system`:
+    /// `privileged`, `baseline` or `restricted`.
+    pub pod_security_level: String,
+    /// Storage limit of each namespace in bytes. Zero derives it from the number of nodes, and a
+    /// negative value disables it.
+    pub namespace_storage_bytes: i64,
+    /// Serves the API without running the controllers and the scheduler on this member.
+    pub safe_mode: bool,
+    /// Lets unauthenticated etcd clients manage members and users, through which they can read
+    /// all Secrets.
+    pub allow_anonymous_admin: bool,
     /// Adds three simulated nodes, one per center, until a real node joins.
     #[serde(skip)]
     pub is_demo: bool,
@@ -31,6 +42,10 @@ impl Default for Orchestrator {
             pod_network: "10.244.0.0/16".to_owned(),
             service_network: "10.96.0.0/16".to_owned(),
             sim_nodes: 0,
+            pod_security_level: "privileged".to_owned(),
+            namespace_storage_bytes: 0,
+            safe_mode: false,
+            allow_anonymous_admin: false,
             is_demo: false,
         }
     }
@@ -80,6 +95,12 @@ impl Orchestrator {
             return Err(format!(
                 "invalid --orchestrator-listen {:?}: expected HOST:PORT, e.g. 0.0.0.0:6443",
                 self.listen
+            ));
+        }
+        if !["privileged", "baseline", "restricted"].contains(&self.pod_security_level.as_str()) {
+            return Err(format!(
+                "invalid --pod-security-level {:?}: expected privileged, baseline or restricted",
+                self.pod_security_level
             ));
         }
         if self.sim_nodes > SIM_NODES_MAX {

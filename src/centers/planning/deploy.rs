@@ -192,7 +192,8 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     }
     if manifest.kubernetes {
         let listen = SocketAddr::new(member.address, KUBERNETES_PORT);
-        text += &format!("orchestrator:\n  listen: \"{listen}\"\n");
+        let level = variant_name(&manifest.pod_security);
+        text += &format!("orchestrator:\n  listen: \"{listen}\"\n  pod-security-level: {level}\n");
     }
     if manifest.tls {
         text += "client-cert-roles: true\n";
@@ -362,6 +363,7 @@ mod tests {
             "{config}"
         );
         assert!(config.contains("orchestrator:\n  listen: \"10.81.2.1:6443\"\n"), "{config}");
+        assert!(config.contains("  pod-security-level: baseline\n"), "{config}");
         let zone = "--label topology.kubernetes.io/zone=recovery\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(zone));
         let order = "\nAfter=network-online.target\n";

@@ -60,6 +60,9 @@ pub struct Manifest {
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,
+    /// The Pod Security level of unlabeled namespaces other than `kube-system`.
+    #[serde(default)]
+    pub pod_security: PodSecurity,
     /// Enables mutual TLS for peers and clients. Without it, anyone who can reach the ports has
     /// full access.
     #[serde(default = "default_tls")]
@@ -68,6 +71,19 @@ pub struct Manifest {
 
 fn default_tls() -> bool {
     true
+}
+
+/// A level of the Kubernetes Pod Security Standards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum PodSecurity {
+    /// No restrictions. Every member is a node, so a pod can read the member's keys and data.
+    Privileged,
+    /// Pods cannot access the host.
+    #[default]
+    Baseline,
+    /// Pods must also run as a non-root user without capabilities.
+    Restricted,
 }
 
 /// One data center.

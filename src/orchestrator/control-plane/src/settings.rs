@@ -125,6 +125,41 @@ impl Subnet {
     }
 }
 
+/// A level of the Pod Security Standards, in order of strictness.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PodSecurityLevel {
+    /// Allows everything.
+    #[default]
+    Privileged,
+    /// Forbids access to the host and known privilege escalations.
+    Baseline,
+    /// Also requires a non-root user, seccomp and dropped capabilities.
+    Restricted,
+}
+
+impl FromStr for PodSecurityLevel {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        match text {
+            "privileged" => Ok(Self::Privileged),
+            "baseline" => Ok(Self::Baseline),
+            "restricted" => Ok(Self::Restricted),
+            _ => Err("must be one of privileged, baseline, restricted"),
+        }
+    }
+}
+
+impl std::fmt::Display for PodSecurityLevel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Privileged => "privileged",
+            Self::Baseline => "baseline",
+            Self::Restricted => "restricted",
+        })
+    }
+}
+
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -136,6 +171,12 @@ pub struct Settings {
     pub node_ports: std::ops::RangeInclusive<u16>,
     /// The cluster DNS domain.
     pub domain: String,
+    /// The level enforced in namespaces without a label, other than `kube-system`.
+    pub pod_security_level: PodSecurityLevel,
+    /// The storage limit of a namespace in bytes, or `None` to derive it from the number of nodes.
+    pub namespace_storage_bytes: Option<u64>,
+    /// Whether the member serves the API without running the controllers and the scheduler.
+    pub safe_mode: bool,
 }
 
 impl Default for Settings {
@@ -146,6 +187,9 @@ impl Default for Settings {
             services: subnet("10.96.0.0/16"),
             node_ports: 30_000..=32_767,
             domain: "cluster.local".to_owned(),
+            pod_security_level: PodSecurityLevel::default(),
+            namespace_storage_bytes: None,
+            safe_mode: false,
         }
     }
 }
