@@ -123,7 +123,9 @@ impl Client {
 
     /// Denies anonymous callers access to reserved keys.
     pub(super) fn check_reserved_access(&self) -> Result<(), Error> {
-        if self.policy == AccessPolicy::ReservedKeys && !reserved::is_authenticated(&self.caller) {
+        if matches!(self.policy, AccessPolicy::ReservedKeys { .. })
+            && !reserved::is_authenticated(&self.caller)
+        {
             Err(Error::Reserved)
         } else {
             Ok(())

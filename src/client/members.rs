@@ -9,6 +9,11 @@ use super::{Client, ClientResult, Error, MemberInfo, error::MembershipError};
 use crate::config::{URLS_MAX, Url, member_id};
 
 impl Client {
+    fn check_membership_permission(&self) -> Result<(), Error> {
+        self.check_permission(&AccessRequest::Admin)?;
+        self.policy.check_admin(&self.caller)
+    }
+
     /// Adds a member, which must then be started. Returns it and the new member list.
     ///
     /// A voter remains a learner until it has caught up, so the quorum never depends on a member
@@ -22,7 +27,7 @@ impl Client {
         is_learner: bool,
     ) -> ClientResult<(MemberInfo, Vec<MemberInfo>)> {
         let peer = parse_peer(peer_urls)?;
-        self.check_permission(&AccessRequest::Admin)?;
+        self.check_membership_permission()?;
         let now_s = self.node.unix_time().as_secs();
         let id = member_id::added_member_id(&peer.peer_urls, now_s);
         if is_learner {
@@ -40,7 +45,7 @@ impl Client {
     /// # Errors
     /// Same as [`Client::member_add`].
     pub async fn member_remove(&self, id: u64) -> ClientResult<Vec<MemberInfo>> {
-        self.check_permission(&AccessRequest::Admin)?;
+        self.check_membership_permission()?;
         self.node().remove(id).await?;
         Ok((self.current_header(), self.members()))
     }
@@ -54,7 +59,7 @@ impl Client {
         id: u64,
         peer_urls: Vec<String>,
     ) -> ClientResult<Vec<MemberInfo>> {
-        self.check_permission(&AccessRequest::Admin)?;
+        self.check_membership_permission()?;
         // As in etcd, an unknown member takes precedence over invalid URLs.
         if !self.members().iter().any(|member| member.id == id) {
             return Err(MembershipError::NotFound.into());
@@ -70,7 +75,7 @@ impl Client {
     /// # Errors
     /// Same as [`Client::member_add`].
     pub async fn member_promote(&self, id: u64) -> ClientResult<Vec<MemberInfo>> {
-        self.check_permission(&AccessRequest::Admin)?;
+        self.check_membership_permission()?;
         self.node().promote(id).await?;
         self.maintenance_metrics().promotions.fetch_add(1, Ordering::Relaxed);
         Ok((self.current_header(), self.members()))

@@ -23,7 +23,10 @@ pub(crate) enum AccessPolicy {
     #[default]
     Open,
     /// Anonymous callers may not write Kubernetes objects or read secrets. See [`reserved`].
-    ReservedKeys,
+    ReservedKeys {
+        /// Whether they may still manage members and users.
+        allows_admin: bool,
+    },
     /// The client is limited to the role of its certificate. Without a role, it may do nothing.
     Role(Option<ClientRole>),
 }
@@ -36,14 +39,27 @@ impl AccessPolicy {
         } else if config.orchestrator.listen.is_empty() {
             Self::Open
         } else {
-            Self::ReservedKeys
+            Self::ReservedKeys { allows_admin: config.orchestrator.allow_anonymous_admin }
         }
+    }
+
+    /// Checks whether `caller` may change members or users, either of which leads to all keys.
+    ///
+    /// # Errors
+    /// Returns [`Error::ReservedAdmin`].
+    pub(super) fn check_admin(self, caller: &Caller) -> Result<(), Error> {
+        if self == (Self::ReservedKeys { allows_admin: false })
+            && !reserved::is_authenticated(caller)
+        {
+            return Err(Error::ReservedAdmin);
+        }
+        Ok(())
     }
 
     /// Checks whether `caller` may perform `access`. The system is never restricted.
     ///
     /// # Errors
-    /// Returns [`Error::Reserved`] or [`Error::Role`].
+    /// Returns [`Error::Reserved`], [`Error::ReservedAdmin`] or [`Error::Role`].
     pub(super) fn check(
         self,
         caller: &Caller,
@@ -53,11 +69,12 @@ impl AccessPolicy {
         match self {
             Self::Open | Self::Role(Some(ClientRole::Operator)) => Ok(()),
             _ if *caller == Caller::System => Ok(()),
-            Self::ReservedKeys if reserved::is_authenticated(caller) => Ok(()),
-            Self::ReservedKeys if reserved::is_restricted(access, lease_has_prefix) => {
-                Err(Error::Reserved)
-            }
-            Self::ReservedKeys => Ok(()),
+            Self::ReservedKeys { .. } if reserved::is_authenticated(caller) => Ok(()),
+            Self::ReservedKeys { .. } => match access {
+                AccessRequest::Command(Command::Auth(_)) => self.check_admin(caller),
+                _ if reserved::is_restricted(access, lease_has_prefix) => Err(Error::Reserved),
+                _ => Ok(()),
+            },
             Self::Role(role) => Ok(required_role(access, lease_has_prefix).require(role)?),
         }
     }

@@ -5,8 +5,8 @@
 //! corrupt backups and mirrors. Counts and hashes are allowed: a 32-bit hash over objects with
 //! random UIDs reveals nothing.
 //!
-//! Membership and user management are not protected, so an anonymous caller that can reach the
-//! client port can still add a member or user. Require client certificates on untrusted networks.
+//! `policy` also reserves changes of members and users, because a new member or user could read
+//! these keys.
 //! Certificate roles replace these rules with stricter ones (see `policy`).
 
 use tripod_storage::{

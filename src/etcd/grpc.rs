@@ -78,7 +78,7 @@ impl Rpc {
         let role_client = |role| client.with_policy(AccessPolicy::Role(Some(role)));
         let role_clients = match client.policy() {
             AccessPolicy::Role(_) => ClientRole::ALL.map(role_client).into(),
-            AccessPolicy::Open | AccessPolicy::ReservedKeys => Vec::new(),
+            AccessPolicy::Open | AccessPolicy::ReservedKeys { .. } => Vec::new(),
         };
         let calls = CallMetrics::new(Vec::new(), false).register_thread();
         let slow_log = Rc::new(RefCell::new(SlowLogLimiter::new(options.slow_request)));
@@ -213,7 +213,8 @@ impl Shared {
     /// Identifies the caller by certificate while authentication is disabled. This only matters if
     /// reserved keys are protected from clients without a certificate.
     fn certificate_caller(&self, context: &CallContext) -> Option<Caller> {
-        let protects_reserved_keys = self.client.policy() == AccessPolicy::ReservedKeys;
+        let protects_reserved_keys =
+            matches!(self.client.policy(), AccessPolicy::ReservedKeys { .. });
         let subject = context.certificate.as_ref().filter(|_| protects_reserved_keys)?;
         let name = subject.common_name.as_deref().unwrap_or_default().into();
         // Revision 0 is rejected as stale if authentication is enabled in the meantime.

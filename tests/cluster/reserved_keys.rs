@@ -92,7 +92,8 @@ async fn check_anonymous_access(client: &Client) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_root_reads_secrets_or_writes_objects() -> Result<()> {
-    let (cluster, _port) = start_member(vec!["--bcrypt-cost=4".to_owned()]).await?;
+    let flags = ["--bcrypt-cost=4", "--allow-anonymous-admin"].map(str::to_owned);
+    let (cluster, _port) = start_member(flags.into()).await?;
     let client = cluster.members[0].client();
     check_anonymous_access(&client).await?;
     let mut http = cluster.members[0].http();
@@ -106,6 +107,35 @@ async fn only_root_reads_secrets_or_writes_objects() -> Result<()> {
     let token = login(&client, "root", ROOT_PASSWORD).await?;
     let found = client.kv().range(with_token(&token, range(CA_KEY, ""))).await?.into_inner();
     ensure!(found.kvs.len() == 1, "root should see the CA");
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn anonymous_client_cannot_add_a_user_or_a_member() -> Result<()> {
+    let (cluster, _port) = start_member(vec!["--bcrypt-cost=4".to_owned()]).await?;
+    let mut http = cluster.members[0].http();
+    let attempts = tokio::task::spawn_blocking(move || {
+        for (path, body) in [
+            ("/v3/auth/user/add", json!({ "name": "root", "password": "secret" })),
+            ("/v3/auth/enable", json!({})),
+            (
+                "/v3/cluster/member/add",
+                json!({ "peerURLs": ["http://127.0.0.1:1"], "isLearner": true }),
+            ),
+            ("/v3/cluster/member/update", json!({ "ID": 1, "peerURLs": ["http://127.0.0.1:1"] })),
+            ("/v3/cluster/member/remove", json!({ "ID": 1 })),
+        ] {
+            let response = http.post(path, &body)?;
+            let text = response.text();
+            ensure!(
+                response.status == 403 && text.contains("--allow-anonymous-admin"),
+                "{path}: {text}"
+            );
+        }
+        ensure!(http.post("/v3/cluster/member/list", &json!({}))?.status == 200);
+        Ok(())
+    });
+    attempts.await??;
     cluster.close()
 }
 

@@ -220,6 +220,8 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 orchestrator: Orchestrator {
                     listen: format!("127.0.0.1:{}", kubernetes_port(args.base_port, api_port)),
                     is_demo: true,
+                    // The members listen only on loopback, which pods cannot reach.
+                    allow_anonymous_admin: true,
                     ..Orchestrator::default()
                 },
                 ..Config::default()
