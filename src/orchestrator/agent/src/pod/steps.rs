@@ -124,8 +124,26 @@ impl Worker {
         let log_dir = log_files::create_pod_dir(&log_dir, pod)
             .map_err(|error| format!("{}: {error}", log_dir.display()))?;
         let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &log_dir);
-        let request = proto::RunPodSandboxRequest { config: Some(config) };
+        let runtime_handler = self.runtime_handler(pod).await?;
+        let request = proto::RunPodSandboxRequest { config: Some(config), runtime_handler };
         self.agent.runtime.run_pod_sandbox(request).await.map(drop).map_err(|error| error.message)
+    }
+
+    /// Returns the handler of the pod's RuntimeClass. An empty one selects the default runtime.
+    async fn runtime_handler(&self, pod: &Value) -> Result<String, String> {
+        // Pod Security exempts Windows pods from checks that matter on Linux.
+        if text(pod, "spec.os.name") == "windows" {
+            return Err("the pod's spec.os.name is windows, but this node runs Linux".to_owned());
+        }
+        let name = text(pod, "spec.runtimeClassName");
+        if name.is_empty() {
+            return Ok(String::new());
+        }
+        let path = format!("/apis/node.k8s.io/v1/runtimeclasses/{name}");
+        let class = self.agent.client.get(&path).await;
+        let class =
+            class.map_err(|error| format!("failed to get RuntimeClass {name:?}: {error}"))?;
+        Ok(text(&class, "handler").to_owned())
     }
 
     async fn start(
