@@ -5,11 +5,12 @@ use std::sync::Arc;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
 use serde_json::Value;
-use tripod_kube_api::{kinds::find_by_kind, meta::text, status::Status};
+use tripod_kube_api::{kinds::find_by_kind, meta::text, status::Status, time};
 
 use crate::{
     ca::{BoundObject, Claims, ISSUER, TokenKey},
     cache::WatchCache,
+    object::Object,
     resources::service_accounts,
     settings::Environment,
 };
@@ -38,6 +39,8 @@ pub struct User {
 pub const NODES_GROUP: &str = "system:nodes";
 const AUTHENTICATED: &str = "system:authenticated";
 const ANONYMOUS: &str = "system:anonymous";
+/// How long a token outlives the `deletionTimestamp` of its account or bound object, in seconds.
+const DELETION_LEEWAY_S: i64 = 60;
 
 impl User {
     /// Returns whether the user is a member of `group`.
@@ -132,20 +135,33 @@ impl Authenticator {
         }
         let Claims { namespace, account, uid, bound, .. } = claims;
         let account_object = self.cache.object(service_accounts(), &namespace, &account);
-        account_object.filter(|object| *object.uid == *uid)?;
+        account_object.filter(|object| *object.uid == *uid && !self.is_deleted(object))?;
         if let Some(BoundObject { kind, name, uid }) = bound {
             let resource = find_by_kind("v1", &kind)?;
             let namespace = if resource.is_namespaced { namespace.as_str() } else { "" };
             let object = self.cache.object(resource, namespace, &name)?;
-            // A token stored in a Secret is issued before the Secret has a UID.
+            // A token stored in a Secret has no UID, so that removing it from there revokes it.
             let holds_token = || text(&object.value(), "data.token") == STANDARD.encode(token);
             let is_same_object = if uid.is_empty() { holds_token() } else { *object.uid == *uid };
-            if !is_same_object {
+            if !is_same_object || self.is_deleted(&object) {
                 return None;
             }
         }
         let name = format!("system:serviceaccount:{namespace}:{account}");
         Some((User::new(name, Vec::new(), uid), matched))
+    }
+
+    /// Returns whether an object should be gone by now. A finalizer must not keep tokens valid.
+    fn is_deleted(&self, object: &Object) -> bool {
+        object.is_terminating
+            && time::parse(text(&object.value(), "metadata.deletionTimestamp"))
+                .is_none_or(|deleted_at| deleted_at < self.env.now() - DELETION_LEEWAY_S)
+    }
+
+    /// Returns the keys that verify service account tokens, as a JSON Web Key Set.
+    #[must_use]
+    pub fn key_set(&self) -> Value {
+        self.key.key_set()
     }
 
     /// Issues a service account token. Returns it with its expiration time.
@@ -216,6 +232,25 @@ mod tests {
         assert_eq!(is_valid(&[account]), [true, false]);
         assert_eq!(is_valid(&[pod]), [false, false]);
         assert_eq!(is_valid(&[(service_accounts(), "a", "another"), pod]), [false, false]);
+        // A finalizer does not keep a token valid.
+        for (deleted, age_s, expected) in
+            [("a", 30, [true, true]), ("a", 90, [false, false]), ("p", 90, [true, false])]
+        {
+            let kv = |(resource, name, uid): (&'static Resource, &str, &str)| {
+                let mut value = object(name, uid);
+                if name == deleted {
+                    value["metadata"]["deletionTimestamp"] = time::format(now - age_s).into();
+                }
+                let key = object_key(resource, "n", name).into();
+                KeyValue { key, value: value.to_string().into(), ..KeyValue::default() }
+            };
+            cache.apply(
+                WatchEvent::List { revision: 1, kvs: vec![kv(account), kv(pod)] },
+                Duration::ZERO,
+            );
+            let is_valid = |token: &String| authenticator.authenticate_token(token, &[]).is_some();
+            assert_eq!([&unbound, &bound].map(is_valid), expected, "{deleted} {age_s}");
+        }
         // A Secret-based token is valid only while the Secret contains it.
         let secret_token = token(&json!({ "kind": "Secret", "name": "s" }));
         let is_valid_with = |text: &str| {

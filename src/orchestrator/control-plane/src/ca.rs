@@ -9,6 +9,7 @@ use rcgen::{
     DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use ring::{
+    digest::{SHA256, digest},
     rand::SystemRandom,
     signature::{
         ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _,
@@ -303,7 +304,32 @@ pub struct Claims {
     pub expires_at: i64,
 }
 
+/// Returns the OpenID Connect discovery document of the token issuer.
+#[must_use]
+pub fn openid_configuration() -> Value {
+    json!({
+        "issuer": ISSUER, "jwks_uri": format!("{ISSUER}/openid/v1/jwks"),
+        "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
+        "id_token_signing_alg_values_supported": ["ES256"],
+    })
+}
+
 impl TokenKey {
+    fn id(&self) -> String {
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, self.pair.public_key().as_ref()))
+    }
+
+    /// Returns the public key as a JSON Web Key Set (RFC 7517).
+    #[must_use]
+    pub fn key_set(&self) -> Value {
+        // An uncompressed P-256 point is a tag byte and two coordinates.
+        let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
+        json!({ "keys": [{
+            "use": "sig", "kty": "EC", "kid": self.id(), "crv": "P-256", "alg": "ES256",
+            "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
+        }] })
+    }
+
     /// Returns a signed JWT with the given claims.
     ///
     /// # Errors
@@ -327,7 +353,8 @@ impl TokenKey {
             "iss": ISSUER, "aud": audiences, "iat": claims.issued_at, "nbf": claims.issued_at, "exp": claims.expires_at,
             "sub": format!("system:serviceaccount:{}:{}", claims.namespace, claims.account), "kubernetes.io": private_claims,
         });
-        let header = URL_SAFE_NO_PAD.encode(json!({ "alg": "ES256", "typ": "JWT" }).to_string());
+        let header = json!({ "alg": "ES256", "kid": self.id(), "typ": "JWT" });
+        let header = URL_SAFE_NO_PAD.encode(header.to_string());
         let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload.to_string()));
         let signature = self.pair.sign(&SystemRandom::new(), text.as_bytes());
         let signature = signature
