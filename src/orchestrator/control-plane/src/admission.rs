@@ -5,10 +5,16 @@
 //! before validation, and the validating ones after it. Quota comes last.
 
 mod defaults;
+mod external_ips;
 mod limit_ranger;
+mod node_restriction;
+mod pod_security;
 mod priority;
 pub(crate) mod quota;
+mod runtime_class;
 pub(crate) mod service_account;
+#[cfg(test)]
+mod tests;
 pub(crate) mod webhook;
 
 use std::sync::Arc;
@@ -18,7 +24,11 @@ use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, meta::text, status::Status};
 
 use crate::{
-    authn::User, cache::WatchCache, object::Object, resources::namespaces, settings::Environment,
+    authn::User,
+    cache::WatchCache,
+    object::Object,
+    resources::namespaces,
+    settings::{Environment, Settings},
     store::object_key,
 };
 
@@ -36,11 +46,18 @@ const MUTATING: &[Mutator] = &[
     defaults::add_tolerations,
     defaults::set_class,
     defaults::add_protection_finalizer,
-    defaults::reject_runtime_class,
+    runtime_class::mutate,
 ];
 
 /// Validating plugins, in order.
-const VALIDATING: &[Validator] = &[limit_ranger::validate, priority::validate];
+const VALIDATING: &[Validator] = &[
+    node_restriction::validate,
+    limit_ranger::validate,
+    pod_security::validate,
+    priority::validate,
+    runtime_class::validate,
+    external_ips::validate,
+];
 
 /// Maximum number of warnings in a response.
 const WARNINGS_MAX: usize = 32;
@@ -118,6 +135,7 @@ pub(crate) struct Attributes<'a> {
     pub(crate) caller: &'a Caller,
     pub(crate) cache: &'a WatchCache,
     pub(crate) env: &'a (dyn Environment + 'static),
+    pub(crate) settings: &'a Settings,
     pub(crate) misses: Mutex<CacheMisses>,
 }
 

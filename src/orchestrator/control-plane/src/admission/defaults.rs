@@ -97,12 +97,3 @@ pub(super) fn add_protection_finalizer(
     }
     Ok(())
 }
-
-/// Rejects a pod that names a RuntimeClass.
-pub(super) fn reject_runtime_class(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
-    let class = text(pod, "spec.runtimeClassName");
-    if !attrs.creates(pods()) || class.is_empty() {
-        return Ok(());
-    }
-    Err(attrs.forbidden(pod, &format!("pod rejected: RuntimeClass {class:?} not found")))
-}

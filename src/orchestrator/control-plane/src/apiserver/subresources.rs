@@ -3,7 +3,7 @@
 use hyper::Method;
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    kinds::{Resource, find_by_kind, schema_name},
+    kinds::{find_by_kind, schema_name},
     managed_fields::FieldManager,
     meta::{child_object_mut, condition, items, set_disruption_target, text},
     selector::Selector,
@@ -16,8 +16,6 @@ use super::{
 };
 use crate::{
     admission::{Attributes, Operation},
-    authn::User,
-    authz::node,
     ca::BOUND_KINDS,
     registry::Preconditions,
     resources::{disruption_budgets, pods},
@@ -261,24 +259,6 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Restricts a node to tokens bound to its own pods.
-    fn authorize_token_request(
-        &self,
-        user: &User,
-        target: &Target,
-        bound: Option<(&Resource, &Value)>,
-    ) -> Result<(), Status> {
-        let Some(node) = node::node_name(user) else { return Ok(()) };
-        let reason = match bound.filter(|(resource, _)| resource.builtin_kind() == "Pod") {
-            None => "node requested token not bound to a pod",
-            Some((_, pod)) if text(pod, "spec.nodeName") != node => {
-                "node requested token bound to a pod scheduled on a different node"
-            }
-            Some(_) => return Ok(()),
-        };
-        Err(Status::forbidden(&target.resource, &target.name, reason))
-    }
-
     async fn token(&self, target: &Target, mut ctx: RequestContext) -> Result<Reply, Status> {
         let kind = ("authentication.k8s.io", "TokenRequest");
         let mut request = Self::subresource_object(target, &mut ctx, kind).await?;
@@ -327,10 +307,15 @@ impl ApiServer {
                 );
                 return Err(Status::conflict(resource, name, &reason));
             }
-            self.authorize_token_request(&ctx.user, target, Some((resource, &object)))?;
+            let owner = text(&object, "spec.serviceAccountName");
+            if kind == "Pod" && owner != target.name {
+                return Err(Status::bad_request(format!(
+                    "cannot bind token for serviceaccount {:?} to pod running with different \
+                     serviceaccount name.",
+                    target.name
+                )));
+            }
             bound["uid"] = actual_uid.into();
-        } else {
-            self.authorize_token_request(&ctx.user, target, None)?;
         }
         let audiences: Vec<String> = items(&request, "spec.audiences")
             .filter_map(|audience| audience.as_str().map(str::to_owned))

@@ -82,6 +82,7 @@ impl Registry {
             caller: &self.caller,
             cache: &self.cache,
             env: &*self.env,
+            settings: &self.settings,
             misses: parking_lot::Mutex::default(),
         }
     }

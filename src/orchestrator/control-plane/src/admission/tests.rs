@@ -1,0 +1,315 @@
+//! Tests the plugins that protect tenants and nodes from each other.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tripod_storage::{
+    KeyValue,
+    command::{Event, EventKind},
+};
+
+use super::*;
+use crate::{
+    authn::NODES_GROUP,
+    ca::MASTERS_GROUP,
+    resources::{deployments, leases, nodes, pods, runtime_classes, service_accounts, services},
+    settings::{PodSecurityLevel, tests::FakeEnvironment},
+    store::WatchEvent,
+};
+
+const LABEL: &str = "pod-security.kubernetes.io/";
+
+/// A request in namespace `ns`, by default a create by a user without groups.
+struct Request {
+    cache: WatchCache,
+    settings: Settings,
+    user: User,
+    namespace: &'static str,
+    subresource: &'static str,
+    old: Option<Value>,
+}
+
+impl Request {
+    fn new() -> Self {
+        let cache = WatchCache::default();
+        cache.apply(WatchEvent::List { revision: 1, kvs: Vec::new() }, Duration::ZERO);
+        let (settings, user) = (Settings::default(), User::default());
+        let request = Self { cache, settings, user, namespace: "ns", subresource: "", old: None };
+        request.label(&[]);
+        request
+    }
+
+    fn from_node() -> Self {
+        let user = User::new("system:node:n1".into(), vec![NODES_GROUP.into()], String::new());
+        Self { user, ..Self::new() }
+    }
+
+    fn store(&self, resource: &Resource, namespace: &str, name: &str, mut object: Value) {
+        object["metadata"]["name"] = name.into();
+        let kv = KeyValue {
+            key: object_key(resource, namespace, name).into(),
+            value: object.to_string().into(),
+            mod_revision: self.cache.revision() + 1,
+            ..KeyValue::default()
+        };
+        let event = Event { kind: EventKind::Put, kv, prev_kv: None };
+        self.cache.apply(WatchEvent::Events(vec![event]), Duration::ZERO);
+    }
+
+    fn label(&self, labels: &[(&str, &str)]) {
+        self.store(namespaces(), "", self.namespace, namespace(labels));
+    }
+
+    /// Runs `plugin`. Returns the warnings, or the error message.
+    fn run(
+        &self,
+        resource: &Resource,
+        name: &str,
+        plugin: impl FnOnce(&Attributes<'_>) -> Result<(), Status>,
+    ) -> Result<Vec<String>, String> {
+        let warnings = Warnings::default();
+        let caller = Caller { warnings: Some(warnings.clone()), ..Caller::default() };
+        let attrs = Attributes {
+            user: &self.user,
+            operation: if self.old.is_some() { Operation::Update } else { Operation::Create },
+            resource,
+            subresource: self.subresource,
+            namespace: self.namespace,
+            name,
+            old: self.old.as_ref(),
+            old_revision: 0,
+            dry_run: false,
+            delete_options: None,
+            caller: &caller,
+            cache: &self.cache,
+            env: &FakeEnvironment::default(),
+            settings: &self.settings,
+            misses: Mutex::default(),
+        };
+        plugin(&attrs).map(|()| warnings.take()).map_err(|status| status.message)
+    }
+
+    /// Runs all validating plugins.
+    fn validate(&self, resource: &Resource, object: &Value) -> Result<Vec<String>, String> {
+        self.run(resource, text(object, "metadata.name"), |attrs| validate(attrs, object))
+    }
+
+    #[track_caller]
+    fn assert_rejects(&self, resource: &Resource, object: &Value, reason: &str) {
+        let outcome = self.validate(resource, object);
+        assert!(outcome.as_ref().is_err_and(|message| message.contains(reason)), "{outcome:?}");
+    }
+}
+
+fn namespace(labels: &[(&str, &str)]) -> Value {
+    let labels: Value =
+        labels.iter().map(|(key, value)| (format!("{LABEL}{key}"), *value)).collect();
+    json!({ "metadata": { "name": "ns", "labels": labels } })
+}
+
+fn host_pod(image: &str) -> Value {
+    let spec = json!({ "hostPID": true, "containers": [{ "name": "c", "image": image }] });
+    json!({ "metadata": { "name": "p" }, "spec": spec })
+}
+
+/// The expected messages were recorded from kube-apiserver 1.34.
+#[test]
+fn pod_security_rejects_what_kubernetes_rejects() {
+    let cases: Value = serde_json::from_str(include_str!("pod_security/reference.json")).unwrap();
+    let request = Request::new();
+    for case in cases.as_array().unwrap() {
+        for (profile, expected) in case["expected"].as_object().unwrap() {
+            let (level, version) = profile.split_once(':').unwrap();
+            request.label(&[("enforce", level), ("enforce-version", version)]);
+            let message = request.validate(pods(), &case["pod"]).err();
+            assert_eq!(message.as_deref(), expected.as_str(), "{profile}");
+        }
+    }
+}
+
+#[test]
+fn default_level_spares_kube_system_and_labeled_namespaces() {
+    let mut request = Request::new();
+    assert_eq!(request.validate(pods(), &host_pod("a")), Ok(vec![]));
+    request.settings.pod_security_level = PodSecurityLevel::Baseline;
+    request.assert_rejects(pods(), &host_pod("a"), "violates PodSecurity \"baseline:latest\"");
+    let warning = "would violate PodSecurity \"baseline:latest\": host namespaces (hostPID=true)";
+    let deployment = json!({ "spec": { "template": host_pod("a") } });
+    assert_eq!(request.validate(deployments(), &deployment), Ok(vec![warning.to_owned()]));
+    request.label(&[("enforce", "privileged"), ("warn", "baseline")]);
+    assert_eq!(request.validate(pods(), &host_pod("a")), Ok(vec![warning.to_owned()]));
+    request.label(&[("enforce", "invalid")]);
+    request.assert_rejects(pods(), &host_pod("a"), "\"restricted:latest\"");
+    request.namespace = "kube-system";
+    request.label(&[]);
+    assert_eq!(request.validate(pods(), &host_pod("a")), Ok(vec![]));
+}
+
+#[test]
+fn existing_pod_is_checked_only_for_new_images_and_containers() {
+    let mut request = Request { old: Some(host_pod("a")), ..Request::new() };
+    request.label(&[("enforce", "baseline")]);
+    let mut pod = host_pod("a");
+    pod["metadata"]["labels"] = json!({ "a": "b" });
+    assert_eq!(request.validate(pods(), &pod), Ok(vec![]));
+    request.assert_rejects(pods(), &host_pod("b"), "hostPID=true");
+    request.subresource = "ephemeralcontainers";
+    let context = json!({ "privileged": true });
+    pod["spec"]["ephemeralContainers"] = json!([{ "name": "debug", "securityContext": context }]);
+    request.assert_rejects(pods(), &pod, "privileged (container \"debug\"");
+}
+
+#[test]
+fn namespace_labels_are_validated_and_existing_pods_reported() {
+    let mut request = Request::new();
+    let invalid = namespace(&[("warn", "strict"), ("audit-version", "v1.07")]);
+    request.assert_rejects(namespaces(), &invalid, "must be one of privileged, baseline");
+    request.assert_rejects(namespaces(), &invalid, "must be \"latest\" or \"v1.x\"");
+    request.old = Some(invalid.clone());
+    assert_eq!(request.validate(namespaces(), &invalid), Ok(vec![]));
+    for name in ["p1", "p2"] {
+        request.store(pods(), "ns", name, host_pod("a"));
+    }
+    let expected = [
+        "existing pods in namespace \"ns\" violate the new PodSecurity enforce level \"baseline:latest\"",
+        "p1 (and 1 other pod): host namespaces",
+    ];
+    assert_eq!(
+        request.validate(namespaces(), &namespace(&[("enforce", "baseline")])).unwrap(),
+        expected
+    );
+}
+
+#[test]
+fn node_cannot_attract_pods() {
+    let mut request = Request::from_node();
+    let labeled = |key: &str| json!({ "metadata": { "name": "n1", "labels": { key: "x" } } });
+    request.assert_rejects(nodes(), &json!({ "metadata": { "name": "n2" } }), "modify node \"n2\"");
+    for (key, is_allowed) in [
+        ("topology.kubernetes.io/zone", true),
+        ("a.node.kubernetes.io/b", true),
+        ("notkubernetes.io/a", true),
+        ("node-restriction.kubernetes.io/a", false),
+        ("node-role.kubernetes.io/control-plane", false),
+        ("x.k8s.io/a", false),
+    ] {
+        assert_eq!(request.validate(nodes(), &labeled(key)).is_ok(), is_allowed, "{key}");
+    }
+    let mut old = labeled("node-role.kubernetes.io/edge");
+    old["spec"] = json!({ "taints": [{ "key": "a", "effect": "NoSchedule" }] });
+    request.old = Some(old.clone());
+    for (parent, field, value, reason) in [
+        ("spec", "taints", json!([]), "modify taints"),
+        ("metadata", "labels", json!({}), "modify labels: node-role.kubernetes.io/edge"),
+        ("metadata", "ownerReferences", json!([{ "uid": "gone" }]), "modify ownerReferences"),
+    ] {
+        let mut new = old.clone();
+        new[parent][field] = value;
+        request.assert_rejects(nodes(), &new, reason);
+    }
+    assert!(request.validate(nodes(), &old).is_ok());
+}
+
+#[test]
+fn node_writes_only_its_own_lease_and_pod_status() {
+    let mut request = Request { namespace: "kube-node-lease", ..Request::from_node() };
+    assert!(request.validate(leases(), &json!({ "metadata": { "name": "n1" } })).is_ok());
+    request.assert_rejects(leases(), &json!({ "metadata": { "name": "n2" } }), "same name");
+    let pod = |node: &str, app: &str| json!({ "metadata": { "labels": { "app": app } }, "spec": { "nodeName": node } });
+    request.assert_rejects(pods(), &pod("n1", "a"), "only create mirror pods");
+    (request.subresource, request.old) = ("status", Some(pod("n1", "a")));
+    assert!(request.validate(pods(), &pod("n1", "a")).is_ok());
+    request.assert_rejects(pods(), &pod("n1", "b"), "cannot update labels");
+    request.old = Some(pod("n2", "a"));
+    request.assert_rejects(pods(), &pod("n1", "a"), "spec.nodeName set to itself");
+}
+
+#[test]
+fn node_gets_only_tokens_that_its_pods_mount() {
+    let request = Request { subresource: "token", ..Request::from_node() };
+    let sources =
+        json!([{ "serviceAccountToken": {} }, { "serviceAccountToken": { "audience": "vault" } }]);
+    for node in ["n1", "n2"] {
+        let spec =
+            json!({ "nodeName": node, "volumes": [{ "projected": { "sources": sources } }] });
+        request.store(pods(), "ns", node, json!({ "metadata": { "uid": "u" }, "spec": spec }));
+    }
+    let token = |pod: &str, audiences: &[&str]| json!({ "spec": { "audiences": audiences, "boundObjectRef": { "kind": "Pod", "name": pod, "uid": "u" } } });
+    for audiences in [&[][..], &["vault"], &[crate::ca::ISSUER]] {
+        assert_eq!(request.validate(service_accounts(), &token("n1", audiences)), Ok(vec![]));
+    }
+    for (token, reason) in [
+        (token("n1", &["db"]), "not found in pod spec volume"),
+        (token("n1", &["vault", "db"]), "0 or 1 audiences"),
+        (token("n2", &[]), "different node"),
+        (json!({}), "not bound to a pod"),
+    ] {
+        request.assert_rejects(service_accounts(), &token, reason);
+    }
+}
+
+#[test]
+fn runtime_class_sets_overhead_and_scheduling() {
+    let request = Request::new();
+    let scheduling = json!({ "nodeSelector": { "vm": "yes" }, "tolerations": [{ "key": "vm" }] });
+    let class = json!({ "overhead": { "podFixed": { "cpu": "1" } }, "scheduling": scheduling });
+    request.store(runtime_classes(), "", "vm", class);
+    let admit = |spec: Value| {
+        let mut pod = json!({ "spec": spec });
+        let outcome = request.run(pods(), "p", |attrs| {
+            runtime_class::mutate(attrs, &mut pod)?;
+            runtime_class::mutate(attrs, &mut pod)?;
+            validate(attrs, &pod)
+        });
+        outcome.map(|_| pod["spec"].take())
+    };
+    let spec = admit(json!({ "runtimeClassName": "vm" })).unwrap();
+    assert_eq!(spec["overhead"], json!({ "cpu": "1" }));
+    assert!(["nodeSelector", "tolerations"].iter().all(|field| spec[field] == scheduling[field]));
+    for (spec, reason) in [
+        (json!({ "runtimeClassName": "gone" }), "RuntimeClass \"gone\" not found"),
+        (json!({ "runtimeClassName": "vm", "overhead": { "cpu": "0" } }), "doesn't match"),
+        (json!({ "runtimeClassName": "vm", "nodeSelector": { "vm": "no" } }), "conflict"),
+        (json!({ "overhead": { "cpu": "-50" } }), "without corresponding RuntimeClass"),
+    ] {
+        assert!(admit(spec).unwrap_err().contains(reason), "{reason}");
+    }
+}
+
+#[test]
+fn external_ips_cannot_capture_cluster_traffic() {
+    let mut request = Request::new();
+    let service = |ip: &str, port: u16| json!({ "spec": { "externalIPs": [ip], "ports": [{ "port": port }] } });
+    let annotations = json!({ "tripod.io/address": "192.0.2.1:7443" });
+    request.store(
+        leases(),
+        "kube-system",
+        "member",
+        json!({ "metadata": { "annotations": annotations } }),
+    );
+    request.store(
+        nodes(),
+        "",
+        "n",
+        json!({ "status": { "addresses": [{ "address": "192.0.2.2" }] } }),
+    );
+    request.store(services(), "other", "s", service("192.0.2.3", 80));
+    // The address and port, and whether a tenant and an administrator may use them.
+    for (ip, port, expected) in [
+        ("10.96.0.10", 53, [false, false]),
+        ("::ffff:10.96.0.1", 443, [false, false]),
+        ("10.244.1.2", 80, [false, false]),
+        ("192.0.2.1", 7443, [false, false]),
+        ("192.0.2.1", 2379, [false, false]),
+        ("192.0.2.1", 80, [false, true]),
+        ("192.0.2.2", 22, [false, true]),
+        ("192.0.2.3", 80, [false, true]),
+        ("192.0.2.4", 80, [true, true]),
+    ] {
+        let is_allowed = ["tenants", MASTERS_GROUP].map(|group| {
+            request.user.groups = vec![group.to_owned()];
+            request.validate(services(), &service(ip, port)).is_ok()
+        });
+        assert_eq!(is_allowed, expected, "{ip}:{port}");
+    }
+}
