@@ -25,6 +25,7 @@ mod service_account;
 mod stateful_set;
 #[cfg(test)]
 mod tests;
+mod token_secret;
 mod volume_binder;
 mod volume_protection;
 mod workload;
@@ -35,12 +36,13 @@ pub use csr_signer::CsrSigner;
 pub use node_lifecycle::{
     CENTER_LOST_TAINT, NodeLifecycleController, OUT_OF_SERVICE_TAINT, Outages, Promotion,
 };
+pub use token_secret::TokenSecretController;
 pub use workload::template_hash;
 
 use crate::{runtime::controller::Controller, settings::Settings};
 
-/// Returns all controllers except the scheduler, the simulated nodes, [`NodeLifecycleController`]
-/// and [`CsrSigner`], which need additional dependencies.
+/// Returns all controllers except the scheduler, the simulated nodes, [`NodeLifecycleController`],
+/// [`CsrSigner`] and [`TokenSecretController`], which need additional dependencies.
 #[must_use]
 pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn Controller>> {
     vec![

@@ -73,6 +73,7 @@ def deleting_secret_revokes_token(kube):
     secret_type = "kubernetes.io/service-account-token"
     meta = {"name": "robot-token", "annotations": {"kubernetes.io/service-account.name": "robot"}}
     kube.create({"apiVersion": "v1", "kind": "Secret", "type": secret_type, "metadata": meta})
+    kube.wait_until("a token in the Secret", lambda: kube.field("secret/robot-token", ".data.token"))
     token = base64.b64decode(kube.field("secret/robot-token", ".data.token")).decode()
     review = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}}
 

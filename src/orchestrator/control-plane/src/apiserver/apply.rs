@@ -129,7 +129,7 @@ impl ApiServer {
             let new = managed_fields::apply(&Value::Null, &applied, schema, &manager, force)?;
             self.authorize_write(&ctx.user, target, &new)?;
             let new =
-                convert::to_storage(resource, self.fill_server_fields(resource, new, &ctx.user)?);
+                convert::to_storage(resource, Self::fill_server_fields(resource, new, &ctx.user));
             match writer.create(stored, namespace, new, dry_run).await {
                 Err(error) if error.is_already_exists() => {}
                 created => {

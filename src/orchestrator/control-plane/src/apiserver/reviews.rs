@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use hyper::Method;
+use hyper::{Method, header::ACCEPT};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::{Resource, find},
     meta::{child_object_mut, items, text},
-    status::Status,
+    status::{FieldError, Status},
     time,
 };
 
@@ -18,14 +18,10 @@ use crate::{
     authz::{Action, node},
     ca,
     ca::NODE_SIGNER,
-    resources::{nodes, service_accounts, signing_requests},
+    resources::{nodes, signing_requests},
     strategy::Subresource,
 };
 
-/// Lifetime of a token stored in a Secret: ten years, for clients that cannot renew it.
-const SECRET_TOKEN_TTL_S: i64 = 315_360_000;
-/// Annotation that names the service account of a token Secret.
-const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 impl ApiServer {
@@ -40,7 +36,15 @@ impl ApiServer {
         if target.resource.builtin_kind() == "Binding" {
             return self.bind(target, ctx).await;
         }
+        // A review has no table form.
+        let accept = ctx.headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+        if accept.is_some_and(|accept| accept.split(',').all(|entry| entry.contains("as=Table"))) {
+            return Err(Status::not_acceptable());
+        }
         let (mut review, _) = ctx.object(&target.resource.schema_name()).await?;
+        if target.resource.builtin_kind().ends_with("AccessReview") {
+            validate_access_review(target, &review)?;
+        }
         review["kind"] = target.resource.kind.as_str().into();
         review["apiVersion"] = target.resource.api_version().into();
         let spec = review["spec"].clone();
@@ -110,12 +114,6 @@ impl ApiServer {
         let role = &object["roleRef"];
         let (resource, namespace, name) = match target.resource.builtin_kind() {
             "CertificateSigningRequest" => (Some(signing_requests()), "", target.name.as_str()),
-            "Secret" => {
-                let name = object["metadata"]["annotations"][ACCOUNT_NAME_ANNOTATION]
-                    .as_str()
-                    .unwrap_or_default();
-                (Some(service_accounts()), target.namespace.as_str(), name)
-            }
             _ if role.is_null() => return,
             _ if text(role, "kind") == "ClusterRole" => {
                 (find(RBAC, "v1", "clusterroles"), "", text(role, "name"))
@@ -141,20 +139,16 @@ impl ApiServer {
         object: &Value,
     ) -> Result<(), Status> {
         if target.resource.group == RBAC {
-            return self.check_escalation(user, target, object);
+            let (cache, resource) = (&self.registry.cache, &target.resource);
+            let authorizer = &self.shared.authorizer;
+            return authorizer.check_escalation(cache, user, resource, &target.namespace, object);
         }
         if target.resource.builtin_kind() == "CertificateSigningRequest"
             && !target.subresource.is_empty()
         {
             self.authorize_signer(user, target)?;
         }
-        let Some(node) = node::node_name(user) else { return Ok(()) };
-        match node::write_violation(node, &target.resource, object) {
-            Some(reason) => {
-                Err(Status::forbidden(&target.resource, text(object, "metadata.name"), &reason))
-            }
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Checks that the user may approve or sign for the CSR's signer.
@@ -189,74 +183,8 @@ impl ApiServer {
         Err(Status::forbidden(&target.resource, &target.name, &reason))
     }
 
-    /// Prevents users from granting permissions they do not hold, unless they may `escalate` or
-    /// `bind`.
-    fn check_escalation(&self, user: &User, target: &Target, object: &Value) -> Result<(), Status> {
-        let (resource, cache) = (&target.resource, &self.registry.cache);
-        let role = &object["roleRef"];
-        let is_binding = role.is_object();
-        let is_cluster_role =
-            text(role, "kind") == "ClusterRole" || !is_binding && !resource.is_namespaced;
-        let (verb, plural) = if is_binding {
-            ("bind", if is_cluster_role { "clusterroles" } else { "roles" })
-        } else {
-            ("escalate", resource.plural.as_str())
-        };
-        let name = if is_binding { text(role, "name") } else { text(object, "metadata.name") };
-        let namespace = target.namespace.as_str();
-        let action = Action {
-            verb,
-            group: RBAC,
-            resource: plural,
-            subresource: "",
-            namespace,
-            name,
-            field_selector: "",
-        };
-        if self.shared.authorizer.check(cache, user, &action).is_ok() {
-            return Ok(());
-        }
-        let rules: Vec<Value> = if is_binding {
-            let roles = find(RBAC, "v1", plural).ok_or_else(Status::no_such_path)?;
-            let existing = cache.object(roles, if is_cluster_role { "" } else { namespace }, name);
-            // A missing role could later be created with arbitrary permissions.
-            let role = existing.ok_or_else(|| Status::not_found(roles, name))?;
-            items(&role.value(), "rules").cloned().collect()
-        } else {
-            items(object, "rules").cloned().collect()
-        };
-        // An aggregated role can collect any current or future rule.
-        if !object["aggregationRule"].is_null()
-            && !self
-                .shared
-                .authorizer
-                .uncovered_rules(cache, user, "", &cluster_admin_rules())
-                .is_empty()
-        {
-            let reason = "must have cluster-admin privileges to use the aggregationRule";
-            return Err(Status::forbidden(resource, name, reason));
-        }
-        let missing = self.shared.authorizer.uncovered_rules(cache, user, namespace, &rules);
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let rules: Vec<String> = missing.into_iter().map(format_rule).collect();
-        let reason = format!(
-            "user {:?} (groups={:?}) is attempting to grant RBAC permissions not currently held:\n{}",
-            user.name,
-            user.groups,
-            rules.join("\n")
-        );
-        Err(Status::forbidden(resource, text(object, "metadata.name"), &reason))
-    }
-
     /// Sets the fields that the server populates on create.
-    pub(super) fn fill_server_fields(
-        &self,
-        resource: &Resource,
-        mut object: Value,
-        user: &User,
-    ) -> Result<Value, Status> {
+    pub(super) fn fill_server_fields(resource: &Resource, mut object: Value, user: &User) -> Value {
         if resource.builtin_kind() == "CertificateSigningRequest" {
             let spec = child_object_mut(&mut object, "spec");
             spec.retain(|field, _| !["uid", "extra"].contains(&field.as_str()));
@@ -266,70 +194,41 @@ impl ApiServer {
                 spec.insert("uid".to_owned(), user.uid.clone().into());
             }
         }
-        if resource.builtin_kind() == "Secret"
-            && text(&object, "type") == "kubernetes.io/service-account-token"
-        {
-            self.fill_token(&mut object)?;
-        }
-        Ok(object)
-    }
-
-    /// Populates a service account token Secret.
-    fn fill_token(&self, secret: &mut Value) -> Result<(), Status> {
-        const UID: &str = "kubernetes.io/service-account.uid";
-        let namespace = text(secret, "metadata.namespace").to_owned();
-        let name = secret["metadata"]["annotations"][ACCOUNT_NAME_ANNOTATION]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned();
-        let Some(account) = self.registry.cache.object(service_accounts(), &namespace, &name)
-        else {
-            return Ok(());
-        };
-        // The token is bound to the Secret, so the name must be generated first.
-        if text(secret, "metadata.name").is_empty() {
-            let name = self.registry.generate_name(text(secret, "metadata.generateName"));
-            secret["metadata"]["name"] = name.into();
-        }
-        let bound = json!({ "kind": "Secret", "name": secret["metadata"]["name"] });
-        let now = self.registry.env.now();
-        let (token, _) =
-            self.shared.authenticator.issue(&account.value(), &bound, &[], SECRET_TOKEN_TTL_S, now);
-        let token = token.map_err(Status::internal)?;
-        let data = child_object_mut(secret, "data");
-        for (key, text) in [
-            ("token", token.as_str()),
-            ("namespace", &namespace),
-            ("ca.crt", &self.registry.ca_certificate),
-        ] {
-            data.insert(key.to_owned(), STANDARD.encode(text).into());
-        }
-        secret["metadata"]["annotations"][UID] = (*account.uid).into();
-        Ok(())
+        object
     }
 }
 
-/// Returns the rules of `cluster-admin`.
-fn cluster_admin_rules() -> [Value; 2] {
-    [
-        json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }),
-        json!({ "nonResourceURLs": ["*"], "verbs": ["*"] }),
-    ]
-}
-
-/// Formats a rule for an error message.
-fn format_rule(rule: &Value) -> String {
-    const FIELDS: [(&str, &str); 5] = [
-        ("apiGroups", "APIGroups"),
-        ("resources", "Resources"),
-        ("resourceNames", "ResourceNames"),
-        ("nonResourceURLs", "NonResourceURLs"),
-        ("verbs", "Verbs"),
-    ];
-    let part = |(field, name): &(&str, &str)| {
-        rule[field].is_array().then(|| format!("{name}:{}", rule[field]))
-    };
-    format!("{{{}}}", FIELDS.iter().filter_map(part).collect::<Vec<_>>().join(", "))
+/// Checks that an access review asks one question, and that a local one stays in its namespace.
+fn validate_access_review(target: &Target, review: &Value) -> Result<(), Status> {
+    let (kind, spec) = (target.resource.builtin_kind(), &review["spec"]);
+    let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
+    let mut errors = Vec::new();
+    if resource.is_object() == path.is_object() {
+        let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+        errors.push(FieldError::invalid("spec.resourceAttributes", resource.clone(), detail));
+    }
+    let has_subject = !text(spec, "user").is_empty() || items(spec, "groups").next().is_some();
+    if kind != "SelfSubjectAccessReview" && !has_subject {
+        let detail = "at least one of user or group must be specified";
+        errors.push(FieldError::invalid("spec.user", "", detail));
+    }
+    if kind == "LocalSubjectAccessReview" {
+        if !["", &target.namespace].contains(&text(review, "metadata.namespace")) {
+            return Err(Status::bad_request(
+                "the namespace of the provided object does not match the namespace sent on the request",
+            ));
+        }
+        let namespace = text(resource, "namespace");
+        if resource.is_object() && namespace != target.namespace {
+            let field = "spec.resourceAttributes.namespace";
+            errors.push(FieldError::invalid(field, namespace, "must match metadata.namespace"));
+        }
+        if path.is_object() {
+            let detail = "disallowed on this kind of request";
+            errors.push(FieldError::invalid("spec.nonResourceAttributes", path.clone(), detail));
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(Status::invalid(&target.resource, "", &errors)) }
 }
 
 impl ApiServer {

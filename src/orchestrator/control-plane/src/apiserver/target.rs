@@ -98,7 +98,11 @@ impl Target {
             group: &self.resource.group,
             resource: &self.resource.plural,
             subresource: &self.subresource,
-            namespace: &self.namespace,
+            // As in Kubernetes, a RoleBinding also applies to its own Namespace object.
+            namespace: match self.resource.builtin_kind() {
+                "Namespace" => &self.name,
+                _ => &self.namespace,
+            },
             name: &self.name,
             field_selector: query.get("fieldSelector"),
         }

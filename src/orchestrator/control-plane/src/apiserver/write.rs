@@ -100,7 +100,7 @@ impl ApiServer {
             child_object_mut(&mut object, "metadata")
                 .insert("namespace".to_owned(), target.namespace.clone().into());
         }
-        let object = self.fill_server_fields(resource, object, &ctx.user)?;
+        let object = Self::fill_server_fields(resource, object, &ctx.user);
         let object = Self::track_managed_fields(
             resource,
             &Value::Null,
@@ -128,17 +128,11 @@ impl ApiServer {
             return Err(Status::method_not_allowed());
         }
         let resource = &target.resource;
-        let (mut object, mut warnings) = ctx.object(&resource.schema_name()).await?;
+        let (object, mut warnings) = ctx.object(&resource.schema_name()).await?;
         check_kind(resource, &object)?;
         check_name_and_namespace(target, &object)?;
         self.wait_for_dependency(target, &object).await;
         self.authorize_write(&ctx.user, target, &object)?;
-        if resource.builtin_kind() == "Secret" && text(&object, "data.token").is_empty() {
-            // Replacing the Secret without a token generates a new one.
-            child_object_mut(&mut object, "metadata")
-                .insert("namespace".to_owned(), target.namespace.clone().into());
-            object = self.fill_server_fields(resource, object, &ctx.user)?;
-        }
         let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
         let manager = self.field_manager(resource, &ctx);
         let change = |old: &Value| {

@@ -6,7 +6,7 @@ const READ: [&str; 3] = ["get", "list", "watch"];
 const WRITE: [&str; 5] = ["create", "delete", "deletecollection", "patch", "update"];
 
 /// Resources that the `edit` role can write, by API group.
-const EDITABLE_RESOURCES: [(&str, &[&str]); 8] = [
+const EDITABLE_RESOURCES: [(&str, &[&str]); 9] = [
     (
         "",
         &[
@@ -34,23 +34,41 @@ const EDITABLE_RESOURCES: [(&str, &[&str]); 8] = [
     ),
     ("autoscaling", &["horizontalpodautoscalers"]),
     ("batch", &["cronjobs", "jobs"]),
-    ("coordination.k8s.io", &["leases"]),
+    (
+        "extensions",
+        &[
+            "daemonsets",
+            "deployments",
+            "deployments/scale",
+            "ingresses",
+            "networkpolicies",
+            "replicasets",
+            "replicasets/scale",
+        ],
+    ),
     ("events.k8s.io", &["events"]),
     ("networking.k8s.io", &["ingresses", "networkpolicies"]),
     ("policy", &["poddisruptionbudgets"]),
+    ("resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"]),
 ];
 
 /// Resources that the `edit` role can only read. Write access to endpoints would allow forwarding
 /// traffic across namespaces (CVE-2021-25740).
-const READ_ONLY_RESOURCES: [(&str, &[&str]); 7] = [
+const READ_ONLY_RESOURCES: [(&str, &[&str]); 8] = [
     (
         "",
         &[
+            "bindings",
             "endpoints",
+            "limitranges",
+            "namespaces",
+            "namespaces/status",
             "persistentvolumeclaims/status",
             "pods/log",
             "pods/status",
             "replicationcontrollers/status",
+            "resourcequotas",
+            "resourcequotas/status",
             "services/status",
         ],
     ),
@@ -69,11 +87,11 @@ const READ_ONLY_RESOURCES: [(&str, &[&str]); 7] = [
     ("discovery.k8s.io", &["endpointslices"]),
     ("networking.k8s.io", &["ingresses/status"]),
     ("policy", &["poddisruptionbudgets/status"]),
+    ("resource.k8s.io", &["resourceclaims/status"]),
 ];
 
 fn rules(groups: &[(&str, &[&str])], verbs: &[&str]) -> Vec<Value> {
-    let rule = |(group, resources): &(&str, &[&str])| json!({ "apiGroups": [group], "resources": resources, "verbs": verbs });
-    groups.iter().map(rule).collect()
+    groups.iter().map(|(group, resources)| rule(group, resources, verbs)).collect()
 }
 
 /// The aggregated roles, each with the role that it aggregates into.
@@ -95,75 +113,97 @@ pub fn labels_and_aggregation(role: &str) -> (Value, Value) {
     (labels, aggregated.map_or(Value::Null, aggregation_rule))
 }
 
+fn rule(group: &str, resources: &[&str], verbs: &[&str]) -> Value {
+    json!({ "apiGroups": [group], "resources": resources, "verbs": verbs })
+}
+
+fn get_paths(paths: &[&str]) -> Value {
+    json!({ "nonResourceURLs": paths, "verbs": ["get"] })
+}
+
+/// Returns the rules of `cluster-admin`.
+pub(super) fn cluster_admin() -> Vec<Value> {
+    vec![rule("*", &["*"], &["*"]), json!({ "nonResourceURLs": ["*"], "verbs": ["*"] })]
+}
+
 /// Returns the names and rules of the default ClusterRoles.
 #[must_use]
 pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
-    let secrets =
-        |verbs: &[&str]| json!({ "apiGroups": [""], "resources": ["secrets"], "verbs": verbs });
-    let streams = json!({
-        "apiGroups": [""], "resources": ["pods/attach", "pods/exec", "pods/portforward", "pods/eviction"],
-        "verbs": ["create", "get"],
-    });
-    let namespaces = json!({ "apiGroups": [""], "resources": ["namespaces", "limitranges", "resourcequotas"], "verbs": READ });
-    let all_verbs: Vec<&str> = [READ.as_slice(), &WRITE].concat();
-    let accounts = |resource: &str, verb: &str| json!({ "apiGroups": [""], "resources": [resource], "verbs": [verb] });
-    let accounts =
-        [accounts("serviceaccounts/token", "create"), accounts("serviceaccounts", "impersonate")];
-    let edit = [
-        rules(&EDITABLE_RESOURCES, &all_verbs),
-        rules(&READ_ONLY_RESOURCES, &READ),
-        vec![secrets(&all_verbs), streams, namespaces.clone()],
-        accounts.to_vec(),
-    ]
-    .concat();
-    let view =
-        [rules(&EDITABLE_RESOURCES, &READ), rules(&READ_ONLY_RESOURCES, &READ), vec![namespaces]]
-            .concat();
-    let roles = json!({
-        "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"], "verbs": all_verbs,
-    });
-    let cluster_admin = vec![
-        json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }),
-        json!({ "nonResourceURLs": ["*"], "verbs": ["*"] }),
+    let all_verbs = [READ.as_slice(), &WRITE].concat();
+    let sensitive =
+        ["pods/attach", "pods/exec", "pods/portforward", "pods/proxy", "secrets", "services/proxy"];
+    let read_only = rules(&READ_ONLY_RESOURCES, &READ);
+    let view = [rules(&EDITABLE_RESOURCES, &READ), read_only.clone()].concat();
+    let mut edit = [rules(&EDITABLE_RESOURCES, &all_verbs), read_only].concat();
+    edit.extend([
+        rule("", &sensitive, &all_verbs),
+        rule("", &["pods/eviction", "serviceaccounts/token"], &["create"]),
+        rule("", &["serviceaccounts"], &["impersonate"]),
+        rule("coordination.k8s.io", &["leases"], &all_verbs),
+    ]);
+    let admin = vec![
+        rule("authorization.k8s.io", &["localsubjectaccessreviews"], &["create"]),
+        rule("rbac.authorization.k8s.io", &["roles", "rolebindings"], &all_verbs),
     ];
-    let basic_user = vec![
-        json!({
-            "apiGroups": ["authorization.k8s.io"], "resources": ["selfsubjectaccessreviews", "selfsubjectrulesreviews"],
-            "verbs": ["create"],
-        }),
-        json!({ "apiGroups": ["authentication.k8s.io"], "resources": ["selfsubjectreviews"], "verbs": ["create"] }),
-    ];
-    let delegator = vec![
-        json!({ "apiGroups": ["authentication.k8s.io"], "resources": ["tokenreviews"], "verbs": ["create"] }),
-        json!({ "apiGroups": ["authorization.k8s.io"], "resources": ["subjectaccessreviews"], "verbs": ["create"] }),
-    ];
-    let public = json!({ "nonResourceURLs": ["/healthz", "/livez", "/readyz", "/version", "/version/"], "verbs": ["get"] });
-    let discovery = json!({
-        "nonResourceURLs": ["/api", "/api/*", "/apis", "/apis/*", "/openapi", "/openapi/*", "/version", "/version/"],
-        "verbs": ["get"],
-    });
-    vec![
-        ("cluster-admin", cluster_admin),
-        ("admin", [edit.clone(), vec![roles.clone()]].concat()),
+    let mut all = vec![
+        ("cluster-admin", cluster_admin()),
+        ("admin", [edit.clone(), admin.clone()].concat()),
         ("edit", edit.clone()),
         ("view", view.clone()),
-        ("system:aggregate-to-admin", vec![roles]),
+        ("system:aggregate-to-admin", admin),
         ("system:aggregate-to-edit", edit),
         ("system:aggregate-to-view", view),
-        ("system:auth-delegator", delegator),
-        ("system:basic-user", basic_user),
-        ("system:discovery", vec![discovery]),
-        ("system:public-info-viewer", vec![public]),
+    ];
+    all.extend(system_roles());
+    all
+}
+
+/// Returns the roles for clients of the control plane, which third-party manifests bind.
+fn system_roles() -> Vec<(&'static str, Vec<Value>)> {
+    let authentication = |resource| rule("authentication.k8s.io", &[resource], &["create"]);
+    let authorization = |resources| rule("authorization.k8s.io", resources, &["create"]);
+    let certificates = |resource, verbs| rule("certificates.k8s.io", &[resource], verbs);
+    let events = rule("", &["events"], &["create", "patch", "update"]);
+    let self_reviews = authorization(&["selfsubjectaccessreviews", "selfsubjectrulesreviews"]);
+    let public = ["/healthz", "/livez", "/readyz", "/version", "/version/"];
+    let discovery = ["/api", "/api/*", "/apis", "/apis/*", "/openapi", "/openapi/*"];
+    let monitoring = ["/healthz/*", "/livez/*", "/metrics", "/readyz/*"];
+    let issuer = ["/.well-known/openid-configuration", "/openid/v1/jwks"];
+    vec![
+        (
+            "system:auth-delegator",
+            vec![authentication("tokenreviews"), authorization(&["subjectaccessreviews"])],
+        ),
+        ("system:basic-user", vec![self_reviews, authentication("selfsubjectreviews")]),
+        (
+            "system:certificates.k8s.io:certificatesigningrequests:nodeclient",
+            vec![certificates("certificatesigningrequests/nodeclient", &["create"])],
+        ),
+        ("system:discovery", vec![get_paths(&[&discovery[..], &public].concat())]),
+        ("system:monitoring", vec![get_paths(&monitoring), rule("", &["nodes/metrics"], &["get"])]),
+        (
+            "system:node-bootstrapper",
+            vec![certificates("certificatesigningrequests", &["create", "get", "list", "watch"])],
+        ),
+        (
+            "system:node-problem-detector",
+            vec![rule("", &["nodes"], &["get"]), rule("", &["nodes/status"], &["patch"]), events],
+        ),
+        ("system:public-info-viewer", vec![get_paths(&public)]),
+        ("system:service-account-issuer-discovery", vec![get_paths(&issuer)]),
     ]
 }
 
 /// Returns the name, role and group of each default ClusterRoleBinding.
 #[must_use]
-pub fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 4] {
+pub fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 6] {
     [
-        ("cluster-admin", "cluster-admin", crate::ca::MASTERS_GROUP),
-        ("system:basic-user", "system:basic-user", "system:authenticated"),
-        ("system:discovery", "system:discovery", "system:authenticated"),
-        ("system:public-info-viewer", "system:public-info-viewer", "system:authenticated"),
+        ("cluster-admin", crate::ca::MASTERS_GROUP),
+        ("system:basic-user", "system:authenticated"),
+        ("system:discovery", "system:authenticated"),
+        ("system:monitoring", "system:monitoring"),
+        ("system:public-info-viewer", "system:authenticated"),
+        ("system:service-account-issuer-discovery", "system:serviceaccounts"),
     ]
+    .map(|(role, group)| (role, role, group))
 }

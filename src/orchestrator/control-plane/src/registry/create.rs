@@ -121,7 +121,7 @@ impl Registry {
     }
 
     /// Generates a random name from a `generateName` prefix.
-    pub(crate) fn generate_name(&self, prefix: &str) -> String {
+    fn generate_name(&self, prefix: &str) -> String {
         let truncated: String = prefix.chars().take(NAME_PREFIX_MAX).collect();
         format!("{truncated}{}", name_suffix(self.env.random(), NAME_SUFFIX_LEN))
     }

@@ -1,0 +1,154 @@
+use std::time::Duration;
+
+use serde_json::json;
+use tripod_kube_api::{kinds::Resource, meta::text};
+use tripod_storage::{
+    KeyValue,
+    command::{Event, EventKind},
+};
+
+use super::*;
+use crate::{
+    authn::NODES_GROUP,
+    resources::{kind, pods},
+    store::{WatchEvent, object_key},
+};
+
+struct Fixture {
+    cache: Arc<WatchCache>,
+    authorizer: Authorizer,
+}
+
+fn rbac(name: &str) -> &'static Resource {
+    kind("rbac.authorization.k8s.io/v1", name)
+}
+
+fn user(name: &str) -> User {
+    User::new(name.to_owned(), Vec::new(), String::new())
+}
+
+fn binding(namespace: &str, role: &str, subject: Value) -> Value {
+    json!({
+        "metadata": { "namespace": namespace, "name": role },
+        "roleRef": { "kind": "ClusterRole", "name": role }, "subjects": [subject],
+    })
+}
+
+impl Fixture {
+    /// Returns a cluster with the default roles, in which `alice` administers namespace `a`.
+    fn new() -> Self {
+        let fixture = Self { cache: Arc::default(), authorizer: Authorizer::default() };
+        fixture.cache.apply(WatchEvent::List { revision: 1, kvs: Vec::new() }, Duration::ZERO);
+        for (name, rules) in roles::cluster_roles() {
+            fixture
+                .put(rbac("ClusterRole"), &json!({ "metadata": { "name": name }, "rules": rules }));
+        }
+        let alice = json!({ "kind": "User", "name": "alice" });
+        fixture.put(rbac("RoleBinding"), &binding("a", "admin", alice));
+        fixture
+    }
+
+    fn apply(&self, kind: EventKind, resource: &Resource, object: &Value) {
+        let key =
+            object_key(resource, text(object, "metadata.namespace"), text(object, "metadata.name"));
+        let (value, mod_revision) = (object.to_string().into(), self.cache.revision() + 1);
+        let kv = KeyValue { key: key.into(), value, mod_revision, ..KeyValue::default() };
+        self.cache
+            .apply(WatchEvent::Events(vec![Event { kind, kv, prev_kv: None }]), Duration::ZERO);
+    }
+
+    fn put(&self, resource: &Resource, object: &Value) {
+        self.apply(EventKind::Put, resource, object);
+    }
+
+    fn allows(&self, user: &User, action: Action<'_>) -> bool {
+        self.authorizer.check(&self.cache, user, &action).is_ok()
+    }
+}
+
+fn get<'a>(resource: &'a str, namespace: &'a str, name: &'a str) -> Action<'a> {
+    Action { verb: "get", resource, namespace, name, ..Action::default() }
+}
+
+#[test]
+fn decisions_follow_changes_of_bindings_and_roles() {
+    let fixture = Fixture::new();
+    let robot = user("system:serviceaccount:b:robot");
+    let decisions =
+        || ["a", "b"].map(|namespace| fixture.allows(&robot, get("pods", namespace, "p")));
+    assert_eq!(decisions(), [false, false]);
+    let own = binding("b", "view", json!({ "kind": "ServiceAccount", "name": "robot" }));
+    fixture.put(rbac("RoleBinding"), &own);
+    assert_eq!(decisions(), [false, true]);
+    // A user with the name of one of the robot's groups is another subject.
+    let group = "system:serviceaccounts:b";
+    fixture
+        .put(rbac("RoleBinding"), &binding("b", "view", json!({ "kind": "User", "name": group })));
+    assert_eq!(decisions(), [false, false]);
+    let wide = binding("", "view", json!({ "kind": "Group", "name": group }));
+    fixture.put(rbac("ClusterRoleBinding"), &wide);
+    assert_eq!(decisions(), [true, true]);
+    fixture.apply(
+        EventKind::Delete,
+        rbac("ClusterRole"),
+        &json!({ "metadata": { "name": "view" } }),
+    );
+    assert_eq!(decisions(), [false, false]);
+}
+
+#[test]
+fn relist_revokes_grants_that_are_gone() {
+    let fixture = Fixture::new();
+    assert!(fixture.allows(&user("alice"), get("secrets", "a", "s")));
+    fixture.cache.apply(WatchEvent::List { revision: 1000, kvs: Vec::new() }, Duration::ZERO);
+    assert!(!fixture.allows(&user("alice"), get("secrets", "a", "s")));
+}
+
+#[test]
+fn namespace_admin_grants_only_held_permissions() {
+    let fixture = Fixture::new();
+    let check = |kind: &str, object: Value| {
+        let Fixture { cache, authorizer } = &fixture;
+        let result = authorizer.check_escalation(cache, &user("alice"), rbac(kind), "a", &object);
+        result.map_err(|status| status.code)
+    };
+    let role = |groups: Value, resources: Value, verbs: Value| json!({ "rules": [{ "apiGroups": groups, "resources": resources, "verbs": verbs }] });
+    assert_eq!(
+        check("Role", role(json!([""]), json!(["pods", "secrets"]), json!(["get"]))),
+        Ok(())
+    );
+    assert_eq!(
+        check("Role", role(json!([""]), json!(["pods", "nodes"]), json!(["get"]))),
+        Err(403)
+    );
+    assert_eq!(check("Role", role(json!([""]), json!(["pods"]), json!(["*"]))), Err(403));
+    let wide: Value = (0..3000).map(|number| number.to_string()).collect();
+    assert_eq!(check("Role", role(wide.clone(), wide.clone(), wide)), Err(403));
+    for (role, expected) in [("edit", Ok(())), ("cluster-admin", Err(403)), ("missing", Err(404))] {
+        assert_eq!(check("RoleBinding", binding("a", role, Value::Null)), expected, "{role}");
+    }
+}
+
+#[test]
+fn node_reads_only_what_its_own_pods_reference() {
+    let fixture = Fixture::new();
+    let debugger = json!([{ "envFrom": [{ "secretRef": { "name": "s" } }] }]);
+    let spec = json!({ "nodeName": "n1", "ephemeralContainers": debugger });
+    fixture.put(pods(), &json!({ "metadata": { "namespace": "a", "name": "p" }, "spec": spec }));
+    let node =
+        |name| User::new(format!("system:node:{name}"), vec![NODES_GROUP.into()], String::new());
+    let secret = get("secrets", "a", "s");
+    assert!(fixture.allows(&node("n1"), secret));
+    assert!(!fixture.allows(&node("n2"), secret));
+    for denied in [
+        get("secrets", "b", "s"),
+        get("secrets", "a", "p"),
+        get("configmaps", "a", "s"),
+        Action { verb: "list", name: "", ..secret },
+        // Custom resources may have the names of built-in ones.
+        Action { group: "example.com", ..secret },
+        Action { group: "example.com", ..get("nodes", "", "n1") },
+    ] {
+        assert!(!fixture.allows(&node("n1"), denied), "{denied:?}");
+    }
+}
