@@ -33,7 +33,7 @@ use tripod_kube_api::{
 
 use super::{
     ApiServer, Duplex, RequestContext,
-    response::{Content, Reply},
+    response::{Accepts, Content, Reply},
     target::{Query, Target},
 };
 use crate::{
@@ -62,6 +62,8 @@ const EXEC_PROTOCOLS: [&str; 5] = [
     "channel.k8s.io",
     "base64.channel.k8s.io",
 ];
+/// Subprotocols for logs.
+const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
 /// Subprotocol for SPDY tunneled over a websocket.
 const SPDY_OVER_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
 /// Subprotocols for port-forward.
@@ -260,6 +262,19 @@ impl ApiServer {
     }
 
     pub(super) async fn log(&self, target: &Target, ctx: RequestContext) -> Result<Reply, Status> {
+        let reply = self.open_log(target, &ctx).await?;
+        let upgrades = header_list(&ctx.headers, UPGRADE.as_str());
+        if !upgrades.iter().any(|entry| entry.eq_ignore_ascii_case("websocket")) {
+            return Ok(reply);
+        }
+        let (protocol, response_headers) = websocket::accept(&ctx.headers, &LOG_PROTOCOLS)?;
+        let body = reply.into_response(&Accepts::default()).response.into_body();
+        accept_upgrade(ctx, response_headers, true, move |io| {
+            Box::pin(websocket::relay_body(io, protocol, body))
+        })
+    }
+
+    async fn open_log(&self, target: &Target, ctx: &RequestContext) -> Result<Reply, Status> {
         let pod = self.registry.get(pods(), &target.namespace, &target.name).await?;
         let container = select_container(&pod, &ctx.query)?;
         let mut request = log_request(target, &ctx.query)?;

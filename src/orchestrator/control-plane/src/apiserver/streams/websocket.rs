@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::{SinkExt as _, StreamExt as _};
+use http_body_util::BodyExt as _;
 use hyper::{
     HeaderMap,
     header::{SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL},
@@ -28,7 +29,7 @@ use tokio_tungstenite::{
 use tripod_kube_api::status::Status;
 
 use super::{CHUNK_BYTES, Chunk, Headers, frames, header_list};
-use crate::apiserver::Duplex;
+use crate::apiserver::{Body, Duplex};
 
 /// Interval between keepalives. Clients disconnect after a minute without one.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -152,6 +153,32 @@ pub(super) async fn relay(
 
 fn close_message() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))
+}
+
+/// Sends a response body as messages without channel IDs, until it ends or the client disconnects.
+pub(super) async fn relay_body(io: Box<dyn Duplex>, protocol: &'static str, mut body: Body) {
+    let (mut to_client, mut from_client) = open(io).await.split();
+    let encode = |bytes: Bytes| match protocol.starts_with("base64") {
+        true => Message::text(STANDARD.encode(bytes)),
+        false => Message::Binary(bytes),
+    };
+    let writing = async {
+        // As in Kubernetes, an empty first message signals that the stream is ready.
+        let mut message = encode(Bytes::new());
+        while to_client.send(message).await.is_ok() {
+            message = match timeout(KEEPALIVE_INTERVAL, body.frame()).await {
+                Ok(Some(Ok(frame))) => encode(frame.into_data().unwrap_or_default()),
+                Ok(_) => break,
+                Err(_) => Message::Pong(Bytes::new()),
+            };
+        }
+        let _ = to_client.send(close_message()).await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        () = async { while let Some(Ok(_)) = from_client.next().await {} } => {}
+        () = writing => {}
+    }
 }
 
 /// Relays a raw byte stream as binary messages.
