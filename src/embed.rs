@@ -299,7 +299,7 @@ impl Builder {
                 #[cfg(feature = "kubernetes")]
                 let registry = member.registry(&client);
                 #[cfg(feature = "kubernetes")]
-                if let Some(registry) = &registry {
+                if let Some(registry) = registry.as_ref().filter(|it| !it.settings.safe_mode) {
                     registry.wait_for_bootstrap().await;
                 }
                 Ok(Tripod {

@@ -37,6 +37,7 @@ use std::{
 };
 
 use admission::Admission;
+pub(crate) use admission::connections_max_of_two;
 use futures::future::LocalBoxFuture;
 pub(crate) use listener::listen;
 pub use socket::{Address, TcpOrUnix};

@@ -76,7 +76,16 @@ pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFron
     };
     let limits = h2_limits(config);
     let reuse_port = config.socket_options.reuse_port;
-    let frontend = Frontend { listen, distribution, limits, reuse_port, ..Frontend::default() };
+    let connections_max =
+        (!config.orchestrator.listen.is_empty()).then(frontend::connections_max_of_two);
+    let frontend = Frontend {
+        listen,
+        distribution,
+        limits,
+        reuse_port,
+        connections_max,
+        ..Frontend::default()
+    };
     Ok(Some(frontend.bind()?))
 }
 

@@ -25,7 +25,7 @@ use network::SystemNetwork;
 use store::{StoreClient, WatchSource};
 use tokio::{sync::watch, task::LocalSet, time::Instant};
 use tripod_control_plane::{
-    apiserver::{ApiRequest, ApiServer, Shared},
+    apiserver::{ApiRequest, ApiServer, FlowControl, Shared},
     authn::{Authenticator, Certificate},
     authz::Authorizer,
     ca,
@@ -33,7 +33,10 @@ use tripod_control_plane::{
     cache::WatchCache,
     center_stats::{CenterStats, center_stats},
     controllers,
-    controllers::{BootstrapController, CsrSigner, NodeLifecycleController, Outages, Promotion},
+    controllers::{
+        BootstrapController, CsrSigner, NodeLifecycleController, Outages, Promotion,
+        TokenSecretController,
+    },
     outbound::{self, Network},
     registry::Registry,
     runtime::{
@@ -56,7 +59,10 @@ use crate::{
     config::{Config, Orchestrator},
     etcd::gateway::reject_cross_origin,
     net::{
-        frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols},
+        frontend::{
+            Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols,
+            connections_max_of_two,
+        },
         tls::{Acceptor, Settings as TlsSettings},
         transport::service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
     },
@@ -139,12 +145,7 @@ pub(super) async fn start(
     let address = address
         .ok_or_else(|| start_error("listen for the Kubernetes API", "the host has no address"))?;
     let env: Arc<dyn Environment> = Arc::new(SystemEnvironment);
-    let (pods, services) = config
-        .orchestrator
-        .networks()
-        .map_err(|reason| start_error("parse the network settings", reason))?;
-    let settings =
-        Arc::new(Settings { pods: pods.into(), services: services.into(), ..Settings::default() });
+    let settings = Arc::new(settings(&config.orchestrator)?);
     let client = &client.internal();
     let store = StoreClient::new(client);
     let ca = store::load_or_create_ca(&store, ca::STORAGE_KEY, env.now())
@@ -171,6 +172,7 @@ pub(super) async fn start(
             tls: Some(tls),
             protocols: Protocols::Http,
         }],
+        connections_max: Some(connections_max_of_two()),
         ..Frontend::default()
     };
     let bound = match frontend.bind() {
@@ -190,6 +192,8 @@ pub(super) async fn start(
             Arc::clone(&cache),
         ),
         authorizer: Authorizer::default(),
+        flow_control: FlowControl::default(),
+        controller_health: health.clone(),
         tunnels: Arc::new(Tunnels::default()),
         openapi: Default::default(),
         version: concat!("tripod.", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -243,6 +247,22 @@ pub(super) async fn start(
         run(client, &name, api_address, &registry, &controllers, &health, started_at)
     })?;
     Ok(started)
+}
+
+fn settings(config: &Orchestrator) -> Result<Settings, StartError> {
+    let (pods, services) =
+        config.networks().map_err(|reason| start_error("parse the network settings", reason))?;
+    let level = config.pod_security_level.parse();
+    let limit = config.namespace_storage_bytes;
+    Ok(Settings {
+        pods: pods.into(),
+        services: services.into(),
+        pod_security_level: level
+            .map_err(|reason| start_error("parse --pod-security-level", reason))?,
+        namespace_storage_bytes: (limit != 0).then(|| u64::try_from(limit).unwrap_or(u64::MAX)),
+        safe_mode: config.safe_mode,
+        ..Settings::default()
+    })
 }
 
 /// Returns the source address of the default route. No packet is sent.
@@ -348,6 +368,10 @@ fn run(
     block_on(async {
         let client = thread_local_client(&client);
         let registry = local_registry(registry, &client);
+        let is_safe_mode = registry.settings.safe_mode;
+        if is_safe_mode {
+            tracing::warn!("safe mode: no controllers or scheduler run while this member leads");
+        }
         let lead = health.supervise("controller-manager", || async {
             let mut leadership = client.leadership();
             let mut state = leadership.next().await;
@@ -361,7 +385,8 @@ fn run(
                 let controllers = controllers(&client, lost_centers);
                 tokio::select! {
                     () = lost::monitor(client.node(), &lost_sender) => return,
-                    () = run_controllers(registry, name, controllers, health, started) => return,
+                    () = run_controllers(registry, name, controllers, health, started),
+                        if !is_safe_mode => return,
                     next = leadership.next() => state = next,
                 }
             }
@@ -408,6 +433,7 @@ fn builtin_controllers(
     let mut all =
         controllers::all(BootstrapController { fork_revision, ..bootstrap.clone() }, settings);
     all.push(Box::new(CsrSigner(ca.clone())));
+    all.push(Box::new(TokenSecretController(ca.clone())));
     let client = client.clone();
     all.push(Box::new(NodeLifecycleController::new(move || Outages {
         lost_centers: lost_centers.borrow().clone(),
@@ -459,7 +485,11 @@ impl HttpHandler for ApiHandler {
         request: Request<HttpBody>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
+        // Only a browser attaches its certificate to another site's requests. Websocket libraries
+        // send an arbitrary `Origin`.
+        let agent = request.headers().get(hyper::header::USER_AGENT);
         if context.has_certificate
+            && agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
             && let Some(rejection) = reject_cross_origin(&request, &[], context.is_tls)
         {
             return Box::pin(std::future::ready(rejection));

@@ -26,6 +26,13 @@ pub(super) fn connections_max() -> usize {
     })
 }
 
+/// Returns the connection limit for each of two frontends in one process, so that together they
+/// leave [`FILES_RESERVED`] descriptors to the store.
+pub(crate) fn connections_max_of_two() -> usize {
+    let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
+    files.map_or(CONNECTIONS_MAX_DEFAULT, |files| limit_for_open_files(files / 2))
+}
+
 /// Returns the connection limit that reserves [`FILES_RESERVED`] descriptors, but at most half of
 /// `files`.
 fn limit_for_open_files(files: usize) -> usize {

@@ -75,6 +75,7 @@ fn add_stored_types(generator: &mut SchemaGenerator) {
     macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
     add!(
         api::core::v1::Binding,
+        api::core::v1::ComponentStatus,
         api::core::v1::ConfigMap,
         api::core::v1::Endpoints,
         api::core::v1::Event,

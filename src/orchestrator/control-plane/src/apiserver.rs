@@ -2,9 +2,11 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `filters`, `flow_control` | authentication, request limits and metrics; per-client fairness |
 //! | `target` | path and query parsing |
 //! | `body`, `response` | request decoding; encoding of tables, lists and errors |
 //! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
+//! | `monitoring` | health checks and `/metrics` |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
 //! | `write` | create, update, patch, delete |
@@ -20,7 +22,10 @@ mod apply;
 mod body;
 mod discovery;
 mod durability;
+mod filters;
+mod flow_control;
 mod impersonation;
+mod monitoring;
 mod openapi;
 mod read;
 mod response;
@@ -34,6 +39,7 @@ mod write;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
+pub use flow_control::FlowControl;
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Method, Request, Response};
@@ -47,7 +53,9 @@ use crate::{
     admission::Warnings,
     authn::{Authenticator, Certificate, User},
     authz::{Action, Authorizer},
+    ca,
     registry::Registry,
+    runtime::health::ControllerHealth,
     store::WriteDurability,
     tunnels::Tunnels,
 };
@@ -88,6 +96,10 @@ pub struct Shared {
     pub authenticator: Authenticator,
     /// Authorizes requests.
     pub authorizer: Authorizer,
+    /// Divides the API's capacity among clients.
+    pub flow_control: FlowControl,
+    /// Whether this member's controllers are working.
+    pub controller_health: ControllerHealth,
     /// Tunnels to the node agents.
     pub tunnels: Arc<Tunnels>,
     /// The OpenAPI documents that were requested.
@@ -123,34 +135,6 @@ impl ApiServer {
         Rc::new(Self { registry: registry.with_durability(WriteDurability::Quorum), shared })
     }
 
-    /// Handles one request.
-    pub async fn serve(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
-        let (head, body) = api_request.request.into_parts();
-        let accepts = response::Accepts::from_headers(&head.headers);
-        let user =
-            self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref());
-        let user = match user.and_then(|user| self.impersonate(user, &head.headers)) {
-            Ok(user) => user,
-            Err(status) => return response::error(&status),
-        };
-        let ctx = RequestContext {
-            query: Query::parse(head.uri.query().unwrap_or_default()),
-            method: head.method,
-            headers: head.headers,
-            user,
-            body: Some(body),
-            upgrade: api_request.upgrade,
-            warnings: Warnings::default(),
-        };
-        let warnings = ctx.warnings.clone();
-        let mut response = match self.route(head.uri.path(), ctx).await {
-            Ok(reply) => reply.into_response(&accepts),
-            Err(status) => response::error(&status),
-        };
-        response::add_warnings(response.response.headers_mut(), &warnings.take());
-        response
-    }
-
     async fn route(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
         if path.starts_with(streams::AGENT_PATH_PREFIX) {
             return self.handle_agent(path, ctx);
@@ -171,6 +155,9 @@ impl ApiServer {
     }
 
     async fn handle(&self, target: Target, ctx: RequestContext) -> Result<Reply, Status> {
+        if target.resource.builtin_kind() == "ComponentStatus" {
+            return self.component_statuses(&target, &ctx).await;
+        }
         if target.resource.key_prefix.is_empty() && target.subresource.is_empty() {
             return self.review(&target, ctx).await;
         }
@@ -210,10 +197,14 @@ impl ApiServer {
         if ctx.method != Method::GET && ctx.method != Method::HEAD {
             return Err(Status::method_not_allowed());
         }
-        if path == "/readyz" {
-            // Agents and load balancers must leave a member that has no leader.
-            self.read_revision().await?;
+        match path.trim_matches('/').split_once('/').unwrap_or((path.trim_matches('/'), "")) {
+            (endpoint @ ("healthz" | "livez" | "readyz"), check) => {
+                self.health(endpoint, check, ctx).await
+            }
+            ("metrics", "") => Ok(self.metrics()),
+            (".well-known", "openid-configuration") => Ok(ca::openid_configuration().into()),
+            ("openid", "v1/jwks") => Ok(self.shared.authenticator.key_set().into()),
+            _ => self.discovery(path, ctx).await,
         }
-        self.discovery(path, ctx).await
     }
 }

@@ -14,6 +14,11 @@ pub(super) fn kinds() -> Vec<Kind> {
     let token = ("authentication.k8s.io", "v1", "TokenRequest");
     vec![
         namespaced("v1", "Binding", "bindings").not_stored(),
+        cluster_scoped("v1", "ComponentStatus", "componentstatuses")
+            .not_stored()
+            .short_names(&["cs"])
+            .verbs(&["get", "list"])
+            .table("Name|Status|Message|Error", component_status_row),
         namespaced("v1", "ConfigMap", "configmaps")
             .short_names(&["cm"])
             .table("Name|Data|Age", table::core::config_map),
@@ -38,6 +43,12 @@ pub(super) fn kinds() -> Vec<Kind> {
             .table("Name|Secrets|Age", service_account_row),
         namespaced("coordination.k8s.io/v1", "Lease", "leases").table("Name|Holder|Age", lease_row),
     ]
+}
+
+fn component_status_row(object: &Value, _now: i64) -> Vec<Value> {
+    let condition = &object["conditions"][0];
+    let status = if condition["status"] == "True" { "Healthy" } else { "Unhealthy" };
+    vec![name(object), status.into(), text(condition, "message").into(), "".into()]
 }
 
 fn event(api_version: &str) -> Kind {

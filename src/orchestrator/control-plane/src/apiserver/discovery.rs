@@ -1,4 +1,4 @@
-//! Discovery, version, OpenAPI and health endpoints.
+//! Discovery, version and OpenAPI endpoints.
 
 use hyper::header::{ACCEPT, HeaderValue};
 use serde_json::{Value, json};
@@ -54,10 +54,6 @@ impl ApiServer {
                 resource_list(&catalog, group, version).into()
             }
             ["version"] => version_info(&self.shared.version).into(),
-            [name @ ("healthz" | "livez" | "readyz")] if ctx.query.is_true("verbose") => {
-                Reply::text(&format!("[+]ping ok\n[+]etcd ok\n{name} check passed\n"))
-            }
-            ["healthz" | "livez" | "readyz", ..] => Reply::text("ok"),
             ["openapi", rest @ ..] => self.shared.openapi.handle(catalog, rest, accept).await?,
             [""] => {
                 let groups = catalog.groups().skip(1).map(|group| format!("/apis/{group}"));

@@ -1,7 +1,7 @@
 //! Updates objects and their subresources.
 
 use serde_json::Value;
-use tokio::sync::MutexGuard;
+use tokio::sync::OwnedMutexGuard;
 use tripod_kube_api::{defaults, kinds::Resource, meta::text, status::Status, validate};
 
 use super::{
@@ -90,12 +90,12 @@ impl Registry {
     }
 
     /// Serializes this thread's writes to `key`, so that they do not conflict with each other. A
-    /// write that may call a webhook takes no lock, since unrelated keys share it.
+    /// write that may call a webhook takes no lock, so that a slow webhook delays no other write.
     pub(super) async fn lock_unless_called(
         &self,
         key: &str,
         webhooks: &Matches,
-    ) -> Option<MutexGuard<'_, ()>> {
+    ) -> Option<OwnedMutexGuard<()>> {
         if webhooks.is_empty() { Some(self.key_locks.lock(key).await) } else { None }
     }
 

@@ -1,0 +1,442 @@
+//! The steps that every request passes before and after routing, and the limits that they enforce.
+//!
+//! ```text
+//! authentication -> impersonation -> seat -> timeout -> size limits -> route -> metrics
+//! ```
+//!
+//! A panic in a handler fails only its own request.
+
+use std::{panic::AssertUnwindSafe, rc::Rc, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, stream};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::{Method, body::Body as _};
+use tokio::time::{Instant, timeout};
+use tripod_kube_api::{protobuf, status::Status};
+
+use super::{
+    ApiRequest, ApiResponse, ApiServer, Body, RequestContext, UpgradeHandler, body,
+    flow_control::{Charge, Flow, Rejection, flow_name},
+    response::{self, Accepts},
+    streams::AGENT_PATH_PREFIX,
+    target::{Query, Target},
+};
+use crate::{
+    admission::Warnings,
+    authn::User,
+    authz::{is_public_path, node::node_name},
+    metrics::{Family, Gauge},
+    resources::{leases, nodes},
+};
+
+/// Time to read a request and start its response, as in Kubernetes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of objects and arrays in a request body.
+const COLLECTIONS_MAX: usize = 200_000;
+/// Approximate memory of a decoded object or array.
+const COLLECTION_BYTES: usize = 700;
+/// Approximate memory of any other decoded value, without its text.
+const VALUE_BYTES: usize = 96;
+/// Maximum length of a label or field selector. Both are evaluated for every object.
+const SELECTOR_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of requirements in a selector.
+const SELECTOR_TERMS_MAX: usize = 100;
+/// Maximum number of watches and streams of a flow, plus an allowance per node for DaemonSets.
+const LONG_RUNNING_MAX: usize = 1000;
+const LONG_RUNNING_PER_NODE: usize = 10;
+/// Size from which a response counts against its flow until it is sent.
+const LARGE_RESPONSE_BYTES: u64 = 64 << 10;
+const STREAMING_SUBRESOURCES: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
+
+const REQUESTS: Family<9> = Family::new(
+    "apiserver_request_total",
+    "Number of API requests.",
+    [
+        "code",
+        "component",
+        "dry_run",
+        "group",
+        "resource",
+        "scope",
+        "subresource",
+        "verb",
+        "version",
+    ],
+);
+const DURATION: Family<8> = Family::new(
+    "apiserver_request_duration_seconds",
+    "Time until the response starts.",
+    ["component", "dry_run", "group", "resource", "scope", "subresource", "verb", "version"],
+);
+const IN_FLIGHT: Family<1> = Family::new(
+    "apiserver_current_inflight_requests",
+    "Number of requests that are executing.",
+    ["request_kind"],
+);
+const LONG_RUNNING: Family<7> = Family::new(
+    "apiserver_longrunning_requests",
+    "Number of open watches and streams.",
+    ["component", "group", "resource", "scope", "subresource", "verb", "version"],
+);
+const REJECTED: Family<1> = Family::new(
+    "apiserver_flowcontrol_rejected_requests_total",
+    "Number of requests that flow control rejected with status 429.",
+    ["reason"],
+);
+
+/// What the filters know about a request before it is routed.
+struct RequestInfo {
+    /// `None` unless the path names a resource that this server handles itself.
+    target: Option<Target>,
+    /// The verb as metrics name it.
+    verb: &'static str,
+    is_dry_run: bool,
+}
+
+impl RequestInfo {
+    fn new(target: Option<Target>, ctx: &RequestContext) -> Self {
+        let subresource = target.as_ref().map_or("", |target| &target.subresource);
+        let is_collection = target.as_ref().is_some_and(|target| target.name.is_empty());
+        let verb = match ctx.method {
+            _ if STREAMING_SUBRESOURCES.contains(&subresource) => "CONNECT",
+            Method::GET | Method::HEAD if ctx.query.is_true("watch") => "WATCH",
+            Method::GET | Method::HEAD if is_collection => "LIST",
+            Method::GET | Method::HEAD => "GET",
+            Method::PATCH if ctx.content_type().starts_with("application/apply-patch") => "APPLY",
+            Method::PATCH => "PATCH",
+            Method::POST => "POST",
+            Method::PUT => "PUT",
+            Method::DELETE => "DELETE",
+            _ => "other",
+        };
+        Self { target, verb, is_dry_run: !ctx.query.get("dryRun").is_empty() }
+    }
+
+    fn is_read(&self) -> bool {
+        ["GET", "LIST", "WATCH"].contains(&self.verb)
+    }
+
+    /// Returns whether this server decodes the request and builds the response, unlike a proxy.
+    fn is_local(&self) -> bool {
+        self.target.is_some() && self.verb != "CONNECT"
+    }
+
+    /// Returns the labels `group`, `resource`, `scope`, `subresource` and `version`.
+    fn labels(&self) -> [&str; 5] {
+        let Some(target) = &self.target else { return [""; 5] };
+        let scope = match (target.name.is_empty(), target.namespace.is_empty()) {
+            (true, true) if self.verb != "POST" => "cluster",
+            (true, false) if self.verb != "POST" => "namespace",
+            _ => "resource",
+        };
+        let resource = &target.resource;
+        [&resource.group, &resource.plural, scope, &target.subresource, &resource.version]
+    }
+}
+
+/// Counts in a gauge until it is dropped.
+struct Counted(Gauge);
+
+impl Counted {
+    fn new(gauge: Gauge) -> Self {
+        gauge.add(1);
+        Self(gauge)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.add(-1);
+    }
+}
+
+/// Accounts for a watch or a stream for as long as it is open.
+type StreamGuard = Arc<(Counted, Option<Charge>)>;
+
+/// Response bytes that count against a flow until the transport drops them.
+struct ChargedBytes {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+fn charged(flow: Option<&Flow>, bytes: Bytes) -> Bytes {
+    let Some(flow) = flow else { return bytes };
+    Bytes::from_owner(ChargedBytes { _charge: flow.charge_response(bytes.len()), bytes })
+}
+
+/// Runs `work` within the limits of `flow`, and turns a panic into an error.
+async fn contain<F: Future>(
+    flow: Option<&Flow>,
+    is_bulk_read: bool,
+    work: F,
+) -> Result<F::Output, Status> {
+    let work = AssertUnwindSafe(work).catch_unwind();
+    let outcome = match flow {
+        Some(flow) => flow.pace(is_bulk_read, work).await,
+        None => work.await,
+    };
+    outcome.map_err(|_| Status::internal("the request handler panicked; see the member's log"))
+}
+
+impl ApiServer {
+    /// Handles one request.
+    pub async fn serve(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
+        let started = Instant::now();
+        let (head, body) = api_request.request.into_parts();
+        let user =
+            self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref());
+        let ctx = RequestContext {
+            query: Query::parse(head.uri.query().unwrap_or_default()),
+            method: head.method,
+            headers: head.headers,
+            user: User::default(),
+            body: Some(body),
+            upgrade: api_request.upgrade,
+            warnings: Warnings::default(),
+        };
+        let path = head.uri.path();
+        let target = Target::parse(&self.registry.cache.catalog(), path).and_then(Result::ok);
+        let info = RequestInfo::new(target, &ctx);
+        let outcome = match user {
+            Ok(user) => self.admit_and_run(path, &info, user, ctx).await,
+            Err(status) => Err(status),
+        };
+        let response = outcome.unwrap_or_else(|status| response::error(&status));
+        let (metrics, code) = (&self.registry.metrics, response.response.status());
+        let (verb, dry_run) = (info.verb, if info.is_dry_run { "All" } else { "" });
+        let [group, resource, scope, part, version] = info.labels();
+        let labels = ["apiserver", dry_run, group, resource, scope, part, verb, version];
+        metrics.histogram(&DURATION, labels).observe(started.elapsed());
+        let labels =
+            [code.as_str(), "apiserver", dry_run, group, resource, scope, part, verb, version];
+        metrics.counter(&REQUESTS, labels).inc();
+        response
+    }
+
+    fn flow_of(&self, path: &str, info: &RequestInfo, user: &User) -> Option<Arc<Flow>> {
+        // Health checks are cheap, and an agent opens streams only on behalf of other flows.
+        if is_public_path(path) || path.starts_with(AGENT_PATH_PREFIX) && node_name(user).is_some()
+        {
+            return None;
+        }
+        let is_heartbeat = info.target.as_ref().is_some_and(|target| {
+            (target.resource.is(leases()) || target.resource.is(nodes()))
+                && !["LIST", "WATCH"].contains(&info.verb)
+        });
+        flow_name(user, is_heartbeat).map(|name| self.shared.flow_control.flow(name))
+    }
+
+    /// Returns the lane of a request. It is empty unless the request depends on another server.
+    fn lane(&self, path: &str, info: &RequestInfo) -> String {
+        match &info.target {
+            None if path.matches('/').count() > 2 => "aggregated".to_owned(),
+            Some(target) if info.verb == "CONNECT" => target.subresource.clone(),
+            Some(Target { resource, subresource, .. })
+                if !info.is_read() && self.registry.may_call_webhook(resource, subresource) =>
+            {
+                format!("{}/{subresource}", resource.qualified_name())
+            }
+            _ => String::new(),
+        }
+    }
+
+    fn too_many_requests(&self, rejection: Rejection) -> Status {
+        self.registry.metrics.counter(&REJECTED, [rejection.label()]).inc();
+        let mut status = Status::too_many_requests(
+            "Too many requests, please try again later.",
+            rejection.label(),
+        );
+        status.details["retryAfterSeconds"] = 1.into();
+        status
+    }
+
+    async fn admit_and_run(
+        &self,
+        path: &str,
+        info: &RequestInfo,
+        user: User,
+        mut ctx: RequestContext,
+    ) -> Result<ApiResponse, Status> {
+        ctx.user = if ctx.headers.keys().any(|name| name.as_str().starts_with("impersonate-")) {
+            let own = flow_name(&user, false).map(|name| self.shared.flow_control.flow(name));
+            contain(own.as_deref(), false, async { self.impersonate(user, &ctx.headers) }).await??
+        } else {
+            user
+        };
+        let flow = self.flow_of(path, info, &ctx.user);
+        let guard = self.open_stream(info, flow.as_deref(), &mut ctx)?;
+        let _seat = match &flow {
+            Some(flow) => {
+                let seat = flow.seat(self.lane(path, info)).await;
+                Some(seat.map_err(|rejection| self.too_many_requests(rejection))?)
+            }
+            None => None,
+        };
+        let kind = if info.is_read() { "readOnly" } else { "mutating" };
+        let _in_flight = Counted::new(self.registry.metrics.gauge(&IN_FLIGHT, [kind]));
+        let is_bulk_read = ["LIST", "WATCH"].contains(&info.verb);
+        // Boxed, because the handlers' futures are large and would be copied by each wrapper.
+        let run = Box::pin(self.run(path, info, flow.as_deref(), ctx));
+        let run = contain(flow.as_deref(), is_bulk_read, run);
+        let is_proxy = info.target.as_ref().is_some_and(|target| target.subresource == "proxy");
+        let limit = if is_proxy { Duration::MAX } else { REQUEST_TIMEOUT };
+        let timed_out =
+            |_| Status::timeout("Timeout: request did not complete within the allotted timeout");
+        let mut response = timeout(limit, run).await.map_err(timed_out)???;
+        if response.is_long_running && !response.response.status().is_informational() {
+            let body = std::mem::take(response.response.body_mut());
+            *response.response.body_mut() = contain_stream(body, flow, is_bulk_read, guard);
+        }
+        Ok(response)
+    }
+
+    /// Counts a watch or a stream against its flow. Returns `None` for other requests.
+    fn open_stream(
+        &self,
+        info: &RequestInfo,
+        flow: Option<&Flow>,
+        ctx: &mut RequestContext,
+    ) -> Result<Option<StreamGuard>, Status> {
+        if !["CONNECT", "WATCH"].contains(&info.verb) && ctx.upgrade.is_none() {
+            return Ok(None);
+        }
+        let count_max =
+            LONG_RUNNING_MAX + LONG_RUNNING_PER_NODE * self.registry.cache.count(nodes());
+        let charge = flow.map(|flow| flow.open_long_running(count_max)).transpose();
+        let charge = charge.map_err(|rejection| self.too_many_requests(rejection))?;
+        let [group, resource, scope, part, version] = info.labels();
+        let labels = ["apiserver", group, resource, scope, part, info.verb, version];
+        let guard =
+            Arc::new((Counted::new(self.registry.metrics.gauge(&LONG_RUNNING, labels)), charge));
+        if let Some(upgrade) = ctx.upgrade.take() {
+            let guard = Arc::clone(&guard);
+            ctx.upgrade = Some(Box::new(move |handler: UpgradeHandler| {
+                upgrade(Box::new(move |io| Box::pin(handler(io).map(move |()| drop(guard)))));
+            }));
+        }
+        Ok(Some(guard))
+    }
+
+    async fn run(
+        &self,
+        path: &str,
+        info: &RequestInfo,
+        flow: Option<&Flow>,
+        mut ctx: RequestContext,
+    ) -> Result<ApiResponse, Status> {
+        let mut _reservation = None;
+        if info.is_local() {
+            check_selectors(&ctx.query)?;
+            if let Some(body) = ctx.body.take_if(|_| !info.is_read()) {
+                let bytes = body::read(body).await?;
+                let size = decoded_size(&bytes)?;
+                if let Some(flow) = flow {
+                    _reservation = flow.reserve_decoded(size).await;
+                }
+                ctx.body = Some(response::full_body(bytes));
+            }
+        }
+        let (accepts, warnings) = (Accepts::from_headers(&ctx.headers), ctx.warnings.clone());
+        let mut response = match self.route(path, ctx).await {
+            Ok(reply) => reply.into_response(&accepts),
+            Err(status) => response::error(&status),
+        };
+        response::add_warnings(response.response.headers_mut(), &warnings.take());
+        let body = response.response.body_mut();
+        if info.is_local() && body.size_hint().exact() >= Some(LARGE_RESPONSE_BYTES) {
+            let bytes = std::mem::take(body).collect().await.map_err(Status::internal)?.to_bytes();
+            *body = response::full_body(charged(flow, bytes));
+        }
+        Ok(response)
+    }
+}
+
+/// Applies the limits of `flow` to a streaming response, and keeps `guard` until it ends.
+fn contain_stream(
+    body: Body,
+    flow: Option<Arc<Flow>>,
+    is_bulk_read: bool,
+    guard: Option<StreamGuard>,
+) -> Body {
+    let frames = stream::unfold((body, flow, guard), move |(mut body, flow, guard)| async move {
+        let frame = contain(flow.as_deref(), is_bulk_read, body.frame()).await.ok()??;
+        let frame = frame.map(|frame| frame.map_data(|bytes| charged(flow.as_deref(), bytes)));
+        Some((frame, (body, flow, guard)))
+    });
+    StreamBody::new(futures::StreamExt::fuse(frames)).boxed_unsync()
+}
+
+fn check_selectors(query: &Query) -> Result<(), Status> {
+    for parameter in ["labelSelector", "fieldSelector"] {
+        let selector = query.get(parameter);
+        // Commas within parentheses separate the values of one requirement.
+        let outside = selector.split(')').map(|part| part.split('(').next().unwrap_or(part));
+        let commas: usize = outside.map(|part| part.matches(',').count()).sum();
+        if selector.len() > SELECTOR_BYTES_MAX || commas >= SELECTOR_TERMS_MAX {
+            return Err(Status::bad_request(format!(
+                "{parameter} may have at most {SELECTOR_TERMS_MAX} requirements and \
+                 {SELECTOR_BYTES_MAX} bytes"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Estimates the memory of a body once it is decoded, which can be a hundred times its length.
+fn decoded_size(body: &[u8]) -> Result<usize, Status> {
+    if body.starts_with(protobuf::MAGIC) {
+        // An empty message takes two bytes.
+        return Ok(body.len() / 2 * VALUE_BYTES);
+    }
+    let (mut collections, mut values, mut in_string) = (0, 0, false);
+    let mut bytes = body.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' if in_string => _ = bytes.next(),
+            b'"' => in_string = !in_string,
+            b'{' | b'[' if !in_string => collections += 1,
+            b',' | b'\n' if !in_string => values += 1,
+            _ => {}
+        }
+    }
+    if collections > COLLECTIONS_MAX {
+        let detail = format!("the body has more than {COLLECTIONS_MAX} objects and arrays");
+        return Err(Status::entity_too_large(&detail));
+    }
+    Ok(body.len() + collections * COLLECTION_BYTES + values * VALUE_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_collections_outside_of_strings() {
+        let many = "{},".repeat(COLLECTIONS_MAX);
+        assert_eq!(decoded_size(format!("[{many}{{}}]").as_bytes()).unwrap_err().code, 413);
+        let text = format!(r#"["\"{many}"]"#);
+        assert_eq!(decoded_size(text.as_bytes()), Ok(text.len() + COLLECTION_BYTES));
+    }
+
+    #[test]
+    fn limits_requirements_but_not_values_of_a_selector() {
+        let check =
+            |selector: String| check_selectors(&Query::parse(&format!("labelSelector={selector}")));
+        assert!(check(format!("a in ({}z),b", "v,".repeat(1000))).is_ok());
+        assert!(check(format!("a in (v),{}b", "!a,".repeat(SELECTOR_TERMS_MAX))).is_err());
+        assert!(check("a".repeat(SELECTOR_BYTES_MAX + 1)).is_err());
+    }
+
+    #[tokio::test]
+    async fn panic_becomes_an_internal_error() {
+        let outcome = contain(None, false, async { Vec::<u8>::new().remove(0) }).await;
+        assert_eq!(outcome.unwrap_err().code, 500);
+    }
+}

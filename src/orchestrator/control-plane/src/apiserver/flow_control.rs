@@ -1,0 +1,329 @@
+//! Flow control: divides a member's API capacity among its clients.
+//!
+//! A *flow* is a user, a node, or all service accounts of one namespace. Each flow has its own
+//! limits on concurrent requests, CPU time and memory, so reaching them delays only that flow.
+//! Node heartbeats are a flow of their own, and `system:masters` is exempt.
+
+use std::{
+    collections::HashMap,
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::ready,
+    thread::{self, ThreadId},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, Sleep, sleep_until, timeout},
+};
+
+use crate::{authn::User, authz::node::node_name, ca::MASTERS_GROUP};
+
+/// Maximum number of requests that one lane of a flow executes at a time.
+const SEATS: usize = 32;
+/// Maximum number of requests that wait for a seat in one lane.
+const QUEUE_MAX: usize = 128;
+/// How long a request waits for a seat.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of executing requests of all flows above which a lane gets only [`SEATS_GUARANTEED`].
+const SEATS_TOTAL: usize = 600;
+const SEATS_GUARANTEED: usize = 2;
+/// A flow may use this fraction (one half) of an API thread's time.
+const CPU_SHARE_DIVISOR: u32 = 2;
+/// How much unused time a flow can save up.
+const CPU_BURST: Duration = Duration::from_millis(500);
+/// CPU time after which a paused request resumes ahead of others, so that it frees its memory.
+const HEAVY_REQUEST: Duration = Duration::from_millis(10);
+/// How much later other requests resume, and how often a full response budget is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Estimated memory of the decoded request bodies of a flow, in KiB.
+const DECODED_KIB_MAX: u32 = 64 << 10;
+/// Unsent response bytes of a flow above which its lists and watches pause.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Number of flows above which idle ones are dropped.
+const SWEEP_FLOWS_MIN: usize = 256;
+
+/// Why a request was not admitted. The names are the `reason` labels of Kubernetes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rejection {
+    QueueFull,
+    TimeOut,
+    ConcurrencyLimit,
+}
+
+impl Rejection {
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::QueueFull => "queue-full",
+            Self::TimeOut => "time-out",
+            Self::ConcurrencyLimit => "concurrency-limit",
+        }
+    }
+}
+
+/// Adds to a counter until it is dropped.
+#[derive(Debug)]
+pub(super) struct Charge(Arc<AtomicUsize>, usize);
+
+impl Charge {
+    /// Returns the charge and the counter's previous value.
+    fn new(counter: &Arc<AtomicUsize>, amount: usize) -> (Self, usize) {
+        (Self(Arc::clone(counter), amount), counter.fetch_add(amount, Relaxed))
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
+}
+
+/// The right to execute one request.
+#[derive(Debug)]
+pub(super) struct Seat {
+    _permit: OwnedSemaphorePermit,
+    _charges: [Charge; 2],
+}
+
+/// Returns the name of the flow of `user`, or `None` if the user is exempt.
+pub(super) fn flow_name(user: &User, is_heartbeat: bool) -> Option<String> {
+    let account = user.name.strip_prefix("system:serviceaccount:");
+    Some(match (node_name(user), account.and_then(|account| account.split_once(':'))) {
+        _ if user.is_in_group(MASTERS_GROUP) => return None,
+        (Some(node), _) if is_heartbeat => format!("heartbeat {node}"),
+        // A tenant can create any number of service accounts.
+        (_, Some((namespace, _))) if namespace != "kube-system" => format!("namespace {namespace}"),
+        _ => format!("user {}", user.name),
+    })
+}
+
+/// The flows of a member.
+#[derive(Debug, Default)]
+pub struct FlowControl {
+    /// The flows by name, and their number after the last sweep.
+    flows: Mutex<(HashMap<String, Arc<Flow>>, usize)>,
+    executing: Arc<AtomicUsize>,
+}
+
+impl FlowControl {
+    pub(super) fn flow(&self, name: String) -> Arc<Flow> {
+        let (flows, swept_len) = &mut *self.flows.lock();
+        if flows.len() >= SWEEP_FLOWS_MIN.max(*swept_len * 2) {
+            flows.retain(|_, flow| Arc::strong_count(flow) > 1 || !flow.is_idle());
+            *swept_len = flows.len();
+        }
+        Arc::clone(flows.entry(name).or_insert_with(|| Arc::new(Flow::new(&self.executing))))
+    }
+}
+
+/// The seats for one sort of request, and the number of requests that hold or await one.
+type Lane = (Arc<Semaphore>, Arc<AtomicUsize>);
+
+/// The resource usage of one client.
+#[derive(Debug)]
+pub(super) struct Flow {
+    lanes: Mutex<HashMap<String, Lane>>,
+    /// Executing requests of all flows.
+    executing: Arc<AtomicUsize>,
+    long_running: Arc<AtomicUsize>,
+    decoded_kib: Arc<Semaphore>,
+    response_bytes: Arc<AtomicUsize>,
+    /// For each thread, the time until which the flow has used up its share.
+    paid_until: Mutex<HashMap<ThreadId, Instant>>,
+}
+
+impl Flow {
+    fn new(executing: &Arc<AtomicUsize>) -> Self {
+        Self {
+            lanes: Mutex::default(),
+            executing: Arc::clone(executing),
+            long_running: Arc::default(),
+            decoded_kib: Arc::new(Semaphore::new(DECODED_KIB_MAX as usize)),
+            response_bytes: Arc::default(),
+            paid_until: Mutex::default(),
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        let now = Instant::now();
+        self.response_bytes.load(Relaxed) == 0
+            && self.long_running.load(Relaxed) == 0
+            && self.paid_until.lock().values().all(|until| *until <= now)
+    }
+
+    /// Waits for a seat. Requests that depend on another server have their own `lane`, so that
+    /// they cannot hold up the flow's other requests.
+    pub(super) async fn seat(&self, lane: String) -> Result<Seat, Rejection> {
+        let new_lane = || (Arc::new(Semaphore::new(SEATS)), Arc::default());
+        let (seats, requests) = self.lanes.lock().entry(lane).or_insert_with(new_lane).clone();
+        let (request, ahead) = Charge::new(&requests, 1);
+        if ahead >= SEATS + QUEUE_MAX {
+            return Err(Rejection::QueueFull);
+        }
+        if ahead >= SEATS_GUARANTEED && self.executing.load(Relaxed) >= SEATS_TOTAL {
+            return Err(Rejection::ConcurrencyLimit);
+        }
+        let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, seats.acquire_owned()).await else {
+            return Err(Rejection::TimeOut);
+        };
+        Ok(Seat { _permit: permit, _charges: [request, Charge::new(&self.executing, 1).0] })
+    }
+
+    /// Counts a watch or a stream, unless the flow already has `count_max`.
+    pub(super) fn open_long_running(&self, count_max: usize) -> Result<Charge, Rejection> {
+        let (charge, open) = Charge::new(&self.long_running, 1);
+        if open < count_max { Ok(charge) } else { Err(Rejection::ConcurrencyLimit) }
+    }
+
+    /// Waits until the flow may decode a body into `bytes` of memory. A larger body than the
+    /// whole budget waits until it is alone.
+    pub(super) async fn reserve_decoded(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX).min(DECODED_KIB_MAX);
+        Arc::clone(&self.decoded_kib).acquire_many_owned(kib).await.ok()
+    }
+
+    /// Counts response bytes that the client has not received yet.
+    pub(super) fn charge_response(&self, bytes: usize) -> Charge {
+        Charge::new(&self.response_bytes, bytes).0
+    }
+
+    /// Runs `work`, pausing it between polls while the flow is over its CPU share. With
+    /// `is_bulk_read`, it also pauses while the flow has too many unsent response bytes.
+    ///
+    /// Limiting concurrency is not enough: requests share a thread, so a single busy one at a
+    /// time would delay all others.
+    pub(super) async fn pace<F: Future>(&self, is_bulk_read: bool, work: F) -> F::Output {
+        let (thread, mut work) = (thread::current().id(), pin!(work));
+        let (mut pause, mut used) = (None::<Pin<Box<Sleep>>>, Duration::ZERO);
+        poll_fn(|context| {
+            let started = loop {
+                if let Some(sleep) = &mut pause {
+                    ready!(sleep.as_mut().poll(context));
+                }
+                let now = Instant::now();
+                let paid_until = self.paid_until.lock().get(&thread).copied().unwrap_or(now);
+                let is_full =
+                    is_bulk_read && self.response_bytes.load(Relaxed) > RESPONSE_BYTES_MAX;
+                if paid_until <= now && !is_full {
+                    pause = None;
+                    break now;
+                }
+                let is_first = used >= HEAVY_REQUEST && !is_full;
+                let delay = if is_first { Duration::ZERO } else { RECHECK_INTERVAL };
+                pause = Some(Box::pin(sleep_until(paid_until.max(now) + delay)));
+            };
+            let poll = work.as_mut().poll(context);
+            let elapsed = started.elapsed();
+            used += elapsed;
+            let mut paid_until = self.paid_until.lock();
+            let next = pay(paid_until.get(&thread).copied(), started, elapsed);
+            paid_until.insert(thread, next);
+            poll
+        })
+        .await
+    }
+}
+
+/// Returns the time until which a flow has used its share, after it ran from `started` for `used`.
+fn pay(paid_until: Option<Instant>, started: Instant, used: Duration) -> Instant {
+    let saved_up = started.checked_sub(CPU_BURST).unwrap_or(started);
+    paid_until.map_or(saved_up, |until| until.max(saved_up)) + used * CPU_SHARE_DIVISOR
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::task::unconstrained;
+
+    use super::*;
+    use crate::authn::NODES_GROUP;
+
+    fn name(user: &str, group: &str, is_heartbeat: bool) -> Option<String> {
+        flow_name(&User::new(user.to_owned(), vec![group.to_owned()], String::new()), is_heartbeat)
+    }
+
+    /// Returns the outcome for a request, or `None` if it would have to wait.
+    fn try_seat(flow: &Flow, lane: &str) -> Option<Result<Seat, Rejection>> {
+        unconstrained(flow.seat(lane.to_owned())).now_or_never()
+    }
+
+    #[test]
+    fn service_accounts_share_a_flow_and_heartbeats_have_their_own() {
+        let account = |account: &str| name(&format!("system:serviceaccount:{account}"), "", false);
+        assert_eq!(account("a:one"), account("a:two"));
+        assert_ne!(account("a:one"), account("b:one"));
+        assert_ne!(account("kube-system:one"), account("kube-system:two"));
+        let node = |is_heartbeat| name("system:node:n", NODES_GROUP, is_heartbeat);
+        assert_ne!(node(true), node(false));
+        assert_eq!(name("alice", "", true), name("alice", "", false));
+        assert_eq!(name("admin", MASTERS_GROUP, false), None);
+    }
+
+    #[tokio::test]
+    async fn full_lane_queues_then_rejects_only_its_own_requests() {
+        let control = FlowControl::default();
+        let flow = control.flow("a".to_owned());
+        let seats: Vec<Seat> = (0..SEATS).map(|_| try_seat(&flow, "").unwrap().unwrap()).collect();
+        let mut queued: Vec<_> =
+            (0..QUEUE_MAX).map(|_| Box::pin(flow.seat(String::new()))).collect();
+        assert!(queued.iter_mut().all(|seat| unconstrained(seat).now_or_never().is_none()));
+        assert_eq!(try_seat(&flow, "").unwrap().err(), Some(Rejection::QueueFull));
+        assert!(try_seat(&flow, "webhook").unwrap().is_ok());
+        assert!(try_seat(&control.flow("b".to_owned()), "").unwrap().is_ok());
+        drop(seats);
+        assert!(queued.remove(0).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn new_flow_gets_seats_on_a_saturated_member() {
+        let control = FlowControl::default();
+        let seat = |flow: usize| try_seat(&control.flow(flow.to_string()), "").unwrap();
+        let _seats: Vec<Seat> =
+            (0..SEATS_TOTAL).map(|index| seat(index / SEATS).unwrap()).collect();
+        let outcomes = [1000; 3].map(seat);
+        assert_eq!(outcomes.each_ref().map(Result::is_ok), [true, true, false]);
+    }
+
+    #[test]
+    fn busy_flow_gets_half_of_the_thread() {
+        let (start, work) = (Instant::now() + CPU_BURST, Duration::from_millis(100));
+        let (mut now, mut paid_until) = (start, None);
+        for _ in 0..100 {
+            now = paid_until.map_or(now, |until: Instant| until.max(now));
+            paid_until = Some(pay(paid_until, now, work));
+            now += work;
+        }
+        assert_eq!(paid_until, Some(start + work * 200 - CPU_BURST));
+    }
+
+    #[tokio::test]
+    async fn work_pauses_while_the_flow_is_over_its_limits() {
+        let flow = FlowControl::default().flow("a".to_owned());
+        let unsent = flow.charge_response(RESPONSE_BYTES_MAX + 1);
+        let mut list = Box::pin(flow.pace(true, async {}));
+        assert_eq!((&mut list).now_or_never(), None);
+        assert_eq!(flow.pace(false, async {}).now_or_never(), Some(()));
+        drop(unsent);
+        list.await;
+        let in_debt = Instant::now() + Duration::from_secs(3600);
+        flow.paid_until.lock().insert(thread::current().id(), in_debt);
+        assert_eq!(flow.pace(false, async {}).now_or_never(), None);
+    }
+
+    #[test]
+    fn only_idle_flows_are_dropped() {
+        let control = FlowControl::default();
+        let _watch = control.flow("busy".to_owned()).open_long_running(1).unwrap();
+        for number in 0..10 * SWEEP_FLOWS_MIN {
+            control.flow(number.to_string());
+        }
+        assert!(control.flows.lock().0.len() <= SWEEP_FLOWS_MIN);
+        assert!(control.flow("busy".to_owned()).open_long_running(1).is_err());
+    }
+}
