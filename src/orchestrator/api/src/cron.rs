@@ -1,4 +1,12 @@
-//! CronJob schedules: five-field cron expressions in UTC, or a fixed interval.
+//! CronJob schedules: five-field cron expressions in a time zone, or a fixed interval.
+//!
+//! An expression fires at every instant whose local time matches, as in Kubernetes. A time that
+//! daylight saving skips does not fire, and one that it repeats fires twice.
+
+use jiff::{
+    Timestamp,
+    tz::{TimeZone, TimeZoneDatabase},
+};
 
 /// A parsed schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +33,8 @@ const MINUTE_S: i64 = 60;
 const DAY_S: i64 = 86_400;
 /// Maximum number of days to search. February 29 occurs at least every eight years.
 const DAYS_MAX: i64 = 8 * 366;
+/// Maximum number of UTC offset changes to search across: up to four a year for [`DAYS_MAX`].
+const TRANSITIONS_MAX: usize = 32;
 /// Maximum `@every` interval: 100 years.
 const EVERY_MAX_S: i64 = 36_525 * DAY_S;
 const MONTHS: [&str; 12] =
@@ -134,7 +144,9 @@ impl Schedule {
             let count = parts.len();
             return Err(format!("expected exactly 5 fields, found {count}: [{}]", parts.join(" ")));
         };
-        let is_wildcard = |text: &str| text.starts_with(['*', '?']);
+        // A step, as in `*/2`, restricts the field.
+        let is_wildcard =
+            |text: &str| text.split(',').any(|part| ["*", "?", "*/1", "?/1"].contains(&part));
         Ok(Self::Cron(CronSpec {
             minutes: parse_field(minutes, 0, 59, &[])?,
             hours: parse_field(hours, 0, 23, &[])?,
@@ -147,26 +159,55 @@ impl Schedule {
 
     /// Returns the first scheduled Unix time after `seconds`, or `None` if the date never occurs.
     #[must_use]
-    pub fn next_after(&self, seconds: i64) -> Option<i64> {
-        match self {
-            Self::Cron(spec) => spec.next_after(seconds),
-            Self::Every(interval) => seconds.checked_add(*interval),
+    pub fn next_after(&self, seconds: i64, zone: &TimeZone) -> Option<i64> {
+        let spec = match self {
+            Self::Cron(spec) => spec,
+            Self::Every(interval) => return seconds.checked_add(*interval),
+        };
+        // Search each span with a constant UTC offset in turn.
+        let mut start = Timestamp::from_second(seconds.checked_add(1)?).ok()?;
+        for _ in 0..TRANSITIONS_MAX {
+            let offset = i64::from(zone.to_offset(start).seconds());
+            let time = spec.next_after(start.as_second() - 1 + offset)? - offset;
+            match zone.following(start).next().map(|transition| transition.timestamp()) {
+                Some(end) if end.as_second() <= time => start = end,
+                _ => return Some(time),
+            }
         }
+        None
+    }
+
+    /// Returns the last scheduled Unix time after `since` and no later than `now`. The cost does
+    /// not depend on the number of missed times.
+    #[must_use]
+    pub fn latest(&self, since: i64, now: i64, zone: &TimeZone) -> Option<i64> {
+        let spec = match self {
+            Self::Cron(spec) => spec,
+            Self::Every(interval) => {
+                let elapsed = now.saturating_sub(since);
+                return (elapsed >= *interval).then(|| now - elapsed % interval);
+            }
+        };
+        let mut end = now;
+        for _ in 0..TRANSITIONS_MAX {
+            let offset = i64::from(zone.to_offset(Timestamp::from_second(end).ok()?).seconds());
+            let time = spec.latest(since.saturating_add(offset), end + offset);
+            let time = time.map(|time| time - offset);
+            let transition = zone.preceding(Timestamp::from_second(end + 1).ok()?).next();
+            match transition.map(|transition| transition.timestamp().as_second()) {
+                Some(start) if start > time.unwrap_or(since) => end = start - 1,
+                _ => return time,
+            }
+        }
+        None
     }
 }
 
-impl Schedule {
-    /// Returns the last scheduled Unix time after `since` and no later than `now`.
-    #[must_use]
-    pub fn latest(&self, since: i64, now: i64) -> Option<i64> {
-        match self {
-            Self::Cron(spec) => spec.latest(since, now),
-            Self::Every(interval) => {
-                let missed = now.saturating_sub(since).div_euclid(*interval);
-                (missed > 0).then(|| since + missed * interval)
-            }
-        }
-    }
+/// Returns an IANA time zone from the bundled database, so that all members agree on its rules.
+/// Names are case-sensitive, as in Kubernetes.
+#[must_use]
+pub fn time_zone(name: &str) -> Option<TimeZone> {
+    TimeZoneDatabase::bundled().get(name).ok().filter(|zone| zone.iana_name() == Some(name))
 }
 
 impl CronSpec {
@@ -183,7 +224,9 @@ impl CronSpec {
         } else {
             month_day_matches && weekday_matches
         };
-        self.months >> date_field(5..7) & 1 == 1 && day_matches
+        // A field that is only `,` is empty, and no minute of any day matches.
+        let has_times = self.minutes != 0 && self.hours != 0;
+        has_times && self.months >> date_field(5..7) & 1 == 1 && day_matches
     }
 
     fn matches_minute(&self, minute: i64) -> bool {
@@ -224,6 +267,33 @@ mod tests {
     use super::*;
     use crate::time::{format, parse};
 
+    static UTC: TimeZone = TimeZone::UTC;
+
+    #[test]
+    fn schedules_follow_daylight_saving_time() {
+        let (new_york, lord_howe) = ("America/New_York", "Australia/Lord_Howe");
+        for (zone, schedule, times) in [
+            ("Asia/Kathmandu", "0 9 * * *", ["2026-03-07T03:15", "2026-03-08T03:15"]),
+            (new_york, "0 9 * * *", ["2026-03-07T14:00", "2026-03-08T13:00"]),
+            // 02:30 does not exist on March 8.
+            (new_york, "30 2 * * *", ["2026-03-07T07:30", "2026-03-09T06:30"]),
+            (new_york, "0 3 * * *", ["2026-03-07T08:00", "2026-03-08T07:00"]),
+            // 01:30 occurs twice on November 1.
+            (new_york, "30 1 * * *", ["2026-11-01T05:30", "2026-11-01T06:30"]),
+            (new_york, "30 1 * * *", ["2026-11-01T06:30", "2026-11-02T06:30"]),
+            (new_york, "0 0 29 2 *", ["2024-02-29T05:00", "2028-02-29T05:00"]),
+            // The clock advances by half an hour on October 4.
+            (lord_howe, "0 12 * * *", ["2026-10-03T01:30", "2026-10-04T01:00"]),
+        ] {
+            let (zone, parsed) = (time_zone(zone).unwrap(), Schedule::parse(schedule).unwrap());
+            let [first, second] = times.map(|time| parse(&format!("{time}:00Z")).unwrap());
+            assert_eq!(parsed.next_after(first, &zone), Some(second), "{times:?}");
+            assert_eq!(parsed.latest(first, second, &zone), Some(second), "{times:?}");
+            assert_eq!(parsed.latest(first, second - 1, &zone), None, "{times:?}");
+            assert_eq!(parsed.latest(i64::MIN, second - 1, &zone), Some(first), "{times:?}");
+        }
+    }
+
     #[test]
     fn parses_and_evaluates_schedules() {
         for (schedule, after, want) in [
@@ -232,14 +302,15 @@ mod tests {
             ("@hourly", "2026-12-19T00:00:00Z", "2026-12-19T01:00:00Z"),
             ("30 8 * * mon-fri", "2026-12-19T00:45:04Z", "2026-12-21T08:30:00Z"),
             ("0 0 13 * 5", "2026-12-19T00:45:04Z", "2026-12-25T00:00:00Z"),
+            ("0 0 */10 * 0", "2026-12-19T00:45:04Z", "2026-12-20T00:00:00Z"),
             ("0 0 29 2 *", "2026-12-19T00:45:04Z", "2028-02-29T00:00:00Z"),
             ("0 0 * * 0", "2026-12-19T00:45:04Z", "2026-12-20T00:00:00Z"),
             ("@every 1h30m", "2026-12-19T00:45:04Z", "2026-12-19T02:15:04Z"),
         ] {
-            let next = Schedule::parse(schedule).unwrap().next_after(parse(after).unwrap());
+            let next = Schedule::parse(schedule).unwrap().next_after(parse(after).unwrap(), &UTC);
             assert_eq!(next.map(format).as_deref(), Some(want), "{schedule}");
         }
-        assert_eq!(Schedule::parse("0 0 30 2 *").unwrap().next_after(0), None);
+        assert_eq!(Schedule::parse("0 0 30 2 *").unwrap().next_after(0, &UTC), None);
         for (schedule, since, want) in [
             ("* * * * *", "2026-12-01T00:00:00Z", Some("2026-12-19T00:45:00Z")),
             ("0 12 * * *", "2026-12-01T00:00:00Z", Some("2026-12-18T12:00:00Z")),
@@ -248,7 +319,8 @@ mod tests {
             ("@every 1h", "2026-12-19T00:00:04Z", None),
         ] {
             let now = parse("2026-12-19T00:45:04Z").unwrap();
-            let latest = Schedule::parse(schedule).unwrap().latest(parse(since).unwrap(), now);
+            let latest =
+                Schedule::parse(schedule).unwrap().latest(parse(since).unwrap(), now, &UTC);
             assert_eq!(latest.map(format).as_deref(), want, "{schedule} since {since}");
         }
         for (invalid, message) in [

@@ -37,7 +37,7 @@ pub use node_lifecycle::{
     CENTER_LOST_TAINT, NodeLifecycleController, OUT_OF_SERVICE_TAINT, Outages, Promotion,
 };
 pub use token_secret::TokenSecretController;
-pub use workload::template_hash;
+pub use workload::template::template_hash;
 
 use crate::{runtime::controller::Controller, settings::Settings};
 
@@ -52,17 +52,17 @@ pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn C
         Box::new(garbage_collector::GarbageCollector),
         Box::new(replica_set::ReplicaSetController::for_replica_sets()),
         Box::new(replica_set::ReplicaSetController::for_replication_controllers()),
-        Box::new(deployment::DeploymentController),
-        Box::new(daemon_set::DaemonSetController),
+        Box::new(deployment::DeploymentController::default()),
+        Box::new(daemon_set::DaemonSetController::default()),
         Box::new(stateful_set::StatefulSetController),
         Box::new(job::JobController),
         Box::new(cron_job::CronJobController),
         Box::new(endpoints::EndpointsController),
         Box::new(endpoints_mirroring::MirroringController),
         Box::new(role_aggregation::RoleAggregationController),
-        Box::new(disruption::DisruptionController),
+        Box::new(disruption::DisruptionController::default()),
         Box::new(autoscaler::HpaController),
-        Box::new(volume_binder::VolumeBinder),
+        Box::new(volume_binder::VolumeBinder::default()),
         Box::new(volume_protection::VolumeProtectionController),
         Box::new(resource_quota::ResourceQuotaController),
         Box::new(cleanup::PodGcController),

@@ -2,6 +2,7 @@
 
 mod projection;
 pub mod typed;
+pub mod workload;
 
 use std::{
     any::Any,
@@ -20,7 +21,7 @@ use tripod_kube_api::{
 };
 use tripod_storage::{KeyValue, Revision};
 
-use self::projection::Projection;
+use self::{projection::Projection, workload::WorkloadInfo};
 
 /// Finalizer that protects a claim while pods use it. Added on create.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
@@ -136,6 +137,8 @@ pub struct PodInfo {
     pub created_at: i64,
     /// Total restart count of all containers.
     pub restarts: i64,
+    /// Fields for the workload controllers.
+    pub workload: WorkloadInfo,
     /// The pod IP. Empty until assigned.
     pub ip: Box<str>,
     /// `spec.hostname` and `spec.subdomain`, if both are set.
@@ -307,7 +310,8 @@ fn parse_summary(resource: &Resource, json: &[u8]) -> Option<Value> {
         Projection::new(METADATA_PATHS.into_iter().chain(paths.iter().copied()).chain(selectable))
     };
     if resource.builtin_kind() == "Pod" {
-        let summary = POD.get_or_init(|| projection(POD_PATHS)).parse(json)?;
+        let summary =
+            POD.get_or_init(|| projection(&[POD_PATHS, &workload::PATHS].concat())).parse(json)?;
         #[cfg(test)]
         assert_eq!(
             PodInfo::from_pod(&summary),
@@ -363,7 +367,8 @@ impl PodInfo {
                 .and_then(|condition| time::parse(text(condition, "lastTransitionTime")))
                 .unwrap_or(0),
             created_at: time::parse(text(pod, "metadata.creationTimestamp")).unwrap_or(0),
-            restarts: restarts.sum(),
+            restarts: restarts.fold(0, i64::saturating_add),
+            workload: WorkloadInfo::from_pod(pod),
             ip: text(pod, "status.podIP").into(),
             dns_name: Some([text(pod, "spec.hostname"), text(pod, "spec.subdomain")])
                 .filter(|parts| !parts.contains(&""))

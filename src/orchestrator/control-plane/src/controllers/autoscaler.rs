@@ -1,22 +1,49 @@
 //! The HorizontalPodAutoscaler controller. Pod metrics are not available yet, so it only enforces
 //! `minReplicas` and `maxReplicas` and reports the missing metrics in a condition.
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    kinds::find_by_kind,
-    meta::{child_object_mut, set_condition, text},
-    time,
+use k8s_openapi::api::autoscaling::v2::{
+    CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition,
+    HorizontalPodAutoscalerStatus,
 };
 
+use super::workload::{
+    omit_zero,
+    scale::{desired_replicas, scale_to},
+};
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::Key,
-    registry::Event,
-    resources::autoscalers,
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{Controller, Index, Now, Plan, Watches},
 };
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
+
+/// Autoscalers by the object that they scale.
+static BY_TARGET: Index = Index::new::<HorizontalPodAutoscaler>("target", |object| {
+    let entry = object.typed::<HorizontalPodAutoscaler>().map(|hpa| {
+        let target = &hpa.spec.scale_target_ref;
+        target_entry(group(target), &target.kind, &Key::new(&object.key.namespace, &target.name))
+    });
+    entry.into_iter().collect()
+});
+
+fn target_entry(group: &str, kind: &str, key: &Key) -> String {
+    format!("{group}/{kind}/{key}")
+}
+
+fn group(target: &CrossVersionObjectReference) -> &str {
+    let api_version = target.api_version.as_deref().unwrap_or_default();
+    api_version.split_once('/').map_or("", |(group, _)| group)
+}
+
+fn autoscalers_of(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+    let (resource, key) = (&change.object().resource, &change.object().key);
+    if !resource.is_custom() && resource.scale_paths().is_none() {
+        return Vec::new();
+    }
+    let entry = target_entry(&resource.group, &resource.kind, key);
+    snapshot.indexed(&BY_TARGET, &entry).map(|hpa| hpa.key.clone()).collect()
+}
 
 #[derive(Debug)]
 pub(super) struct HpaController;
@@ -26,92 +53,91 @@ impl Controller for HpaController {
         COMPONENT
     }
 
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        if let Some(key) = key_if_kind(change, autoscalers()) {
-            return vec![key];
-        }
-        let object = change.object();
-        if !object.resource.has_subresource("scale") {
-            return Vec::new();
-        }
-        let hpas = snapshot.in_namespace(autoscalers(), &object.key.namespace);
-        let targets_object = |value: &Value| {
-            let target_ref = &value["spec"]["scaleTargetRef"];
-            text(target_ref, "kind") == object.resource.kind
-                && text(target_ref, "name") == &*object.key.name
-        };
-        hpas.filter(|hpa| targets_object(&hpa.value())).map(|hpa| hpa.key.clone()).collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<HorizontalPodAutoscaler>().watches_all(autoscalers_of).index(&BY_TARGET)
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let Some(object) = snapshot.get(autoscalers(), key).filter(|hpa| !hpa.is_terminating)
-        else {
-            return Plan::default();
-        };
-        let value = object.value();
-        let (spec, target_ref) = (&value["spec"], &value["spec"]["scaleTargetRef"]);
         let mut plan = Plan::default();
-        let mut next = value.clone();
-        let timestamp = time::format(now.seconds);
-        let mut add_condition = |condition_type: &str, state: &str, reason: &str, message: &str| {
-            set_condition(
-                &mut next,
-                json!({
-                    "type": condition_type, "status": state, "reason": reason, "message": message, "lastTransitionTime": timestamp,
-                }),
-            );
-        };
-        let resource = find_by_kind(text(target_ref, "apiVersion"), text(target_ref, "kind"))
-            .filter(|resource| resource.has_subresource("scale"));
-        let target = resource.and_then(|resource| {
-            snapshot.get(resource, &Key::new(&key.namespace, text(target_ref, "name")))
-        });
-        let Some(target) = target else {
-            let message = format!(
-                "the HPA controller was unable to get the target's current scale: {} {:?} not found",
-                text(target_ref, "kind"),
-                text(target_ref, "name")
-            );
-            add_condition("AbleToScale", "False", "FailedGetScale", &message);
-            if next["status"] != value["status"] {
-                plan.writes.push(Write::status(object, next));
+        let hpa = snapshot.lister::<HorizontalPodAutoscaler>().get(key);
+        let Some(hpa) = hpa.filter(|hpa| !hpa.object().is_terminating) else { return plan };
+        let (spec, reference) = (&hpa.spec, &hpa.spec.scale_target_ref);
+        let resource = snapshot.catalog().find_group_kind(group(reference), &reference.kind);
+        let target_key = Key::new(&key.namespace, &reference.name);
+        let target = resource.and_then(|resource| snapshot.get(resource, &target_key));
+        let mut status = hpa.status.clone().unwrap_or_default();
+        status.observed_generation = hpa.metadata.generation;
+        if let Some(target) = target
+            && let Some(current) = desired_replicas(target, snapshot)
+        {
+            let min = spec.min_replicas.unwrap_or(1);
+            let desired = if current == 0 { 0 } else { current.min(spec.max_replicas).max(min) };
+            (status.current_replicas, status.desired_replicas) = (omit_zero(current), desired);
+            if desired == current {
+                set_idle_conditions(&mut status, now);
+            } else {
+                let message =
+                    format!("the HPA controller was able to update the target scale to {desired}");
+                set_condition(
+                    &mut status,
+                    ["AbleToScale", "True", "SucceededRescale", &message],
+                    now,
+                );
+                status.last_scale_time = Some(now.time());
+                let bound = if current > desired {
+                    "above Spec.MaxReplicas"
+                } else {
+                    "below Spec.MinReplicas"
+                };
+                let message =
+                    format!("New size: {desired}; reason: Current number of replicas {bound}");
+                plan.event(hpa.normal_event(COMPONENT, "SuccessfulRescale", message));
+                plan.push(scale_to(target, desired, snapshot));
             }
-            return plan;
-        };
-        let mut scaled = target.value();
-        let current = scaled["spec"]["replicas"].as_i64().unwrap_or(1);
-        let (min, max) =
-            (spec["minReplicas"].as_i64().unwrap_or(1), spec["maxReplicas"].as_i64().unwrap_or(1));
-        let desired = if current == 0 { 0 } else { current.clamp(min, max.max(min)) };
-        if desired == current {
-            add_condition(
-                "AbleToScale",
-                "True",
-                "SucceededGetScale",
-                "the HPA controller was able to get the target's current scale",
-            );
-            let message = "the HPA was unable to compute the replica count: no metrics are served in this cluster";
-            add_condition("ScalingActive", "False", "FailedGetResourceMetric", message);
         } else {
-            let bound =
-                if current > desired { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
-            add_condition(
-                "AbleToScale",
-                "True",
-                "SucceededRescale",
-                &format!("the HPA controller was able to update the target scale to {desired}"),
+            let cause = if target.is_some() { "has no scale subresource" } else { "not found" };
+            let message = format!(
+                "the HPA controller was unable to get the target's current scale: {} {:?} {cause}",
+                reference.kind, reference.name
             );
-            let text = format!("New size: {desired}; reason: Current number of replicas {bound}");
-            plan.events.push(Event::normal(&value, COMPONENT, "SuccessfulRescale", text));
-            scaled["spec"]["replicas"] = desired.into();
-            plan.writes.push(Write::update(target, scaled));
+            set_condition(&mut status, ["AbleToScale", "False", "FailedGetScale", &message], now);
         }
-        let status = child_object_mut(&mut next, "status");
-        status.insert("currentReplicas".to_owned(), current.into());
-        status.insert("desiredReplicas".to_owned(), desired.into());
-        if next["status"] != value["status"] {
-            plan.writes.push(Write::status(object, next));
-        }
+        plan.push(hpa.update_status(|hpa| hpa.status = Some(status)));
         plan
+    }
+}
+
+/// Sets the conditions for a target whose size is within the bounds, or zero.
+fn set_idle_conditions(status: &mut HorizontalPodAutoscalerStatus, now: Now) {
+    let message = "the HPA controller was able to get the target's current scale";
+    set_condition(status, ["AbleToScale", "True", "SucceededGetScale", message], now);
+    let (reason, message) = if status.desired_replicas == 0 {
+        ("ScalingDisabled", "scaling is disabled since the replica count of the target is zero")
+    } else {
+        let message = "the HPA was unable to compute the replica count: no metrics are served in this cluster";
+        ("FailedGetResourceMetric", message)
+    };
+    set_condition(status, ["ScalingActive", "False", reason, message], now);
+}
+
+fn set_condition(
+    status: &mut HorizontalPodAutoscalerStatus,
+    [type_, state, reason, message]: [&str; 4],
+    now: Now,
+) {
+    let conditions = status.conditions.get_or_insert_default();
+    let existing = conditions.iter_mut().find(|entry| entry.type_ == type_);
+    let unchanged = existing.as_ref().filter(|entry| entry.status == state);
+    let condition = HorizontalPodAutoscalerCondition {
+        type_: type_.to_owned(),
+        status: state.to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_transition_time: unchanged
+            .map_or(Some(now.time()), |entry| entry.last_transition_time.clone()),
+    };
+    match existing {
+        Some(entry) => *entry = condition,
+        None => conditions.push(condition),
     }
 }

@@ -1,41 +1,43 @@
 //! Signs approved CertificateSigningRequests for node and user client certificates.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta::{items, text},
-    time,
+use k8s_openapi::{
+    ByteString,
+    api::certificates::v1::{
+        CertificateSigningRequest, CertificateSigningRequestCondition,
+        CertificateSigningRequestSpec,
+    },
 };
 
 use crate::{
     ca::{ClusterCa, SIGNERS},
-    cache::{Change, snapshot::Snapshot},
+    cache::snapshot::Snapshot,
     object::Key,
-    resources::signing_requests,
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{Controller, Now, Plan, Watches},
 };
 
 /// Signs approved CSRs with the cluster CA.
 #[derive(Debug)]
 pub struct CsrSigner(pub ClusterCa);
 
-fn has_condition(request: &Value, condition: &str) -> bool {
-    items(request, "status.conditions").any(|entry| text(entry, "type") == condition)
+/// Returns whether a request is approved and has no certificate yet.
+fn needs_certificate(request: &CertificateSigningRequest) -> bool {
+    let Some(status) = &request.status else { return false };
+    let has = |type_: &str| {
+        let mut conditions = status.conditions.iter().flatten();
+        // Earlier releases stored conditions without a status.
+        conditions
+            .any(|entry| entry.type_ == type_ && ["True", ""].contains(&entry.status.as_str()))
+    };
+    let is_issued = status.certificate.as_ref().is_some_and(|pem| !pem.0.is_empty());
+    has("Approved") && !has("Denied") && !has("Failed") && !is_issued
 }
 
 impl CsrSigner {
-    fn sign(&self, request: &Value, now: i64) -> Result<String, String> {
-        let encoded = text(request, "spec.request");
-        let decoded = STANDARD.decode(encoded).map_err(|error| format!("spec.request: {error}"))?;
-        let pem = String::from_utf8(decoded).map_err(|error| format!("spec.request: {error}"))?;
-        self.0
-            .sign(
-                &pem,
-                text(request, "spec.signerName"),
-                request["spec"]["expirationSeconds"].as_i64(),
-                now,
-            )
-            .map_err(|error| error.to_string())
+    fn sign(&self, spec: &CertificateSigningRequestSpec, now: Now) -> Result<String, String> {
+        let pem =
+            str::from_utf8(&spec.request.0).map_err(|error| format!("spec.request: {error}"))?;
+        let ttl_s = spec.expiration_seconds.map(i64::from);
+        self.0.sign(pem, &spec.signer_name, ttl_s, now.seconds).map_err(|error| error.to_string())
     }
 }
 
@@ -44,37 +46,38 @@ impl Controller for CsrSigner {
         "certificate-controller"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        key_if_kind(change, signing_requests()).into_iter().collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<CertificateSigningRequest>()
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let Some(object) = snapshot.get(signing_requests(), key) else { return Plan::default() };
-        let mut request = object.value();
-        let is_approved = has_condition(&request, "Approved")
-            && !has_condition(&request, "Denied")
-            && !has_condition(&request, "Failed");
+        let mut plan = Plan::default();
+        let Some(request) = snapshot.lister::<CertificateSigningRequest>().get(key) else {
+            return plan;
+        };
         // Other signer names are left to external signers.
-        let is_supported = SIGNERS.contains(&text(&request, "spec.signerName"));
-        if !is_supported || !is_approved || !text(&request, "status.certificate").is_empty() {
-            return Plan::default();
+        if !SIGNERS.contains(&request.spec.signer_name.as_str()) || !needs_certificate(&request) {
+            return plan;
         }
-        match self.sign(&request, now.seconds) {
-            Ok(certificate) => {
-                request["status"]["certificate"] = STANDARD.encode(certificate).into()
+        let signed = self.sign(&request.spec, now);
+        plan.push(request.update_status(|request| {
+            let status = request.status.get_or_insert_default();
+            match signed {
+                Ok(pem) => status.certificate = Some(ByteString(pem.into_bytes())),
+                Err(message) => {
+                    status.conditions.get_or_insert_default().push(
+                        CertificateSigningRequestCondition {
+                            type_: "Failed".to_owned(),
+                            status: "True".to_owned(),
+                            reason: Some("SignerValidationFailure".to_owned()),
+                            message: Some(message),
+                            last_update_time: Some(now.time()),
+                            last_transition_time: Some(now.time()),
+                        },
+                    );
+                }
             }
-            Err(message) => {
-                let timestamp = time::format(now.seconds);
-                let failed = json!({
-                    "type": "Failed", "status": "True", "reason": "SignerValidationFailure", "message": message,
-                    "lastUpdateTime": timestamp, "lastTransitionTime": timestamp,
-                });
-                request["status"]["conditions"]
-                    .as_array_mut()
-                    .into_iter()
-                    .for_each(|conditions| conditions.push(failed.clone()));
-            }
-        }
-        Plan::from(vec![Write::status(object, request)])
+        }));
+        plan
     }
 }

@@ -9,7 +9,7 @@ use tripod_kube_api::{
     selector::Selector,
 };
 
-use super::{workload::controller_ref, write_budget::WriteBudget};
+use super::{workload::ownership::controller_ref, write_budget::WriteBudget};
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object, ZONE_LABEL},

@@ -1,124 +1,233 @@
 //! Keeps ReplicaSets and ReplicationControllers at their desired replica count.
+//!
+//! A reconcile reads pod counts from a [`PodTally`]. It visits the pods only to release or delete
+//! some.
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    kinds::Resource,
-    meta::{is_condition_true, items, set_condition},
-    selector::Selector,
-    status::Status,
-    time,
-};
+use std::marker::PhantomData;
 
-use super::{
-    workload::{
-        claim_objects, failed_create_event, is_active, is_available, pod_from_template,
-        pods_to_delete,
+use k8s_openapi::api::{
+    apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus},
+    core::v1::{
+        Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
+        ReplicationControllerStatus,
     },
-    write_budget::WriteBudget,
+};
+use tripod_kube_api::{selector::Selector, status::Status};
+
+use super::workload::{
+    delete_pod, is_active, omit_empty, omit_zero,
+    ownership::{ORPHAN_PODS, adopt_pods, adopters, ownership_changed, retain_selected},
+    pod_state_changed, pods_to_delete, report_failed_create,
+    tally::PodTally,
+    template::pod_from_template,
+    to_i32, to_usize,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object, ZONE_LABEL},
-    registry::Event,
-    resources::{nodes, pods, replica_sets, replication_controllers},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
+    resources::{nodes, pods},
+    runtime::controller::{
+        Controller, Index, Kind, Now, Plan, Typed, Watches, Write, label_selector, map_selector,
+    },
 };
 
-/// Maximum number of pods created or deleted per reconcile.
-const BURST_REPLICAS_MAX: usize = 500;
 /// Condition set when pod creation is rejected. It is copied to the owning Deployment.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
 
+/// The spec fields that both kinds have.
+pub(super) struct Spec<'a> {
+    replicas: i64,
+    min_ready_s: i32,
+    selector: Selector,
+    template: &'a PodTemplateSpec,
+}
+
+/// A ReplicaSet or a ReplicationController.
+pub(super) trait Replicated: Kind {
+    const COMPONENT: &'static str;
+
+    /// Returns the index of this kind by selector.
+    fn selectors() -> &'static Index;
+    /// Returns `None` if the template or a valid selector is missing.
+    fn spec(&self) -> Option<Spec<'_>>;
+    fn status(&self) -> ReplicaSetStatus;
+    fn set_status(&mut self, status: ReplicaSetStatus);
+}
+
+fn selector_of<K: Replicated>(set: &std::sync::Arc<Object>) -> Option<Selector> {
+    Some(set.typed::<K>()?.spec()?.selector)
+}
+
+impl Replicated for ReplicaSet {
+    const COMPONENT: &'static str = "replicaset-controller";
+
+    fn selectors() -> &'static Index {
+        static INDEX: Index = Index::selector::<ReplicaSet>("selector", selector_of::<ReplicaSet>);
+        &INDEX
+    }
+
+    fn spec(&self) -> Option<Spec<'_>> {
+        let spec = self.spec.as_ref()?;
+        Some(Spec {
+            replicas: spec.replicas.unwrap_or(1).into(),
+            min_ready_s: spec.min_ready_seconds.unwrap_or(0),
+            selector: label_selector(Some(&spec.selector)).filter(|terms| !terms.is_empty())?,
+            template: spec.template.as_ref()?,
+        })
+    }
+
+    fn status(&self) -> ReplicaSetStatus {
+        self.status.clone().unwrap_or_default()
+    }
+
+    fn set_status(&mut self, status: ReplicaSetStatus) {
+        self.status = Some(status);
+    }
+}
+
+/// Converts between the statuses of the two kinds, which differ only in their type names.
+macro_rules! convert_status {
+    ($from:expr, $status:ident, $condition:ident $(, $rest:expr)?) => {{
+        let from = $from;
+        let conditions = from.conditions.into_iter().flatten().map(|entry| $condition {
+            type_: entry.type_,
+            status: entry.status,
+            reason: entry.reason,
+            message: entry.message,
+            last_transition_time: entry.last_transition_time,
+        });
+        $status {
+            replicas: from.replicas,
+            ready_replicas: from.ready_replicas,
+            available_replicas: from.available_replicas,
+            fully_labeled_replicas: from.fully_labeled_replicas,
+            observed_generation: from.observed_generation,
+            conditions: omit_empty(conditions.collect()),
+            $(..$rest)?
+        }
+    }};
+}
+
+impl Replicated for ReplicationController {
+    const COMPONENT: &'static str = "replication-controller";
+
+    fn selectors() -> &'static Index {
+        static INDEX: Index = Index::selector::<ReplicationController>(
+            "selector",
+            selector_of::<ReplicationController>,
+        );
+        &INDEX
+    }
+
+    fn spec(&self) -> Option<Spec<'_>> {
+        let spec = self.spec.as_ref()?;
+        Some(Spec {
+            replicas: spec.replicas.unwrap_or(1).into(),
+            min_ready_s: spec.min_ready_seconds.unwrap_or(0),
+            selector: map_selector(spec.selector.as_ref().filter(|labels| !labels.is_empty())?),
+            template: spec.template.as_ref()?,
+        })
+    }
+
+    fn status(&self) -> ReplicaSetStatus {
+        let status = self.status.clone().unwrap_or_default();
+        convert_status!(status, ReplicaSetStatus, ReplicaSetCondition, ReplicaSetStatus::default())
+    }
+
+    fn set_status(&mut self, status: ReplicaSetStatus) {
+        self.status = Some(convert_status!(
+            status,
+            ReplicationControllerStatus,
+            ReplicationControllerCondition
+        ));
+    }
+}
+
 /// The controller for either ReplicaSets or ReplicationControllers.
 #[derive(Debug)]
-pub(super) struct ReplicaSetController {
-    resource: &'static Resource,
-    component: &'static str,
+pub(super) struct ReplicaSetController<K> {
+    tally: PodTally,
+    kind: PhantomData<K>,
 }
 
-impl ReplicaSetController {
+impl ReplicaSetController<ReplicaSet> {
     pub(super) fn for_replica_sets() -> Self {
-        Self { resource: replica_sets(), component: "replicaset-controller" }
-    }
-
-    pub(super) fn for_replication_controllers() -> Self {
-        Self { resource: replication_controllers(), component: "replication-controller" }
-    }
-
-    fn selector(&self, object: &Value) -> Option<Selector> {
-        let selector = &object["spec"]["selector"];
-        if self.resource.builtin_kind() == "ReplicationController" {
-            Some(Selector::from_labels(selector))
-        } else {
-            Selector::from_label_selector(selector)
-        }
+        Self { tally: PodTally::default(), kind: PhantomData }
     }
 }
 
-impl Controller for ReplicaSetController {
+impl ReplicaSetController<ReplicationController> {
+    pub(super) fn for_replication_controllers() -> Self {
+        Self { tally: PodTally::default(), kind: PhantomData }
+    }
+}
+
+impl<K: Replicated> Controller for ReplicaSetController<K> {
     fn name(&self) -> &'static str {
-        self.component
+        K::COMPONENT
     }
 
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        let mut keys = owner_keys(change, self.resource);
-        keys.extend(key_if_kind(change, self.resource));
-        // Any set in the namespace may adopt an orphaned pod.
-        let pod = change
-            .new
-            .as_ref()
-            .filter(|object| object.pod.is_some() && object.controller().is_none());
-        if let Some(pod) = pod {
-            keys.extend(
-                snapshot.in_namespace(self.resource, &pod.key.namespace).map(|set| set.key.clone()),
-            );
-        }
-        keys
+    fn watches(&self) -> Watches {
+        Watches::of::<K>()
+            .observes::<Pod>()
+            .when(pod_state_changed)
+            .watches::<Pod>(adopters(K::selectors()))
+            .when(ownership_changed)
+            .index(K::selectors())
+            .index(&ORPHAN_PODS)
+    }
+
+    fn observe(&mut self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let owners = self.tally.apply(change, K::KIND).into_iter();
+        owners.map(|owner| Key::new(&change.object().key.namespace, &owner.name)).collect()
+    }
+
+    fn reset(&mut self) {
+        self.tally = PodTally::default();
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let Some(object) = snapshot.get(self.resource, key) else { return Plan::default() };
-        let value = object.value();
-        let Some(selector) = self.selector(&value).filter(|selector| !selector.is_empty()) else {
-            return Plan::default();
-        };
-        let (owned, writes) = claim_objects(pods(), object, &selector, snapshot);
-        let mut plan = Plan::from(writes);
-        let active: Vec<_> = owned.into_iter().filter(|pod| is_active(pod)).collect();
-        let desired = usize::try_from(value["spec"]["replicas"].as_i64().unwrap_or(1)).unwrap_or(0);
-        if !object.is_terminating && plan.writes.is_empty() {
-            // After a rejection, probe with a single pod.
-            let batch_size =
-                if is_condition_true(&value, REPLICA_FAILURE) { 1 } else { BURST_REPLICAS_MAX };
-            let mut budget = WriteBudget::default();
-            for _ in 0..desired.saturating_sub(active.len()).min(batch_size) {
-                if budget.is_exhausted(&plan) {
-                    break;
-                }
-                let pod = pod_from_template(&value["spec"]["template"], object);
-                let namespace = key.namespace.to_string();
-                plan.writes.push(Write::Create {
-                    resource: pods().clone(),
-                    namespace,
-                    object: pod,
-                });
-            }
-            let surplus = active.len().saturating_sub(desired).min(BURST_REPLICAS_MAX);
+        let mut plan = Plan::default();
+        let Some(set) = snapshot.lister::<K>().get(key) else { return plan };
+        let (object, Some(spec)) = (set.object(), set.spec()) else { return plan };
+        let counts = self.tally.counts(&object.uid, spec.min_ready_s, now, &mut plan);
+        let active = || snapshot.controlled_by(pods(), &object.uid).filter(|pod| is_active(pod));
+        if self.tally.count_matching(&object.uid, &spec.selector) < counts.active {
+            retain_selected::<Pod>(object, &spec.selector, active(), &mut plan);
+        }
+        adopt_pods(object, &spec.selector, snapshot, |_| true, &mut plan);
+        if !plan.writes.is_empty() {
+            // Resolve ownership first, since the counts depend on it.
+            return plan;
+        }
+        if !object.is_terminating {
+            let create =
+                |_| Write::create(&key.namespace, &pod_from_template(spec.template, object));
+            plan.extend((counts.active..spec.replicas).map(create));
+        }
+        if !object.is_terminating && counts.active > spec.replicas {
             let center_of = |pod: &Object| {
                 snapshot.get(nodes(), &Key::new("", &pod.pod().node))?.label(ZONE_LABEL)
             };
-            for pod in pods_to_delete(active.clone(), surplus, center_of) {
-                plan.writes.push(Write::delete(pod));
-                let text = format!("Deleted pod: {}", pod.key.name);
-                plan.events.push(Event::normal(&value, self.component, "SuccessfulDelete", text));
+            let surplus = to_usize(counts.active - spec.replicas);
+            for pod in pods_to_delete(active().collect(), surplus, center_of) {
+                delete_pod(object, K::COMPONENT, pod, &mut plan);
             }
         }
-        let status = compute_status(&value, &active, now, &mut plan);
-        if value["status"] != status {
-            let mut changed = value;
-            changed["status"] = status;
-            plan.writes.push(Write::status(object, changed));
-        }
+        let labels = spec.template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+        let labels = labels.map(map_selector).unwrap_or_default();
+        let mut conditions = set.status().conditions.unwrap_or_default();
+        conditions.retain(|entry| entry.type_ != REPLICA_FAILURE || counts.active < spec.replicas);
+        let status = ReplicaSetStatus {
+            replicas: to_i32(counts.active),
+            ready_replicas: omit_zero(counts.ready),
+            available_replicas: omit_zero(counts.available),
+            fully_labeled_replicas: omit_zero(self.tally.count_matching(&object.uid, &labels)),
+            observed_generation: Some(object.generation),
+            conditions: omit_empty(conditions),
+            terminating_replicas: None,
+        };
+        write_status(&set, status, &mut plan);
         plan
     }
 
@@ -129,64 +238,29 @@ impl Controller for ReplicaSetController {
         now: Now,
         error: &Status,
     ) -> Plan {
-        let mut plan = Plan::default();
-        let Some(object) = snapshot.get(self.resource, key) else { return plan };
-        let mut value = object.value();
-        let Some(event) = failed_create_event(&value, self.component, error) else { return plan };
-        plan.events.push(event);
+        let Some(set) = snapshot.lister::<K>().get(key) else { return Plan::default() };
+        let mut plan = report_failed_create(Some(set.object()), K::COMPONENT, pods(), error);
+        let mut status = set.status();
+        let conditions = status.conditions.get_or_insert_default();
         // Keep the first failure until there are enough pods, since each message has a different
         // pod name.
-        if !is_condition_true(&value, REPLICA_FAILURE) {
-            let timestamp = time::format(now.seconds);
-            set_condition(
-                &mut value,
-                json!({
-                    "type": REPLICA_FAILURE, "status": "True", "reason": "FailedCreate", "message": error.message,
-                    "lastTransitionTime": timestamp,
-                }),
-            );
-            plan.writes.push(Write::status(object, value));
+        if !plan.events.is_empty() && conditions.iter().all(|entry| entry.type_ != REPLICA_FAILURE)
+        {
+            conditions.push(ReplicaSetCondition {
+                type_: REPLICA_FAILURE.to_owned(),
+                status: "True".to_owned(),
+                reason: Some("FailedCreate".to_owned()),
+                message: Some(error.message.clone()),
+                last_transition_time: Some(now.time()),
+            });
+            write_status(&set, status, &mut plan);
         }
         plan
     }
 }
 
-fn compute_status(
-    value: &Value,
-    active: &[&std::sync::Arc<Object>],
-    now: Now,
-    plan: &mut Plan,
-) -> Value {
-    let min_ready_s = value["spec"]["minReadySeconds"].as_i64().unwrap_or(0);
-    let labels = Selector::from_labels(&value["spec"]["template"]["metadata"]["labels"]);
-    let mut available = 0;
-    for pod in active {
-        match is_available(pod.pod(), min_ready_s, now) {
-            Ok(()) => available += 1,
-            Err(Some(remaining)) => plan.requeue_after(remaining),
-            Err(None) => {}
-        }
+fn write_status<K: Replicated>(set: &Typed<K>, status: ReplicaSetStatus, plan: &mut Plan) {
+    if set.status() != status {
+        plan.push(set.update_status(|set| set.set_status(status)));
     }
-    let ready = active.iter().filter(|pod| pod.pod().is_ready).count();
-    let labeled = active.iter().filter(|pod| labels.matches(|key| pod.label(key))).count();
-    let mut status =
-        json!({ "replicas": active.len(), "observedGeneration": value["metadata"]["generation"] });
-    // Omit zero values, like Go's `omitempty`.
-    for (field, count) in [
-        ("readyReplicas", ready),
-        ("availableReplicas", available),
-        ("fullyLabeledReplicas", labeled),
-    ] {
-        if count > 0 {
-            status[field] = count.into();
-        }
-    }
-    let desired = usize::try_from(value["spec"]["replicas"].as_i64().unwrap_or(1)).unwrap_or(0);
-    let conditions: Vec<&Value> = items(value, "status.conditions")
-        .filter(|condition| condition["type"] != REPLICA_FAILURE || active.len() < desired)
-        .collect();
-    if !conditions.is_empty() {
-        status["conditions"] = json!(conditions);
-    }
-    status
 }

@@ -1,60 +1,75 @@
 //! Fills aggregated ClusterRoles with the rules of the roles that they select.
 
-use serde_json::Value;
-use tripod_kube_api::{kinds::Resource, meta::items, selector::Selector};
+use std::collections::{BTreeMap, HashSet};
 
+use k8s_openapi::api::rbac::v1::ClusterRole;
+use tripod_kube_api::selector::Selector;
+
+use super::workload::{omit_empty, ownership::is_selected};
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::Key,
-    resources::kind,
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{Controller, Index, Now, Plan, Watches, label_selector},
 };
+
+/// The roles with an aggregation rule, all under the empty string.
+static AGGREGATED: Index = Index::new::<ClusterRole>("aggregated", |role| {
+    let role = role.typed::<ClusterRole>().filter(|role| role.aggregation_rule.is_some());
+    role.map(|_| String::new()).into_iter().collect()
+});
+
+fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
+    let selectors = role.aggregation_rule.iter().flat_map(|rule| &rule.cluster_role_selectors);
+    selectors.flatten().filter_map(|selector| label_selector(Some(selector)))
+}
+
+/// Maps a role to the roles that select its old or new labels.
+fn aggregating_roles(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+    let is_match = |selector: Selector| change.states().any(|role| is_selected(&selector, role));
+    let aggregated = snapshot.lister::<ClusterRole>().indexed(&AGGREGATED, "");
+    let affected = aggregated.filter(|role| selectors(role).any(is_match));
+    affected.map(|role| role.object().key.clone()).collect()
+}
 
 #[derive(Debug)]
 pub(super) struct RoleAggregationController;
-
-fn roles() -> &'static Resource {
-    kind("rbac.authorization.k8s.io/v1", "ClusterRole")
-}
 
 impl Controller for RoleAggregationController {
     fn name(&self) -> &'static str {
         "clusterrole-aggregation-controller"
     }
 
-    /// Requeues all roles, since any of them may aggregate the changed one.
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        if key_if_kind(change, roles()).is_none() {
-            return Vec::new();
-        }
-        snapshot.all(roles()).map(|role| role.key.clone()).collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<ClusterRole>().watches::<ClusterRole>(aggregating_roles).index(&AGGREGATED)
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
-        let Some(role) = snapshot.get(roles(), key).filter(|role| !role.is_terminating) else {
-            return Plan::default();
+        let (mut plan, roles) = (Plan::default(), snapshot.lister::<ClusterRole>());
+        let Some(role) = roles.get(key).filter(|role| role.aggregation_rule.is_some()) else {
+            return plan;
         };
-        let mut value = role.value();
-        if value["aggregationRule"].is_null() {
-            return Plan::default();
+        let mut selected = BTreeMap::new();
+        for selector in selectors(&role) {
+            selected.extend(
+                roles.matching("", &selector).map(|other| (other.object().key.clone(), other)),
+            );
         }
-        let selectors: Vec<Selector> = items(&value, "aggregationRule.clusterRoleSelectors")
-            .filter_map(Selector::from_label_selector)
-            .collect();
-        let mut rules: Vec<Value> = Vec::new();
-        for other in snapshot.all(roles()).filter(|other| other.key != *key) {
-            if selectors.iter().any(|selector| selector.matches(|key| other.label(key))) {
-                for rule in items(&other.value(), "rules") {
-                    if !rules.contains(rule) {
-                        rules.push(rule.clone());
-                    }
-                }
-            }
+        selected.remove(key);
+        let mut seen = HashSet::new();
+        let rules =
+            selected.values().flat_map(|other| other.rules.iter().flatten()).filter(|&rule| {
+                let lists = [
+                    &rule.api_groups,
+                    &rule.resources,
+                    &rule.resource_names,
+                    &rule.non_resource_urls,
+                ];
+                seen.insert((&rule.verbs, lists))
+            });
+        let rules: Vec<_> = rules.cloned().collect();
+        if role.rules.as_deref().unwrap_or_default() != rules && !role.object().is_terminating {
+            plan.push(role.update(|role| role.rules = omit_empty(rules)));
         }
-        if items(&value, "rules").eq(&rules) {
-            return Plan::default();
-        }
-        value["rules"] = rules.into();
-        vec![Write::update(role, value)].into()
+        plan
     }
 }

@@ -3,57 +3,78 @@
 //! Unless the pod management policy is `Parallel`, a pod is created only when its predecessors are
 //! available. Scale-down and updates start at the highest ordinal.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+mod claims;
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta::{child_object_mut, items, text},
-    selector::Selector,
-    status::Status,
-};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use super::{
-    workload::{
-        REVISION_HASH_LABEL, claim_eligible_objects, controller_ref, is_active, is_available,
-        pod_from_template, report_failed_create, sync_revision_history, template_hash,
+use k8s_openapi::{
+    api::{
+        apps::v1::{
+            ControllerRevision, RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec,
+            StatefulSetStatus,
+        },
+        core::v1::{PersistentVolumeClaim, Pod},
     },
-    write_budget::WriteBudget,
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
+use tripod_kube_api::{meta::text, status::Status};
+
+use super::workload::{
+    available_at,
+    history::{History, PODS_BY_REVISION, REVISION_HASH_LABEL, revision_owner, template_of},
+    is_active, is_available, is_create_rejection, omit_zero,
+    ownership::{
+        ORPHAN_PODS, adopt_pods, adopters, ownership_changed, retain_selected, update_metadata,
+    },
+    pod_state_changed, resolve_int_or_percent,
+    template::{hashed_name, pod_from_template, set_label},
+    to_i32, to_usize,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
-    registry::Event,
-    resources::{claims, controller_revisions, pods, stateful_sets},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
+    object::{Key, Object, Phase},
+    resources::{self, pods},
+    runtime::controller::{Controller, Index, Now, Plan, Typed, Watches, Write, label_selector},
 };
 
 const COMPONENT: &str = "statefulset-controller";
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// How often to check whether a terminating claim has been deleted.
-const CLAIM_DELETION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the name of a pod's claim for a volume claim template.
-fn claim_name(volume: &str, pod: &str) -> String {
-    format!("{volume}-{pod}")
-}
+static SELECTORS: Index = Index::selector::<StatefulSet>("selector", |set| {
+    label_selector(Some(&set.typed::<StatefulSet>()?.spec.as_ref()?.selector))
+});
 
 #[derive(Debug)]
 pub(super) struct StatefulSetController;
 
 /// A StatefulSet and its pods during one reconcile.
 struct SetState<'a> {
-    object: &'a Arc<Object>,
-    value: &'a Value,
+    set: &'a Typed<StatefulSet>,
+    spec: &'a StatefulSetSpec,
     snapshot: &'a Snapshot,
     now: Now,
     /// Revision names of the last complete rollout and of the desired template.
-    current: String,
-    updated: String,
-    /// The desired ordinals.
-    ordinals: std::ops::Range<i64>,
-    /// The set's pods, sorted by ordinal.
-    pods: Vec<(i64, &'a Arc<Object>)>,
+    current: &'a str,
+    updated: &'a str,
+    /// The desired ordinals. There may be 2^31 - 1, so a loop over them must end with the plan.
+    ordinals: Range<i64>,
+    pods: BTreeMap<i64, &'a Arc<Object>>,
+}
+
+/// Splits a name such as `web-3` into the set's name and the ordinal.
+fn split_ordinal(name: &str) -> Option<(&str, i64)> {
+    let (set, digits) = name.rsplit_once('-')?;
+    let is_canonical = digits == "0" || digits.starts_with(|digit| matches!(digit, '1'..='9'));
+    Some((set, digits.parse().ok().filter(|_| is_canonical)?))
+}
+
+/// Maps a deleted pod to the set that may be waiting for its name.
+fn name_owner(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+    let key = &change.object().key;
+    let set = split_ordinal(&key.name).filter(|_| change.new.is_none());
+    let set = set.map(|(set, _)| Key::new(&key.namespace, set));
+    set.into_iter().filter(|set| snapshot.get(resources::stateful_sets(), set).is_some()).collect()
 }
 
 impl Controller for StatefulSetController {
@@ -61,56 +82,64 @@ impl Controller for StatefulSetController {
         COMPONENT
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        let mut keys = owner_keys(change, stateful_sets());
-        keys.extend(key_if_kind(change, stateful_sets()));
-        keys
+    fn watches(&self) -> Watches {
+        Watches::of::<StatefulSet>()
+            .owns::<Pod>()
+            .when(pod_state_changed)
+            .watches::<Pod>(adopters(&SELECTORS))
+            .when(ownership_changed)
+            .watches::<Pod>(name_owner)
+            .watches::<PersistentVolumeClaim>(claims::sets_of_claim)
+            .when(ownership_changed)
+            .watches::<ControllerRevision>(revision_owner)
+            .index(&SELECTORS)
+            .index(&ORPHAN_PODS)
+            .index(&PODS_BY_REVISION)
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let Some(object) = snapshot.get(stateful_sets(), key) else { return Plan::default() };
-        let value = object.value();
-        let hash = template_hash(&value["spec"]["template"], 0);
-        let updated = format!("{}-{hash}", key.name);
-        let existing = text(&value, "status.currentRevision");
-        let first = value["spec"]["ordinals"]["start"].as_i64().unwrap_or(0);
-        let parse_ordinal =
-            |pod: &str| pod.strip_prefix(&*key.name)?.strip_prefix('-')?.parse().ok();
-        let Some(selector) = Selector::from_label_selector(&value["spec"]["selector"]) else {
-            return Plan::default();
+        let mut plan = Plan::default();
+        let Some(set) = snapshot.lister::<StatefulSet>().get(key) else { return plan };
+        let (object, Some(spec)) = (set.object(), &set.spec) else { return plan };
+        let Some(selector) = label_selector(Some(&spec.selector)) else { return plan };
+        let ordinal = |pod: &Object| {
+            split_ordinal(&pod.key.name).filter(|(set, _)| **set == *key.name).map(|(_, n)| n)
         };
-        // Adopt only orphans whose names match the set's naming scheme.
-        let has_ordinal = |pod: &Object| parse_ordinal(&pod.key.name).is_some();
-        let (claimed, changes) =
-            claim_eligible_objects(pods(), object, &selector, snapshot, has_ordinal);
-        if !changes.is_empty() {
-            return changes.into();
+        let owned = snapshot.controlled_by(pods(), &object.uid);
+        let owned = retain_selected::<Pod>(object, &selector, owned, &mut plan);
+        adopt_pods(object, &selector, snapshot, |pod| ordinal(pod).is_some(), &mut plan);
+        if !plan.writes.is_empty() {
+            return plan;
         }
-        let mut pods: Vec<(i64, &Arc<Object>)> = claimed
-            .into_iter()
-            .filter_map(|pod| Some((parse_ordinal(&pod.key.name)?, pod)))
-            .collect();
-        pods.sort_by_key(|(ordinal, _)| *ordinal);
-        let set = SetState {
-            object,
-            value: &value,
+        let current = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
+        let history = History {
+            owner: object,
+            metadata: &set.metadata,
+            template: &spec.template,
+            selector: &selector,
+            limit: spec.revision_history_limit,
+            pinned: current,
+        };
+        let updated = hashed_name(object, &history.sync(snapshot, &mut plan));
+        let first = i64::from(spec.ordinals.as_ref().and_then(|range| range.start).unwrap_or(0));
+        let state = SetState {
+            set: &set,
+            spec,
             snapshot,
             now,
-            current: if existing.is_empty() { updated.clone() } else { existing.to_owned() },
-            updated,
-            ordinals: first..first + value["spec"]["replicas"].as_i64().unwrap_or(1),
-            pods,
+            current: current.unwrap_or(&updated),
+            updated: &updated,
+            ordinals: first..first + i64::from(spec.replicas.unwrap_or(1)),
+            pods: owned.into_iter().filter_map(|pod| Some((ordinal(pod)?, pod))).collect(),
         };
-        let mut plan = Plan::default();
         if !object.is_terminating {
-            sync_revision_history(object, &value, &hash, snapshot, &mut plan);
-            set.sync_claim_owners(&mut plan);
+            state.sync_claim_owners(&mut plan);
             // Claim ownership must be up to date before any pod is deleted.
             if plan.writes.is_empty() {
-                set.sync_pods(&mut plan);
+                state.sync_pods(&mut plan);
             }
         }
-        set.update_status(&mut plan);
+        state.update_status(&mut plan);
         plan
     }
 
@@ -121,301 +150,229 @@ impl Controller for StatefulSetController {
         _now: Now,
         error: &Status,
     ) -> Plan {
-        report_failed_create(stateful_sets(), key, snapshot, COMPONENT, error)
+        let mut plan = Plan::default();
+        let kinds = [(pods(), "Pod"), (resources::claims(), "Claim")];
+        if let Some(set) = snapshot.lister::<StatefulSet>().get(key)
+            && let Some((_, kind)) = kinds.iter().find(|(kind, _)| is_create_rejection(error, kind))
+        {
+            let (name, owner) = (text(&error.details, "name"), &key.name);
+            let message =
+                format!("create {kind} {name} in StatefulSet {owner} failed error: {error}");
+            plan.event(set.warning_event(COMPONENT, "FailedCreate", message));
+        }
+        plan
     }
 }
 
+fn has_revision(pod: &Object, revision: &str) -> bool {
+    pod.label(REVISION_HASH_LABEL) == Some(revision)
+}
+
+fn set_identity_labels(metadata: &mut ObjectMeta, name: &str, ordinal: i64) {
+    set_label(metadata, POD_NAME, name);
+    set_label(metadata, POD_INDEX, ordinal);
+}
+
 impl SetState<'_> {
-    fn is_updated(&self, pod: &Object) -> bool {
-        pod.label(REVISION_HASH_LABEL) == Some(&self.updated)
+    fn key(&self) -> &Key {
+        &self.set.object().key
     }
 
-    fn min_ready_s(&self) -> i64 {
-        self.value["spec"]["minReadySeconds"].as_i64().unwrap_or(0)
+    fn is_ordered(&self) -> bool {
+        self.spec.pod_management_policy.as_deref() != Some("Parallel")
     }
 
-    fn record_event(&self, reason: &'static str, text: String, plan: &mut Plan) {
-        plan.events.push(Event::normal(self.value, COMPONENT, reason, text));
+    fn is_on_delete(&self) -> bool {
+        let strategy = self.spec.update_strategy.as_ref();
+        strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete")
+    }
+
+    fn rolling_strategy(&self) -> Option<&RollingUpdateStatefulSetStrategy> {
+        self.spec.update_strategy.as_ref()?.rolling_update.as_ref()
+    }
+
+    /// Returns the lowest ordinal that a rolling update replaces.
+    fn partition(&self) -> i64 {
+        let partition = self.rolling_strategy().and_then(|rolling| rolling.partition);
+        (self.ordinals.start + i64::from(partition.unwrap_or(0).max(0))).min(self.ordinals.end)
+    }
+
+    fn is_available(&self, pod: &Object) -> bool {
+        is_available(pod, self.spec.min_ready_seconds.unwrap_or(0), self.now)
     }
 
     fn delete_pod(&self, pod: &Object, plan: &mut Plan) {
-        let (name, set) = (&pod.key.name, &self.object.key.name);
-        let text = format!("delete Pod {name} in StatefulSet {set} successful");
-        self.record_event("SuccessfulDelete", text, plan);
-        plan.writes.push(Write::delete(pod));
-    }
-
-    /// Implements the claim retention policy by making the set or a scaled-down pod the owner of a
-    /// claim.
-    fn sync_claim_owners(&self, plan: &mut Plan) {
-        let policy = &self.value["spec"]["persistentVolumeClaimRetentionPolicy"];
-        let deletes = |when: &str| text(policy, when) == "Delete";
-        let mut budget = WriteBudget::default();
-        for (ordinal, pod) in &self.pods {
-            let owned_by_pod = deletes("whenScaled") && !self.ordinals.contains(ordinal);
-            let owned_by_set = deletes("whenDeleted") && !owned_by_pod;
-            for template in items(self.value, "spec.volumeClaimTemplates") {
-                let name = format!("{}-{}", text(template, "metadata.name"), pod.key.name);
-                let key = Key::new(&self.object.key.namespace, &name);
-                let Some(claim) = self.snapshot.get(claims(), &key) else { continue };
-                let is_owned_by =
-                    |object: &Object| claim.owners.iter().any(|owner| owner.uid == object.uid);
-                if (is_owned_by(pod), is_owned_by(self.object)) == (owned_by_pod, owned_by_set) {
-                    continue;
-                }
-                if budget.is_exhausted(plan) {
-                    return;
-                }
-                let mut changed = claim.value();
-                let mut owners: Vec<Value> =
-                    items(&changed, "metadata.ownerReferences").cloned().collect();
-                owners.retain(|entry| entry["uid"] != *pod.uid && entry["uid"] != *self.object.uid);
-                owners.extend(owned_by_pod.then(|| controller_ref(pod)));
-                owners.extend(owned_by_set.then(|| controller_ref(self.object)));
-                child_object_mut(&mut changed, "metadata")
-                    .insert("ownerReferences".to_owned(), owners.into());
-                plan.writes.push(Write::update(claim, changed));
-            }
-        }
+        let (name, set) = (&pod.key.name, &self.key().name);
+        let message = format!("delete Pod {name} in StatefulSet {set} successful");
+        plan.event(self.set.normal_event(COMPONENT, "SuccessfulDelete", message));
+        plan.push(Write::delete(pod));
     }
 
     /// Takes the next step toward the desired state.
     fn sync_pods(&self, plan: &mut Plan) {
-        let in_order = text(self.value, "spec.podManagementPolicy") != "Parallel";
-        let mut budget = WriteBudget::default();
+        // Surplus pods may hold the quota that new pods need, so they come first in a full plan.
+        if !self.is_ordered() {
+            self.scale_down(plan);
+        }
         for ordinal in self.ordinals.clone() {
-            if budget.is_exhausted(plan) {
-                // Surplus pods may hold the quota that the new pods need, so still delete them.
-                break;
-            }
-            let position = self.pods.binary_search_by_key(&ordinal, |(ordinal, _)| *ordinal);
-            let found = position.ok().map(|position| self.pods[position].1);
-            let is_blocking = match found {
-                None => {
-                    self.create_pod(ordinal, &mut budget, plan);
-                    true
-                }
-                Some(pod) if pod.is_terminating => true,
-                Some(pod) if pod.pod().phase.is_terminal() => {
-                    self.delete_pod(pod, plan);
-                    true
-                }
-                Some(pod) => match is_available(pod.pod(), self.min_ready_s(), self.now) {
-                    Ok(()) => false,
-                    Err(remaining) => {
-                        remaining.into_iter().for_each(|remaining| plan.requeue_after(remaining));
-                        true
-                    }
-                },
-            };
-            if is_blocking && in_order {
+            if plan.is_full() || !self.sync_replica(ordinal, plan) && self.is_ordered() {
                 return;
             }
         }
-        let mut surplus = self
-            .pods
-            .iter()
-            .rev()
-            .filter(|(ordinal, _)| !self.ordinals.contains(ordinal))
-            .peekable();
-        if surplus.peek().is_some() {
-            for (_, pod) in surplus {
-                if !pod.is_terminating {
-                    self.delete_pod(pod, plan);
-                }
-                if in_order {
-                    return;
-                }
-            }
+        if self.is_ordered() && self.scale_down(plan) {
             return;
         }
-        self.rolling_update(plan);
+        if plan.writes.is_empty() && !self.is_on_delete() {
+            self.rolling_update(plan);
+        }
     }
 
-    /// Deletes the highest outdated pod if all pods with higher ordinals are available.
-    fn rolling_update(&self, plan: &mut Plan) {
-        let strategy = &self.value["spec"]["updateStrategy"];
-        if text(strategy, "type") != "RollingUpdate" {
-            return;
+    /// Creates or repairs the pod for an ordinal. Returns whether it is available.
+    fn sync_replica(&self, ordinal: i64, plan: &mut Plan) -> bool {
+        let Some(pod) = self.pods.get(&ordinal) else {
+            self.create_pod(ordinal, plan);
+            return false;
+        };
+        let name = &*pod.key.name;
+        if pod.is_terminating {
+            return false;
+        } else if pod.pod().phase.is_terminal() {
+            if pod.pod().phase == Phase::Failed {
+                let message = format!("StatefulSet {} is recreating failed Pod {name}", self.key());
+                plan.event(self.set.warning_event(COMPONENT, "RecreatingFailedPod", message));
+            }
+            self.delete_pod(pod, plan);
+        } else if pod.label(POD_NAME) != Some(name) {
+            plan.push(update_metadata::<Pod>(pod, |meta| set_identity_labels(meta, name, ordinal)));
+        } else if pod.pod().phase == Phase::Pending {
+            self.ensure_claims(name, plan);
         }
-        let partition =
-            self.ordinals.start + strategy["rollingUpdate"]["partition"].as_i64().unwrap_or(0);
-        // A pod that is still being created is not available.
-        let exists = |ordinal: i64| self.pods.iter().any(|(existing, _)| *existing == ordinal);
-        if !(partition.max(self.ordinals.start)..self.ordinals.end).all(exists) {
-            return;
-        }
-        for (_, pod) in self.pods.iter().rev().filter(|(ordinal, _)| *ordinal >= partition) {
-            if !self.is_updated(pod) && !pod.is_terminating {
+        self.is_available(pod)
+    }
+
+    /// Deletes pods outside the desired ordinals. Returns whether there are any.
+    fn scale_down(&self, plan: &mut Plan) -> bool {
+        let surplus = self.pods.iter().filter(|(ordinal, _)| !self.ordinals.contains(ordinal));
+        let surplus: Vec<&Object> = surplus.rev().map(|(_, pod)| &***pod).collect();
+        let Some((highest, lower)) = surplus.split_first() else { return false };
+        if !self.is_ordered() {
+            for pod in surplus.iter().filter(|pod| !pod.is_terminating) {
+                if plan.is_full() {
+                    break;
+                }
                 self.delete_pod(pod, plan);
-                return;
             }
-            if pod.is_terminating || is_available(pod.pod(), self.min_ready_s(), self.now).is_err()
-            {
+        } else if !highest.is_terminating
+            // An unavailable pod may be waiting for a lower one, so that one must recover first.
+            && (self.is_available(highest) || lower.iter().all(|pod| self.is_available(pod)))
+        {
+            self.delete_pod(highest, plan);
+        }
+        true
+    }
+
+    /// Deletes outdated pods from the highest ordinal down, up to `maxUnavailable` at a time.
+    fn rolling_update(&self, plan: &mut Plan) {
+        let (partition, end) = (self.partition(), self.ordinals.end);
+        // A pod that is still being created is not available.
+        if self.pods.range(partition..end).count() < to_usize(end - partition) {
+            return;
+        }
+        let replicas = end - self.ordinals.start;
+        let limit = self.rolling_strategy().and_then(|rolling| rolling.max_unavailable.as_ref());
+        let mut slots = to_usize(resolve_int_or_percent(limit, replicas, false).max(1));
+        let desired = self.pods.range(self.ordinals.start..end);
+        let unavailable =
+            to_usize(replicas) - desired.filter(|(_, pod)| self.is_available(pod)).count();
+        // With the default of one, only higher ordinals hold up a pod. Otherwise a lower pod that
+        // the old template broke would block the update that fixes it.
+        let mut spare = if slots == 1 { 1 } else { slots.saturating_sub(unavailable) };
+        for (_, pod) in self.pods.range(partition..end).rev() {
+            let is_outdated = !has_revision(pod, self.updated) && !pod.is_terminating;
+            if self.is_available(pod) {
+                if !is_outdated {
+                    continue;
+                }
+                let Some(remaining) = spare.checked_sub(1) else { return };
+                spare = remaining;
+            }
+            if is_outdated {
+                self.delete_pod(pod, plan);
+            }
+            slots -= 1;
+            if slots == 0 || plan.is_full() {
                 return;
             }
         }
     }
 
-    /// Returns the template and revision for an ordinal. During an update, low ordinals keep the
+    /// Creates the pod for an ordinal once its claims exist. Ordinals below the partition keep the
     /// current revision.
-    fn template(&self, ordinal: i64) -> (Value, &str) {
-        let strategy = &self.value["spec"]["updateStrategy"];
-        let partition =
-            strategy["rollingUpdate"]["partition"].as_i64().filter(|partition| *partition > 0);
-        let old = self.pods.iter().filter(|(_, pod)| {
-            is_active(pod) && pod.label(REVISION_HASH_LABEL) == Some(&self.current)
-        });
-        let old = partition.unwrap_or_else(|| i64::try_from(old.count()).unwrap_or(0));
-        let is_old = self.current != self.updated && ordinal < self.ordinals.start + old;
-        let key = Key::new(&self.object.key.namespace, &self.current);
-        let revision = self.snapshot.get(controller_revisions(), &key).filter(|_| is_old);
-        match revision.map(|revision| revision.value()["data"]["spec"]["template"].take()) {
-            Some(Value::Object(mut template)) => {
-                template.remove("$patch");
-                (Value::Object(template), &self.current)
-            }
-            _ => (self.value["spec"]["template"].clone(), &self.updated),
-        }
-    }
-
-    /// Creates the pod for an ordinal together with its claims, or adopts a matching orphan.
-    fn create_pod(&self, ordinal: i64, budget: &mut WriteBudget, plan: &mut Plan) {
-        let namespace = &*self.object.key.namespace;
-        let name = format!("{}-{ordinal}", self.object.key.name);
-        let key = Key::new(namespace, &name);
-        if let Some(existing) = self.snapshot.get(pods(), &key) {
-            let selector = Selector::from_label_selector(&self.value["spec"]["selector"]);
-            let is_selected =
-                selector.is_some_and(|selector| selector.matches(|key| existing.label(key)));
-            if existing.controller().is_none() && is_selected && !existing.is_terminating {
-                let mut adopted = existing.value();
-                child_object_mut(&mut adopted, "metadata")
-                    .insert("ownerReferences".to_owned(), json!([controller_ref(self.object)]));
-                plan.writes.push(Write::update(existing, adopted));
-            }
+    fn create_pod(&self, ordinal: i64, plan: &mut Plan) {
+        let (namespace, name) = (&*self.key().namespace, format!("{}-{ordinal}", self.key().name));
+        let is_taken = self.snapshot.get(pods(), &Key::new(namespace, &name)).is_some();
+        if is_taken || !self.ensure_claims(&name, plan) {
             return;
         }
-        let claim_names = items(self.value, "spec.volumeClaimTemplates")
-            .map(|claim| claim_name(text(claim, "metadata.name"), &name));
-        let mut existing =
-            claim_names.filter_map(|name| self.snapshot.get(claims(), &Key::new(namespace, &name)));
-        if existing.any(|claim| claim.is_terminating) {
-            // Wait for the old claim to be deleted, then create a new one.
-            plan.requeue_after(CLAIM_DELETION_POLL_INTERVAL);
-            return;
-        }
-        let (template, revision) = self.template(ordinal);
-        let mut pod = pod_from_template(&template, self.object);
-        let meta = child_object_mut(&mut pod, "metadata");
-        meta.remove("generateName");
-        meta.insert("name".to_owned(), name.clone().into());
-        let labels = child_object_mut(&mut pod["metadata"], "labels");
-        labels.insert(REVISION_HASH_LABEL.to_owned(), revision.into());
-        labels.insert(POD_NAME.to_owned(), name.clone().into());
-        labels.insert(POD_INDEX.to_owned(), ordinal.to_string().into());
-        let spec = child_object_mut(&mut pod, "spec");
-        spec.insert("hostname".to_owned(), name.clone().into());
-        let service = text(self.value, "spec.serviceName");
-        if !service.is_empty() {
-            spec.insert("subdomain".to_owned(), service.into());
-        }
-        for claim in items(self.value, "spec.volumeClaimTemplates") {
-            if budget.is_exhausted(plan) {
-                return;
-            }
-            self.ensure_claim(claim, &name, plan);
-        }
-        self.add_claim_volumes(&name, &mut pod);
-        plan.writes.push(Write::Create {
-            resource: pods().clone(),
-            namespace: namespace.to_owned(),
-            object: pod,
-        });
-    }
-
-    /// Creates the pod's claim if it is missing. The claim outlives the pod.
-    fn ensure_claim(&self, template: &Value, pod_name: &str, plan: &mut Plan) {
-        let namespace = self.object.key.namespace.to_string();
-        let volume = text(template, "metadata.name");
-        let name = claim_name(volume, pod_name);
-        if self.snapshot.get(claims(), &Key::new(&namespace, &name)).is_none() {
-            let labels = &self.value["spec"]["selector"]["matchLabels"];
-            let mut claim = json!({ "metadata": template["metadata"], "spec": template["spec"] });
-            claim["metadata"]["name"] = name.clone().into();
-            for (key, value) in labels.as_object().into_iter().flatten() {
-                child_object_mut(&mut claim["metadata"], "labels")
-                    .insert(key.clone(), value.clone());
-            }
-            let set = &self.object.key.name;
-            let text = format!("create Claim {name} Pod {pod_name} in StatefulSet {set} success");
-            self.record_event("SuccessfulCreate", text, plan);
-            plan.writes.push(Write::Create {
-                resource: claims().clone(),
-                namespace,
-                object: claim,
-            });
-        }
-    }
-
-    /// Adds a volume for each claim template, replacing any volume with the same name.
-    fn add_claim_volumes(&self, pod_name: &str, pod: &mut Value) {
-        let mut names = BTreeSet::new();
-        let claim_volumes: Vec<Value> = items(self.value, "spec.volumeClaimTemplates")
-            .map(|template| text(template, "metadata.name"))
-            .filter(|name| names.insert(*name))
-            .map(|name| {
-                let claim = json!({ "claimName": claim_name(name, pod_name) });
-                json!({ "name": name, "persistentVolumeClaim": claim })
-            })
-            .collect();
-        if !claim_volumes.is_empty() {
-            let others =
-                items(pod, "spec.volumes").filter(|volume| !names.contains(text(volume, "name")));
-            pod["spec"]["volumes"] = others.cloned().chain(claim_volumes).collect();
-        }
+        let is_held_back = !self.is_on_delete() && ordinal < self.partition();
+        let revisions = self.snapshot.lister::<ControllerRevision>();
+        let current = is_held_back.then(|| revisions.get(&Key::new(namespace, self.current)));
+        let current = current.flatten().and_then(|revision| template_of(&revision));
+        let (template, revision) = match &current {
+            Some(template) => (template, self.current),
+            None => (&self.spec.template, self.updated),
+        };
+        let mut pod = pod_from_template(template, self.set.object());
+        set_label(&mut pod.metadata, REVISION_HASH_LABEL, revision);
+        set_identity_labels(&mut pod.metadata, &name, ordinal);
+        let spec = pod.spec.get_or_insert_default();
+        spec.hostname = Some(name.clone());
+        spec.subdomain = self.spec.service_name.clone().filter(|service| !service.is_empty());
+        self.add_claim_volumes(&name, spec);
+        pod.metadata.name = Some(name);
+        plan.push(Write::create(namespace, &pod));
     }
 
     fn update_status(&self, plan: &mut Plan) {
-        let live = || self.pods.iter().map(|(_, pod)| *pod).filter(|pod| is_active(pod));
-        let is_pod_available =
-            |pod: &&Arc<Object>| is_available(pod.pod(), self.min_ready_s(), self.now).is_ok();
-        let updated = live().filter(|pod| self.is_updated(pod)).count();
-        let (ready, available) = (
-            live().filter(|pod| pod.pod().is_ready).count(),
-            live().filter(is_pod_available).count(),
-        );
-        let desired = usize::try_from(self.ordinals.end - self.ordinals.start).unwrap_or(0);
-        let is_complete = updated == desired && ready == desired && self.pods.len() == desired;
-        let current = if is_complete { &self.updated } else { &self.current };
-        let mut status = json!({
-            "observedGeneration": self.value["metadata"]["generation"], "replicas": self.pods.len(),
-            "availableReplicas": available, "collisionCount": 0,
-            "currentRevision": current, "updateRevision": self.updated,
-        });
-        let current_replicas =
-            live().filter(|pod| pod.label(REVISION_HASH_LABEL) == Some(current)).count();
-        for (field, count) in [
-            ("readyReplicas", ready),
-            ("currentReplicas", current_replicas),
-            ("updatedReplicas", updated),
-        ] {
-            if count > 0 {
-                status[field] = count.into();
-            }
+        let active = || self.pods.values().filter(|pod| is_active(pod));
+        let min_ready_s = self.spec.min_ready_seconds.unwrap_or(0);
+        if let Some(time) =
+            active().filter_map(|pod| available_at(pod.pod(), min_ready_s, self.now)).min()
+        {
+            plan.requeue_after(self.now.until(time));
         }
-        if self.value["status"] != status {
-            let mut changed = self.value.clone();
-            changed["status"] = status;
-            plan.writes.push(Write::status(self.object, changed));
+        let with_revision = |revision| active().filter(|pod| has_revision(pod, revision)).count();
+        let (updated, ready) =
+            (with_revision(self.updated), active().filter(|pod| pod.pod().is_ready).count());
+        let desired = to_usize(self.ordinals.end - self.ordinals.start);
+        let is_complete = [updated, ready, self.pods.len()] == [desired; 3];
+        let current = if is_complete { self.updated } else { self.current };
+        let before = self.set.status.clone().unwrap_or_default();
+        let status = Some(StatefulSetStatus {
+            observed_generation: self.set.metadata.generation,
+            replicas: to_i32(self.pods.len()),
+            ready_replicas: omit_zero(ready),
+            available_replicas: Some(to_i32(active().filter(|pod| self.is_available(pod)).count())),
+            current_replicas: omit_zero(with_revision(current)),
+            updated_replicas: omit_zero(updated),
+            current_revision: Some(current.to_owned()),
+            update_revision: Some(self.updated.to_owned()),
+            collision_count: before.collision_count.or(Some(0)),
+            conditions: before.conditions,
+        });
+        if self.set.status != status {
+            plan.push(self.set.update_status(|set| set.status = status));
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+    use tripod_kube_api::meta::items;
+
     use super::*;
-    use crate::testing::TestCluster;
+    use crate::{resources::stateful_sets, testing::TestCluster};
 
     fn start(mut spec: Value) -> (TestCluster, Key) {
         let mut cluster = TestCluster::new(vec![Box::new(StatefulSetController)]);

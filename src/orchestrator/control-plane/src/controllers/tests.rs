@@ -25,11 +25,16 @@ use crate::{
 };
 
 mod deletion;
+mod disruption;
+mod job_policies;
 mod jobs;
 mod misc;
 mod node_lifecycle;
 mod spreading;
+mod volumes;
 mod with_manager;
+mod workload_cost;
+mod workloads;
 mod write_budget;
 
 /// Upper bound on the rounds needed to converge.
@@ -141,7 +146,7 @@ struct Rollout {
 impl Rollout {
     fn new(replicas: i64, surge: i64, unavailable: i64) -> Self {
         let controllers: Vec<Box<dyn Controller>> = vec![
-            Box::new(DeploymentController),
+            Box::new(DeploymentController::default()),
             Box::new(ReplicaSetController::for_replica_sets()),
             Box::new(GarbageCollector),
         ];
@@ -486,7 +491,8 @@ fn node(cluster: &mut TestCluster, name: &str, taints: Value) -> Key {
 
 #[test]
 fn daemon_set_runs_one_pod_per_eligible_node() {
-    let mut cluster = TestCluster::new(vec![Box::new(DaemonSetController), Box::new(Scheduler)]);
+    let mut cluster =
+        TestCluster::new(vec![Box::new(DaemonSetController::default()), Box::new(Scheduler)]);
     node(&mut cluster, "a", json!([]));
     cluster.create(daemon_sets(), "default", json!({
         "metadata": { "name": "s" }, "spec": { "selector": { "matchLabels": { "app": "a" } }, "template": template(0) },

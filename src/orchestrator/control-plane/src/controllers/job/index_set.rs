@@ -32,10 +32,23 @@ impl IndexSet {
         remaining.into_iter().collect()
     }
 
+    /// Returns the number of indexes that are in both sets.
+    pub(super) fn count_common(&self, other: &Self) -> usize {
+        self.len() - self.difference(other).len()
+    }
+
     /// Returns the intervals that contain or follow `index`.
     fn intervals_from(&self, index: usize) -> &[Range<usize>] {
         &self.0[self.0.partition_point(|interval| interval.end <= index)..]
     }
+}
+
+/// Parses an index list such as `0-2,5` into intervals, dropping indexes from `end` on.
+pub(super) fn parse(text: &str, end: usize) -> impl Iterator<Item = Range<usize>> {
+    text.split(',').filter_map(move |span| {
+        let (first, last) = span.split_once('-').unwrap_or((span, span));
+        Some(first.parse().ok()?..last.parse::<usize>().ok()?.saturating_add(1).min(end))
+    })
 }
 
 impl FromIterator<Range<usize>> for IndexSet {

@@ -1,160 +1,141 @@
 //! Job pod failure policy, success policy and per-index backoff limit.
 
-use std::collections::BTreeMap;
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use serde_json::Value;
-use tripod_kube_api::meta::{items, text};
+use k8s_openapi::api::{
+    batch::v1::{JobSpec, JobStatus, PodFailurePolicyRule, SuccessPolicyRule},
+    core::v1::{Pod, PodStatus},
+};
 
-use super::{COMPLETION_INDEX, IndexSet, parse_indexes};
-use crate::object::{Object, Phase};
+use super::{
+    JobState, index_count,
+    index_set::{self, IndexSet},
+    tracking::{COMPLETION_INDEX, JobPod, Outcome},
+};
+use crate::{
+    controllers::workload::to_usize,
+    object::{Key, Object, Phase},
+};
 
-/// Pod annotation with the number of earlier failures of its index.
-pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
-
-/// How a pod failure affects its Job.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum FailureAction {
-    /// The failure counts toward the backoff limit.
-    Count,
-    /// The pod is replaced and the failure is not counted.
-    Ignore,
-    /// The pod's index fails permanently.
-    FailIndex,
-    /// The Job fails with this message.
-    FailJob(String),
-}
-
-/// Returns the action of the first pod failure policy rule that matches.
-pub(super) fn failure_action(job: &Value, pod: &Object) -> FailureAction {
-    let rules = &job["spec"]["podFailurePolicy"]["rules"];
-    if rules.is_null() || pod.pod().phase != Phase::Failed {
-        return FailureAction::Count;
-    }
-    let value = pod.value();
-    for (index, rule) in rules.as_array().into_iter().flatten().enumerate() {
-        let Some(message) =
-            match_exit_codes(rule, &value, pod).or_else(|| match_pod_conditions(rule, &value, pod))
-        else {
+/// Returns the outcome of a failed pod under the first pod failure policy rule that matches.
+pub(super) fn failure_outcome(spec: &JobSpec, pod: &Arc<Object>) -> Outcome {
+    let Some(policy) = &spec.pod_failure_policy else { return Outcome::Failed };
+    let typed = pod.typed::<Pod>();
+    let Some(status) = typed.as_ref().and_then(|pod| pod.status.as_ref()) else {
+        return Outcome::Failed;
+    };
+    for (position, rule) in policy.rules.iter().enumerate() {
+        let cause = match_exit_codes(rule, status, &pod.key);
+        let Some(cause) = cause.or_else(|| match_conditions(rule, status, &pod.key)) else {
             continue;
         };
-        return match text(rule, "action") {
-            "Ignore" => FailureAction::Ignore,
-            "FailIndex" => FailureAction::FailIndex,
+        return match rule.action.as_str() {
+            "Ignore" => Outcome::Ignored,
+            "FailIndex" => Outcome::FailIndex,
             "FailJob" => {
-                FailureAction::FailJob(format!("{message} matching FailJob rule at index {index}"))
+                Outcome::FailJob(format!("{cause} matching FailJob rule at index {position}"))
             }
-            _ => FailureAction::Count,
+            _ => Outcome::Failed,
         };
     }
-    FailureAction::Count
+    Outcome::Failed
 }
 
 /// Returns a message if a container matches the rule's `onExitCodes`.
-fn match_exit_codes(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
-    let requirement = rule.get("onExitCodes").filter(|requirement| requirement.is_object())?;
-    let container_name = text(requirement, "containerName");
-    let matches_code = |code: i64| {
-        let is_listed = items(requirement, "values").any(|entry| entry.as_i64() == Some(code));
-        code != 0 && is_listed == (text(requirement, "operator") == "In")
-    };
-    let init_statuses = items(value, "status.initContainerStatuses");
-    let statuses = init_statuses.chain(items(value, "status.containerStatuses"));
-    for container in
-        statuses.filter(|entry| container_name.is_empty() || text(entry, "name") == container_name)
-    {
-        let Some(code) = container["state"]["terminated"]["exitCode"].as_i64() else { continue };
-        if matches_code(code) {
-            let name = text(container, "name");
-            return Some(format!(
-                "Container {name} for pod {} failed with exit code {code}",
-                pod.key
-            ));
-        }
-    }
-    None
+fn match_exit_codes(rule: &PodFailurePolicyRule, status: &PodStatus, pod: &Key) -> Option<String> {
+    let requirement = rule.on_exit_codes.as_ref()?;
+    let mut containers =
+        status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    containers.find_map(|container| {
+        let (name, code) =
+            (&container.name, container.state.as_ref()?.terminated.as_ref()?.exit_code);
+        let is_match = code != 0
+            && requirement.container_name.as_ref().is_none_or(|wanted| wanted == name)
+            && requirement.values.contains(&code) == (requirement.operator == "In");
+        is_match.then(|| format!("Container {name} for pod {pod} failed with exit code {code}"))
+    })
 }
 
 /// Returns a message if the pod matches the rule's `onPodConditions`.
-fn match_pod_conditions(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
-    let is_present = |requirement: &&Value| {
-        let status = requirement["status"].as_str().unwrap_or("True");
-        let is_match =
-            |entry: &Value| entry["type"] == requirement["type"] && entry["status"] == status;
-        items(value, "status.conditions").any(is_match)
-    };
-    let matched = items(rule, "onPodConditions").find(is_present)?;
-    Some(format!("Pod {} has condition {}", pod.key, text(matched, "type")))
+fn match_conditions(rule: &PodFailurePolicyRule, status: &PodStatus, pod: &Key) -> Option<String> {
+    let matched = rule.on_pod_conditions.iter().flatten().find(|pattern| {
+        let state = pattern.status.as_deref().unwrap_or("True");
+        let mut conditions = status.conditions.iter().flatten();
+        conditions.any(|entry| entry.type_ == pattern.type_ && entry.status == state)
+    })?;
+    Some(format!("Pod {pod} has condition {}", matched.type_))
 }
 
-pub(super) fn completion_index(pod: &Object) -> Option<usize> {
-    pod.label(COMPLETION_INDEX)?.parse().ok()
+/// The failures of one index.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct IndexHistory {
+    pub(super) failures: u32,
+    /// The highest failure count in a pod's annotation, which is the only place that stores it.
+    stored: u32,
+    /// When the last failed pod was observed.
+    pub(super) failed_at: Option<Duration>,
 }
 
 /// Per-index failures of a Job with `backoffLimitPerIndex`.
 #[derive(Debug, Default)]
 pub(super) struct IndexFailures {
-    /// Failure count by index, derived from the pods' failure count annotations.
-    pub(super) counts: BTreeMap<usize, u64>,
+    pub(super) history: HashMap<usize, IndexHistory>,
     /// Indexes that are no longer retried.
-    pub(super) failed_indexes: IndexSet,
+    pub(super) failed: IndexSet,
 }
 
 impl IndexFailures {
-    pub(super) fn from_pods<'a>(job: &Value, pods: impl Iterator<Item = &'a Object>) -> Self {
-        let Some(limit) = job["spec"]["backoffLimitPerIndex"].as_u64() else {
-            return Self::default();
-        };
-        let mut failures = Self::default();
-        let mut failed: Vec<_> = parse_indexes(job, text(job, "status.failedIndexes")).collect();
+    pub(super) fn new(
+        spec: &JobSpec,
+        status: Option<&JobStatus>,
+        pods: &[JobPod<'_>],
+        completed: &IndexSet,
+    ) -> Self {
+        let Some(limit) = spec.backoff_limit_per_index else { return Self::default() };
+        let recorded = status.and_then(|status| status.failed_indexes.as_deref());
+        let mut failed: Vec<_> =
+            index_set::parse(recorded.unwrap_or(""), index_count(spec)).collect();
+        let mut history = HashMap::<usize, IndexHistory>::new();
         for pod in pods {
-            let Some(index) = completion_index(pod) else { continue };
-            let prior = pod.value()["metadata"]["annotations"][FAILURE_COUNT_ANNOTATION]
-                .as_str()
-                .map(str::parse);
-            let prior = prior.and_then(Result::ok).unwrap_or(0);
-            let phase = pod.pod().phase;
-            // Without a failure policy, a pod deleted before it succeeds counts as failed, unless
-            // the Job is suspended.
-            let was_deleted = pod.is_terminating
-                && super::is_tracked(pod)
-                && phase != Phase::Succeeded
-                && job["spec"]["podFailurePolicy"].is_null()
-                && job["spec"]["suspend"] != true;
-            let (increment, fails_index) = match failure_action(job, pod) {
-                _ if phase != Phase::Failed && !was_deleted => (0, false),
-                FailureAction::Ignore => (0, false),
-                FailureAction::FailIndex => (1, true),
-                FailureAction::Count | FailureAction::FailJob(_) => (1, false),
-            };
-            let count = failures.counts.entry(index).or_default();
-            *count = (*count).max(u64::saturating_add(prior, increment));
-            if fails_index || *count > limit {
-                failed.push(index..index.saturating_add(1));
+            let Some(index) = pod.index else { continue };
+            let (entry, info) = (history.entry(index).or_default(), pod.object.pod());
+            let prior = info.workload.index_failures;
+            entry.stored = entry.stored.max(prior);
+            entry.failures = entry.failures.max(prior.saturating_add(pod.has_failed().into()));
+            if info.phase == Phase::Failed {
+                entry.failed_at = entry.failed_at.max(Some(pod.object.observed_at));
+            }
+            if pod.outcome == Outcome::FailIndex || i64::from(entry.failures) > i64::from(limit) {
+                failed.push(index..index + 1);
             }
         }
-        // `completions` may have been reduced.
-        let completions = job["spec"]["completions"].as_u64().unwrap_or(0);
-        failed.retain(|interval| {
-            u64::try_from(interval.start).is_ok_and(|index| index < completions)
-        });
-        failures.failed_indexes = failed.into_iter().collect();
-        failures
+        Self { history, failed: IndexSet::from_iter(failed).difference(completed) }
+    }
+}
+
+impl JobState<'_> {
+    /// Returns whether a failed pod keeps its finalizer until a replacement stores the index's
+    /// failure count. Otherwise deleting the pod would reset the count.
+    pub(super) fn is_held(&self, pod: &Object) -> bool {
+        let index = pod.label(COMPLETION_INDEX).and_then(|index| index.parse().ok());
+        let index = index.filter(|index| !self.is_index_finished(*index));
+        let history = index.and_then(|index| self.failures.history.get(&index));
+        history.is_some_and(|history| history.failures > history.stored)
     }
 }
 
 /// Returns a message if a success policy rule is met.
-pub(super) fn match_success_policy(job: &Value, succeeded: &IndexSet) -> Option<String> {
-    let is_met = |rule: &Value| {
-        let listed: Option<IndexSet> =
-            rule["succeededIndexes"].as_str().map(|text| parse_indexes(job, text).collect());
-        let (count, total) = match &listed {
-            Some(listed) => (listed.len() - listed.difference(succeeded).len(), listed.len()),
-            None => (succeeded.len(), usize::MAX),
+pub(super) fn match_success_policy(spec: &JobSpec, completed: &IndexSet) -> Option<String> {
+    let is_met = |rule: &SuccessPolicyRule| {
+        let (count, total) = match &rule.succeeded_indexes {
+            Some(text) => {
+                let listed: IndexSet = index_set::parse(text, index_count(spec)).collect();
+                (listed.count_common(completed), listed.len())
+            }
+            None => (completed.len(), usize::MAX),
         };
-        let required =
-            rule["succeededCount"].as_u64().and_then(|count| usize::try_from(count).ok());
-        count > 0 && count >= required.unwrap_or(total)
+        count > 0 && count >= rule.succeeded_count.map_or(total, to_usize)
     };
-    let index = items(job, "spec.successPolicy.rules").position(is_met)?;
-    Some(format!("Matched rules at index {index}"))
+    let position = spec.success_policy.as_ref()?.rules.iter().position(is_met)?;
+    Some(format!("Matched rules at index {position}"))
 }

@@ -7,189 +7,222 @@
 //! Legacy Jobs have neither finalizers nor `uncountedTerminatedPods`. Their existing pods are
 //! counted directly until every running pod has the finalizer.
 
-use std::{
-    collections::{BTreeSet, HashSet},
-    sync::Arc,
+use std::{collections::HashSet, sync::Arc};
+
+use k8s_openapi::api::{
+    batch::v1::{Job, JobSpec, JobStatus, UncountedTerminatedPods},
+    core::v1::Pod,
 };
 
-use serde_json::{Value, json};
-use tripod_kube_api::meta::{child_object_mut, items};
-
-use super::policies::{FailureAction, failure_action};
+use super::{
+    JobState, SUCCESS_CRITERIA_MET, index_count, policies::failure_outcome, true_condition,
+};
 use crate::{
-    controllers::write_budget::take_batch,
+    controllers::workload::{
+        is_active, omit_empty, omit_zero,
+        ownership::{remove_finalizer, update_metadata},
+        template::set_label,
+        to_usize,
+    },
     object::{Object, Phase},
-    runtime::controller::Write,
+    runtime::controller::{Plan, Write},
 };
 
 /// Keeps a pod until it is counted.
 pub(super) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
-/// Marks excess pods, which are deleted without being counted.
+/// Marks dismissed pods, which are deleted without being counted.
 pub(super) const EXCESS_LABEL: &str = "tripod.io/dismissed";
-/// Status field that lists finished pods not yet added to the counters.
-const UNCOUNTED_FIELD: &str = "uncountedTerminatedPods";
+pub(super) const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
+/// Maximum length of each list in `uncountedTerminatedPods`, which bounds the Job's size.
+const UNCOUNTED_MAX: usize = 500;
 
-/// The succeeded and failed pod counts of a Job.
-#[derive(Debug, Default)]
-pub(super) struct PodCounts {
-    /// Number of succeeded pods.
-    pub(super) succeeded: usize,
-    /// Number of pods that failed or were deleted before finishing.
-    pub(super) failed: usize,
-    /// UIDs of the succeeded and failed pods not yet added to the status counters.
-    uncounted: [BTreeSet<String>; 2],
-    /// Whether this is a legacy Job that still has running pods without the finalizer.
-    is_legacy: bool,
+/// What a pod contributes to its Job.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The pod is still running, or has already been counted.
+    Nothing,
+    Succeeded,
+    /// The pod counts toward the backoff limit.
+    Failed,
+    /// Like `Failed`, and the pod's index is not retried.
+    FailIndex,
+    /// Like `Failed`, and the Job fails with this message.
+    FailJob(String),
+    /// The pod is replaced without being counted.
+    Ignored,
 }
 
-/// Names of the status counters, in the order used by [`PodCounts`].
-const FIELDS: [&str; 2] = ["succeeded", "failed"];
+/// A pod of a Job.
+pub(super) struct JobPod<'a> {
+    pub(super) object: &'a Arc<Object>,
+    /// The completion index, if it is in the Job's range.
+    pub(super) index: Option<usize>,
+    pub(super) outcome: Outcome,
+}
 
 pub(super) fn is_tracked(pod: &Object) -> bool {
     pod.finalizers.iter().any(|name| &**name == TRACKING_FINALIZER)
 }
 
-/// Returns the counter that a finished pod adds to. Pods deleted during suspension do not count as
-/// failed.
-fn counter_for(pod: &Object, job: &Value) -> Option<&'static str> {
-    let (is_suspended, [succeeded, failed]) = (is_suspended(job), FIELDS);
-    let is_force_deleted = || pod.value()["metadata"]["deletionGracePeriodSeconds"] == 0;
-    match pod.pod().phase {
-        Phase::Succeeded => Some(succeeded),
-        _ if pod.is_terminating && is_suspended => None,
-        Phase::Failed => (failure_action(job, pod) != FailureAction::Ignore).then_some(failed),
-        // With a failure policy, wait for a terminal phase.
-        _ if !job["spec"]["podFailurePolicy"].is_null() => None,
-        _ => (pod.is_terminating && is_force_deleted()).then_some(failed),
+/// Returns whether a pod has finished, or was deleted without waiting for that.
+pub(super) fn has_stopped(pod: &Object) -> bool {
+    pod.pod().phase.is_terminal() || pod.pod().workload.is_force_deleted
+}
+
+/// Returns whether a terminating pod is replaced only once it has stopped.
+pub(super) fn waits_for_termination(spec: &JobSpec) -> bool {
+    spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
+}
+
+fn is_legacy(status: Option<&JobStatus>) -> bool {
+    status.is_none_or(|status| status.uncounted_terminated_pods.is_none())
+}
+
+impl<'a> JobPod<'a> {
+    pub(super) fn new(job: &Job, spec: &JobSpec, object: &'a Arc<Object>) -> Self {
+        let is_unwanted =
+            || spec.suspend == Some(true) || true_condition(job, SUCCESS_CRITERIA_MET).is_some();
+        let outcome = match object.pod().phase {
+            _ if !is_tracked(object) && !is_legacy(job.status.as_ref()) => Outcome::Nothing,
+            Phase::Succeeded => Outcome::Succeeded,
+            _ if object.is_terminating && is_unwanted() => Outcome::Ignored,
+            Phase::Failed => failure_outcome(spec, object),
+            _ if !object.is_terminating => Outcome::Nothing,
+            // A deleted pod fails even if it exits with zero, since it may not have done its work.
+            _ if !waits_for_termination(spec) => Outcome::Failed,
+            _ if !has_stopped(object) => Outcome::Nothing,
+            // The policy has no exit code to judge.
+            _ if spec.pod_failure_policy.is_some() => Outcome::Ignored,
+            _ => Outcome::Failed,
+        };
+        let index = object.label(COMPLETION_INDEX).and_then(|index| index.parse().ok());
+        Self { object, index: index.filter(|index| *index < index_count(spec)), outcome }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.outcome, Outcome::Failed | Outcome::FailIndex | Outcome::FailJob(_))
     }
 }
 
-fn uncounted_uids(job: &Value, field: &str) -> BTreeSet<String> {
-    let uids = items(&job["status"][UNCOUNTED_FIELD], field).filter_map(Value::as_str);
-    uids.map(str::to_owned).collect()
+/// The succeeded or the failed pods of a Job, at each step of counting.
+#[derive(Default)]
+struct Counter<'a> {
+    /// Pods that no longer have the finalizer.
+    counted: usize,
+    /// UIDs of the listed pods that still have it.
+    listed: Vec<&'a str>,
+    /// Finished pods that are not listed yet.
+    unlisted: Vec<&'a Object>,
 }
 
-fn is_suspended(job: &Value) -> bool {
-    job["spec"]["suspend"] == true
+impl Counter<'_> {
+    fn total(&self) -> usize {
+        self.counted + self.listed.len() + self.unlisted.len()
+    }
 }
 
-impl PodCounts {
-    /// Counts the pods of a Job.
-    pub(super) fn from_pods(job: &Value, pods: &[&Arc<Object>]) -> Self {
-        let tracked: Vec<_> = pods.iter().filter(|pod| is_tracked(pod)).collect();
-        let tracked_uids: HashSet<&str> = tracked.iter().map(|pod| &*pod.uid).collect();
-        let uncounted = FIELDS.map(|field| uncounted_uids(job, field));
-        let new = |field: &str| {
-            let recorded = uncounted.iter().flatten().collect::<HashSet<_>>();
-            let finished = tracked.iter().filter(|pod| {
-                !recorded.contains(&pod.uid.to_string()) && counter_for(pod, job) == Some(field)
-            });
-            finished.map(|pod| pod.uid.to_string()).collect::<Vec<_>>()
-        };
-        let new = FIELDS.map(new);
-        let is_legacy = job["status"][UNCOUNTED_FIELD].is_null();
-        let untracked = || pods.iter().filter(|pod| !is_tracked(pod));
-        let mut counts = Self {
-            is_legacy: is_legacy && untracked().any(|pod| !pod.pod().phase.is_terminal()),
-            ..Self::default()
-        };
-        let totals = [&mut counts.succeeded, &mut counts.failed];
-        for (((index, total), mut uncounted), new) in
-            totals.into_iter().enumerate().zip(uncounted).zip(new)
+/// The succeeded and failed pod counts of a Job.
+pub(super) struct PodCounts<'a> {
+    /// The succeeded and the failed pods.
+    counters: [Counter<'a>; 2],
+    /// UIDs in the stored `uncountedTerminatedPods`.
+    listed: HashSet<&'a str>,
+    /// Whether this is a legacy Job that still has running pods without the finalizer.
+    is_legacy: bool,
+}
+
+impl<'a> PodCounts<'a> {
+    pub(super) fn new(status: Option<&'a JobStatus>, pods: &[JobPod<'a>]) -> Self {
+        let tracked = pods.iter().filter(|pod| is_tracked(pod.object));
+        let tracked: HashSet<&str> = tracked.map(|pod| &*pod.object.uid).collect();
+        let (mut counters, mut listed) = (<[Counter<'a>; 2]>::default(), HashSet::new());
+        if let Some(status) = status
+            && let Some(lists) = &status.uncounted_terminated_pods
         {
-            let field = FIELDS[index];
-            let counted = if is_legacy {
-                untracked().filter(|pod| counter_for(pod, job) == Some(field)).count()
-            } else {
-                usize::try_from(job["status"][field].as_u64().unwrap_or(0)).unwrap_or(0)
-            };
-            // Listed pods whose finalizer was removed move into the counter, so the total is
-            // preserved.
-            *total = counted + uncounted.len() + new.len();
-            uncounted.retain(|uid| tracked_uids.contains(uid.as_str()));
-            uncounted.extend(new);
-            counts.uncounted[index] = uncounted;
+            let stored = [(status.succeeded, &lists.succeeded), (status.failed, &lists.failed)];
+            for (counter, (count, uids)) in counters.iter_mut().zip(stored) {
+                counter.counted = to_usize(count.unwrap_or(0));
+                for uid in uids.iter().flatten().map(String::as_str) {
+                    listed.insert(uid);
+                    if tracked.contains(uid) {
+                        counter.listed.push(uid);
+                    } else {
+                        counter.counted += 1;
+                    }
+                }
+            }
         }
-        counts
+        for pod in pods.iter().filter(|pod| pod.outcome == Outcome::Succeeded || pod.has_failed()) {
+            let counter = &mut counters[usize::from(pod.has_failed())];
+            if !is_tracked(pod.object) {
+                // Only the pods of a legacy Job have an outcome without the finalizer.
+                counter.counted += 1;
+            } else if !listed.contains(&*pod.object.uid) {
+                counter.unlisted.push(pod.object);
+            }
+        }
+        let is_untracked = |pod: &JobPod<'_>| !is_tracked(pod.object) && !has_stopped(pod.object);
+        Self { counters, listed, is_legacy: is_legacy(status) && pods.iter().any(is_untracked) }
     }
 
+    pub(super) fn succeeded(&self) -> usize {
+        self.counters[0].total()
+    }
+
+    pub(super) fn failed(&self) -> usize {
+        self.counters[1].total()
+    }
+
+    /// Writes the counts to the status, leaving the pods for which `is_held` is true unlisted.
     /// Returns whether all finished pods have been added to the counters.
-    pub(super) fn is_complete(&self) -> bool {
-        !self.is_legacy && self.uncounted.iter().all(BTreeSet::is_empty)
-    }
-
-    /// Writes the counts to the Job's status.
-    pub(super) fn write_status(&self, job: &mut Value) {
-        let mut uids = json!({});
-        let status = child_object_mut(job, "status");
-        for (index, total) in [self.succeeded, self.failed].into_iter().enumerate() {
-            let (field, uncounted) = (FIELDS[index], &self.uncounted[index]);
-            let count = if self.is_legacy { total } else { total - uncounted.len() };
-            status.remove(field);
-            if count > 0 {
-                status.insert(field.to_owned(), count.into());
-            }
-            if !uncounted.is_empty() {
-                uids[field] = json!(uncounted);
-            }
+    pub(super) fn record(&self, status: &mut JobStatus, is_held: impl Fn(&Object) -> bool) -> bool {
+        if self.is_legacy {
+            (status.succeeded, status.failed) =
+                (omit_zero(self.succeeded()), omit_zero(self.failed()));
+            return false;
         }
-        if !self.is_legacy {
-            status.insert(UNCOUNTED_FIELD.to_owned(), uids);
-        }
+        [status.succeeded, status.failed] =
+            self.counters.each_ref().map(|counter| omit_zero(counter.counted));
+        let [succeeded, failed] = self.counters.each_ref().map(|counter| {
+            let new = counter.unlisted.iter().filter(|pod| !is_held(pod)).map(|pod| &*pod.uid);
+            let new = new.take(UNCOUNTED_MAX.saturating_sub(counter.listed.len()));
+            omit_empty(counter.listed.iter().copied().chain(new).map(str::to_owned).collect())
+        });
+        status.uncounted_terminated_pods = Some(UncountedTerminatedPods { succeeded, failed });
+        self.counters.iter().all(|counter| counter.total() == counter.counted)
     }
 }
 
-/// Adds the finalizer to active pods, and removes it from pods that are listed in the status or
-/// will not be counted.
-pub(super) fn sync_finalizers(job: &Value, pods: &[&Arc<Object>]) -> Vec<Write> {
-    let recorded: BTreeSet<String> =
-        FIELDS.iter().flat_map(|field| uncounted_uids(job, field)).collect();
-    let change = |pod: &&Arc<Object>| {
-        if !is_tracked(pod) {
-            return (!pod.pod().phase.is_terminal() && !pod.is_terminating)
-                .then(|| add_finalizer(pod));
-        }
-        let deleted_by_suspend =
-            pod.is_terminating && is_suspended(job) && pod.pod().phase != Phase::Succeeded;
-        let is_finished = || {
-            let grace = &pod.value()["metadata"]["deletionGracePeriodSeconds"];
-            pod.pod().phase.is_terminal() || pod.is_terminating && *grace == 0
-        };
-        let is_ignored = || is_finished() && counter_for(pod, job).is_none();
-        (recorded.contains(&*pod.uid) || deleted_by_suspend || is_ignored())
-            .then(|| remove_finalizer(pod))
-    };
-    take_batch(pods.iter().filter_map(change))
+impl JobState<'_> {
+    /// Adds the finalizer to active pods, and removes it from pods that are listed in the status or
+    /// will not be counted.
+    pub(super) fn sync_finalizers(&self, plan: &mut Plan) {
+        plan.extend(self.pods.iter().filter_map(|JobPod { object, outcome, .. }| {
+            if is_tracked(object) {
+                let is_done =
+                    *outcome == Outcome::Ignored || self.counts.listed.contains(&*object.uid);
+                return is_done.then(|| untrack(object)).flatten();
+            }
+            is_active(object).then(|| track(object)).flatten()
+        }));
+    }
 }
 
-fn add_finalizer(pod: &Object) -> Write {
-    let mut updated = pod.value();
-    let finalizers =
-        child_object_mut(&mut updated, "metadata").entry("finalizers").or_insert_with(|| json!([]));
-    if let Value::Array(finalizers) = finalizers {
-        finalizers.push(TRACKING_FINALIZER.into());
-    }
-    Write::update(pod, updated)
+fn track(pod: &Arc<Object>) -> Option<Write> {
+    update_metadata::<Pod>(pod, |metadata| {
+        metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.to_owned());
+    })
 }
 
 /// Removes the tracking finalizer from a pod.
-pub(super) fn remove_finalizer(pod: &Object) -> Write {
-    update_without_finalizer(pod, pod.value())
+pub(super) fn untrack(pod: &Arc<Object>) -> Option<Write> {
+    update_metadata::<Pod>(pod, |metadata| remove_finalizer(metadata, TRACKING_FINALIZER))
 }
 
-/// Marks a pod that exceeds `parallelism`. The next reconcile deletes it without counting it.
-pub(super) fn mark_excess(pod: &Object) -> Write {
-    let mut marked = pod.value();
-    child_object_mut(&mut marked["metadata"], "labels")
-        .insert(EXCESS_LABEL.to_owned(), "true".into());
-    update_without_finalizer(pod, marked)
-}
-
-fn update_without_finalizer(pod: &Object, mut updated: Value) -> Write {
-    if let Some(Value::Array(finalizers)) =
-        child_object_mut(&mut updated, "metadata").get_mut("finalizers")
-    {
-        finalizers.retain(|name| name != TRACKING_FINALIZER);
-    }
-    Write::update(pod, updated)
+/// Marks a pod that the Job does not need. The next reconcile deletes it without counting it.
+pub(super) fn dismiss(pod: &Arc<Object>) -> Option<Write> {
+    update_metadata::<Pod>(pod, |metadata| {
+        set_label(metadata, EXCESS_LABEL, "true");
+        remove_finalizer(metadata, TRACKING_FINALIZER);
+    })
 }

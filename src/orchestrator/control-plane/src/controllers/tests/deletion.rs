@@ -146,8 +146,10 @@ fn deleting_job_removes_pod_finalizers() {
 
 #[test]
 fn protects_volumes_and_claims_in_use() {
-    let mut cluster =
-        TestCluster::new(vec![Box::new(VolumeProtectionController), Box::new(VolumeBinder)]);
+    let mut cluster = TestCluster::new(vec![
+        Box::new(VolumeProtectionController),
+        Box::new(VolumeBinder::default()),
+    ]);
     let with_finalizer =
         |name: &str, finalizer: &str| json!({ "name": name, "finalizers": [finalizer] });
     let reference = json!({ "namespace": "default", "name": "c" });

@@ -1,0 +1,120 @@
+//! Tests for PodDisruptionBudgets and HorizontalPodAutoscalers.
+
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    meta::{condition, text},
+    time,
+};
+
+use super::{
+    super::{
+        autoscaler::HpaController, deployment::DeploymentController,
+        disruption::DisruptionController, job::JobController, replica_set::ReplicaSetController,
+    },
+    converge, template,
+    workloads::{create, get, wait},
+};
+use crate::{
+    object::Key,
+    resources::{autoscalers, deployments, disruption_budgets, jobs, pods},
+    runtime::controller::Write,
+    testing::TestCluster,
+};
+
+fn cluster() -> TestCluster {
+    TestCluster::new(vec![
+        Box::new(DisruptionController::default()),
+        Box::new(HpaController),
+        Box::new(DeploymentController::default()),
+        Box::new(ReplicaSetController::for_replica_sets()),
+        Box::new(JobController),
+    ])
+}
+
+fn budget(cluster: &mut TestCluster, mut spec: Value) -> Key {
+    spec["selector"] = json!({ "matchLabels": { "app": "a" } });
+    cluster.create(
+        disruption_budgets(),
+        "default",
+        json!({ "metadata": { "name": "b" }, "spec": spec }),
+    )
+}
+
+/// Returns the expected, desired healthy and healthy pods, and the allowed disruptions.
+fn counts(cluster: &mut TestCluster, key: &Key) -> [i64; 4] {
+    cluster.run_until_idle();
+    let budget = get(cluster, disruption_budgets(), key);
+    ["expectedPods", "desiredHealthy", "currentHealthy", "disruptionsAllowed"]
+        .map(|field| budget["status"][field].as_i64().unwrap())
+}
+
+#[test]
+fn budget_follows_pods_selector_and_evictions() {
+    let mut cluster = cluster();
+    let key = budget(&mut cluster, json!({ "maxUnavailable": "50%" }));
+    assert_eq!(counts(&mut cluster, &key), [0; 4]);
+    create(&mut cluster, deployments(), json!({ "replicas": 4 }));
+    converge(&mut cluster);
+    assert_eq!(counts(&mut cluster, &key), [4, 2, 4, 2]);
+    let all = cluster.pods();
+    cluster.set_ready(&all[0].key, false);
+    assert_eq!(counts(&mut cluster, &key), [4, 2, 3, 1]);
+
+    // The eviction is approved, but the pod is never deleted.
+    let object = cluster.snapshot.get(disruption_budgets(), &key).unwrap().clone();
+    let mut approved = object.value();
+    approved["status"]["disruptedPods"][&*all[1].key.name] =
+        time::format(cluster.now.seconds).into();
+    cluster.write(Write::status(&object, approved)).unwrap();
+    assert_eq!(counts(&mut cluster, &key), [4, 2, 2, 0]);
+    wait(&mut cluster, 120);
+    assert_eq!(counts(&mut cluster, &key), [4, 2, 3, 1]);
+
+    cluster.edit(disruption_budgets(), &key, |budget| {
+        budget["spec"] =
+            json!({ "minAvailable": 0, "selector": { "matchLabels": { "role": "x" } } });
+    });
+    assert_eq!(counts(&mut cluster, &key), [0; 4]);
+    cluster.edit(pods(), &all[1].key, |pod| pod["metadata"]["labels"]["role"] = "x".into());
+    assert_eq!(counts(&mut cluster, &key), [1, 0, 1, 1]);
+}
+
+#[test]
+fn relative_budget_allows_nothing_without_a_replica_count() {
+    let mut cluster = cluster();
+    let key = budget(&mut cluster, json!({ "maxUnavailable": 1 }));
+    let mut pod = template(0);
+    pod["metadata"]["name"] = "standalone".into();
+    cluster.create(pods(), "default", pod);
+    converge(&mut cluster);
+    assert_eq!(counts(&mut cluster, &key), [0, 0, 1, 0]);
+    create(&mut cluster, jobs(), json!({}));
+    converge(&mut cluster);
+    assert_eq!(counts(&mut cluster, &key)[3], 0);
+    let budget = get(&cluster, disruption_budgets(), &key);
+    assert_eq!(text(condition(&budget, "DisruptionAllowed").unwrap(), "reason"), "SyncFailed");
+}
+
+#[test]
+fn autoscaler_keeps_its_target_within_bounds() {
+    let mut cluster = cluster();
+    let target = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": "w" });
+    let spec = json!({ "scaleTargetRef": target, "minReplicas": 2, "maxReplicas": 3 });
+    let key = cluster.create(
+        autoscalers(),
+        "default",
+        json!({ "metadata": { "name": "h" }, "spec": spec }),
+    );
+    let reason = |cluster: &TestCluster, type_| {
+        text(condition(&get(cluster, autoscalers(), &key), type_).unwrap(), "reason").to_owned()
+    };
+    cluster.run_until_idle();
+    assert_eq!(reason(&cluster, "AbleToScale"), "FailedGetScale");
+    let target = create(&mut cluster, deployments(), json!({}));
+    for (replicas, expected) in [(1, 2), (9, 3), (0, 0)] {
+        cluster.edit(deployments(), &target, |object| object["spec"]["replicas"] = replicas.into());
+        cluster.run_until_idle();
+        assert_eq!(get(&cluster, deployments(), &target)["spec"]["replicas"], expected);
+    }
+    assert_eq!(reason(&cluster, "ScalingActive"), "ScalingDisabled");
+}
