@@ -6,8 +6,9 @@
 //! | `kinds` | the built-in kinds: names, key prefixes, subresources, strategies |
 //! | `resource`, `resource_info`, `strategy` | a resource type, its names and its behaviour |
 //! | `catalog` | all resources served at one revision |
-//! | `schema` | type schemas, generated from `k8s-openapi` and `field_metadata.txt` |
-//! | `decode`, `protobuf` | request decoding: unknown fields, type errors, `omitempty` |
+//! | `schema` | schemas of built-in types (generated) and of custom resources |
+//! | `cel`, `pattern` | CEL expressions with a cost limit; RE2 regular expressions |
+//! | `decode`, `protobuf` | request decoding: pruning, type errors, zero values |
 //! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
 //! | `managed_fields` | field ownership; server-side apply |
 //! | `convert` | conversion between API versions |
@@ -23,6 +24,7 @@
 //! be preserved.
 
 pub mod catalog;
+pub mod cel;
 pub mod convert;
 pub mod cron;
 pub mod decode;
@@ -33,6 +35,7 @@ pub mod meta;
 pub mod names;
 pub mod openapi;
 pub mod patch;
+mod pattern;
 pub mod protobuf;
 pub mod quantity;
 mod resource;

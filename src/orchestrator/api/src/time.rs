@@ -48,6 +48,44 @@ pub fn parse(text: &str) -> Option<i64> {
     Some(parse_micro(text)?.div_euclid(1_000_000))
 }
 
+/// Parses a Go duration such as `1h30m` into nanoseconds. `allows_words` also accepts the forms of
+/// OpenAPI's `duration` format, such as `3 days` and `2w`.
+#[must_use]
+pub fn parse_duration(text: &str, allows_words: bool) -> Option<i64> {
+    const UNITS: [(&str, &str, f64); 8] = [
+        ("ns", "nano", 1.0),
+        ("us", "micro", 1e3),
+        ("ms", "milli", 1e6),
+        ("s", "sec", 1e9),
+        ("m", "min", 60e9),
+        ("h", "hour", 3600e9),
+        ("", "day", 86_400e9),
+        ("", "week", 604_800e9),
+    ];
+    let is_number = |ch: char| ch.is_ascii_digit() || ch == '.';
+    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if rest.is_empty() || rest == "0" {
+        return rest.parse().ok();
+    }
+    let mut nanos = 0.0;
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|ch| !is_number(ch))?);
+        let (unit, tail) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
+        let unit = if allows_words { unit.trim().to_lowercase() } else { unit.to_owned() };
+        let unit = unit.replace(['µ', 'μ'], "u");
+        let (.., factor) = UNITS.iter().find(|(symbol, word, _)| {
+            let is_short = [("d", "day"), ("w", "week"), ("wk", "week"), ("hr", "hour")]
+                .contains(&(unit.as_str(), word));
+            unit == *symbol || allows_words && (is_short || unit.starts_with(word))
+        })?;
+        nanos += number.parse::<f64>().ok().filter(|_| !unit.is_empty())? * factor;
+        rest = tail;
+    }
+    #[expect(clippy::cast_possible_truncation, reason = "the range is checked")]
+    let nanos = (nanos < 9.2e18).then_some(nanos.round() as i64)?;
+    Some(if text.starts_with('-') { -nanos } else { nanos })
+}
+
 /// Formats a duration as kubectl does, with at most two units.
 #[must_use]
 pub fn age(seconds: i64) -> String {

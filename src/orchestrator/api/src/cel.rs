@@ -1,0 +1,158 @@
+//! Common Expression Language, for `x-kubernetes-validations` and webhook `matchConditions`.
+//!
+//! The `cel` crate parses expressions, and it and `kube-cel` provide the function library. Their
+//! interpreter cannot be metered or interrupted, so this module walks the syntax tree itself.
+//!
+//! Invariants:
+//! - every step is charged before it runs, in proportion to its time and memory, so an evaluation
+//!   ends after at most [`COST_MAX`] units;
+//! - no expression or input overflows the stack or panics the caller.
+//!
+//! Absent: static cost estimation, `authorizer`, and merging `+` for set and map lists.
+//! Source: <https://kubernetes.io/docs/reference/using-api/cel/>.
+
+mod check;
+mod eval;
+mod functions;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod value;
+
+use serde_json::Value as Json;
+
+use syntax::Expr;
+use value::{Meter, Value};
+
+/// Maximum cost of one evaluation, as in Kubernetes. A unit is one operation, one list element or
+/// ten bytes of text.
+pub const COST_MAX: usize = 1_000_000;
+
+/// An error compiling or evaluating an expression.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The expression is malformed, too large or does not match the schema.
+    #[error("compilation failed: {0}")]
+    Compile(String),
+    /// The evaluation was stopped.
+    #[error("operation cancelled: actual cost limit exceeded")]
+    CostLimit,
+    /// An operator or function was applied to the wrong types.
+    #[error("no such overload")]
+    NoSuchOverload,
+    /// Any other failure, such as a missing key.
+    #[error("{0}")]
+    Evaluation(String),
+}
+
+/// The static type of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Type {
+    /// Known only at run time.
+    Dyn,
+    Bool,
+    Int,
+    Double,
+    String,
+    Bytes,
+    Duration,
+    Timestamp,
+    List,
+    Map,
+    Object,
+}
+
+/// The schema of a JSON value, which decides its CEL type.
+pub(crate) trait Declaration {
+    fn cel_type(&self) -> Type;
+    /// Returns the schema of an object's field or a map's value.
+    fn field(&self, name: &str) -> Option<&dyn Declaration>;
+    /// Returns the schema of a list's items or a map's values.
+    fn element(&self) -> Option<&dyn Declaration>;
+    /// Returns whether the order of a list's items is insignificant.
+    fn is_unordered(&self) -> bool;
+    /// Returns whether an object's undeclared fields count for equality.
+    fn preserves_unknown_fields(&self) -> bool;
+}
+
+/// The value of a variable.
+#[derive(Clone, Copy)]
+pub(crate) struct Binding<'a> {
+    pub(crate) value: Option<&'a Json>,
+    pub(crate) declaration: Option<&'a dyn Declaration>,
+    /// Whether the variable has an optional type. Otherwise an absent value is null.
+    pub(crate) is_optional: bool,
+}
+
+/// A compiled expression.
+#[derive(Debug)]
+pub struct Program {
+    root: Expr,
+    /// The declared variables, and whether the expression refers to each.
+    variables: Vec<(String, bool)>,
+}
+
+impl Program {
+    /// Compiles an expression over the named variables.
+    ///
+    /// # Errors
+    /// [`Error::Compile`] for a syntax error, an unknown variable or function, or an expression
+    /// that is too long or too deeply nested.
+    pub fn compile(source: &str, variables: &[&str]) -> Result<Self, Error> {
+        let (root, used) = syntax::parse(source, variables).map_err(Error::Compile)?;
+        let variables = variables.iter().map(|name| (*name).to_owned()).zip(used).collect();
+        let program = Self { root, variables };
+        program.check(&vec![None; program.variables.len()])?;
+        Ok(program)
+    }
+
+    /// Evaluates a condition. A declared variable that is not given is null.
+    ///
+    /// # Errors
+    /// [`Error`] if the evaluation fails, costs more than [`COST_MAX`] or yields no boolean.
+    pub fn matches(&self, variables: &[(&str, &Json)]) -> Result<bool, Error> {
+        let bind = |(declared, _): &(String, bool)| Binding {
+            value: variables.iter().find(|(name, _)| name == declared).map(|(_, value)| *value),
+            declaration: None,
+            is_optional: false,
+        };
+        let bindings: Vec<Binding<'_>> = self.variables.iter().map(bind).collect();
+        self.test(&bindings, &mut { COST_MAX })
+    }
+
+    /// Returns whether the expression refers to a variable.
+    pub(crate) fn uses(&self, variable: &str) -> bool {
+        self.variables.iter().any(|(name, is_used)| name == variable && *is_used)
+    }
+
+    /// Checks the expression against the schemas of its variables and returns its type.
+    pub(crate) fn check(&self, variables: &[Option<&dyn Declaration>]) -> Result<Type, Error> {
+        check::check(&self.root, variables).map_err(Error::Compile)
+    }
+
+    /// Evaluates a condition and subtracts its cost from `budget`.
+    pub(crate) fn test(&self, bindings: &[Binding<'_>], budget: &mut usize) -> Result<bool, Error> {
+        self.evaluate(bindings, budget)?.to_bool()
+    }
+
+    /// Evaluates to a string and subtracts the cost from `budget`.
+    pub(crate) fn text(
+        &self,
+        bindings: &[Binding<'_>],
+        budget: &mut usize,
+    ) -> Result<String, Error> {
+        Ok(self.evaluate(bindings, budget)?.to_str()?.to_owned())
+    }
+
+    fn evaluate<'a>(
+        &'a self,
+        bindings: &[Binding<'a>],
+        budget: &mut usize,
+    ) -> Result<Value<'a>, Error> {
+        let limit = COST_MAX.min(*budget);
+        let mut meter = Meter { left: limit };
+        let result = eval::evaluate(&self.root, bindings, &mut meter);
+        *budget -= limit - meter.left;
+        result
+    }
+}
