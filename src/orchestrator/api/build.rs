@@ -37,6 +37,8 @@ struct TypeMetadata {
 struct FieldMetadata {
     number: u32,
     omit_empty: bool,
+    /// `!` or `?` if the field is not `omitempty`.
+    always: Option<char>,
     merge_key: Option<String>,
     retains_keys: bool,
     replaces: bool,
@@ -195,7 +197,11 @@ fn parse_field(word: &str) -> (String, FieldMetadata) {
         parts.next().and_then(|first| first.split_once('=')).expect("every field has a number");
     let mut field_metadata = FieldMetadata {
         omit_empty: number.ends_with('-'),
-        number: number.trim_end_matches('-').parse().expect("expected a number after ="),
+        always: number.chars().last().filter(|marker| ['!', '?'].contains(marker)),
+        number: number
+            .trim_end_matches(['-', '!', '?'])
+            .parse()
+            .expect("expected a number after ="),
         ..FieldMetadata::default()
     };
     for part in parts {
@@ -260,10 +266,8 @@ fn scalar(name: &str) -> Option<&'static str> {
         "meta.v1.IntOrString" => "FieldType::IntOrString",
         "meta.v1.RawExtension" => "FieldType::Any",
         "meta.v1.FieldsV1" => "FieldType::FieldsV1",
-        // A custom resource's schema is checked by its own parser.
-        "apiextensions.v1.ExternalDocumentation" | "apiextensions.v1.ValidationRule" => {
-            "FieldType::Any"
-        }
+        // The other `JSON` types are unions or raw values.
+        "apiextensions.v1.JSONSchemaProps" => return None,
         _ if name.starts_with("apiextensions.v1.JSON") => "FieldType::Any",
         _ => return None,
     })
@@ -286,7 +290,7 @@ fn render_types(definitions: &Definitions, metadata: &BTreeMap<String, TypeMetad
             .unwrap_or_else(|| panic!("field_metadata.txt has no line for {name}"));
         let _ = writeln!(
             text,
-            "Schema {{ name: {name:?}, is_atomic: {}, fields: &[",
+            "Schema {{ name: {name:?}, is_atomic: {}, custom: None, fields: &[",
             type_metadata.is_atomic
         );
         let schema = by_name[*name];
@@ -347,13 +351,28 @@ fn render_field(
         _ => "Merge::Plain".to_owned(),
     };
     let is_required = required.contains(&field);
+    let unset = render_unset(field_type, field_metadata);
     let (is_set, is_atomic) = (field_metadata.is_set, field_metadata.is_atomic);
     format!(
         "Field {{ name: {field:?}, field_type: {field_type}, number: {number}, \
-         inline_number: {inline_number}, omit_empty: {omit_empty}, is_required: \
+         inline_number: {inline_number}, omit_empty: {omit_empty}, unset: {unset}, is_required: \
          {is_required}, merge: {merge}, retains_keys: {retains_keys}, map_keys: \
          &{map_keys:?}, is_set: {is_set}, is_atomic: {is_atomic} }},\n"
     )
+}
+
+/// Renders the `Unset` expression of a field. `omitempty` has no effect on a Go struct, and
+/// timestamps, quantities and raw JSON are structs.
+fn render_unset(field_type: &str, field_metadata: &FieldMetadata) -> &'static str {
+    let variant = field_type.trim_start_matches("FieldType::").split(['(', ' ']).next();
+    match (field_metadata.always, field_metadata.omit_empty, variant.unwrap_or_default()) {
+        (Some('?'), ..)
+        | (Some(_), _, "List" | "Map" | "Bytes")
+        | (Some(_), _, "Time" | "MicroTime" | "Any")
+        | (_, true, "Time" | "MicroTime" | "Any") => "Unset::Null",
+        (Some(_), ..) | (_, true, "Object" | "Quantity") => "Unset::Zero",
+        _ => "Unset::Omitted",
+    }
 }
 
 /// Renders the `FieldType` expression for a property schema.

@@ -1,22 +1,26 @@
-//! Decodes JSON bodies: detects unknown fields and type errors, and applies Go's `omitempty` rules.
+//! Decodes JSON bodies and normalizes objects to the form that kube-apiserver would store.
 //!
-//! Normalization is idempotent, because clients compare what they wrote with what they read back.
+//! Invariants:
+//! - normalization is idempotent, because clients compare what they wrote with what they read back;
+//! - a normalized built-in object decodes into its Go and `k8s-openapi` types;
+//! - time and memory are linear in the size of the input.
 
-use std::fmt::{self, Write as _};
+mod built_in;
+mod custom;
+mod parse;
 
-use serde::{
-    Deserialize,
-    de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor},
-};
-use serde_json::{Map, Value};
+use serde_json::{Number, Value};
 
-use crate::{
-    quantity::Quantity,
-    schema::{Field, FieldType, Schema},
-};
+use crate::schema::{Node, Path, Schema};
 
-/// Maximum nesting depth of a body.
-const DEPTH_MAX: usize = 100;
+pub use parse::json;
+
+/// Maximum nesting depth of a body. The margin to `serde_json`'s limit of 128 leaves room for
+/// `managedFields` and for the lists and reviews that wrap an object.
+pub(crate) const DEPTH_MAX: usize = 100;
+/// Maximum number of JSON objects in a body. Each takes about 650 bytes of memory, however short
+/// its encoding. The largest CustomResourceDefinitions have a tenth as many.
+pub(crate) const OBJECTS_MAX: usize = 1 << 17;
 /// Maximum number of unknown or duplicate fields to report.
 const WARNINGS_MAX: usize = 100;
 
@@ -33,7 +37,7 @@ pub enum DecodeError {
     #[error("json: cannot unmarshal {found} into Go value of type {expected}")]
     Value {
         /// The JSON type found.
-        found: &'static str,
+        found: String,
         /// The expected Go type.
         expected: &'static str,
     },
@@ -78,312 +82,85 @@ impl DecodeError {
 /// Non-fatal problems in a body: unknown and duplicate fields.
 pub type FieldWarnings = Vec<String>;
 
-/// Parses JSON and reports duplicate fields. The last occurrence wins.
+/// Normalizes an object in place and returns the unknown fields that were dropped.
+///
+/// A built-in object becomes what Go would serialize after decoding it: nulls and `omitempty` zero
+/// values are dropped, the other zero values are added, and timestamps and quantities are made
+/// canonical. A custom resource is pruned.
+///
+/// # Errors
+/// [`DecodeError`] for the first invalid value, or if the object is too deep or too large.
+pub fn normalize(object: &mut Value, schema: &Schema) -> Result<FieldWarnings, DecodeError> {
+    check_depth(object)?;
+    let mut normalizer = Normalizer::default();
+    match (schema.custom_root(), object) {
+        (Some(root), object @ Value::Object(_)) => normalizer.prune(object, root, &Path::ROOT)?,
+        (None, Value::Object(fields)) => normalizer.fields(fields, schema, &Path::ROOT)?,
+        _ => return Err(DecodeError::Syntax("request body is not a JSON object".to_owned())),
+    }
+    Ok(normalizer.unknown)
+}
+
+/// Prunes a part of a custom resource and returns the unknown fields.
+pub(crate) fn prune(value: &mut Value, node: &Node) -> Result<FieldWarnings, DecodeError> {
+    let mut normalizer = Normalizer::default();
+    normalizer.prune(value, node, &Path::ROOT)?;
+    Ok(normalizer.unknown)
+}
+
+/// Checks that a value is nested at most 100 levels deep.
 ///
 /// # Errors
 /// [`DecodeError::Syntax`].
-pub fn json(body: &[u8]) -> Result<(Value, FieldWarnings), DecodeError> {
-    let mut duplicates = Vec::new();
-    let mut reader = serde_json::Deserializer::from_slice(body);
-    let seed = ValueSeed { duplicates: &mut duplicates, path: String::new(), depth: 0 };
-    let syntax_error = |error: serde_json::Error| DecodeError::Syntax(error.to_string());
-    let value = seed.deserialize(&mut reader).map_err(syntax_error)?;
-    reader.end().map_err(syntax_error)?;
-    Ok((value, duplicates))
-}
-
-struct ValueSeed<'a> {
-    duplicates: &'a mut FieldWarnings,
-    path: String,
-    depth: usize,
-}
-
-impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
-        reader.deserialize_any(self)
+pub fn check_depth(value: &Value) -> Result<(), DecodeError> {
+    if fits_depth(value, DEPTH_MAX) {
+        Ok(())
+    } else {
+        Err(DecodeError::Syntax("exceeded max depth".to_owned()))
     }
 }
 
-impl<'de> Visitor<'de> for ValueSeed<'_> {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JSON")
-    }
-
-    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut list = Vec::new();
-        loop {
-            let path = format!("{}[{}]", self.path, list.len());
-            let next = ValueSeed { duplicates: self.duplicates, path, depth: self.depth + 1 };
-            match items.next_element_seed(next)? {
-                Some(item) => list.push(item),
-                None => return Ok(Value::Array(list)),
-            }
+/// Returns whether a value has at most `levels` nested lists and objects.
+pub(crate) fn fits_depth(value: &Value, levels: usize) -> bool {
+    match value {
+        Value::Array(items) => levels > 0 && items.iter().all(|item| fits_depth(item, levels - 1)),
+        Value::Object(fields) => {
+            levels > 0 && fields.values().all(|field| fits_depth(field, levels - 1))
         }
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        if self.depth > DEPTH_MAX {
-            return Err(serde::de::Error::custom("exceeded max depth"));
-        }
-        let mut map = Map::new();
-        while let Some(key) = entries.next_key::<Key>()? {
-            let path = join(&self.path, &key.0);
-            if map.contains_key(&key.0) && self.duplicates.len() < WARNINGS_MAX {
-                self.duplicates.push(format!("duplicate field \"{path}\""));
-            }
-            let next = ValueSeed { duplicates: self.duplicates, path, depth: self.depth + 1 };
-            map.insert(key.0, entries.next_value_seed(next)?);
-        }
-        Ok(Value::Object(map))
+        _ => true,
     }
 }
 
-#[derive(Deserialize)]
-struct Key(String);
-
-fn join(path: &str, field: &str) -> String {
-    if path.is_empty() { field.to_owned() } else { format!("{path}.{field}") }
-}
-
-/// Normalizes an object to the form Go would serialize, dropping unknown fields, nulls and
-/// `omitempty` zero values. Returns the unknown fields.
-///
-/// # Errors
-/// [`DecodeError::Type`] for the first value with the wrong type.
-pub fn normalize(
-    object: &mut Value,
-    schema: &'static Schema,
-) -> Result<FieldWarnings, DecodeError> {
-    let mut unknown = Vec::new();
-    let mut path = String::new();
-    let Value::Object(fields) = object else {
-        return Err(DecodeError::Syntax("request body is not a JSON object".to_owned()));
-    };
-    normalize_fields(fields, schema, &mut path, &mut unknown)?;
-    Ok(unknown)
-}
-
-fn normalize_fields(
-    fields: &mut Map<String, Value>,
-    schema: &'static Schema,
-    path: &mut String,
-    unknown: &mut FieldWarnings,
-) -> Result<(), DecodeError> {
-    let mut dropped = Vec::new();
-    let length = path.len();
-    for (name, value) in fields.iter_mut() {
-        path.truncate(length);
-        if length > 0 {
-            path.push('.');
-        }
-        path.push_str(name);
-        let Some(field) = schema.field(name) else {
-            if unknown.len() < WARNINGS_MAX {
-                unknown.push(format!("unknown field \"{path}\""));
-            }
-            dropped.push(name.clone());
-            continue;
-        };
-        if value.is_null() {
-            dropped.push(name.clone());
-            continue;
-        }
-        normalize_value(value, field.field_type, schema, path, unknown)?;
-        if field.omit_empty && is_zero(value, field) {
-            dropped.push(name.clone());
-        }
-    }
-    path.truncate(length);
-    for name in dropped {
-        fields.remove(&name);
+fn count_object(objects: &mut usize) -> Result<(), DecodeError> {
+    *objects += 1;
+    if *objects > OBJECTS_MAX {
+        return Err(DecodeError::Syntax(format!("exceeded max of {OBJECTS_MAX} nested objects")));
     }
     Ok(())
 }
 
-/// Returns whether Go's `omitempty` omits the value. Structs are never omitted.
-fn is_zero(value: &Value, field: &Field) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(value) => !value,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty() && matches!(field.field_type, FieldType::Map(_)),
+/// Turns 1.0 into 1, as Go's encoder does. Typed clients reject the former for an integer.
+fn drop_zero_fraction(number: &mut Number) {
+    let is_exact = |float: &f64| float.fract() == 0.0 && float.abs() < 2_f64.powi(53);
+    if let Some(float) = number.as_f64().filter(|_| number.is_f64()).filter(is_exact) {
+        #[expect(clippy::cast_possible_truncation, reason = "checked above")]
+        let integer = float as i64;
+        *number = integer.into();
     }
 }
 
-fn normalize_value(
-    value: &mut Value,
-    expected: FieldType,
-    owner: &'static Schema,
-    path: &mut String,
-    unknown: &mut FieldWarnings,
-) -> Result<(), DecodeError> {
-    let is_valid = match (expected, &mut *value) {
-        (FieldType::Any | FieldType::FieldsV1, _) => true,
-        (FieldType::Object(index), Value::Object(fields)) => {
-            normalize_fields(fields, Schema::by_index(index), path, unknown)?;
-            true
-        }
-        (FieldType::List(inner), Value::Array(items)) => {
-            let length = path.len();
-            for (index, item) in items.iter_mut().enumerate() {
-                path.truncate(length);
-                let _ = write!(path, "[{index}]");
-                normalize_value(item, *inner, owner, path, unknown)?;
-            }
-            path.truncate(length);
-            true
-        }
-        (FieldType::Map(inner), Value::Object(entries)) => {
-            let length = path.len();
-            for (name, entry) in entries.iter_mut() {
-                path.truncate(length);
-                // Bracketed keys are stripped from type errors, as in Go.
-                let _ = write!(path, "[{name}]");
-                // Go decodes null as the zero value.
-                match inner {
-                    FieldType::String | FieldType::Bytes if entry.is_null() => *entry = "".into(),
-                    FieldType::Quantity if entry.is_null() => *entry = "0".into(),
-                    _ => {}
-                }
-                normalize_value(entry, *inner, owner, path, unknown)?;
-            }
-            path.truncate(length);
-            true
-        }
-        (FieldType::Integer { bits: 32 }, Value::Number(number)) => {
-            number.as_i64().is_some_and(|number| i32::try_from(number).is_ok())
-        }
-        (FieldType::Integer { .. }, Value::Number(number)) => number.is_i64(),
-        (FieldType::Number, Value::Number(_)) | (FieldType::Boolean, Value::Bool(_)) => true,
-        (FieldType::String | FieldType::Time | FieldType::MicroTime, Value::String(_)) => true,
-        (FieldType::Bytes, Value::String(text)) => {
-            text.retain(|ch| !['\r', '\n'].contains(&ch));
-            if let Some(offset) = invalid_base64_offset(text) {
-                let message = format!("illegal base64 data at input byte {offset}");
-                return Err(DecodeError::InvalidValue(message));
-            }
-            true
-        }
-        (FieldType::IntOrString, Value::String(_)) => true,
-        (FieldType::IntOrString, Value::Number(number)) if number.is_i64() => true,
-        (FieldType::IntOrString, other) => {
-            return Err(DecodeError::Value { found: json_type_name(other), expected: "int32" });
-        }
-        (FieldType::Quantity, quantity) => {
-            let text = quantity
-                .as_str()
-                .map_or_else(|| quantity.to_string(), |text| text.trim().to_owned());
-            let canonical = Quantity::canonical(&text);
-            // Quantities are accepted as numbers or strings and stored in canonical form.
-            *quantity = canonical
-                .ok_or_else(|| DecodeError::InvalidValue(Quantity::parse_error(&text).to_owned()))?
-                .into();
-            true
-        }
-        _ => false,
-    };
-    if is_valid {
-        return Ok(());
-    }
-    let found = match (&*value, expected) {
-        (Value::Number(number), FieldType::Integer { .. }) => format!("number {number}"),
-        (other, _) => json_type_name(other).to_owned(),
-    };
-    let path = strip_subscripts(path);
-    Err(DecodeError::Type { found, owner: owner.go_name(), path, expected: go_type(expected) })
+/// The state of one normalization.
+#[derive(Default)]
+struct Normalizer {
+    unknown: FieldWarnings,
+    objects: usize,
 }
 
-/// Returns the offset that Go reports for invalid base64, or `None` if the input is valid.
-fn invalid_base64_offset(text: &str) -> Option<usize> {
-    let bytes = text.as_bytes();
-    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || [b'+', b'/'].contains(byte);
-    let digits = bytes.iter().take_while(|byte| is_digit(byte)).count();
-    let (aligned_len, remainder) = (digits - digits % 4, digits % 4);
-    match (&bytes[digits..], remainder) {
-        ([], 0) | ([b'='], 3) | ([b'=', b'='], 2) => None,
-        ([], _) => Some(aligned_len),
-        ([b'='], 2) => Some(bytes.len()),
-        ([b'=', b'=', ..], 2) => Some(digits + 2),
-        ([b'=', ..], 3) => Some(digits + 1),
-        _ => Some(digits),
-    }
-}
-
-/// Removes list indexes and map keys from a path, as Go's errors do.
-fn strip_subscripts(path: &str) -> String {
-    let mut text = String::new();
-    let mut depth = 0_usize;
-    for ch in path.chars() {
-        match ch {
-            '[' => depth += 1,
-            ']' => depth = depth.saturating_sub(1),
-            _ if depth == 0 => text.push(ch),
-            _ => {}
+impl Normalizer {
+    fn report_unknown(&mut self, path: &Path<'_>) {
+        if self.unknown.len() < WARNINGS_MAX {
+            self.unknown.push(format!("unknown field \"{path}\""));
         }
-    }
-    text
-}
-
-fn json_type_name(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
-    }
-}
-
-fn go_type(field_type: FieldType) -> String {
-    match field_type {
-        FieldType::String => "string".to_owned(),
-        FieldType::Integer { bits } => format!("int{bits}"),
-        FieldType::Number => "float64".to_owned(),
-        FieldType::Boolean => "bool".to_owned(),
-        FieldType::Bytes => "[]uint8".to_owned(),
-        FieldType::Time => "v1.Time".to_owned(),
-        FieldType::MicroTime => "v1.MicroTime".to_owned(),
-        FieldType::Quantity => "resource.Quantity".to_owned(),
-        FieldType::IntOrString => "intstr.IntOrString".to_owned(),
-        FieldType::Any | FieldType::FieldsV1 => "interface {}".to_owned(),
-        FieldType::Object(index) => {
-            let mut parts = Schema::by_index(index).name.rsplit('.');
-            let (name, version) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
-            format!("{version}.{name}")
-        }
-        FieldType::List(inner) => format!("[]{}", go_type(*inner)),
-        FieldType::Map(inner) => format!("map[string]{}", go_type(*inner)),
     }
 }
 
@@ -391,7 +168,7 @@ fn go_type(field_type: FieldType) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::*;
+    use super::{built_in::invalid_base64_offset, *};
 
     fn deployment(mut object: Value) -> Result<(Value, FieldWarnings), DecodeError> {
         let schema = Schema::by_name("apps.v1.Deployment").unwrap();
@@ -497,7 +274,10 @@ mod tests {
         .unwrap();
         let expected = json!({
             "metadata": {"name": "a"},
-            "spec": {"replicas": 0, "template": {"spec": {"volumes": [{"emptyDir": {}}]}}},
+            "spec": {"replicas": 0, "selector": null, "strategy": {}, "template": {
+                "metadata": {}, "spec": {"containers": null, "volumes": [{"emptyDir": {}, "name": ""}]},
+            }},
+            "status": {},
         });
         assert_eq!(object, expected);
     }
@@ -506,5 +286,67 @@ mod tests {
     fn rejects_deeply_nested_body() {
         let body = format!("{}1{}", "{\"a\":".repeat(120), "}".repeat(120));
         assert!(json(body.as_bytes()).is_err());
+    }
+
+    fn normalized(name: &str, mut object: Value) -> Result<Value, DecodeError> {
+        normalize(&mut object, Schema::by_name(name).unwrap()).map(|_| object)
+    }
+
+    #[test]
+    fn adds_the_zero_values_that_clients_require() {
+        let set = normalized("apps.v1.StatefulSet", json!({})).unwrap();
+        assert_eq!(set["status"], json!({"replicas": 0, "availableReplicas": 0}));
+        let condition = normalized("core.v1.PodCondition", json!({"type": "Ready"})).unwrap();
+        let expected = json!({"type": "Ready", "status": "", "lastProbeTime": null, "lastTransitionTime": null});
+        assert_eq!(condition, expected);
+    }
+
+    #[test]
+    fn timestamps_are_parsed_and_canonical() {
+        let event = |time: &str| normalized("core.v1.Event", json!({"lastTimestamp": time}));
+        for (time, expected) in [
+            ("2026-01-01T02:00:00.9+02:00", json!("2026-01-01T00:00:00Z")),
+            ("0001-01-01T00:00:00Z", Value::Null),
+            ("9999-12-31T23:59:59-23:00", json!("9999-12-30T22:00:00Z")),
+        ] {
+            assert_eq!(event(time).unwrap()["lastTimestamp"], expected);
+        }
+        for time in
+            ["yesterday", "", "2026-01-01", "2026-01-01T23:59:60Z", "0000-01-01T00:00:00+01:00"]
+        {
+            assert!(event(time).is_err(), "{time}");
+        }
+    }
+
+    #[test]
+    fn accepted_values_decode_into_typed_structs() {
+        use k8s_openapi::api::{core::v1, policy::v1::PodDisruptionBudgetSpec};
+        fn check<T: serde::de::DeserializeOwned>(name: &str, object: Value) {
+            let object = normalized(name, object).unwrap();
+            assert_eq!(normalized(name, object.clone()).as_ref(), Ok(&object), "idempotent");
+            serde_json::from_value::<T>(object).unwrap();
+        }
+        check::<v1::Secret>("core.v1.Secret", json!({"data": {"a": "YR==", "b": null}}));
+        let times =
+            json!({"eventTime": "9999-12-31T23:59:59Z", "lastTimestamp": "0000-01-01T00:00:00Z"});
+        check::<v1::Event>("core.v1.Event", times);
+        check::<v1::Pod>("core.v1.Pod", json!({"spec": {"containers": [null, {"args": [null]}]}}));
+        let budget = "policy.v1.PodDisruptionBudgetSpec";
+        check::<PodDisruptionBudgetSpec>(budget, json!({"minAvailable": i32::MAX}));
+        assert!(normalized(budget, json!({"minAvailable": 1_i64 << 40})).is_err());
+        let huge = json!({"limits": {"cpu": "1e2147483647"}});
+        assert!(normalized("core.v1.ResourceRequirements", huge).is_err());
+    }
+
+    #[test]
+    fn work_and_memory_are_bounded() {
+        // This takes minutes if the path is copied for each item.
+        let body = format!("{{\"{}\":[{}0]}}", "k".repeat(1_500_000), "0,".repeat(300_000));
+        let (mut object, _) = json(body.as_bytes()).unwrap();
+        let unknown = normalize(&mut object, Schema::object_meta()).unwrap();
+        assert!(unknown[0].len() < 1000);
+        assert!(json(format!("{}{}", "[".repeat(101), "]".repeat(101)).as_bytes()).is_err());
+        let subsets = json!({"subsets": vec![json!({}); OBJECTS_MAX]});
+        assert!(normalized("core.v1.Endpoints", subsets).is_err());
     }
 }

@@ -272,7 +272,9 @@ fn network_policy(spec: &mut Map<String, Value>) {
 
 fn binding(object: &mut Value) {
     const GROUP: &str = "rbac.authorization.k8s.io";
-    set_default(child_object_mut(object, "roleRef"), "apiGroup", GROUP);
+    if object["roleRef"]["apiGroup"].as_str().is_none_or(str::is_empty) {
+        child_object_mut(object, "roleRef").insert("apiGroup".to_owned(), GROUP.into());
+    }
     for subject in objects_mut(object_mut(object), "subjects") {
         if subject.get("kind").is_some_and(|kind| kind != "ServiceAccount") {
             set_default(subject, "apiGroup", GROUP);

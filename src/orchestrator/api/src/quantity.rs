@@ -61,7 +61,7 @@ impl Quantity {
                 None if suffix.is_empty() => 0,
                 None => suffix.strip_prefix(['e', 'E'])?.parse().ok()?,
             };
-            let power = power - decimals + 9;
+            let power = power.checked_add(9 - decimals)?;
             let factor = 10_i128.checked_pow(power.unsigned_abs())?;
             if power >= 0 { digits.checked_mul(factor)? } else { div_ceil(digits, factor) }
         };

@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use crate::schema::abbreviate;
+
+/// Maximum number of paths that [`FieldSet::paths`] returns.
+pub(super) const PATHS_MAX: usize = 1000;
+
 /// A set of field paths, stored as a trie. Keys follow `FieldsV1`: `f:NAME` for a field, `k:{KEYS}`
 /// for an item of a keyed list and `v:VALUE` for an item of a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,7 +25,7 @@ impl FieldSet {
         let entries = value.as_object();
         let children = entries.into_iter().flatten().filter(|(name, _)| *name != ".");
         let children: BTreeMap<String, Self> =
-            children.map(|(name, value)| (name.clone(), Self::parse_child(value))).collect();
+            children.map(|(name, value)| (canonical_key(name), Self::parse_child(value))).collect();
         Self { is_member: false, children }
     }
 
@@ -49,12 +54,22 @@ impl FieldSet {
     /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.is_member && self.children.values().all(Self::is_empty)
+        // No operation leaves an empty child.
+        !self.is_member && self.children.is_empty()
     }
 
     pub(super) fn insert(&mut self, name: String, child: Self) {
         if !child.is_empty() {
             self.children.insert(name, child);
+        }
+    }
+
+    /// Removes the field at a path of `FieldsV1` keys, and everything below it.
+    pub(super) fn remove(&mut self, path: &[&str]) {
+        let [first, rest @ ..] = path else { return *self = Self::default() };
+        if let Some((key, mut child)) = self.children.remove_entry(*first) {
+            child.remove(rest);
+            self.insert(key, child);
         }
     }
 
@@ -99,7 +114,7 @@ impl FieldSet {
         result
     }
 
-    /// Returns human-readable paths, such as `.data.a` or `.spec.containers[name="a"].image`.
+    /// Returns the first 1,000 paths, such as `.data.a` or `.spec.containers[name="a"].image`.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
@@ -112,22 +127,43 @@ impl FieldSet {
             paths.push(prefix.to_owned());
         }
         for (name, child) in &self.children {
-            child.add_paths(&format!("{prefix}{}", path_element(name)), paths);
+            if paths.len() < PATHS_MAX {
+                child.add_paths(&format!("{prefix}{}", describe(name)), paths);
+            }
         }
     }
 }
 
-fn path_element(name: &str) -> String {
-    let (kind, rest) = name.split_once(':').unwrap_or(("", name));
+/// Formats the `k:` or `v:` key of a list item, with the escapes of Go's JSON encoder.
+pub(super) fn item_key(prefix: char, value: &Value) -> String {
+    let key = format!("{prefix}:{value}");
+    if !key.contains(['<', '>', '&']) {
+        return key;
+    }
+    key.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
+}
+
+/// Rewrites the JSON in a list item's key, which clients may format differently.
+fn canonical_key(key: &str) -> String {
+    let canonical = ['k', 'v'].into_iter().find_map(|prefix| {
+        let json = key.strip_prefix(prefix)?.strip_prefix(':')?;
+        Some(item_key(prefix, &serde_json::from_str(json).ok()?))
+    });
+    canonical.unwrap_or_else(|| key.to_owned())
+}
+
+/// Formats a `FieldsV1` key as an element of a path.
+pub(super) fn describe(key: &str) -> String {
+    let (kind, rest) = key.split_once(':').unwrap_or(("", key));
     let value: Value = serde_json::from_str(rest).unwrap_or_default();
     match (kind, value) {
         ("k", Value::Object(keys)) => {
             let keys: Vec<String> =
                 keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            format!("[{}]", keys.join(","))
+            format!("[{}]", abbreviate(&keys.join(",")))
         }
-        ("v", value) => format!("[={value}]"),
-        _ => format!(".{rest}"),
+        ("v", value) => format!("[={}]", abbreviate(&value.to_string())),
+        _ => format!(".{}", abbreviate(rest)),
     }
 }
 

@@ -1,185 +1,219 @@
-//! Schema-guided traversal: collecting field sets, diffing, merging and pruning.
+//! Schema-guided traversal: collecting field sets, comparing, merging and pruning.
+//!
+//! Each takes O(n log n) time in the size of the objects. Stored lists may repeat a key, such as
+//! the name of an environment variable; such items are owned together.
 
-use serde_json::{Map, Value};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::FieldSet;
-use crate::schema::{Field, FieldType, Schema};
+use serde_json::Value;
 
-/// The schema at one position in an object.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SchemaNode {
-    field_type: FieldType,
-    field: Option<&'static Field>,
+use super::{
+    FieldSet,
+    types::{Child, Type},
+};
+
+/// Groups children by key.
+fn group<'v, 's>(children: Option<Vec<Child<'v, 's>>>) -> BTreeMap<String, Vec<Child<'v, 's>>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for mut child in children.into_iter().flatten() {
+        groups.entry(std::mem::take(&mut child.key)).or_default().push(child);
+    }
+    groups
 }
 
-/// A child of a value: its `FieldsV1` key, value and schema.
-type Child<'a> = (String, &'a Value, SchemaNode);
-
-impl SchemaNode {
-    pub(super) fn root(schema: &'static Schema) -> Self {
-        let index = crate::schema::TYPES.iter().position(|candidate| candidate.name == schema.name);
-        Self { field_type: FieldType::Object(index.unwrap_or(0)), field: None }
-    }
-
-    fn keys(&self) -> &'static [&'static str] {
-        self.field.map_or(&[], |field| field.map_keys)
-    }
-
-    /// Returns the separately managed children of a value, or `None` if it is atomic.
-    fn children<'a>(&self, value: &'a Value) -> Option<Vec<Child<'a>>> {
-        if self.field.is_some_and(|field| field.is_atomic) {
-            return None;
-        }
-        match (self.field_type, value) {
-            (FieldType::Object(index), Value::Object(fields)) => {
-                let schema = Schema::by_index(index);
-                let child = |(name, value): (&String, &'a Value)| {
-                    let field = schema.field(name);
-                    let inner = field.map_or(FieldType::Any, |field| field.field_type);
-                    (format!("f:{name}"), value, Self { field_type: inner, field })
-                };
-                (!schema.is_atomic).then(|| fields.iter().map(child).collect())
-            }
-            (FieldType::Map(inner), Value::Object(fields)) => {
-                let child = |(name, value): (&String, &'a Value)| {
-                    (format!("f:{name}"), value, Self { field_type: *inner, field: None })
-                };
-                Some(fields.iter().map(child).collect())
-            }
-            (FieldType::List(inner), Value::Array(items)) if !self.keys().is_empty() => {
-                let child = |item: &'a Value| {
-                    (self.item_key(item), item, Self { field_type: *inner, field: None })
-                };
-                Some(items.iter().map(child).collect())
-            }
-            (FieldType::List(_), Value::Array(items))
-                if self.field.is_some_and(|field| field.is_set) =>
-            {
-                let node = Self { field_type: FieldType::Any, field: None };
-                Some(items.iter().map(|item| (format!("v:{item}"), item, node)).collect())
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the `k:` key that identifies a list item.
-    fn item_key(&self, item: &Value) -> String {
-        let mut keys = Map::new();
-        for key in self.keys() {
-            match item.get(*key) {
-                Some(value) => keys.insert((*key).to_owned(), value.clone()),
-                // `protocol` is the only list key with a default.
-                None if *key == "protocol" => keys.insert("protocol".to_owned(), "TCP".into()),
-                None => None,
-            };
-        }
-        format!("k:{}", Value::Object(keys))
-    }
-}
-
-/// Returns the set of fields present in a value.
-pub(super) fn collect_fields(value: &Value, node: SchemaNode) -> FieldSet {
-    let Some(children) = node.children(value).filter(|children| !children.is_empty()) else {
-        return FieldSet::leaf();
-    };
+/// Returns the fields that a value sets. A declared field with children is not itself included.
+pub(super) fn collect_fields(value: &Value, value_type: Type<'_>) -> FieldSet {
+    let children @ Some(_) = value_type.children(value) else { return FieldSet::leaf() };
     let mut fields = FieldSet::default();
-    for (name, value, node) in children {
-        let mut nested = collect_fields(value, node);
-        nested.is_member |= name.starts_with("k:");
-        fields.insert(name, nested);
+    for (key, children) in group(children) {
+        let mut nested = FieldSet::leaf();
+        if let [Child { value, value_type, is_declared, .. }] = children[..] {
+            nested = collect_fields(value, value_type);
+            let is_empty = value.is_null() || value.as_object().is_some_and(|map| map.is_empty());
+            nested.is_member |= is_empty || !is_declared;
+        }
+        fields.insert(key, nested);
     }
     fields
 }
 
-/// Returns the added or modified fields, and the removed fields.
-pub(super) fn compare(old: &Value, new: &Value, node: SchemaNode) -> (FieldSet, FieldSet) {
+/// The difference between two objects.
+#[derive(Default)]
+pub(super) struct Changes {
+    /// Added and modified fields.
+    pub(super) changed: FieldSet,
+    pub(super) removed: FieldSet,
+}
+
+/// Compares two values, either of which may be absent.
+pub(super) fn compare(old: Option<&Value>, new: Option<&Value>, value_type: Type<'_>) -> Changes {
+    let mut changes = Changes::default();
     if old == new {
-        return Default::default();
+        return changes;
     }
-    let (Some(before), Some(after)) = (node.children(old), node.children(new)) else {
-        return (FieldSet::leaf(), FieldSet::default());
+    let before = old.and_then(|old| value_type.children(old));
+    let after = new.and_then(|new| value_type.children(new));
+    let is_granular = matches!((&before, &after), (Some(a), Some(b)) if a.len() + b.len() > 0);
+    changes.changed.is_member = new.is_some() && !is_granular;
+    changes.removed.is_member = new.is_none();
+    let (mut before, after) = (group(before), group(after));
+    let mut record = |key: String, old: &[Child<'_, '_>], new: &[Child<'_, '_>]| {
+        let nested = compare_items(old, new);
+        changes.changed.insert(key.clone(), nested.changed);
+        changes.removed.insert(key, nested.removed);
     };
-    let (mut changed, mut removed) = (FieldSet::default(), FieldSet::default());
-    for (name, new, node) in &after {
-        match before.iter().find(|(key, ..)| key == name) {
-            Some((_, old, _)) => {
-                let (nested, dropped) = compare(old, new, *node);
-                changed.insert(name.clone(), nested);
-                removed.insert(name.clone(), dropped);
-            }
-            None => {
-                let mut nested = collect_fields(new, *node);
-                nested.is_member |=
-                    matches!(node.field_type, FieldType::Map(_)) || name.starts_with("k:");
-                changed.insert(name.clone(), nested);
-            }
-        }
+    for (key, new) in after {
+        let old = before.remove(&key).unwrap_or_default();
+        record(key, &old, &new);
     }
-    for (name, old, node) in before {
-        if !after.iter().any(|(key, ..)| *key == name) {
-            let mut dropped = collect_fields(old, node);
-            dropped.is_member = true;
-            removed.insert(name, dropped);
-        }
+    for (key, old) in before {
+        record(key, &old, &[]);
     }
-    (changed, removed)
+    changes
+}
+
+/// Compares the children that have one key.
+fn compare_items(old: &[Child<'_, '_>], new: &[Child<'_, '_>]) -> Changes {
+    if old.len() > 1 && new.len() > 1 {
+        let is_same = old.iter().map(|child| child.value).eq(new.iter().map(|child| child.value));
+        let changed = if is_same { FieldSet::default() } else { FieldSet::leaf() };
+        return Changes { changed, removed: FieldSet::default() };
+    }
+    let value_type = old.first().map(|child| child.value_type);
+    let value_type = value_type.or(new.first().map(|child| child.value_type));
+    let mut changes = compare(
+        old.first().filter(|_| old.len() == 1).map(|child| child.value),
+        new.first().filter(|_| new.len() == 1).map(|child| child.value),
+        value_type.unwrap_or(Type::Deduced),
+    );
+    changes.changed.is_member |= new.len() > 1;
+    changes.removed.is_member |= old.len() > 1;
+    changes
 }
 
 /// Merges `applied` into `live`.
-pub(super) fn merge(live: &Value, applied: &Value, node: SchemaNode) -> Value {
-    let (Some(before), Some(after)) = (node.children(live), node.children(applied)) else {
-        return applied.clone();
-    };
-    let find = |name: &str| before.iter().find(|(key, ..)| key == name).map(|(_, value, _)| *value);
-    match (live, applied) {
-        (Value::Object(live), Value::Object(_)) => {
-            let mut merged = live.clone();
-            for (name, value, node) in after {
-                let value = find(&name)
-                    .map_or_else(|| value.clone(), |existing| merge(existing, value, node));
-                merged.insert(name.trim_start_matches("f:").to_owned(), value);
+pub(super) fn merge(live: &mut Value, applied: &Value, value_type: Type<'_>) {
+    match (&mut *live, applied) {
+        (Value::Object(fields), Value::Object(applied)) if value_type.is_granular_map() => {
+            for (name, value) in applied {
+                let field_type = value_type.field(name).map_or(Type::Deduced, |field| field.0);
+                merge(fields.entry(name).or_insert(Value::Null), value, field_type);
             }
-            Value::Object(merged)
         }
-        _ => {
-            let find_applied = |name: &str| after.iter().find(|(key, ..)| key == name);
-            let retained = before.iter().map(|(name, value, _)| {
-                find_applied(name)
-                    .map_or_else(|| (*value).clone(), |(_, new, node)| merge(value, new, *node))
-            });
-            let added = after
-                .iter()
-                .filter(|(name, ..)| find(name).is_none())
-                .map(|(_, value, _)| (*value).clone());
-            Value::Array(retained.chain(added).collect())
+        (Value::Array(items), Value::Array(applied)) if value_type.is_granular_list() => {
+            *items = merge_list(std::mem::take(items), applied, value_type);
         }
+        // Null removes only what the manager owned, which is left to pruning.
+        (live, Value::Null)
+            if value_type.children(live).is_some_and(|children| !children.is_empty()) => {}
+        _ => *live = applied.clone(),
     }
 }
 
-/// Deletes the `removed` fields, keeping any item or object that contains a `retained` field.
-pub(super) fn prune(value: &mut Value, removed: &FieldSet, retained: &FieldSet, node: SchemaNode) {
-    let Some(children) = node.children(value) else { return };
-    let empty = FieldSet::default();
-    let mut names = Vec::new();
-    let mut values = Vec::new();
-    for (name, value, node) in children {
-        let retained = retained.children.get(&name).unwrap_or(&empty);
-        let mut value = value.clone();
-        if let Some(removed) = removed.children.get(&name) {
-            if retained.is_empty()
-                && (removed.is_member || value.as_object().is_some_and(Map::is_empty))
-            {
-                continue;
-            }
-            prune(&mut value, removed, retained, node);
-        }
-        names.push(name);
-        values.push(value);
-    }
-    *value = if value.is_array() {
-        Value::Array(values)
-    } else {
-        let names = names.iter().map(|name| name.trim_start_matches("f:").to_owned());
-        Value::Object(names.zip(values).collect())
+/// Merges two lists. Applied items take the applied order. Every other live item stays ahead of
+/// the first applied item that is still in sequence after it.
+fn merge_list(mut live: Vec<Value>, applied: &[Value], list_type: Type<'_>) -> Vec<Value> {
+    let keys_of = |items: &[Value]| -> Vec<String> {
+        items.iter().map(|item| list_type.item_key(item)).collect()
     };
+    let (live_keys, applied_keys) = (keys_of(&live), keys_of(applied));
+    let is_applied: HashSet<&String> = applied_keys.iter().collect();
+    // `None` marks a repeated key. The applied item replaces all of its items.
+    let mut live_indexes = HashMap::new();
+    for (index, key) in live_keys.iter().enumerate() {
+        live_indexes.entry(key).and_modify(|slot| *slot = None).or_insert(Some(index));
+    }
+    let mut shared = applied_keys.iter().filter(|key| live_indexes.contains_key(key)).peekable();
+    let mut merged = Vec::with_capacity(live.len().max(applied.len()));
+    let mut cursor = 0;
+    for (key, item) in applied_keys.iter().zip(applied) {
+        let anchor = shared.peek().copied();
+        while let Some(live_key) = live_keys.get(cursor).filter(|key| Some(*key) != anchor) {
+            if !is_applied.contains(live_key) {
+                merged.push(live[cursor].take());
+            }
+            cursor += 1;
+        }
+        if shared.next_if_eq(&key).is_some() {
+            cursor += 1;
+        }
+        let index = live_indexes.get(key).copied().flatten();
+        let mut value = index.map(|index| live[index].take()).unwrap_or_default();
+        merge(&mut value, item, list_type.item());
+        merged.push(value);
+    }
+    let rest = live.into_iter().zip(&live_keys).skip(cursor);
+    merged.extend(rest.filter(|(_, key)| !is_applied.contains(key)).map(|(item, _)| item));
+    merged
+}
+
+/// Removes from `merged` what the manager applied `previously` and nobody has in `owned`. An object
+/// or list goes with its last owned field, even if it still holds defaults.
+pub(super) fn prune(merged: &mut Value, previously: &FieldSet, owned: &FieldSet, root: Type<'_>) {
+    let all_fields = |value: &Value| with_parents(collect_fields(value, root), root);
+    let without = |fields: &FieldSet| {
+        let mut value = merged.clone();
+        remove(&mut value, fields, root);
+        value
+    };
+    let (previously, present) = (with_parents(previously.clone(), root), all_fields(merged));
+    let kept = all_fields(&without(&previously)).union(&with_parents(owned.clone(), root));
+    let remaining = all_fields(&without(&present.difference(&kept)));
+    // Unowned fields stay, unless they are inside something that is removed.
+    remove(merged, &present.difference(&remaining).intersection(&previously), root);
+}
+
+/// Returns the type of the child with a `FieldsV1` key, and whether it is a declared field.
+fn child_type<'a>(parent: Type<'a>, key: &str) -> (Type<'a>, bool) {
+    match key.strip_prefix("f:") {
+        Some(name) => parent.field(name).unwrap_or((Type::Deduced, false)),
+        None => (parent.item(), false),
+    }
+}
+
+/// Adds the declared fields on the way to each member.
+fn with_parents(mut fields: FieldSet, value_type: Type<'_>) -> FieldSet {
+    for (key, child) in &mut fields.children {
+        let (child_type, is_declared) = child_type(value_type, key);
+        *child = with_parents(std::mem::take(child), child_type);
+        child.is_member |= is_declared;
+    }
+    fields
+}
+
+/// Turns ownership of a part of an atomic value into ownership of the value. Such entries remain
+/// when a schema change makes a field atomic.
+pub(super) fn collapse_atomic(fields: &mut FieldSet, value_type: Type<'_>) {
+    if !value_type.is_granular_map() && !value_type.is_granular_list() {
+        *fields = FieldSet::leaf();
+    }
+    for (key, child) in &mut fields.children {
+        collapse_atomic(child, child_type(value_type, key).0);
+    }
+}
+
+/// Removes the members of `fields`. An object or list that becomes empty becomes null.
+fn remove(value: &mut Value, fields: &FieldSet, value_type: Type<'_>) {
+    let keep = |key: &str, child: &mut Value| match fields.children.get(key) {
+        Some(nested) if nested.is_member => false,
+        Some(nested) => {
+            remove(child, nested, child_type(value_type, key).0);
+            true
+        }
+        None => true,
+    };
+    let is_empty = match value {
+        Value::Object(map) => {
+            map.retain(|name, child| keep(&format!("f:{name}"), child));
+            map.is_empty()
+        }
+        Value::Array(items) => {
+            items.retain_mut(|item| keep(&value_type.item_key(item), item));
+            items.is_empty()
+        }
+        _ => false,
+    };
+    if is_empty {
+        *value = Value::Null;
+    }
 }

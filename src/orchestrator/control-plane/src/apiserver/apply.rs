@@ -84,13 +84,9 @@ impl ApiServer {
             let missing = FieldError::required("fieldManager", "is required for apply patch");
             return Err(Status::invalid_kind("meta.k8s.io", "PatchOptions", "", &[missing]));
         }
-        let (applied, duplicates) = parse_applied(&ctx.bytes().await?)?;
-        let (mut applied, mut warnings) = ctx.normalize(applied, &resource.schema_name())?;
-        warnings.extend(ctx.enforce_field_validation(&applied, duplicates)?);
+        let (mut applied, duplicates) = parse_applied(&ctx.bytes().await?)?;
+        let mut warnings = ctx.enforce_field_validation(&applied, duplicates)?;
         check_applied(target, &applied)?;
-        if resource.builtin_kind() == "Secret" {
-            defaults::merge_string_data(&mut applied);
-        }
         let meta = child_object_mut(&mut applied, "metadata");
         meta.insert("name".to_owned(), target.name.clone().into());
         if resource.is_namespaced {

@@ -88,18 +88,7 @@ impl RequestContext {
         }
     }
 
-    /// Normalizes an object against its schema. Returns it with warnings about dropped fields.
-    pub(super) fn normalize(
-        &self,
-        mut object: Value,
-        schema: &str,
-    ) -> Result<(Value, Vec<String>), Status> {
-        let unknown = normalize_to_schema(&mut object, schema)?;
-        let warnings = self.enforce_field_validation(&object, unknown)?;
-        Ok((object, warnings))
-    }
-
-    /// Like `normalize`, but for a patched object. Errors quote the patch or the resulting object.
+    /// Normalizes a patched object. Errors quote the patch or the resulting object.
     pub(super) fn normalize_patched(
         &self,
         mut object: Value,

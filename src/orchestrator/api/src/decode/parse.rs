@@ -1,0 +1,111 @@
+//! Parses JSON with limits on depth and size, and reports duplicate fields.
+
+use std::fmt;
+
+use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+
+use super::{DEPTH_MAX, DecodeError, FieldWarnings, WARNINGS_MAX, count_object};
+use crate::schema::Path;
+
+/// Parses JSON and reports duplicate fields. The last occurrence wins.
+///
+/// # Errors
+/// [`DecodeError::Syntax`].
+pub fn json(body: &[u8]) -> Result<(Value, FieldWarnings), DecodeError> {
+    let mut state = State::default();
+    let mut reader = serde_json::Deserializer::from_slice(body);
+    let seed = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 };
+    let syntax_error = |error: serde_json::Error| DecodeError::Syntax(error.to_string());
+    let value = seed.deserialize(&mut reader).map_err(syntax_error)?;
+    reader.end().map_err(syntax_error)?;
+    Ok((value, state.duplicates))
+}
+
+#[derive(Default)]
+struct State {
+    duplicates: FieldWarnings,
+    objects: usize,
+}
+
+struct ValueSeed<'a> {
+    state: &'a mut State,
+    path: Path<'a>,
+    depth: usize,
+}
+
+impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
+        reader.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for ValueSeed<'_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        if self.depth >= DEPTH_MAX {
+            return Err(A::Error::custom("exceeded max depth"));
+        }
+        let mut list = Vec::new();
+        loop {
+            let path = self.path.index(list.len());
+            let next = ValueSeed { state: self.state, path, depth: self.depth + 1 };
+            match items.next_element_seed(next)? {
+                Some(item) => list.push(item),
+                None => return Ok(Value::Array(list)),
+            }
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
+        if self.depth >= DEPTH_MAX {
+            return Err(A::Error::custom("exceeded max depth"));
+        }
+        let mut map = Map::new();
+        while let Some(key) = entries.next_key::<String>()? {
+            // Empty objects, of which `managedFields` has many, allocate nothing.
+            if map.is_empty() {
+                count_object(&mut self.state.objects).map_err(A::Error::custom)?;
+            }
+            let path = self.path.field(&key);
+            if map.contains_key(&key) && self.state.duplicates.len() < WARNINGS_MAX {
+                self.state.duplicates.push(format!("duplicate field \"{path}\""));
+            }
+            let next = ValueSeed { state: self.state, path, depth: self.depth + 1 };
+            let value = entries.next_value_seed(next)?;
+            map.insert(key, value);
+        }
+        Ok(Value::Object(map))
+    }
+}
