@@ -2,14 +2,22 @@
 
 mod strategic;
 
+use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
-use crate::schema::Schema;
+use crate::{
+    decode::{DEPTH_MAX, fits_depth},
+    schema::Schema,
+};
 
 /// Maximum number of operations in a JSON patch, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
 /// Maximum bytes added by `copy` operations, as in Kubernetes. Each copy can double the object.
 const COPIED_BYTES_MAX: usize = 3 << 20;
+/// Maximum work of a JSON patch, in values visited. Shifting a list item counts as 1/32.
+const WORK_MAX: usize = 1 << 22;
+/// The extra work of copying a value, which limits the memory that copies take.
+const COPY_WORK: usize = 16;
 
 /// An error applying a patch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,9 +55,15 @@ pub fn json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
         |error: &dyn std::fmt::Display| PatchError::NotApplicable(error.to_string());
     let operations: json_patch::Patch =
         serde_json::from_value(patch.clone()).map_err(|error| not_applicable(&error))?;
-    let (mut patched, mut copied) = (object.clone(), 0_usize);
+    let (mut patched, mut copied, mut work) = (object.clone(), 0_usize, 0_usize);
     for operation in &operations.0 {
-        if let json_patch::PatchOperation::Copy(copy) = operation {
+        work += check_operation(&patched, operation)?;
+        if work > WORK_MAX {
+            return Err(PatchError::TooLarge(format!(
+                "the JSON patch moves more than {WORK_MAX} values; split it"
+            )));
+        }
+        if let PatchOperation::Copy(copy) = operation {
             let source = patched.pointer(copy.from.as_str());
             copied += source.map_or(0, |source| source.to_string().len());
             if copied > COPIED_BYTES_MAX {
@@ -66,6 +80,43 @@ pub fn json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     Ok(())
 }
 
+/// Checks that an operation keeps the object within the maximum depth, and returns its work.
+fn check_operation(object: &Value, operation: &PatchOperation) -> Result<usize, PatchError> {
+    let shifts = |path: &str| {
+        let parent = path.rsplit_once('/').and_then(|(parent, _)| object.pointer(parent));
+        let is_append = path.ends_with("/-");
+        parent.and_then(Value::as_array).filter(|_| !is_append).map_or(0, |list| list.len() / 32)
+    };
+    let path = operation.path().as_str();
+    let (value, work) = match operation {
+        PatchOperation::Add(add) => (Some(&add.value), shifts(path)),
+        PatchOperation::Replace(replace) => (Some(&replace.value), 0),
+        PatchOperation::Copy(copy) => {
+            let source = object.pointer(copy.from.as_str());
+            (source, shifts(path) + source.map_or(0, count_values) * COPY_WORK)
+        }
+        PatchOperation::Move(moved) => {
+            let from = moved.from.as_str();
+            (object.pointer(from), shifts(from) + shifts(path))
+        }
+        PatchOperation::Remove(_) => (None, shifts(path)),
+        PatchOperation::Test(_) => (None, 0),
+    };
+    let levels = DEPTH_MAX.saturating_sub(path.matches('/').count());
+    if value.is_some_and(|value| !fits_depth(value, levels)) {
+        return Err(PatchError::NotApplicable("exceeded max depth".to_owned()));
+    }
+    Ok(work + value.map_or(0, count_values))
+}
+
+fn count_values(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(items) => items.iter().map(count_values).sum(),
+        Value::Object(fields) => fields.values().map(count_values).sum(),
+        _ => 0,
+    }
+}
+
 /// Applies a merge patch (RFC 7396).
 pub fn merge(object: &mut Value, patch: &Value) {
     json_patch::merge(object, patch);
@@ -75,11 +126,7 @@ pub fn merge(object: &mut Value, patch: &Value) {
 ///
 /// # Errors
 /// [`PatchError::Malformed`] for an invalid directive.
-pub fn strategic(
-    object: &mut Value,
-    patch: &Value,
-    schema: &'static Schema,
-) -> Result<(), PatchError> {
+pub fn strategic(object: &mut Value, patch: &Value, schema: &Schema) -> Result<(), PatchError> {
     let (Value::Object(fields), Value::Object(patch)) = (object, patch) else {
         return Err(PatchError::Malformed("cannot restore slice from map".to_owned()));
     };
@@ -127,5 +174,18 @@ mod tests {
                 "{patch}"
             );
         }
+    }
+
+    #[test]
+    fn json_patch_is_bounded_in_depth_and_work() {
+        let mut operations = vec![json!({"op": "add", "path": "/c", "value": {}})];
+        operations.extend((0..16).map(
+            |round| json!({"op": "copy", "from": "/c", "path": "/c".repeat((1 << round) + 1)}),
+        ));
+        let too_deep = PatchError::NotApplicable("exceeded max depth".to_owned());
+        assert_eq!(patch_error(&operations.into()), too_deep);
+        let mut operations = vec![json!({"op": "add", "path": "/c", "value": vec![0; 50_000]})];
+        operations.extend(vec![json!({"op": "move", "from": "/c", "path": "/c"}); 9000]);
+        assert!(matches!(patch_error(&operations.into()), PatchError::TooLarge(_)));
     }
 }

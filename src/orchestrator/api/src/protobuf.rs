@@ -8,6 +8,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
 
 use crate::{
+    decode::{self, DEPTH_MAX, OBJECTS_MAX},
     kinds::schema_name,
     schema::{FieldType, Schema},
     time,
@@ -15,8 +16,6 @@ use crate::{
 
 /// The prefix of every protobuf body.
 pub const MAGIC: &[u8] = b"k8s\0";
-/// Maximum nesting depth of messages.
-const DEPTH_MAX: usize = 100;
 
 /// An error decoding a protobuf body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,6 +28,9 @@ pub enum DecodeError {
     /// A message is truncated or a field has the wrong wire type.
     #[error("malformed protobuf message")]
     Corrupt,
+    /// The body has too many messages.
+    #[error("exceeded max of {OBJECTS_MAX} nested objects")]
+    TooLarge,
     /// The kind is not served.
     #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
     UnknownKind {
@@ -135,7 +137,7 @@ pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     let Some(schema) = find_schema(&api_version, &kind) else {
         return Err(DecodeError::UnknownKind { api_version, kind });
     };
-    let mut fields = decode_message(object, schema, 0, 0)?;
+    let mut fields = decode_message(object, schema, 0, 0, &mut 0)?;
     fields.insert("apiVersion".to_owned(), api_version.into());
     fields.insert("kind".to_owned(), kind.into());
     Ok(Value::Object(fields))
@@ -157,9 +159,14 @@ fn decode_message(
     schema: &'static Schema,
     inline_number: u32,
     depth: usize,
+    messages: &mut usize,
 ) -> Result<Map<String, Value>, DecodeError> {
     if depth > DEPTH_MAX {
         return Err(DecodeError::Corrupt);
+    }
+    *messages += 1;
+    if *messages > OBJECTS_MAX {
+        return Err(DecodeError::TooLarge);
     }
     let mut fields = Map::new();
     let mut reader = Reader(bytes);
@@ -175,13 +182,13 @@ fn decode_message(
                     field.inline_number == nested || field.inline_number >> 8 == nested
                 });
             if let (true, WireValue::Bytes(inner)) = (is_inlined, wire) {
-                fields.append(&mut decode_message(inner, schema, nested, depth + 1)?);
+                fields.extend(decode_message(inner, schema, nested, depth + 1, messages)?);
             }
             continue;
         };
         match field.field_type {
             FieldType::List(inner) => {
-                let item = decode_value(wire, *inner, depth)?;
+                let item = decode_value(wire, *inner, depth, messages)?;
                 let list = fields.entry(field.name).or_insert_with(|| Value::Array(Vec::new()));
                 if let (Value::Array(items), Some(item)) = (list, item) {
                     items.push(item);
@@ -191,14 +198,27 @@ fn decode_message(
                 let WireValue::Bytes(entry) = wire else { return Err(DecodeError::Corrupt) };
                 let name = string_field(entry, 1)?;
                 let wire = find_field(entry, 2)?.unwrap_or(WireValue::Bytes(&[]));
-                let item = decode_value(wire, *inner, depth)?.unwrap_or_else(|| "".into());
+                let item =
+                    decode_value(wire, *inner, depth, messages)?.unwrap_or_else(|| "".into());
                 let map = fields.entry(field.name).or_insert_with(|| Value::Object(Map::new()));
                 if let Value::Object(entries) = map {
                     entries.insert(name, item);
                 }
             }
+            _ if schema.holds_subschema(field) => {
+                let WireValue::Bytes(union) = wire else { return Err(DecodeError::Corrupt) };
+                let schema_number = if field.name == "items" { 1 } else { 2 };
+                let value = match (find_field(union, schema_number)?, find_field(union, 1)?) {
+                    (Some(WireValue::Bytes(inner)), _) => {
+                        decode_message(inner, schema, 0, depth + 1, messages)?.into()
+                    }
+                    (_, Some(WireValue::Number(allows))) => (allows != 0).into(),
+                    _ => Value::Array(Vec::new()),
+                };
+                fields.insert(field.name.to_owned(), value);
+            }
             field_type => {
-                if let Some(value) = decode_value(wire, field_type, depth)? {
+                if let Some(value) = decode_value(wire, field_type, depth, messages)? {
                     fields.insert(field.name.to_owned(), value);
                 }
             }
@@ -212,6 +232,7 @@ fn decode_value(
     wire: WireValue<'_>,
     field_type: FieldType,
     depth: usize,
+    messages: &mut usize,
 ) -> Result<Option<Value>, DecodeError> {
     Ok(Some(match (field_type, wire) {
         (FieldType::Integer { .. }, WireValue::Number(number)) => number.cast_signed().into(),
@@ -232,7 +253,10 @@ fn decode_value(
             let (seconds, nanos) = (number(1)?, number(2)?);
             match field_type {
                 FieldType::Time => time::format(seconds).into(),
-                _ => time::format_micro(seconds * 1_000_000 + nanos / 1000).into(),
+                _ => {
+                    let micros = seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000);
+                    time::format_micro(micros).into()
+                }
             }
         }
         (FieldType::IntOrString, WireValue::Bytes(bytes)) => match find_field(bytes, 1)? {
@@ -245,20 +269,20 @@ fn decode_value(
         (FieldType::Any | FieldType::FieldsV1, WireValue::Bytes(bytes)) => {
             match find_field(bytes, 1)? {
                 Some(WireValue::Bytes(raw)) => {
-                    serde_json::from_slice(raw).map_err(|_| DecodeError::Corrupt)?
+                    decode::json(raw).map_err(|_| DecodeError::Corrupt)?.0
                 }
                 _ => return Ok(None),
             }
         }
         (FieldType::Object(index), WireValue::Bytes(bytes)) => {
-            Value::Object(decode_message(bytes, Schema::by_index(index), 0, depth + 1)?)
+            Value::Object(decode_message(bytes, Schema::by_index(index), 0, depth + 1, messages)?)
         }
         // Lists only reach here as map values, which wrap their items in a message.
         (FieldType::List(inner), WireValue::Bytes(bytes)) => {
             let mut reader = Reader(bytes);
             let mut items = Vec::new();
             while let Some((_, wire)) = reader.next()? {
-                items.extend(decode_value(wire, *inner, depth + 1)?);
+                items.extend(decode_value(wire, *inner, depth + 1, messages)?);
             }
             Value::Array(items)
         }
@@ -309,5 +333,21 @@ mod tests {
         assert_eq!(decode(b"k8s\0\x0a\x7f"), Err(DecodeError::Corrupt));
         let unknown = decode(&body("v1", "Nothing", b""));
         assert!(matches!(unknown, Err(DecodeError::UnknownKind { .. })));
+    }
+
+    #[test]
+    fn limits_the_number_of_messages() {
+        let subsets = field(2, b"").repeat(OBJECTS_MAX);
+        let schema = Schema::by_name("core.v1.Endpoints").unwrap();
+        assert_eq!(decode_message(&subsets, schema, 0, 0, &mut 0), Err(DecodeError::TooLarge));
+    }
+
+    #[test]
+    fn decodes_nested_custom_resource_schemas() {
+        let schema = Schema::by_name("apiextensions.v1.JSONSchemaProps").unwrap();
+        let union = field(1, &field(5, b"string"));
+        let items = [&[0xc2, 1, u8::try_from(union.len()).unwrap()], &union[..]].concat();
+        let decoded = decode_message(&items, schema, 0, 0, &mut 0).unwrap();
+        assert_eq!(decoded["items"], json!({"type": "string"}));
     }
 }

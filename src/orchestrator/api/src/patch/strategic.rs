@@ -4,6 +4,8 @@
 //! `$setElementOrder/LIST` and `$deleteFromPrimitiveList/LIST`. Source: the Kubernetes
 //! sig-api-machinery document `strategic-merge-patch.md`.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Map, Value};
 
 use super::PatchError;
@@ -15,12 +17,15 @@ const DIRECTIVE: &str = "$patch";
 const RETAIN: &str = "$retainKeys";
 const ORDER: &str = "$setElementOrder/";
 const DELETE: &str = "$deleteFromPrimitiveList/";
+/// Maximum number of patch items with the same merge key, such as one port with several protocols.
+/// Each costs time linear in the item that it is merged into.
+const MERGES_PER_ITEM_MAX: usize = 16;
 
 /// Returns the patched object, or `None` if the patch deletes it.
 pub(super) fn merge(
     mut old: Fields,
     patch: &Fields,
-    schema: Option<&'static Schema>,
+    schema: Option<&Schema>,
 ) -> Result<Option<Fields>, PatchError> {
     match patch.get(DIRECTIVE).map(|value| value.as_str().unwrap_or_default()) {
         None | Some("merge") => {}
@@ -31,7 +36,8 @@ pub(super) fn merge(
         }
     }
     if let Some(retained) = patch.get(RETAIN).and_then(Value::as_array) {
-        old.retain(|key, _| retained.iter().any(|entry| entry == key));
+        let retained: HashSet<&str> = retained.iter().filter_map(Value::as_str).collect();
+        old.retain(|key, _| retained.contains(key.as_str()));
     }
     for (key, value) in patch {
         if key == DIRECTIVE || key == RETAIN || key.starts_with(ORDER) {
@@ -39,6 +45,7 @@ pub(super) fn merge(
         }
         if let Some(list) = key.strip_prefix(DELETE) {
             if let (Some(Value::Array(items)), Value::Array(removed)) = (old.get_mut(list), value) {
+                let removed: HashSet<&Value> = removed.iter().collect();
                 items.retain(|item| !removed.contains(item));
             }
             continue;
@@ -90,7 +97,7 @@ fn is_replaced(field: Option<&'static Field>) -> bool {
 }
 
 /// Applies `$setElementOrder` to lists that the patch does not otherwise change.
-fn reorder_untouched(old: &mut Fields, patch: &Fields, schema: Option<&'static Schema>) {
+fn reorder_untouched(old: &mut Fields, patch: &Fields, schema: Option<&Schema>) {
     for (key, order) in patch {
         let Some(list) = key.strip_prefix(ORDER) else { continue };
         if patch.contains_key(list) {
@@ -102,7 +109,7 @@ fn reorder_untouched(old: &mut Fields, patch: &Fields, schema: Option<&'static S
             _ => continue,
         };
         if let (Some(Value::Array(items)), Value::Array(order)) = (old.get_mut(list), order) {
-            let before = items.clone();
+            let before = positions(items, merge_key);
             *items = reorder(std::mem::take(items), &before, order, merge_key);
         }
     }
@@ -126,7 +133,7 @@ fn merge_list(
     before: Vec<Value>,
     changes: &[Value],
     merge_key: &str,
-    inner_schema: Option<&'static Schema>,
+    inner_schema: Option<&Schema>,
     order: Option<&Vec<Value>>,
 ) -> Result<Vec<Value>, PatchError> {
     let replaces = |change: &Value| {
@@ -135,10 +142,17 @@ fn merge_list(
     if changes.iter().any(replaces) {
         return Ok(changes.iter().filter(|change| !replaces(change)).cloned().collect());
     }
-    let mut after = before.clone();
+    let old_positions = positions(&before, merge_key);
+    let mut positions = old_positions.clone();
+    let mut deleted = HashMap::new();
+    let mut merges = HashMap::new();
+    let mut after = before;
     for change in changes {
+        let id = identity(change, merge_key);
+        let index = positions.get(id).copied().unwrap_or(after.len());
         if merge_key.is_empty() {
-            if !after.contains(change) {
+            if index == after.len() {
+                positions.insert(id.clone(), index);
                 after.push(change.clone());
             }
             continue;
@@ -148,47 +162,73 @@ fn merge_list(
                 "patch items for a list of objects must be objects".to_owned(),
             ));
         };
-        let id = identity(change, merge_key);
         if id.is_null() {
             let message = format!("map: {change} does not contain declared merge key: {merge_key}");
             return Err(PatchError::Malformed(message));
         }
-        let index = after.iter().position(|item| identity(item, merge_key) == id);
-        let old = index.map(|index| after[index].as_object().cloned().unwrap_or_default());
-        match (merge(old.unwrap_or_default(), fields, inner_schema)?, index) {
-            (Some(merged), Some(index)) => after[index] = Value::Object(merged),
-            (Some(merged), None) => after.push(Value::Object(merged)),
-            (None, Some(index)) => {
-                after.remove(index);
+        let count = merges.entry(id).or_insert(0);
+        *count += 1;
+        if *count > MERGES_PER_ITEM_MAX {
+            return Err(PatchError::TooLarge(format!(
+                "more than {MERGES_PER_ITEM_MAX} items of a list have the same {merge_key}"
+            )));
+        }
+        if index == after.len() {
+            positions.insert(id.clone(), index);
+            after.push(Value::Null);
+        }
+        let old = after[index].as_object_mut().map(std::mem::take).unwrap_or_default();
+        match merge(old, fields, inner_schema)? {
+            Some(merged) => after[index] = Value::Object(merged),
+            None => {
+                after[index] = Value::Null;
+                positions.remove(id);
+                deleted.insert(id, after.len());
             }
-            (None, None) => {}
         }
     }
-    Ok(reorder(after, &before, order.map_or(changes, Vec::as_slice), merge_key))
+    // A deletion applies to every item that had the key at that point.
+    let is_kept = |(index, item): &(usize, Value)| {
+        !item.is_null() && deleted.get(identity(item, merge_key)).is_none_or(|end| index >= end)
+    };
+    let after = after.into_iter().enumerate().filter(is_kept).map(|(_, item)| item).collect();
+    Ok(reorder(after, &old_positions, order.map_or(changes, Vec::as_slice), merge_key))
+}
+
+/// Maps each identity to the index of its first item.
+fn positions(items: &[Value], merge_key: &str) -> HashMap<Value, usize> {
+    let items = items.iter().enumerate().rev();
+    items.map(|(index, item)| (identity(item, merge_key).clone(), index)).collect()
 }
 
 /// Sorts the items listed in `order` accordingly. Other items keep their relative order and go
 /// before the first listed item that they originally preceded.
-fn reorder(items: Vec<Value>, before: &[Value], order: &[Value], merge_key: &str) -> Vec<Value> {
-    let position = |item: &Value, list: &[Value]| {
-        list.iter().position(|entry| identity(entry, merge_key) == identity(item, merge_key))
+fn reorder(
+    items: Vec<Value>,
+    before: &HashMap<Value, usize>,
+    order: &[Value],
+    merge_key: &str,
+) -> Vec<Value> {
+    let order = &positions(order, merge_key);
+    let position = |item: &Value, positions: &HashMap<Value, usize>| {
+        positions.get(identity(item, merge_key)).copied()
     };
-    let (mut ordered, mut others): (Vec<Value>, Vec<Value>) =
+    let (mut ordered, others): (Vec<Value>, Vec<Value>) =
         items.into_iter().partition(|item| position(item, order).is_some());
-    ordered.sort_by_key(|item| position(item, order));
-    others.sort_by_key(|item| position(item, before));
+    ordered.sort_by_cached_key(|item| position(item, order));
+    let mut others: Vec<_> =
+        others.into_iter().map(|item| (position(&item, before), item)).collect();
+    others.sort_by_key(|(index, _)| *index);
     let mut sorted = Vec::with_capacity(ordered.len() + others.len());
     let mut others = others.into_iter().peekable();
     for item in ordered {
         let old_index = position(&item, before);
-        while let Some(other) =
-            others.next_if(|other| old_index.is_some() && position(other, before) < old_index)
-        {
+        while let Some((_, other)) = others.next_if(|(index, _)| *index < old_index) {
             sorted.push(other);
         }
         sorted.push(item);
     }
-    sorted.extend(others);
+    sorted.extend(others.map(|(_, item)| item));
     sorted
 }
 
@@ -264,5 +304,20 @@ mod tests {
             super::super::strategic(&mut pod, &patch, Schema::by_name("core.v1.PodSpec").unwrap())
                 .is_err()
         );
+    }
+
+    #[test]
+    fn deletes_every_item_with_the_key() {
+        let container = json!({"env": [{"name": "a"}, {"name": "b"}, {"name": "a"}]});
+        let patch = json!({"env": [{"name": "a", "$patch": "delete"}]});
+        assert_eq!(patched("core.v1.Container", container, &patch)["env"], json!([{"name": "b"}]));
+    }
+
+    /// A quadratic merge of these lists takes minutes.
+    #[test]
+    fn merges_long_lists() {
+        let env: Vec<Value> = (0..30_000).map(|name| json!({"name": name.to_string()})).collect();
+        let patch = json!({"env": env.iter().rev().collect::<Vec<_>>()});
+        assert_eq!(patched("core.v1.Container", json!({"env": env}), &patch), patch);
     }
 }
