@@ -7,6 +7,7 @@
 //! | `resource`, `resource_info`, `strategy` | a resource type, its names and its behaviour |
 //! | `catalog` | all resources served at one revision |
 //! | `schema` | schemas of built-in types (generated) and of custom resources |
+//! | `structural` | validation of custom resources and of their schemas |
 //! | `cel`, `pattern` | CEL expressions with a cost limit; RE2 regular expressions |
 //! | `decode`, `protobuf` | request decoding: pruning, type errors, zero values |
 //! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
@@ -44,6 +45,7 @@ pub mod schema;
 pub mod selector;
 pub mod status;
 pub mod strategy;
+pub mod structural;
 pub mod table;
 pub mod time;
 pub mod validate;

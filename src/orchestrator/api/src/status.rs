@@ -49,6 +49,17 @@ impl FieldError {
         error(field, "FieldValueInvalid", format!("Invalid value: {value}: {detail}"))
     }
 
+    /// The value has the wrong type or format.
+    pub fn type_invalid(field: impl Into<String>, value: impl Into<Value>, detail: &str) -> Self {
+        Self { reason: "FieldValueTypeInvalid", ..Self::invalid(field, value, detail) }
+    }
+
+    /// Returns the cause's type, such as `FieldValueRequired`.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        self.reason
+    }
+
     /// The value is not one of `supported`.
     pub fn unsupported(field: impl Into<String>, value: &str, supported: &[&str]) -> Self {
         Self::unsupported_value(field, &value.into(), supported)
