@@ -25,6 +25,7 @@ use network::SystemNetwork;
 use store::{StoreClient, WatchSource};
 use tokio::{sync::watch, task::LocalSet, time::Instant};
 use tripod_control_plane::{
+    aggregation,
     apiserver::{ApiRequest, ApiServer, FlowControl, Shared},
     authn::{Authenticator, Certificate},
     authz::Authorizer,
@@ -196,6 +197,7 @@ pub(super) async fn start(
         controller_health: health.clone(),
         tunnels: Arc::new(Tunnels::default()),
         openapi: Default::default(),
+        remote_discovery: Default::default(),
         version: concat!("tripod.", env!("CARGO_PKG_VERSION")).to_owned(),
     });
     let stats_cache = Arc::clone(&cache);
@@ -203,12 +205,14 @@ pub(super) async fn start(
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
         center_stats(&stats_cache).into_iter().map(workload).collect()
     }));
-    let (_, network) = outbound_network(&store, config, address.port(), env.now()).await?;
+    let (front_proxy_ca, network) =
+        outbound_network(&store, config, address.port(), env.now()).await?;
     let transports = Some((network, Arc::clone(&shared.tunnels)));
     let outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
     let ca_cert = ca.certificate.as_str().into();
     let mut registry = Registry::new(cache, Arc::new(store), env, settings, ca_cert);
     registry.outbound = Arc::new(outbound);
+    registry.front_proxy_ca_certificate = front_proxy_ca.into();
     let signing_ca = ca.clone();
     let (base, base_registry) = (client.clone(), registry.clone());
     let factory = Arc::new(move || {
@@ -470,10 +474,11 @@ async fn run_controllers(
         }
     };
     tracing::info!("starting controllers on this member");
-    ControllerManager::new(registry, controllers, started)
-        .with_health(health.clone())
-        .run(from)
-        .await;
+    let manager = ControllerManager::new(registry.clone(), controllers, started);
+    tokio::select! {
+        () = manager.with_health(health.clone()).run(from) => {}
+        () = aggregation::monitor(&registry) => {}
+    }
 }
 
 /// Adapts front-end HTTP requests to the Kubernetes API server.

@@ -15,6 +15,7 @@ mod extreme_values;
 mod failover;
 mod kubernetes_api;
 mod kubernetes_centers;
+mod kubernetes_extensions;
 mod membership;
 mod namespaces;
 mod placement;

@@ -13,20 +13,24 @@
 //! | `durability` | which requests wait for the remote site |
 //! | `apply` | server-side apply |
 //! | `subresources`, `reviews` | scale, binding, eviction, tokens; access reviews |
+//! | `aggregated`, `proxy`, `forward` | APIService and `proxy` requests, and their relay |
 //! | `streams` | logs, exec, attach and port-forward over node tunnels |
 //!
 //! Each thread has its own [`ApiServer`], and cross-thread state lives in [`Shared`]. Listeners and
 //! TLS are handled by the caller, which passes the connection's identity with each request.
 
+mod aggregated;
 mod apply;
 mod body;
 mod discovery;
 mod durability;
 mod filters;
 mod flow_control;
+mod forward;
 mod impersonation;
 mod monitoring;
 mod openapi;
+mod proxy;
 mod read;
 mod response;
 mod reviews;
@@ -38,6 +42,7 @@ mod write;
 
 use std::{rc::Rc, sync::Arc};
 
+pub use aggregated::RemoteDiscovery;
 use bytes::Bytes;
 pub use flow_control::FlowControl;
 use futures::future::LocalBoxFuture;
@@ -104,6 +109,8 @@ pub struct Shared {
     pub tunnels: Arc<Tunnels>,
     /// The OpenAPI documents that were requested.
     pub openapi: OpenApiCache,
+    /// The resources of aggregated API servers.
+    pub remote_discovery: RemoteDiscovery,
     /// Build version that `/version` appends to the Kubernetes version.
     pub version: String,
 }
@@ -138,6 +145,9 @@ impl ApiServer {
     async fn route(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
         if path.starts_with(streams::AGENT_PATH_PREFIX) {
             return self.handle_agent(path, ctx);
+        }
+        if let Some(api) = self.remote_api(path) {
+            return Box::pin(self.forward_to_remote_api(&api, path, ctx)).await;
         }
         let target = match Target::parse(&self.registry.cache.catalog(), path) {
             Some(target) => target?,

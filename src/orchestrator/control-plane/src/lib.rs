@@ -15,6 +15,7 @@
 //! | `runtime` | runs controllers against a consistent snapshot |
 //! | `controllers`, `scheduler` | reconcile logic, as pure functions of that snapshot |
 //! | `sim` | simulated nodes |
+//! | `aggregation` | availability of aggregated API servers |
 //! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
 //! | `tunnels` | reverse tunnels to node agents |
 //! | `metrics` | counters, gauges and histograms |
@@ -24,6 +25,7 @@
 //! [`store::Store`] and the leadership state.
 
 mod admission;
+pub mod aggregation;
 pub mod apiserver;
 pub mod authn;
 pub mod authz;

@@ -25,7 +25,7 @@ use hyper::{
     header::{ACCEPT, CONTENT_TYPE, HOST, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
-pub(crate) use resolve::{Endpoint, is_routable, service_endpoints};
+pub(crate) use resolve::{Endpoint, is_routable, port_endpoints, service, service_endpoints};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::meta::text;

@@ -68,6 +68,8 @@ pub struct Registry {
     pub settings: Arc<Settings>,
     /// The PEM-encoded cluster CA certificate.
     pub ca_certificate: Arc<str>,
+    /// The PEM-encoded certificate of the CA that aggregated API servers trust to name users.
+    pub front_proxy_ca_certificate: Arc<str>,
     /// The member's metrics.
     pub metrics: Arc<Metrics>,
     /// The client for webhooks, aggregated API servers and proxy targets.
@@ -144,6 +146,7 @@ impl Registry {
         Self {
             outbound: Arc::new(outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), None)),
             caller: Arc::new(admit::system_caller()),
+            front_proxy_ca_certificate: Arc::default(),
             skips_admission: false,
             webhooks: Arc::default(),
             quota_ledger: Arc::default(),

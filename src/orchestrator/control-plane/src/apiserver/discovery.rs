@@ -30,22 +30,18 @@ impl ApiServer {
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         Ok(match parts.as_slice() {
             ["api"] if is_aggregated => aggregated_list(vec![aggregated_group(&catalog, "")]),
-            ["apis"] if is_aggregated => {
-                let groups = catalog.groups().skip(1).map(|group| aggregated_group(&catalog, group));
-                aggregated_list(groups.collect())
-            }
+            ["apis"] if is_aggregated => aggregated_list(self.aggregated_groups(&catalog).await),
             ["api"] => {
                 json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] })
                     .into()
             }
             ["apis"] => {
-                let groups = catalog.groups().skip(1).map(|group| api_group(group, &catalog.versions(group)));
-                let groups: Vec<Value> = groups.collect();
-                json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups }).into()
+                json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": self.api_groups(&catalog) }).into()
             }
             ["api", "v1"] => resource_list(&catalog, "", "v1").into(),
-            ["apis", group] if !group.is_empty() && !catalog.versions(group).is_empty() => {
-                let mut object = api_group(group, &catalog.versions(group));
+            ["apis", group] => {
+                let found = self.api_groups(&catalog).into_iter().find(|found| found["name"] == *group);
+                let mut object = found.ok_or_else(Status::no_such_path)?;
                 object["kind"] = "APIGroup".into();
                 object["apiVersion"] = "v1".into();
                 object.into()
@@ -63,6 +59,41 @@ impl ApiServer {
             }
             _ => return Err(Status::no_such_path()),
         })
+    }
+
+    /// Returns the `APIGroup` of every named group, including those of aggregated servers.
+    fn api_groups(&self, catalog: &Catalog) -> Vec<Value> {
+        let remote = self.remote_apis();
+        let mut groups: Vec<(&str, Vec<&str>)> =
+            catalog.groups().skip(1).map(|group| (group, catalog.versions(group))).collect();
+        for api in &remote {
+            match groups.iter_mut().find(|(group, _)| *group == api.group) {
+                Some((_, versions)) if versions.contains(&api.version.as_str()) => {}
+                Some((_, versions)) => versions.push(&api.version),
+                None => groups.push((&api.group, vec![&api.version])),
+            }
+        }
+        groups.iter().map(|(group, versions)| api_group(group, versions)).collect()
+    }
+
+    /// Like [`Self::api_groups`], but returns each group's `APIGroupDiscovery`.
+    async fn aggregated_groups(&self, catalog: &Catalog) -> Vec<Value> {
+        let remote = self.remote_apis();
+        let mut groups: Vec<Value> =
+            catalog.groups().skip(1).map(|group| aggregated_group(catalog, group)).collect();
+        for (api, version) in remote.iter().zip(self.discover_remote_apis(&remote).await) {
+            let group = groups.iter_mut().find(|group| group["metadata"]["name"] == api.group);
+            match group.and_then(|group| group["versions"].as_array_mut()) {
+                Some(versions) => {
+                    versions.retain(|local| local["version"] != api.version);
+                    versions.push(version);
+                }
+                None => {
+                    groups.push(json!({ "metadata": { "name": api.group }, "versions": [version] }))
+                }
+            }
+        }
+        groups
     }
 }
 

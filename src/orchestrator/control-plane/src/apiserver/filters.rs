@@ -236,7 +236,7 @@ impl ApiServer {
     /// Returns the lane of a request. It is empty unless the request depends on another server.
     fn lane(&self, path: &str, info: &RequestInfo) -> String {
         match &info.target {
-            None if path.matches('/').count() > 2 => "aggregated".to_owned(),
+            None => self.remote_api(path).map(|api| api.group).unwrap_or_default(),
             Some(target) if info.verb == "CONNECT" => target.subresource.clone(),
             Some(Target { resource, subresource, .. })
                 if !info.is_read() && self.registry.may_call_webhook(resource, subresource) =>

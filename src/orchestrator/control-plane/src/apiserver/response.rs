@@ -7,7 +7,10 @@ use flate2::{Compression, write::GzEncoder};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     HeaderMap, Response, StatusCode,
-    header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY, WARNING},
+    header::{
+        ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY,
+        WARNING,
+    },
 };
 use serde_json::{Value, json};
 use tripod_kube_api::{kinds::Resource, status::Status, table};
@@ -84,6 +87,8 @@ pub(super) enum Content {
     Bytes { content_type: &'static str, bytes: Bytes, is_gzipped: bool },
     /// A streaming body.
     Stream { content_type: &'static str, body: Body },
+    /// Another server's response.
+    Forwarded(Box<Response<Body>>),
     /// A protocol upgrade, possibly long-running.
     Upgraded { headers: Vec<(&'static str, String)>, is_long_running: bool },
 }
@@ -132,6 +137,10 @@ impl Reply {
                 content_type = media_type;
                 *response.body_mut() = body;
                 (Bytes::new(), false)
+            }
+            Content::Forwarded(response) => {
+                let is_long_running = !response.headers().contains_key(CONTENT_LENGTH);
+                return ApiResponse { response: *response, is_long_running };
             }
             Content::Upgraded { headers, is_long_running } => {
                 *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

@@ -34,8 +34,7 @@ impl ApiServer {
         target: Target,
         ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        let method = ctx.method.clone();
-        match (target.subresource.as_str(), method) {
+        match (target.subresource.clone().as_str(), ctx.method.clone()) {
             ("status" | "approval" | "ephemeralcontainers", Method::GET) => {
                 self.get(&target, &ctx).await
             }
@@ -49,6 +48,7 @@ impl ApiServer {
             ("binding", Method::POST) => self.bind(&target, ctx).await,
             ("eviction", Method::POST) => self.evict(&target, ctx).await,
             ("token", Method::POST) => self.token(&target, ctx).await,
+            ("proxy", _) => Box::pin(self.proxy(target, ctx)).await,
             ("log", Method::GET) => self.log(&target, ctx).await,
             ("exec" | "attach" | "portforward", Method::GET | Method::POST) => {
                 self.stream(&target, ctx).await

@@ -79,22 +79,8 @@ impl Target {
 
     /// Returns the authorization attributes of the request.
     pub(super) fn action<'a>(&'a self, method: &Method, query: &'a Query) -> Action<'a> {
-        let has_name = !self.name.is_empty();
-        let verb = match *method {
-            Method::GET | Method::HEAD if query.is_true("watch") && self.subresource.is_empty() => {
-                "watch"
-            }
-            Method::GET | Method::HEAD if has_name => "get",
-            Method::GET | Method::HEAD => "list",
-            Method::POST => "create",
-            Method::PUT => "update",
-            Method::PATCH => "patch",
-            Method::DELETE if has_name => "delete",
-            Method::DELETE => "deletecollection",
-            _ => "",
-        };
         Action {
-            verb,
+            verb: verb(method, query, &self.name, &self.subresource),
             group: &self.resource.group,
             resource: &self.resource.plural,
             subresource: &self.subresource,
@@ -106,6 +92,22 @@ impl Target {
             name: &self.name,
             field_selector: query.get("fieldSelector"),
         }
+    }
+}
+
+/// Returns the authorization verb of a resource request.
+pub(super) fn verb(method: &Method, query: &Query, name: &str, subresource: &str) -> &'static str {
+    let has_name = !name.is_empty();
+    match *method {
+        Method::GET | Method::HEAD if query.is_true("watch") && subresource.is_empty() => "watch",
+        Method::GET | Method::HEAD if has_name => "get",
+        Method::GET | Method::HEAD => "list",
+        Method::POST => "create",
+        Method::PUT => "update",
+        Method::PATCH => "patch",
+        Method::DELETE if has_name => "delete",
+        Method::DELETE => "deletecollection",
+        _ => "",
     }
 }
 
@@ -129,13 +131,18 @@ fn decode(part: &str) -> Result<String, Status> {
         .ok_or_else(|| Status::bad_request("the path is not UTF-8"))
 }
 
-/// The query parameters of a request.
+/// The query parameters of a request, and their encoded form.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Query(Vec<(String, String)>);
+pub(super) struct Query(Vec<(String, String)>, String);
 
 impl Query {
     pub(super) fn parse(text: &str) -> Self {
-        Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect())
+        Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect(), text.to_owned())
+    }
+
+    /// Returns the query string as it was sent.
+    pub(super) fn raw(&self) -> &str {
+        &self.1
     }
 
     /// Returns the first value of a parameter, or an empty string if it is missing.

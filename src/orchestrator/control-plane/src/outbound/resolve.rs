@@ -38,13 +38,14 @@ pub(crate) fn is_routable(address: IpAddr) -> bool {
     !is_special && !address.to_canonical().is_multicast()
 }
 
-pub(super) fn service(cache: &WatchCache, namespace: &str, name: &str) -> Result<Value, Error> {
+/// Returns a Service from the cache.
+pub(crate) fn service(cache: &WatchCache, namespace: &str, name: &str) -> Result<Value, Error> {
     let service = cache.object(services(), namespace, name).map(|service| service.value());
     service.ok_or_else(|| Error(format!("service {name:?} not found")))
 }
 
 /// Returns the ready endpoints of the Service port with this number. There is at least one.
-pub(super) fn port_endpoints(
+pub(crate) fn port_endpoints(
     cache: &WatchCache,
     service: &Value,
     number: u16,
