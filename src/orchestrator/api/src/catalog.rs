@@ -1,14 +1,20 @@
 //! The catalog: all resources that are served at one revision of the store.
 //!
-//! A catalog is immutable. Routing, discovery, garbage collection, quota and namespace deletion
-//! read it, and the watch cache publishes the current one.
+//! Routing, discovery, garbage collection, quota and namespace deletion read it. The watch cache
+//! publishes the current one as an immutable `Arc<Catalog>`, and changes a copy for each
+//! CustomResourceDefinition that is written. A copy shares all resources and schemas, and what no
+//! catalog or request refers to any more is freed.
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, LazyLock},
 };
 
+use bytes::Bytes;
+
 use crate::{
+    custom,
+    definition::Definition,
     kinds::{self, GROUPS, Resource, ResourceId},
     resource_info::version_rank,
 };
@@ -22,13 +28,19 @@ pub struct Catalog {
     stored: BTreeMap<ResourceId, Resource>,
     /// Storage versions by key prefix.
     by_prefix: BTreeMap<String, Resource>,
+    /// All CustomResourceDefinitions by name, whether established or not.
+    definitions: BTreeMap<String, Arc<Definition>>,
 }
 
 impl Default for Catalog {
     /// Returns the catalog of the built-in resources.
     fn default() -> Self {
-        let mut catalog =
-            Self { groups: BTreeMap::new(), stored: BTreeMap::new(), by_prefix: BTreeMap::new() };
+        let mut catalog = Self {
+            groups: BTreeMap::new(),
+            stored: BTreeMap::new(),
+            by_prefix: BTreeMap::new(),
+            definitions: BTreeMap::new(),
+        };
         for resource in kinds::builtin() {
             catalog.groups.entry(resource.group.clone()).or_default().push(resource.clone());
             if resource.is_stored() {
@@ -95,7 +107,11 @@ impl Catalog {
     /// Finds the storage version of a stored kind.
     #[must_use]
     pub fn find_group_kind(&self, group: &str, kind: &str) -> Option<&Resource> {
-        self.get(self.in_group(group).find(|found| found.kind == kind)?.id)
+        if let Some(served) = self.in_group(group).find(|found| found.kind == kind) {
+            return self.get(served.id);
+        }
+        // A definition may serve none of its versions.
+        self.stored().find(|found| found.kind == kind && found.group == group)
     }
 
     /// Returns the storage version of a collection.
@@ -107,6 +123,60 @@ impl Catalog {
     /// Returns the storage version of every collection.
     pub fn stored(&self) -> impl Iterator<Item = &Resource> {
         self.stored.values()
+    }
+
+    /// Returns a CustomResourceDefinition by name.
+    #[must_use]
+    pub fn definition(&self, name: &str) -> Option<&Definition> {
+        self.definitions.get(name).map(|definition| &**definition)
+    }
+
+    /// Returns the CustomResourceDefinitions of a group.
+    pub fn definitions<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a Definition> {
+        self.definitions.values().map(|found| &**found).filter(move |found| found.group() == group)
+    }
+
+    /// Adds or replaces the CustomResourceDefinition that is stored as `json` under `name` at
+    /// `revision`. Its resources are served if it is established and names no built-in resource.
+    ///
+    /// # Errors
+    /// Fails if `json` is malformed. The previous definition is removed even then.
+    pub fn insert_definition(
+        &mut self,
+        name: &str,
+        json: Bytes,
+        revision: i64,
+    ) -> serde_json::Result<()> {
+        let previous = self.remove_definition(name);
+        let definition = Arc::new(Definition::parse(json, revision, previous.as_deref())?);
+        let is_new = |(storage, _): &(Resource, Vec<Resource>)| {
+            storage.qualified_name() == name
+                && storage.group.contains('.')
+                && !self.in_group(&storage.group).any(|other| other.plural == storage.plural)
+        };
+        if let Some((storage, served)) = custom::resources(&definition).filter(is_new) {
+            if !served.is_empty() {
+                self.groups.entry(storage.group.clone()).or_default().extend(served);
+            }
+            self.by_prefix.insert(storage.key_prefix.clone(), storage.clone());
+            self.stored.insert(storage.id, storage);
+        }
+        self.definitions.insert(name.to_owned(), definition);
+        Ok(())
+    }
+
+    /// Removes a CustomResourceDefinition and its resources.
+    pub fn remove_definition(&mut self, name: &str) -> Option<Arc<Definition>> {
+        let definition = self.definitions.remove(name)?;
+        if let Some(storage) = self.stored.remove(&definition.id) {
+            self.by_prefix.remove(&storage.key_prefix);
+            let served = self.groups.entry(storage.group.clone()).or_default();
+            served.retain(|resource| !resource.is(&storage));
+            if served.is_empty() {
+                self.groups.remove(&storage.group);
+            }
+        }
+        Some(definition)
     }
 
     /// Splits a store key without its `/registry/` prefix into storage version, namespace and

@@ -24,10 +24,11 @@ const EVENT_FIELDS: [(&str, &str); 7] = [
 const METRICS_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const BEHAVIOR_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// Returns whether `resource` differs from its storage version.
+/// Returns whether `resource` is a built-in resource other than its storage version. Custom
+/// resources are converted by [`crate::custom::conversion`].
 #[must_use]
 pub fn needs_conversion(resource: &Resource) -> bool {
-    resource.storage_resource() != resource
+    resource.internal_version() != resource
 }
 
 /// Converts a stored object to the version of `resource`.

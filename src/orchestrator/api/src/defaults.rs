@@ -81,7 +81,7 @@ pub fn apply_defaults(resource: &Resource, object: &mut Value) {
                 json!(["digital signature", "key encipherment"]),
             );
         }
-        _ => {}
+        _ => resource.strategy().apply_defaults(object),
     }
 }
 

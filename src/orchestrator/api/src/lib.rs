@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `kinds` | the built-in kinds: names, key prefixes, subresources, strategies |
 //! | `resource`, `resource_info`, `strategy` | a resource type, its names and its behaviour |
+//! | `definition`, `custom` | CustomResourceDefinitions; the resources that they define |
 //! | `catalog` | all resources served at one revision |
 //! | `schema` | schemas of built-in types (generated) and of custom resources |
 //! | `structural` | validation of custom resources and of their schemas |
@@ -15,7 +16,7 @@
 //! | `convert` | conversion between API versions |
 //! | `patch` | JSON, merge and strategic merge patches |
 //! | `table` | the columns of `kubectl get` |
-//! | `selector`, `quantity`, `time`, `cron` | parsers for field values |
+//! | `selector`, `quantity`, `time`, `cron`, `json_path` | parsers for field values |
 //! | `status` | API errors |
 //! | `names` | name syntax rules |
 //! | `meta` | accessors for common fields |
@@ -28,8 +29,11 @@ pub mod catalog;
 pub mod cel;
 pub mod convert;
 pub mod cron;
+pub mod custom;
 pub mod decode;
 pub mod defaults;
+pub mod definition;
+mod json_path;
 pub mod kinds;
 pub mod managed_fields;
 pub mod meta;

@@ -9,7 +9,7 @@ mod gnostic;
 
 use serde_json::{Map, Value, json};
 
-use crate::{resource::Resource, resource_info::fingerprint};
+use crate::{resource::Resource, resource_info::fingerprint, structural};
 
 pub use gnostic::encode_v2;
 
@@ -23,8 +23,10 @@ enum Dialect {
 /// Returns a value that changes whenever the document for `resources` does.
 #[must_use]
 pub fn hash<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
-    let describe =
-        |resource: &Resource| format!("{resource:?} {:?} {}", resource.id, resource.kind);
+    let describe = |resource: &Resource| {
+        let generation = resource.definition().map(|definition| definition.generation);
+        format!("{resource:?} {:?} {} {generation:?}", resource.id, resource.kind)
+    };
     let parts: Vec<String> = resources.into_iter().map(describe).collect();
     let parts = parts.iter().map(String::as_bytes).chain([builtin::HASH.as_bytes()]);
     format!("{:016X}", fingerprint(parts))
@@ -61,8 +63,19 @@ fn paths_and_schemas(
     let mut definitions = builtin::Definitions::load();
     let (mut paths, mut schemas) = (Map::new(), Map::new());
     for resource in resources {
-        let Some(name) = definitions.move_to(&resource.schema_name(), &mut schemas, dialect) else {
-            continue;
+        let name = if let Some(definition) = resource.definition() {
+            definitions.move_to("meta.v1.ObjectMeta", &mut schemas, dialect);
+            let publish = if dialect == Dialect::V2 {
+                structural::publish_v2
+            } else {
+                structural::publish_v3
+            };
+            let group: Vec<&str> = resource.group.rsplit('.').collect();
+            let name = format!("{}.{}.{}", group.join("."), resource.version, resource.kind);
+            schemas.insert(name.clone(), publish(&definition.raw_schema(&resource.version)));
+            name
+        } else {
+            definitions.move_to(&resource.schema_name(), &mut schemas, dialect).unwrap_or_default()
         };
         if let Some(schema) = schemas.get_mut(&name) {
             schema["x-kubernetes-group-version-kind"] = json!([group_version_kind(resource)]);
@@ -98,7 +111,8 @@ fn add_paths(resource: &Resource, schema: &str, dialect: Dialect, paths: &mut Ma
         ("patch", &item, "patch", "patch"),
         ("delete", &item, "delete", "delete"),
     ] {
-        if resource.verbs.contains(&verb) {
+        // The verbs of a terminating custom resource are not part of the hash.
+        if resource.verbs.contains(&verb) || resource.is_custom() {
             paths.entry(path).or_insert(Value::Null)[method] =
                 operation(resource, schema, action, dialect);
         }

@@ -88,6 +88,8 @@ pub struct ResourceInfo {
     pub selectable_fields: Vec<String>,
     /// Whether the server maintains `metadata.generation`.
     pub has_generation: bool,
+    /// Whether a `PUT` without `metadata.resourceVersion` is rejected.
+    pub requires_resource_version: bool,
     /// Whether a delete without a propagation policy orphans the dependents.
     pub orphans_by_default: bool,
     /// The warning for every request to a deprecated version.

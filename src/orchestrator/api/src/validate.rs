@@ -89,7 +89,7 @@ pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
                 errors.push(FieldError::required("addressType", ""));
             }
         }
-        _ => {}
+        _ => resource.strategy().validate(object, &mut errors),
     }
     errors
 }
@@ -129,6 +129,7 @@ pub fn validate_status(resource: &Resource, old: &Value, new: &Value) -> Vec<Fie
     metadata(resource, new, &mut errors);
     metadata(resource, old, &mut preexisting);
     errors.retain(|error| !preexisting.contains(error));
+    resource.strategy().validate_status(old, new, &mut errors);
     errors
 }
 
@@ -224,7 +225,7 @@ fn metadata(resource: &Resource, object: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid("metadata.finalizers", finalizer, detail));
         }
         if details.is_empty()
-            && !finalizer.contains('/')
+            && !finalizer.contains(['/', '.'])
             && !STANDARD_FINALIZERS.contains(&finalizer)
         {
             let detail = "name is neither a standard finalizer name nor is it fully qualified";

@@ -9,6 +9,7 @@
 //! | `monitoring` | health checks and `/metrics` |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
+//! | `custom` | lookup of custom resources; their conversion for lists and watches |
 //! | `write` | create, update, patch, delete |
 //! | `durability` | which requests wait for the remote site |
 //! | `apply` | server-side apply |
@@ -22,6 +23,7 @@
 mod aggregated;
 mod apply;
 mod body;
+mod custom;
 mod discovery;
 mod durability;
 mod filters;
@@ -60,6 +62,7 @@ use crate::{
     authz::{Action, Authorizer},
     ca,
     registry::Registry,
+    resources::custom_resource_definitions,
     runtime::health::ControllerHealth,
     store::WriteDurability,
     tunnels::Tunnels,
@@ -149,15 +152,20 @@ impl ApiServer {
         if let Some(api) = self.remote_api(path) {
             return Box::pin(self.forward_to_remote_api(&api, path, ctx)).await;
         }
-        let target = match Target::parse(&self.registry.cache.catalog(), path) {
-            Some(target) => target?,
-            None => return self.handle_non_resource(path, &ctx).await,
+        let Some(target) = self.find_target(path).await? else {
+            return self.handle_non_resource(path, &ctx).await;
         };
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &action, &target)?;
         let deprecation_warning = target.resource.deprecation_warning.clone();
         let required = self.required_durability(&target, &ctx)?;
+        let is_definition = target.resource.is(custom_resource_definitions());
         let outcome = self.handle(target, ctx).await;
+        if is_definition && outcome.is_ok() {
+            // The client's next request must find the catalog as new as this response. If the wait
+            // fails, the response is still correct.
+            let _ = self.sync_cache().await;
+        }
         let (mut reply, reached) = self.registry.confirm(required, outcome).await?;
         reply.is_site_durable = reached == WriteDurability::Site;
         reply.warnings.extend(deprecation_warning);

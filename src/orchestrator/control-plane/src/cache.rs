@@ -2,11 +2,12 @@
 //!
 //! One thread feeds it with the store's applied events. API threads, controllers and informers read
 //! from it. Invariants:
-//! - every read sees the state of one revision;
+//! - every read sees the state of one revision, and the catalog of that revision;
 //! - a watcher never misses a change: if the history was evicted, it gets [`TooOld`];
 //! - each object is decoded once, outside the lock, and shared by all readers;
 //! - a slow watcher uses no extra memory, because it holds a revision instead of a queue.
 
+mod definitions;
 mod history;
 pub mod index;
 mod indexer;
@@ -27,12 +28,13 @@ use tripod_storage::{
     command::{Event, EventKind},
 };
 
-pub use self::{history::Scope, watch::Watch};
 use self::{
+    definitions::{Unclaimed, catalog_after, catalog_of_listing, definition_name},
     indexer::{Indexer, Term},
     snapshot::Snapshot,
     state::{Backlog, State},
 };
+pub use self::{history::Scope, watch::Watch};
 use crate::{
     object::{
         Key, Object,
@@ -116,6 +118,8 @@ pub struct WatchCache {
     /// Publishes the revision of `state`.
     revision: tokio::sync::watch::Sender<Revision>,
     progress_request: Notify,
+    /// Used only by the thread that feeds the cache.
+    unclaimed: Mutex<Unclaimed>,
 }
 
 /// A subscription to the changes of all resources.
@@ -140,7 +144,7 @@ fn parse_key<'a>(catalog: &'a Catalog, key: &[u8]) -> Option<(&'a Resource, Key)
 }
 
 fn decode(resource: &Resource, key: &Key, kv: &KeyValue, now: Duration) -> Option<Arc<Object>> {
-    let object = Object::decode(resource, key, kv, now);
+    let object = Object::decode(resource.detached(), key, kv, now);
     if object.is_none() {
         let kind = &resource.kind;
         tracing::warn!(kind, name = %key, "ignoring stored value that is not a valid object");
@@ -164,9 +168,13 @@ impl WatchCache {
     }
 
     fn replace(&self, revision: Revision, kvs: &[KeyValue], observed_at: Duration) {
-        let catalog = self.catalog();
+        let (catalog, mut unclaimed) = (catalog_of_listing(kvs), self.unclaimed.lock());
+        *unclaimed = Unclaimed::default();
         let decode_pair = |kv: &KeyValue| {
-            let (resource, key) = parse_key(&catalog, &kv.key)?;
+            let Some((resource, key)) = parse_key(&catalog, &kv.key) else {
+                unclaimed.record(EventKind::Put, kv);
+                return None;
+            };
             decode(resource, &key, kv, observed_at)
         };
         let objects: Vec<_> = kvs.iter().filter_map(decode_pair).collect();
@@ -175,22 +183,54 @@ impl WatchCache {
         state.set_catalog(catalog);
     }
 
-    fn apply_events(&self, events: &[Event], observed_at: Duration) {
-        let catalog = self.catalog();
+    fn apply_events(&self, mut events: &[Event], observed_at: Duration) {
+        // A revision that changes a definition is a batch of its own.
+        while let Some(found) = events.iter().find(|event| definition_name(&event.kv.key).is_some())
+        {
+            let revision = found.kv.mod_revision;
+            let (before, rest) =
+                events.split_at(events.partition_point(|event| event.kv.mod_revision < revision));
+            let (batch, after) =
+                rest.split_at(rest.partition_point(|event| event.kv.mod_revision == revision));
+            self.apply_batch(before, observed_at);
+            self.apply_batch(batch, observed_at);
+            events = after;
+        }
+        self.apply_batch(events, observed_at);
+    }
+
+    /// Applies events, all of which are interpreted by the catalog that results from them.
+    fn apply_batch(&self, events: &[Event], observed_at: Duration) {
+        let Some(revision) = events.last().map(|event| event.kv.mod_revision) else { return };
+        let (previous, mut unclaimed) = (self.catalog(), self.unclaimed.lock());
+        let catalog = catalog_after(&previous, events);
+        let mut claimed = Vec::new();
+        if !Arc::ptr_eq(&previous, &catalog) {
+            for removed in previous.stored().filter(|resource| catalog.get(resource.id).is_none()) {
+                self.objects(removed, "").iter().for_each(|object| unclaimed.release(object));
+            }
+            for added in catalog.stored().filter(|resource| previous.get(resource.id).is_none()) {
+                claimed.extend(unclaimed.claim(added));
+            }
+        }
+        let claimed = claimed.iter().map(|kv| (EventKind::Put, kv, revision));
+        let written = events.iter().map(|event| (event.kind, &event.kv, event.kv.mod_revision));
         let mut updates = Vec::with_capacity(events.len());
-        for Event { kind, kv, .. } in events {
-            let Some((resource, key)) = parse_key(&catalog, &kv.key) else { continue };
+        for (kind, kv, revision) in claimed.chain(written) {
+            let Some((resource, key)) = parse_key(&catalog, &kv.key) else {
+                unclaimed.record(kind, kv);
+                continue;
+            };
             let new = match kind {
                 EventKind::Put => decode(resource, &key, kv, observed_at),
                 EventKind::Delete => None,
             };
-            updates.push((kv.mod_revision, resource.id, key, new));
+            updates.push((revision, resource.id, key, new));
         }
         let mut state = self.state.write();
         for (revision, id, key, new) in updates {
             state.change(revision, id, &key, new);
         }
-        let revision = events.last().map_or(0, |event| event.kv.mod_revision);
         state.revision = state.revision.max(revision);
         state.set_catalog(catalog);
     }

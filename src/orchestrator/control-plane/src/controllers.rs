@@ -8,6 +8,7 @@ mod bootstrap;
 mod cleanup;
 mod cron_job;
 mod csr_signer;
+mod custom_resource_definition;
 mod daemon_set;
 mod deployment;
 mod disruption;
@@ -49,6 +50,7 @@ pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn C
         Box::new(bootstrap),
         Box::new(service_account::ServiceAccountController),
         Box::new(namespace::NamespaceController),
+        Box::new(custom_resource_definition::CustomResourceDefinitionController),
         Box::new(garbage_collector::GarbageCollector),
         Box::new(replica_set::ReplicaSetController::for_replica_sets()),
         Box::new(replica_set::ReplicaSetController::for_replication_controllers()),

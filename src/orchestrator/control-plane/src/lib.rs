@@ -33,6 +33,7 @@ pub mod ca;
 pub mod cache;
 pub mod center_stats;
 pub mod controllers;
+mod conversion;
 pub mod metrics;
 pub mod object;
 pub mod outbound;

@@ -17,6 +17,7 @@
 mod admit;
 mod bind;
 mod create;
+mod custom;
 mod delete;
 pub(crate) mod durability;
 mod key_locks;
@@ -202,7 +203,7 @@ impl Registry {
     ) -> Result<Value, Status> {
         let found = self.read(&object_key(resource, namespace, name)).await?;
         let kv = found.ok_or_else(|| Status::not_found(resource, name))?;
-        Ok(with_revision(&kv.value, kv.mod_revision))
+        self.in_version(resource, with_revision(&kv.value, kv.mod_revision)).await
     }
 
     /// Returns the object to base a write on. If `may_be_stale`, it comes from the cache, which is

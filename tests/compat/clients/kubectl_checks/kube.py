@@ -1,5 +1,6 @@
 """Cluster access for the checks: kubectl, or raw HTTP where the exact response matters."""
 import base64
+import functools
 import http.client
 import json
 import os
@@ -69,7 +70,8 @@ class Kube:
             assert time.monotonic() < deadline, f"timed out after {timeout} s waiting for {description}"
             time.sleep(0.2)
 
-    def _connection(self):
+    @functools.cached_property
+    def _endpoint(self):
         config = self.json("config", "view", "--raw", "--minify")
         cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
 
@@ -82,7 +84,10 @@ class Kube:
 
         context = ssl.create_default_context(cafile=path(cluster, "certificate-authority"))
         context.load_cert_chain(path(user, "client-certificate"), path(user, "client-key"))
-        server = urllib.parse.urlsplit(cluster["server"])
+        return urllib.parse.urlsplit(cluster["server"]), context
+
+    def _connection(self):
+        server, context = self._endpoint
         return http.client.HTTPSConnection(server.hostname, server.port or 443, context=context, timeout=TIMEOUT_SECONDS)
 
     def http(self, method, path, body=None, content_type="application/json", **headers):

@@ -164,6 +164,11 @@ impl Kind {
         self
     }
 
+    pub(super) fn requires_resource_version(mut self) -> Self {
+        self.info.requires_resource_version = true;
+        self
+    }
+
     pub(super) fn orphans_by_default(mut self) -> Self {
         self.info.orphans_by_default = true;
         self

@@ -1,5 +1,7 @@
 //! Kinds that extend the API: admission, custom resources and aggregation.
 
+mod custom_resource_definition;
+
 use serde_json::Value;
 
 use super::builder::{Kind, cluster_scoped};
@@ -40,18 +42,7 @@ pub(super) fn kinds() -> Vec<Kind> {
             }),
         binding("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
         webhooks("ValidatingWebhookConfiguration", "validatingwebhookconfigurations"),
-        cluster_scoped(
-            "apiextensions.k8s.io/v1",
-            "CustomResourceDefinition",
-            "customresourcedefinitions",
-        )
-        .status_metadata(&[])
-        .key_prefix("apiextensions.k8s.io/customresourcedefinitions")
-        .short_names(&["crd", "crds"])
-        .category("api-extensions")
-        .status()
-        .generation()
-        .table("Name|Created At", table::created_at),
+        custom_resource_definition::kind(),
         cluster_scoped("apiregistration.k8s.io/v1", "APIService", "apiservices")
             .status_metadata(&[])
             .key_prefix("apiregistration.k8s.io/apiservices")

@@ -22,6 +22,9 @@ pub fn on_update(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldErro
         let preexisting = super::object(resource, old);
         errors.retain(|error| !preexisting.contains(error));
     }
+    if errors.is_empty() {
+        resource.strategy().validate_update(old, new, &mut errors);
+    }
     errors
 }
 

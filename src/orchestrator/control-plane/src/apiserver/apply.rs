@@ -8,7 +8,6 @@ use tripod_kube_api::{
     managed_fields,
     managed_fields::FieldManager,
     meta::{child_object_mut, text},
-    schema::Schema,
     status::{FieldError, Status},
     time, validate,
 };
@@ -55,9 +54,9 @@ impl ApiServer {
         new: Value,
         manager: &FieldManager,
     ) -> Value {
-        let (mut new, stored) = (convert::to_storage(resource, new), resource.storage_resource());
-        if let Some(schema) = Schema::by_name(&stored.schema_name())
-            .filter(|_| !UNTRACKED_KINDS.contains(&resource.builtin_kind()))
+        let (mut new, stored) = (convert::to_storage(resource, new), resource.internal_version());
+        if let Some(schema) =
+            stored.schema().filter(|_| !UNTRACKED_KINDS.contains(&resource.builtin_kind()))
         {
             // The manager also owns defaulted fields.
             defaults::apply_defaults(stored, &mut new);
@@ -92,9 +91,9 @@ impl ApiServer {
         if resource.is_namespaced {
             meta.insert("namespace".to_owned(), target.namespace.clone().into());
         }
-        let schema = Schema::by_name(&resource.schema_name()).ok_or_else(Status::no_such_path)?;
+        let schema = resource.schema().ok_or_else(Status::no_such_path)?;
         let (force, dry_run) = (ctx.query.is_true("force"), ctx.is_dry_run()?);
-        let stored = resource.storage_resource();
+        let stored = resource.internal_version();
         self.wait_for_dependency(target, &applied).await;
         let writer = self.writer(target, &ctx);
         for _ in 0..ATTEMPTS_MAX {

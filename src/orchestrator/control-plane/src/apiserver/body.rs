@@ -43,7 +43,10 @@ impl RequestContext {
     }
 
     /// Decodes the body according to `schema`. Returns the object and any warnings.
-    pub(super) async fn object(&mut self, schema: &str) -> Result<(Value, Vec<String>), Status> {
+    pub(super) async fn object(
+        &mut self,
+        schema: Option<&Schema>,
+    ) -> Result<(Value, Vec<String>), Status> {
         let bytes = self.bytes().await?;
         let (mut object, mut violations) = parse(self.content_type(), &bytes)?;
         violations.extend(normalize_to_schema(&mut object, schema)?);
@@ -92,10 +95,10 @@ impl RequestContext {
     pub(super) fn normalize_patched(
         &self,
         mut object: Value,
-        schema: &str,
+        schema: Option<&Schema>,
         patch: &Bytes,
     ) -> Result<(Value, Vec<String>), Status> {
-        let Some(schema_type) = Schema::by_name(schema) else { return Ok((object, Vec::new())) };
+        let Some(schema_type) = schema else { return Ok((object, Vec::new())) };
         let is_strategic = self.content_type() == "application/strategic-merge-patch+json";
         let context = if is_strategic {
             serde_json::from_slice(patch)
@@ -137,11 +140,13 @@ impl RequestContext {
 }
 
 /// Normalizes an object in place. Returns the unknown fields that were dropped.
-fn normalize_to_schema(object: &mut Value, schema: &str) -> Result<Vec<String>, Status> {
-    let Some(schema_type) = Schema::by_name(schema) else { return Ok(Vec::new()) };
+fn normalize_to_schema(object: &mut Value, schema: Option<&Schema>) -> Result<Vec<String>, Status> {
+    let Some(schema_type) = schema else { return Ok(Vec::new()) };
     let unknown_fields = decode::normalize(object, schema_type);
     unknown_fields.map_err(|error| {
-        Status::bad_request(decode_error_message(object, schema_type.go_name(), &error.to_string()))
+        let kind =
+            if schema_type.is_custom() { text(object, "kind") } else { schema_type.go_name() };
+        Status::bad_request(decode_error_message(object, kind, &error.to_string()))
     })
 }
 
@@ -269,7 +274,9 @@ mod tests {
     fn type_error_names_kind_and_version() {
         let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"y": 5}});
         assert_eq!(
-            normalize_to_schema(&mut map, "core.v1.ConfigMap").unwrap_err().message,
+            normalize_to_schema(&mut map, Schema::by_name("core.v1.ConfigMap"))
+                .unwrap_err()
+                .message,
             "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: json: cannot unmarshal number into Go struct \
              field ConfigMap.data of type string"
         );

@@ -20,6 +20,7 @@ use tripod_storage::{KeyValue, Revision, command::Range};
 
 use super::{
     ApiServer, RequestContext,
+    custom::convert_objects,
     response::{
         Accepts, Content, Format, Reply, build_table, partial_metadata, render, row, write_items,
     },
@@ -68,6 +69,13 @@ impl Filter {
 
     pub(super) fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.fields.0.is_empty()
+    }
+
+    /// Returns the part of the filter that does not depend on an object's version.
+    pub(super) fn on_metadata(&self) -> Self {
+        let mut filter = self.clone();
+        filter.fields.0.retain(|(field, _, _)| field.starts_with("metadata."));
+        filter
     }
 
     /// Returns the narrowest indexed scope that contains all matching objects.
@@ -163,7 +171,7 @@ impl ApiServer {
                     .map(|object| convert::from_storage(resource, object.value()))
                     .collect();
                 json!({
-                    "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
+                    "kind": resource.list_kind, "apiVersion": resource.api_version(),
                     "metadata": metadata, "items": items,
                 })
                 .into()
@@ -172,8 +180,8 @@ impl ApiServer {
                 let size = page.objects.iter().map(|object| object.raw.len() + 32).sum::<usize>();
                 let mut bytes = Vec::with_capacity(size + 256);
                 let head = format!(
-                    "{{\"kind\":\"{}List\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
-                    resource.kind,
+                    "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
+                    resource.list_kind,
                     resource.api_version()
                 );
                 bytes.extend_from_slice(head.as_bytes());
@@ -207,8 +215,25 @@ impl ApiServer {
         })
     }
 
-    /// Reads one page of a list.
+    /// Reads one page of a list. Custom objects are in the version of the request.
     pub(super) async fn read_page(
+        &self,
+        target: &Target,
+        query: &Query,
+        filter: &Filter,
+    ) -> Result<Page, Status> {
+        if !target.resource.is_custom() {
+            return self.read_stored_page(target, query, filter).await;
+        }
+        let mut page = self.read_stored_page(target, query, &filter.on_metadata()).await?;
+        convert_objects(&self.registry, &target.resource, page.objects.iter_mut().collect())
+            .await?;
+        page.objects.retain(|object| filter.matches(object));
+        page.remaining = page.remaining.filter(|_| filter.is_empty());
+        Ok(page)
+    }
+
+    async fn read_stored_page(
         &self,
         target: &Target,
         query: &Query,
@@ -246,7 +271,7 @@ impl ApiServer {
     }
 
     /// Waits for the cache to include all acknowledged writes. Returns `false` if it lags behind.
-    async fn sync_cache(&self) -> Result<bool, Status> {
+    pub(super) async fn sync_cache(&self) -> Result<bool, Status> {
         let synced = self.registry.cache.wait_for_revision(self.read_revision().await?);
         Ok(tokio::time::timeout(CACHE_WAIT_TIMEOUT, synced).await.is_ok())
     }

@@ -41,7 +41,7 @@ impl ApiServer {
         if accept.is_some_and(|accept| accept.split(',').all(|entry| entry.contains("as=Table"))) {
             return Err(Status::not_acceptable());
         }
-        let (mut review, _) = ctx.object(&target.resource.schema_name()).await?;
+        let (mut review, _) = ctx.object(target.resource.schema()).await?;
         if target.resource.builtin_kind().ends_with("AccessReview") {
             validate_access_review(target, &review)?;
         }

@@ -6,6 +6,7 @@ use tripod_kube_api::{
     kinds::{find_by_kind, schema_name},
     managed_fields::FieldManager,
     meta::{child_object_mut, condition, items, set_disruption_target, text},
+    schema::Schema,
     selector::Selector,
     status::{FieldError, Status},
 };
@@ -68,18 +69,22 @@ impl ApiServer {
             FieldManager { subresource: "scale".to_owned(), ..self.field_manager(resource, &ctx) };
         let (mut replacement, mut patch, mut warnings) = (Value::Null, None, Vec::new());
         if ctx.method == Method::PUT {
-            (replacement, warnings) = ctx.object(SCALE_SCHEMA).await?;
+            (replacement, warnings) = ctx.object(Schema::by_name(SCALE_SCHEMA)).await?;
             check_name_and_namespace(target, &replacement)?;
         } else {
             let bytes = ctx.bytes().await?;
-            patch = Some((parse_patch(ctx.content_type(), &bytes, SCALE_SCHEMA)?, bytes));
+            patch = Some((
+                parse_patch(ctx.content_type(), &bytes, Schema::by_name(SCALE_SCHEMA))?,
+                bytes,
+            ));
         }
         let change = |old: &Value| {
             let mut desired = replacement.clone();
             if let Some((apply, bytes)) = &patch {
                 desired = scale::from_parent(resource, old);
                 apply(&mut desired)?;
-                (desired, warnings) = ctx.normalize_patched(desired, SCALE_SCHEMA, bytes)?;
+                (desired, warnings) =
+                    ctx.normalize_patched(desired, Schema::by_name(SCALE_SCHEMA), bytes)?;
             }
             let mut new = scale::apply_to_parent(resource, old.clone(), &desired);
             for field in ["resourceVersion", "uid"] {
@@ -101,7 +106,7 @@ impl ApiServer {
         ctx: &mut RequestContext,
         (group, kind): (&str, &str),
     ) -> Result<Value, Status> {
-        let (mut object, _) = ctx.object(&schema_name(group, "v1", kind)).await?;
+        let (mut object, _) = ctx.object(Schema::by_name(&schema_name(group, "v1", kind))).await?;
         let name = text(&object, "metadata.name");
         if !name.is_empty() && !target.name.is_empty() && name != target.name {
             let reason = format!("name in URL does not match name in {kind} object");

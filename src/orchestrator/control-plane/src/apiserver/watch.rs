@@ -16,6 +16,7 @@ use tripod_storage::Revision;
 
 use super::{
     ApiServer, RequestContext,
+    custom::convert_changes,
     read::Filter,
     response::{Accepts, Content, Format, Reply, build_table, partial_metadata, row},
     target::{Query, Target},
@@ -23,6 +24,7 @@ use super::{
 use crate::{
     cache::{Change, TooOld, Watch},
     object::Object,
+    registry::Registry,
     settings::Environment,
 };
 
@@ -51,6 +53,8 @@ struct WatchStream {
     encoder: EventEncoder,
     watch: Watch,
     pending: VecDeque<Arc<Change>>,
+    /// Converts the changes of a custom resource.
+    converter: Option<Box<Registry>>,
     /// Objects to send before any change. They are encoded only as the client reads.
     initial_objects: std::vec::IntoIter<Arc<Object>>,
     /// The revision of the bookmark that follows them, if the client asked for it.
@@ -108,6 +112,7 @@ impl ApiServer {
             encoder,
             watch,
             pending: VecDeque::new(),
+            converter: target.resource.is_custom().then(|| Box::new(self.registry.clone())),
             initial_objects: initial_objects.into_iter(),
             initial_bookmark: send_initial_events.then_some(after),
             bookmarks: query
@@ -143,7 +148,13 @@ impl WatchStream {
             }
             // An idle watch also advances here, so that its bookmark has a recent revision.
             match self.watch.read() {
-                Ok((changes, _)) => self.pending.extend(changes),
+                Ok((changes, _)) if self.converter.is_none() => self.pending.extend(changes),
+                Ok((changes, _)) => {
+                    if let Err(error) = Box::pin(self.convert(&changes)).await {
+                        self.is_done = true;
+                        return Some(error_event(&error));
+                    }
+                }
                 Err(error) => {
                     self.is_done = true;
                     // As in Kubernetes, an expired resource version is reported in the stream.
@@ -163,6 +174,19 @@ impl WatchStream {
             }
         }
         None
+    }
+
+    /// Queues the changes of a custom resource as its current definition presents them.
+    async fn convert(&mut self, changes: &[Arc<Change>]) -> Result<(), Status> {
+        let Some(registry) = &self.converter else { return Ok(()) };
+        let (catalog, resource) = (registry.cache.catalog(), &mut self.encoder.resource);
+        // The last changes of a deleted definition are presented by that definition.
+        if catalog.get(resource.id).is_some() {
+            let current = catalog.find(&resource.group, &resource.version, &resource.plural);
+            *resource = current.ok_or_else(Status::no_such_path)?.clone();
+        }
+        self.pending.extend(convert_changes(registry, resource, changes, &self.filter).await?);
+        Ok(())
     }
 
     /// Encodes up to one chunk of the initial objects and of the pending changes that match the
@@ -203,7 +227,11 @@ impl WatchStream {
 
 /// Encodes the final error event that makes the client relist.
 fn expired_event(error: &TooOld) -> Vec<u8> {
-    json_line(&json!({ "type": "ERROR", "object": Status::expired(error.to_string()).to_json() }))
+    error_event(&Status::expired(error.to_string()))
+}
+
+fn error_event(status: &Status) -> Vec<u8> {
+    json_line(&json!({ "type": "ERROR", "object": status.to_json() }))
 }
 
 fn json_line(event: &Value) -> Vec<u8> {
@@ -288,6 +316,7 @@ mod tests {
             encoder,
             watch: cache.watch(pods(), 7),
             pending: VecDeque::new(),
+            converter: None,
             initial_objects: Vec::new().into_iter(),
             initial_bookmark: None,
             bookmarks: Some((now + interval, interval)),

@@ -78,7 +78,7 @@ impl ApiServer {
         if !target.name.is_empty() {
             return Err(Status::method_not_allowed());
         }
-        let (mut object, mut warnings) = ctx.object(&resource.schema_name()).await?;
+        let (mut object, mut warnings) = ctx.object(resource.schema()).await?;
         check_kind(resource, &object)?;
         let namespace = text(&object, "metadata.namespace");
         if resource.is_namespaced && !namespace.is_empty() && namespace != target.namespace {
@@ -110,7 +110,7 @@ impl ApiServer {
         let dry_run = ctx.is_dry_run()?;
         let created = self
             .writer(target, &ctx)
-            .create(resource.storage_resource(), &target.namespace, object, dry_run)
+            .create(resource.internal_version(), &target.namespace, object, dry_run)
             .await?;
         if resource.builtin_kind() == "CertificateSigningRequest" && !dry_run {
             self.auto_approve_node_csr(&ctx.user, &created).await?;
@@ -128,9 +128,25 @@ impl ApiServer {
             return Err(Status::method_not_allowed());
         }
         let resource = &target.resource;
-        let (object, mut warnings) = ctx.object(&resource.schema_name()).await?;
+        let (object, mut warnings) = ctx.object(resource.schema()).await?;
         check_kind(resource, &object)?;
         check_name_and_namespace(target, &object)?;
+        if resource.requires_resource_version
+            && text(&object, "metadata.resourceVersion").is_empty()
+        {
+            self.registry.get(resource, &target.namespace, &target.name).await?;
+            let error = FieldError::invalid(
+                "metadata.resourceVersion",
+                0,
+                "must be specified for an update",
+            );
+            return Err(Status::invalid_kind(
+                &resource.group,
+                &resource.plural,
+                &target.name,
+                &[error],
+            ));
+        }
         self.wait_for_dependency(target, &object).await;
         self.authorize_write(&ctx.user, target, &object)?;
         let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
@@ -146,7 +162,7 @@ impl ApiServer {
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self
             .writer(target, &ctx)
-            .update(resource.storage_resource(), namespace, name, subresource, dry_run, change)
+            .update(resource.internal_version(), namespace, name, subresource, dry_run, change)
             .await?;
         warnings.extend(validate::warnings(resource, &updated));
         Ok(Reply::from(self.render(resource, updated, &ctx)).with_warnings(warnings))
@@ -167,7 +183,7 @@ impl ApiServer {
         }
         let bytes = ctx.bytes().await?;
         let manager = self.field_manager(resource, &ctx);
-        let apply = parse_patch(&content_type, &bytes, &resource.schema_name())?;
+        let apply = parse_patch(&content_type, &bytes, resource.schema())?;
         self.wait_for_dependency(target, &Value::Null).await;
         let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
         let mut warnings = Vec::new();
@@ -178,8 +194,7 @@ impl ApiServer {
             if new["metadata"]["resourceVersion"] == old["metadata"]["resourceVersion"] {
                 child_object_mut(&mut new, "metadata").remove("resourceVersion");
             }
-            let (new, field_warnings) =
-                ctx.normalize_patched(new, &resource.schema_name(), &bytes)?;
+            let (new, field_warnings) = ctx.normalize_patched(new, resource.schema(), &bytes)?;
             warnings = field_warnings;
             check_kind(resource, &new)?;
             check_name_and_namespace(target, &new)?;
@@ -193,7 +208,7 @@ impl ApiServer {
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self
             .writer(target, &ctx)
-            .update(resource.storage_resource(), namespace, name, subresource, dry_run, change)
+            .update(resource.internal_version(), namespace, name, subresource, dry_run, change)
             .await?;
         warnings.extend(validate::warnings(resource, &updated));
         Ok(Reply::from(self.render(resource, updated, &ctx)).with_warnings(warnings))
@@ -218,7 +233,7 @@ impl ApiServer {
         let outcome = self
             .writer(target, &ctx)
             .delete(
-                resource.storage_resource(),
+                resource.internal_version(),
                 &target.namespace,
                 &target.name,
                 &options,
@@ -260,7 +275,7 @@ impl ApiServer {
             match self
                 .writer(target, &ctx)
                 .delete(
-                    target.resource.storage_resource(),
+                    target.resource.internal_version(),
                     namespace,
                     name,
                     &options,
@@ -279,7 +294,7 @@ impl ApiServer {
         }
         let resource = &target.resource;
         Ok(json!({
-            "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
+            "kind": resource.list_kind, "apiVersion": resource.api_version(),
             "metadata": { "resourceVersion": page.revision.to_string() }, "items": deleted,
         })
         .into())
@@ -292,7 +307,7 @@ type PatchFn = Box<dyn Fn(&mut Value) -> Result<(), Status>>;
 pub(super) fn parse_patch(
     content_type: &str,
     bytes: &[u8],
-    schema: &str,
+    schema: Option<&Schema>,
 ) -> Result<PatchFn, Status> {
     const ACCEPTED: &str = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml, \
          application/strategic-merge-patch+json";
@@ -304,6 +319,12 @@ pub(super) fn parse_patch(
     let kind = match content_type {
         "application/json-patch+json" => 0,
         "application/merge-patch+json" => 1,
+        // A custom schema has no patch strategies.
+        _ if schema.is_some_and(Schema::is_custom) => {
+            return Err(Status::unsupported_media(
+                ACCEPTED.rsplit_once(", ").map_or("", |(rest, _)| rest),
+            ));
+        }
         "application/strategic-merge-patch+json" => 2,
         _ => return Err(Status::unsupported_media(ACCEPTED)),
     };
@@ -314,8 +335,8 @@ pub(super) fn parse_patch(
             "{prefix}json: cannot unmarshal array into Go value of type map[string]interface {{}}"
         )));
     }
-    let schema_type = Schema::by_name(schema);
-    Ok(Box::new(move |object| match (kind, schema_type) {
+    let schema_type = schema.cloned();
+    Ok(Box::new(move |object| match (kind, &schema_type) {
         (0, _) => patch::json(object, &patch).map_err(to_status),
         (2, Some(schema_type)) => patch::strategic(object, &patch, schema_type).map_err(to_status),
         _ => {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, status::Status};
 
-use super::Registry;
+use super::{Registry, custom::has_conversion_webhook};
 use crate::{
     admission::{
         self, Attributes, Caller, Operation,
@@ -52,11 +52,12 @@ impl Registry {
         Self { skips_admission: true, ..self.clone() }
     }
 
-    /// Returns whether a write may wait for an admission webhook. Cost: one pass over the rules.
+    /// Returns whether a write may wait for a webhook. Cost: one pass over the rules.
     #[must_use]
     pub fn may_call_webhook(&self, resource: &Resource, subresource: &str) -> bool {
         let webhooks = self.webhooks.current(&self.cache);
-        !webhooks.matching(&self.cache, None, resource, subresource).is_empty()
+        has_conversion_webhook(resource)
+            || !webhooks.matching(&self.cache, None, resource, subresource).is_empty()
     }
 
     /// Returns the attributes of a request that has no old object and is not a dry run.

@@ -51,6 +51,7 @@ impl Registry {
         mut object: Value,
         dry_run: bool,
     ) -> Result<Value, Status> {
+        let resource = &*self.current_resource(resource, false).await?;
         let meta = child_object_mut(&mut object, "metadata");
         if resource.is_namespaced {
             meta.insert("namespace".to_owned(), namespace.into());
@@ -73,11 +74,20 @@ impl Registry {
         let webhooks = self.matching_webhooks(Operation::Create, resource, "");
         // All other steps are idempotent, so most creates need no copy for a retry.
         let submitted = (!webhooks.is_empty() || resource.is(services())).then(|| object.clone());
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 0..ATTEMPTS_MAX {
+            let resource = &*self.current_resource(resource, attempt > 0).await?;
+            let attrs = Attributes {
+                dry_run,
+                ..self.attributes(Operation::Create, resource, "", namespace, &name)
+            };
+            if resource.definition().is_some_and(|definition| definition.is_terminating) {
+                let reason = "create not allowed while custom resource definition is terminating";
+                return Err(attrs.forbidden(&object, reason));
+            }
             self.admit_mutating(&attrs, &webhooks, &mut object).await?;
             let is_generated = self.prepare_create(resource, &mut object).await?;
             let inserted =
-                self.insert(&attrs, &webhooks, &object, namespace_revision, is_generated);
+                self.insert(&attrs, &webhooks, &mut object, namespace_revision, is_generated);
             match inserted.await? {
                 Some(_) if dry_run => return Ok(object),
                 Some(revision) => return Ok(set_revision(object, revision)),
@@ -127,17 +137,17 @@ impl Registry {
     }
 
     /// Runs validating admission and stores a new object if its name is unused. Returns `None` on
-    /// a retryable conflict.
+    /// a retryable conflict. A custom `object` becomes what a read of it would return.
     async fn insert(
         &self,
         attrs: &Attributes<'_>,
         webhooks: &Matches,
-        object: &Value,
+        object: &mut Value,
         namespace_revision: Option<Revision>,
         is_generated: bool,
     ) -> Result<Option<Revision>, Status> {
         let (resource, namespace, name) =
-            (attrs.resource, attrs.namespace, text(object, "metadata.name"));
+            (attrs.resource, attrs.namespace, &text(object, "metadata.name").to_owned());
         let attrs = Attributes {
             dry_run: attrs.dry_run,
             ..self.attributes(Operation::Create, resource, "", namespace, name)
@@ -149,7 +159,8 @@ impl Registry {
         }
         let key = object_key(resource, namespace, name);
         let mut transaction = Transaction::default();
-        transaction.write(resource, &key, 0, None, Some(object));
+        let stored = self.stored_form(resource, object).await?;
+        transaction.write(resource, &key, 0, None, Some(stored.as_ref().unwrap_or(object)));
         if let Some(revision) = namespace_revision {
             transaction.require(&object_key(namespaces(), "", namespace), revision);
         }
@@ -160,6 +171,9 @@ impl Registry {
         let is_unconfirmed = committed.is_none() || attrs.dry_run;
         if is_unconfirmed && !is_generated && self.read(&key).await?.is_some() {
             return Err(Status::already_exists(resource, name));
+        }
+        if let Some(stored) = stored.filter(|_| committed.is_some()) {
+            *object = self.in_version(resource, stored).await?;
         }
         Ok(committed)
     }

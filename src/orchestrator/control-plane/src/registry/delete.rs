@@ -44,15 +44,17 @@ impl Registry {
         dry_run: bool,
     ) -> Result<DeleteOutcome, Status> {
         let key = object_key(resource, namespace, name);
+        let resource = &*self.current_resource(resource, false).await?;
         let webhooks = self.matching_webhooks(Operation::Delete, resource, "");
-        let _guard = self.lock_unless_called(&key, &webhooks).await;
+        let _guard = self.lock_unless_called(resource, &key, &webhooks).await;
         let delete_options = (!webhooks.is_empty()).then(|| {
             json!({ "gracePeriodSeconds": options.grace_s, "propagationPolicy": options.propagation })
         });
         for attempt in 0..ATTEMPTS_MAX {
+            let resource = &*self.current_resource(resource, attempt > 0).await?;
             let may_be_stale = attempt == 0 && !dry_run && webhooks.is_empty();
             let loaded = self.load(resource, namespace, name, may_be_stale).await?;
-            let old = loaded.parse();
+            let old = self.in_version(resource, loaded.parse()).await?;
             let attrs = Attributes {
                 old: Some(&old),
                 old_revision: loaded.revision,
@@ -79,7 +81,12 @@ impl Registry {
                 Some(loaded.revision)
             } else {
                 let mut transaction = Transaction::default();
-                transaction.write(resource, &key, loaded.revision, Some(&old), new.as_ref());
+                let stored = match &new {
+                    Some(new) => self.stored_form(resource, new).await?,
+                    None => None,
+                };
+                let next = stored.as_ref().or(new.as_ref());
+                transaction.write(resource, &key, loaded.revision, Some(&old), next);
                 self.commit(transaction).await?
             };
             if let Some(revision) = revision {

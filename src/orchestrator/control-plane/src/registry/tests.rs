@@ -1,5 +1,6 @@
 //! Tests the write pipeline on an in-memory store.
 
+mod custom;
 mod webhooks;
 
 use std::{

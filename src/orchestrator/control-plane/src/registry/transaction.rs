@@ -13,7 +13,7 @@ use tripod_storage::{
 use super::{ATTEMPTS_MAX, Registry, put, read, remove, service_allocator};
 use crate::{
     admission::{Attributes, quota},
-    resources::{quotas, services},
+    resources::{custom_resource_definitions, quotas, services},
     store::object_key,
 };
 
@@ -40,7 +40,8 @@ impl Transaction {
     }
 
     /// Creates, replaces or removes the object at `key`, which must be at `revision`. A Service's
-    /// allocations are claimed and released with it.
+    /// allocations are claimed and released with it, and a custom object's definition must be
+    /// unchanged.
     pub(super) fn write(
         &mut self,
         resource: &Resource,
@@ -51,6 +52,10 @@ impl Transaction {
     ) {
         self.require(key, revision);
         self.extend([new.map_or_else(|| remove(key), |new| put(key, new))]);
+        if let Some(definition) = resource.definition() {
+            let key = object_key(custom_resource_definitions(), "", &definition.name);
+            self.require(&key, definition.revision);
+        }
         if !resource.is(services()) {
             return;
         }

@@ -5,8 +5,8 @@ use tokio::sync::OwnedMutexGuard;
 use tripod_kube_api::{defaults, kinds::Resource, meta::text, status::Status, validate};
 
 use super::{
-    ATTEMPTS_MAX, Registry, service_allocator, set_revision, transaction::Transaction,
-    without_revision,
+    ATTEMPTS_MAX, Registry, custom::has_conversion_webhook, service_allocator, set_revision,
+    transaction::Transaction, without_revision,
 };
 use crate::{
     admission::{Attributes, Operation, webhook::Matches},
@@ -49,13 +49,16 @@ impl Registry {
         mut change: impl FnMut(&Value) -> Result<Value, Status>,
     ) -> Result<Value, Status> {
         let key = object_key(resource, namespace, name);
+        let resource = &*self.current_resource(resource, false).await?;
         let webhooks = self.matching_webhooks(Operation::Update, resource, subresource.name());
-        let _guard = self.lock_unless_called(&key, &webhooks).await;
+        let _guard = self.lock_unless_called(resource, &key, &webhooks).await;
         for attempt in 0..ATTEMPTS_MAX {
+            let resource = &*self.current_resource(resource, attempt > 0).await?;
             // A store read is much cheaper than calling a webhook twice.
             let may_be_stale = attempt == 0 && !dry_run && webhooks.is_empty();
             let loaded = self.load(resource, namespace, name, may_be_stale).await?;
-            let current = with_revision(&loaded.raw, loaded.revision);
+            let current =
+                self.in_version(resource, with_revision(&loaded.raw, loaded.revision)).await?;
             let desired = change(&current);
             let old = without_revision(current);
             let attrs = Attributes {
@@ -70,20 +73,28 @@ impl Registry {
                 }
                 Err(error) => Err(error),
             };
+            let stored = match &prepared {
+                Ok(new) => self.stored_form(resource, new).await?,
+                Err(_) => None,
+            };
+            // An update without changes still moves a custom object to the storage version.
+            let is_changed = |new| {
+                stored.as_ref().map_or_else(|| new != &old, |stored| *stored != loaded.parse())
+            };
+            let has_changes = prepared.as_ref().is_ok_and(is_changed);
             let new = match prepared {
-                Ok(new) if new != old => new,
+                Ok(new) if has_changes => new,
                 _ if !loaded.is_fresh => continue,
                 Ok(new) => return Ok(set_revision(new, loaded.revision)),
                 Err(error) => return Err(error),
             };
             let should_delete = strategy::should_delete_after_update(resource, &old, &new);
             let mut transaction = Transaction::default();
-            let next = (!should_delete).then_some(&new);
+            let next = (!should_delete).then_some(stored.as_ref().unwrap_or(&new));
             transaction.write(resource, &key, loaded.revision, Some(&old), next);
-            match self.commit_with_quota(&attrs, &new, transaction).await? {
-                Some(_) if dry_run => return Ok(set_revision(new, loaded.revision)),
-                Some(revision) => return Ok(set_revision(new, revision)),
-                None => {}
+            if let Some(revision) = self.commit_with_quota(&attrs, &new, transaction).await? {
+                let new = self.in_version(resource, stored.unwrap_or(new)).await?;
+                return Ok(set_revision(new, if dry_run { loaded.revision } else { revision }));
             }
         }
         Err(Status::modified(resource, name))
@@ -93,10 +104,12 @@ impl Registry {
     /// write that may call a webhook takes no lock, so that a slow webhook delays no other write.
     pub(super) async fn lock_unless_called(
         &self,
+        resource: &Resource,
         key: &str,
         webhooks: &Matches,
     ) -> Option<OwnedMutexGuard<()>> {
-        if webhooks.is_empty() { Some(self.key_locks.lock(key).await) } else { None }
+        let may_call = !webhooks.is_empty() || has_conversion_webhook(resource);
+        if may_call { None } else { Some(self.key_locks.lock(key).await) }
     }
 
     /// Runs all steps before quota. Returns the object to store.
@@ -114,6 +127,14 @@ impl Registry {
             subresource,
             Subresource::Main | Subresource::Scale | Subresource::EphemeralContainers
         );
+        if resource.is_custom()
+            && desired["apiVersion"]
+                .as_str()
+                .is_some_and(|version| version != resource.api_version())
+        {
+            // A controller submits a cached object in the version that it was stored in.
+            desired = self.in_version(resource, desired).await?;
+        }
         strategy::set_type_meta(resource, &mut desired);
         if changes_spec {
             defaults::apply_defaults(resource, &mut desired);

@@ -14,7 +14,7 @@ use tripod_kube_api::{
 use super::{Invocation, config::Webhook};
 use crate::{
     admission::{Attributes, Operation},
-    outbound, scale,
+    conversion, outbound, scale,
 };
 
 /// Maximum length of a denial's message, in characters.
@@ -165,7 +165,15 @@ impl<'a> Review<'a> {
         to: &Resource,
         object: Value,
     ) -> Result<Value, Status> {
-        Ok(convert::from_storage(to, convert::to_storage(from, object)))
+        if !to.is_custom() {
+            return Ok(convert::from_storage(to, convert::to_storage(from, object)));
+        }
+        let mut object = object;
+        if from != to {
+            let objects = std::slice::from_mut(&mut object);
+            conversion::convert(self.client, self.attrs.env, to, objects).await?;
+        }
+        Ok(object)
     }
 
     /// Returns an object of the request in the form that the webhook expects.
@@ -286,7 +294,7 @@ impl<'a> Review<'a> {
         let kind = own_kind(resource, attrs.subresource);
         let schema = match kind {
             Some((group, version, kind)) => Schema::by_name(&schema_name(group, version, kind)),
-            None => Schema::by_name(&resource.schema_name()),
+            None => resource.schema(),
         };
         if let Some(schema) = schema {
             decode::normalize(&mut patched, schema).map_err(|error| invalid(&error))?;
