@@ -90,16 +90,14 @@ pub(super) fn pod_state_changed(change: &Change) -> bool {
 /// Returns whether `error` is the API's rejection of a new object of type `resource`.
 pub(super) fn is_create_rejection(error: &Status, resource: &Resource) -> bool {
     // Rejections are expected in a terminating namespace.
-    if items(&error.details, "causes").any(|cause| cause["reason"] == "NamespaceTerminating") {
-        return false;
-    }
-    match text(&error.details, "kind") {
-        // Webhook errors do not name the object.
-        "" => error.message.contains("webhook"),
-        kind => {
-            (kind == resource.kind || kind == resource.plural) && [403, 422].contains(&error.code)
-        }
-    }
+    let is_namespace_terminating =
+        items(&error.details, "causes").any(|cause| cause["reason"] == "NamespaceTerminating");
+    // A webhook may deny with any code, and a failed call to it is a 500. Later codes mean that the
+    // store is unavailable.
+    let is_rejection = [403, 422].contains(&error.code)
+        || error.code <= 500 && text(&error.details, "verb") == "create";
+    let kind = text(&error.details, "kind");
+    is_rejection && !is_namespace_terminating && (kind == resource.kind || kind == resource.plural)
 }
 
 /// Returns a plan with a `FailedCreate` Event if `owner` exists and `error` is the rejection of a
