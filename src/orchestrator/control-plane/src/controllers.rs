@@ -57,7 +57,7 @@ pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn C
         Box::new(deployment::DeploymentController::default()),
         Box::new(daemon_set::DaemonSetController::default()),
         Box::new(stateful_set::StatefulSetController),
-        Box::new(job::JobController),
+        Box::new(job::JobController::default()),
         Box::new(cron_job::CronJobController),
         Box::new(endpoints::EndpointsController),
         Box::new(endpoints_mirroring::MirroringController),

@@ -5,18 +5,21 @@ mod pod_management;
 mod policies;
 mod tracking;
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use k8s_openapi::api::{
     batch::v1::{Job, JobCondition, JobSpec, JobStatus},
     core::v1::Pod,
 };
 use tripod_kube_api::{selector::Selector, status::Status};
+use tripod_storage::Revision;
 
 use self::{
     index_set::IndexSet,
     policies::{IndexFailures, match_success_policy},
-    tracking::{EXCESS_LABEL, JobPod, Outcome, PodCounts, has_stopped, is_tracked, untrack},
+    tracking::{
+        EXCESS_LABEL, JobPod, Outcome, PodCounts, has_stopped, is_legacy, is_tracked, untrack,
+    },
 };
 use super::workload::{
     is_active, omit_zero,
@@ -25,7 +28,7 @@ use super::workload::{
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
+    object::{Key, Object, Phase},
     resources::{jobs, pods},
     runtime::controller::{
         Controller, Index, Now, Plan, Typed, Watches, Write, label_selector, unix_seconds,
@@ -54,6 +57,14 @@ const MAX_FAILED_INDEXES: &str = "MaxFailedIndexesExceeded";
 static SELECTORS: Index =
     Index::selector::<Job>("selector", |job| selector(job.typed::<Job>()?.spec.as_ref()?));
 
+/// A Job's pods by its UID, except the succeeded ones that have been counted. Those pile up, and
+/// visiting them would make a long Job quadratic.
+static OPEN_PODS: Index = Index::new::<Pod>("job", |pod| {
+    let is_open = pod.pod().phase != Phase::Succeeded || is_tracked(pod) || is_dismissed(pod);
+    let job = pod.controller().filter(|owner| is_open && &*owner.kind == "Job");
+    job.map(|job| job.uid.to_string()).into_iter().collect()
+});
+
 fn selector(spec: &JobSpec) -> Option<Selector> {
     label_selector(spec.selector.as_ref()).filter(|selector| !selector.is_empty())
 }
@@ -69,14 +80,18 @@ pub(super) fn finished_condition(job: &Job) -> Option<&JobCondition> {
     true_condition(job, COMPLETE).or_else(|| true_condition(job, FAILED))
 }
 
-#[derive(Debug)]
-pub(super) struct JobController;
+#[derive(Debug, Default)]
+pub(super) struct JobController {
+    /// The revision at which a pod last succeeded, by Job UID. A success resets the backoff.
+    last_success: HashMap<Box<str>, Revision>,
+}
 
 /// An unfinished Job and its pods during one reconcile.
 struct JobState<'a> {
     job: &'a Typed<Job>,
     spec: &'a JobSpec,
     now: Now,
+    last_success: Option<Revision>,
     /// The pods that count, which excludes dismissed ones.
     pods: Vec<JobPod<'a>>,
     /// Number of terminating pods that are still running, including dismissed ones.
@@ -131,8 +146,30 @@ impl Controller for JobController {
             .when(ownership_changed)
             .watches::<Pod>(orphan_keys)
             .watches::<Job>(orphan_keys)
+            .observes::<Pod>()
+            .when(|change| change.changed(|pod| pod.pod().phase))
+            .observes::<Job>()
             .index(&SELECTORS)
             .index(&ORPHAN_PODS)
+            .index(&OPEN_PODS)
+    }
+
+    fn observe(&mut self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        let object = change.object();
+        if change.new.is_none() {
+            self.last_success.remove(&object.uid);
+        } else if object.pod().phase == Phase::Succeeded
+            && let Some(job) = object.controller().and_then(|owner| snapshot.get_by_uid(&owner.uid))
+            && job.resource.is(jobs())
+        {
+            let last = self.last_success.entry(job.uid.clone()).or_default();
+            *last = object.revision.max(*last);
+        }
+        Vec::new()
+    }
+
+    fn reset(&mut self) {
+        self.last_success.clear();
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
@@ -145,16 +182,20 @@ impl Controller for JobController {
         let Some(job) = snapshot.lister::<Job>().get(key) else { return plan };
         let (object, Some(spec)) = (job.object(), &job.spec) else { return plan };
         let is_managed = spec.managed_by.as_deref().is_none_or(|manager| manager == MANAGER);
-        let owned = || snapshot.controlled_by(pods(), &object.uid);
+        let owned: Vec<_> = if is_legacy(job.status.as_ref()) {
+            snapshot.controlled_by(pods(), &object.uid).collect()
+        } else {
+            snapshot.indexed(&OPEN_PODS, &object.uid).collect()
+        };
         if let Some(finished) = finished_condition(&job) {
             if is_managed {
-                plan.extend(owned().filter(|pod| is_tracked(pod)).filter_map(untrack));
+                plan.extend(owned.into_iter().filter(|pod| is_tracked(pod)).filter_map(untrack));
             }
             delete_after_ttl(object, spec, finished, now, &mut plan);
             return plan;
         }
         let Some(selector) = selector(spec).filter(|_| is_managed) else { return plan };
-        let owned = retain_selected::<Pod>(object, &selector, owned(), &mut plan);
+        let owned = retain_selected::<Pod>(object, &selector, owned.into_iter(), &mut plan);
         adopt_pods(object, &selector, snapshot, |_| true, &mut plan);
         if !plan.writes.is_empty() {
             // Resolve ownership first, since the pod counts depend on it.
@@ -162,7 +203,8 @@ impl Controller for JobController {
         }
         let dismissed = owned.iter().filter(|pod| is_dismissed(pod) && !pod.is_terminating);
         plan.extend(dismissed.map(|pod| Write::delete(pod)));
-        JobState::new(&job, spec, &owned, now).sync(&mut plan);
+        let last_success = self.last_success.get(&object.uid).copied();
+        JobState::new(&job, spec, &owned, last_success, now).sync(&mut plan);
         plan
     }
 
@@ -195,7 +237,13 @@ fn is_indexed(spec: &JobSpec) -> bool {
 }
 
 impl<'a> JobState<'a> {
-    fn new(job: &'a Typed<Job>, spec: &'a JobSpec, owned: &[&'a Arc<Object>], now: Now) -> Self {
+    fn new(
+        job: &'a Typed<Job>,
+        spec: &'a JobSpec,
+        owned: &[&'a Arc<Object>],
+        last_success: Option<Revision>,
+        now: Now,
+    ) -> Self {
         let is_leaving = |pod: &Object| pod.is_terminating || is_dismissed(pod);
         let terminating = owned.iter().filter(|pod| is_leaving(pod) && !has_stopped(pod)).count();
         let counted = owned.iter().copied().filter(|pod| !is_dismissed(pod));
@@ -208,7 +256,7 @@ impl<'a> JobState<'a> {
             index_set::parse(recorded.unwrap_or(""), index_count(spec)).chain(succeeded).collect();
         let failures = IndexFailures::new(spec, status, &pods, &completed);
         let counts = PodCounts::new(status, &pods);
-        Self { job, spec, now, pods, terminating, counts, completed, failures }
+        Self { job, spec, now, last_success, pods, terminating, counts, completed, failures }
     }
 
     fn active(&self) -> impl Iterator<Item = &JobPod<'a>> {

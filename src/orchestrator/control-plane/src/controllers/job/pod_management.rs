@@ -98,11 +98,10 @@ impl JobState<'_> {
         if self.spec.backoff_limit_per_index.is_some() {
             return None;
         }
-        let in_phase = |phase: Phase| {
-            self.pods.iter().map(|pod| pod.object).filter(move |pod| pod.pod().phase == phase)
+        let recent = || {
+            let failed = self.pods.iter().filter(|pod| pod.object.pod().phase == Phase::Failed);
+            failed.map(|pod| pod.object).filter(|pod| Some(pod.revision) > self.last_success)
         };
-        let last_success = in_phase(Phase::Succeeded).map(|pod| pod.revision).max();
-        let recent = || in_phase(Phase::Failed).filter(|pod| Some(pod.revision) > last_success);
         // The counter also covers failed pods that have been deleted.
         let counted = if self.succeeded() == 0 { self.counts.failed() } else { 0 };
         let failures = u32::try_from(recent().count().max(counted)).unwrap_or(u32::MAX);

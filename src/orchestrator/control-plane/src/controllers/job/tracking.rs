@@ -74,7 +74,7 @@ pub(super) fn waits_for_termination(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
 
-fn is_legacy(status: Option<&JobStatus>) -> bool {
+pub(super) fn is_legacy(status: Option<&JobStatus>) -> bool {
     status.is_none_or(|status| status.uncounted_terminated_pods.is_none())
 }
 

@@ -127,7 +127,7 @@ fn endpoints_can_precede_service() {
 fn deleting_job_removes_pod_finalizers() {
     for policy in ["Background", "Foreground", "Orphan"] {
         let mut cluster =
-            TestCluster::new(vec![Box::new(JobController), Box::new(GarbageCollector)]);
+            TestCluster::new(vec![Box::new(JobController::default()), Box::new(GarbageCollector)]);
         let spec = json!({ "completions": 2, "parallelism": 2, "template": {
             "spec": { "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] },
         } });

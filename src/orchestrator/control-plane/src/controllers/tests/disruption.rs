@@ -27,7 +27,7 @@ fn cluster() -> TestCluster {
         Box::new(HpaController),
         Box::new(DeploymentController::default()),
         Box::new(ReplicaSetController::for_replica_sets()),
-        Box::new(JobController),
+        Box::new(JobController::default()),
     ])
 }
 

@@ -25,7 +25,7 @@ fn pod_template(restart_policy: &str) -> Value {
 }
 
 fn start(mut spec: Value) -> (TestCluster, Key) {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     if spec["template"].is_null() {
         spec["template"] = pod_template("Never");
     }

@@ -48,7 +48,7 @@ proptest! {
         completions in 1..6_usize, parallelism in 1..4_usize, limit in 0..4_usize,
         steps in prop::collection::vec(any_step(), 0..200),
     ) {
-        let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+        let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
         let key = cluster.create(jobs(), "default", json!({
             "metadata": { "name": "j" },
             "spec": { "completions": completions, "parallelism": parallelism, "backoffLimit": limit, "template": {
@@ -108,7 +108,7 @@ proptest! {
 
 #[test]
 fn reducing_parallelism_counts_no_failures() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let key = cluster.create(
         jobs(),
         "default",
@@ -134,7 +134,7 @@ fn reducing_parallelism_counts_no_failures() {
 
 #[test]
 fn indexed_job_sets_hostnames_and_reports_progress() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let spec = json!({
         "completions": 2, "parallelism": 2, "completionMode": "Indexed", "suspend": true,
         "template": { "spec": { "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] } },
@@ -173,7 +173,8 @@ fn indexed_job_sets_hostnames_and_reports_progress() {
 
 #[test]
 fn cron_job_records_completed_job_event() {
-    let mut cluster = TestCluster::new(vec![Box::new(CronJobController), Box::new(JobController)]);
+    let mut cluster =
+        TestCluster::new(vec![Box::new(CronJobController), Box::new(JobController::default())]);
     let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] });
     cluster.create(
         cron_jobs(),
@@ -208,7 +209,7 @@ fn create_job(cluster: &mut TestCluster, mode: &str) -> Key {
 
 #[test]
 fn index_counts_once_when_deleted_pod_also_succeeds() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let key = create_job(&mut cluster, "Indexed");
     let is_index_zero =
         |pod: &Object| pod.label("batch.kubernetes.io/job-completion-index") == Some("0");
@@ -234,7 +235,7 @@ fn index_counts_once_when_deleted_pod_also_succeeds() {
 
 #[test]
 fn legacy_job_does_not_rerun_pods() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let key = create_job(&mut cluster, "NonIndexed");
     for pod in cluster.pods() {
         cluster.edit(pods(), &pod.key, |pod| pod["metadata"]["finalizers"] = json!([]));
@@ -278,7 +279,7 @@ fn fail_pod(cluster: &mut TestCluster, key: &Key, code: i64) {
 #[test]
 fn applies_pod_failure_policy() {
     let exit_rule = |action: &str, code: i64| json!({ "action": action, "onExitCodes": { "operator": "In", "values": [code] } });
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] });
     let rules = json!([exit_rule("Ignore", 3), exit_rule("FailJob", 42)]);
     let spec = json!({
@@ -312,7 +313,7 @@ fn applies_pod_failure_policy() {
 
 #[test]
 fn backoff_limit_per_index_fails_only_that_index() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] });
     let spec = json!({
         "completions": 3, "parallelism": 3, "completionMode": "Indexed", "backoffLimitPerIndex": 1,
@@ -350,7 +351,7 @@ fn backoff_limit_per_index_fails_only_that_index() {
 
 #[test]
 fn suspend_fails_no_index() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] });
     let spec = json!({
         "completions": 2, "parallelism": 2, "completionMode": "Indexed", "backoffLimitPerIndex": 0,
@@ -380,7 +381,7 @@ fn suspend_fails_no_index() {
 
 #[test]
 fn success_policy_completes_job_early() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] });
     let spec = json!({
         "completions": 3, "parallelism": 3, "completionMode": "Indexed", "template": { "spec": pod },

@@ -32,7 +32,7 @@ fn cluster() -> TestCluster {
         Box::new(ReplicaSetController::for_replication_controllers()),
         Box::new(StatefulSetController),
         Box::new(DaemonSetController::default()),
-        Box::new(JobController),
+        Box::new(JobController::default()),
         Box::new(CronJobController),
         Box::new(DisruptionController::default()),
         Box::new(HpaController),
@@ -146,6 +146,21 @@ fn pod_change_visits_neither_its_siblings_nor_its_namespace() {
             cluster.force_delete_pod(&claim.key);
         });
         [unready, replaced, added, released]
+    });
+}
+
+#[test]
+fn job_does_not_visit_its_counted_pods() {
+    assert_flat(|size| {
+        let mut cluster = cluster();
+        create(&mut cluster, jobs(), json!({ "completions": 1000, "completionMode": "Indexed" }));
+        cluster.run_until_idle();
+        let mut completed = 0;
+        for _ in 0..size {
+            let pod = super::active(&cluster)[0].key.clone();
+            completed = cost(&mut cluster, |cluster| cluster.finish_pod(&pod, "Succeeded"));
+        }
+        [completed]
     });
 }
 

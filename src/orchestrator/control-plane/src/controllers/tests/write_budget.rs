@@ -52,7 +52,7 @@ fn run_in_batches(cluster: &mut TestCluster) {
 }
 
 fn job_with_adopted_pods() -> (TestCluster, Key) {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
     create_large_pods(&mut cluster, "p");
     let job = owner(json!({ "parallelism": PODS, "manualSelector": true }));
     let key = cluster.create(jobs(), "default", job);
