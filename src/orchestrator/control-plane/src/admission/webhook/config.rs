@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::RwLock;
 use serde_json::Value;
 use tripod_kube_api::{
+    cel,
     kinds::Resource,
     meta::{items, text},
     selector::Selector,
@@ -23,6 +24,8 @@ use crate::{
 const EXEMPT_GROUP: &str = "admissionregistration.k8s.io";
 /// The group that also serves core Events.
 const EVENTS_GROUP: &str = "events.k8s.io";
+/// Variables of a match condition.
+const CONDITION_VARIABLES: [&str; 3] = ["object", "oldObject", "request"];
 const TIMEOUT_DEFAULT_S: u64 = 10;
 const TIMEOUT_MAX_S: u64 = 30;
 
@@ -37,7 +40,8 @@ pub(super) struct Webhook {
     is_exact: bool,
     pub(super) namespace_selector: Selector,
     pub(super) object_selector: Selector,
-    pub(super) has_conditions: bool,
+    /// The source and program of each match condition.
+    pub(super) conditions: Vec<(String, Result<cel::Program, String>)>,
     /// Whether `failurePolicy` is `Ignore`.
     pub(super) fails_open: bool,
     pub(super) timeout: Duration,
@@ -56,6 +60,11 @@ fn strings(object: &Value, field: &str) -> Vec<String> {
 impl Webhook {
     fn parse(webhook: &Value, is_mutating: bool) -> Self {
         let selector = |field| Selector::from_label_selector(&webhook[field]).unwrap_or_default();
+        let condition = |condition: &Value| {
+            let source = text(condition, "expression");
+            let program = cel::Program::compile(source, &CONDITION_VARIABLES);
+            (source.to_owned(), program.map_err(|error| error.to_string()))
+        };
         let timeout_s = webhook["timeoutSeconds"].as_u64().unwrap_or(TIMEOUT_DEFAULT_S);
         let review_version = items(webhook, "admissionReviewVersions")
             .find_map(|version| ["v1", "v1beta1"].into_iter().find(|known| version == known));
@@ -67,7 +76,7 @@ impl Webhook {
             is_exact: webhook["matchPolicy"] == "Exact",
             namespace_selector: selector("namespaceSelector"),
             object_selector: selector("objectSelector"),
-            has_conditions: items(webhook, "matchConditions").next().is_some(),
+            conditions: items(webhook, "matchConditions").map(condition).collect(),
             fails_open: webhook["failurePolicy"] == "Ignore",
             timeout: Duration::from_secs(timeout_s.clamp(1, TIMEOUT_MAX_S)),
             has_side_effects: !["None", "NoneOnDryRun"].contains(&text(webhook, "sideEffects")),

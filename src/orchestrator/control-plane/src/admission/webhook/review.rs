@@ -197,10 +197,23 @@ impl<'a> Review<'a> {
 
     /// Evaluates the match conditions. One that is false outweighs one that fails.
     pub(super) fn matches_conditions(&self) -> Result<bool, String> {
-        if self.webhook().has_conditions {
-            return Err("matchConditions are not supported".to_owned());
+        let variables =
+            [("object", &self.object), ("oldObject", &self.old_object), ("request", &self.request)];
+        let mut outcome = Ok(true);
+        for (source, program) in &self.webhook().conditions {
+            let result = match program {
+                Ok(program) => program.matches(&variables).map_err(|error| error.to_string()),
+                Err(error) => Err(error.clone()),
+            };
+            match result {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(error) => {
+                    outcome = Err(format!("expression '{source}' resulted in error: {error}"));
+                }
+            }
         }
-        Ok(true)
+        outcome
     }
 
     /// Sends the review. Returns the JSON patch of an allowing response, if it has one.

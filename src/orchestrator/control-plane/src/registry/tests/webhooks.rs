@@ -262,6 +262,7 @@ async fn selectors_and_conditions_exclude_requests() {
     let webhooks = [
         webhook("namespace", "configmaps", json!({ "namespaceSelector": labels("tier", "gold") })),
         webhook("object", "configmaps", json!({ "objectSelector": labels("name", "a") })),
+        webhook("condition", "configmaps", conditions("request.name == 'b' && oldObject == null")),
     ];
     fixture.configure(mutating(), &webhooks).await;
     fixture.create(config_maps(), config_map("a")).await.unwrap();
@@ -270,7 +271,7 @@ async fn selectors_and_conditions_exclude_requests() {
     fixture.patch(config_maps(), "a", Subresource::Main, unlabel).await.unwrap();
     assert_eq!(server.take_paths(), ["object"], "the old object matches");
     fixture.create(config_maps(), config_map("b")).await.unwrap();
-    assert!(server.take_paths().is_empty());
+    assert_eq!(server.take_paths(), ["condition"]);
     // A create is admitted with the namespace's current labels, even if the cache lags.
     fixture.store.lag();
     let label = json!({ "metadata": { "labels": { "tier": "gold" } } });
