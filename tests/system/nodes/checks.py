@@ -194,6 +194,15 @@ def port_forward(lab):
 
 
 @check
+def proxy(lab):
+    """Members, which have no route to pods, proxy to pods on both nodes and to their Service."""
+    for pod in pods(lab):
+        name = pod["metadata"]["name"]
+        assert_contains(lab.kubectl("get", "--raw", f"/api/v1/namespaces/default/pods/{name}/proxy/cgi-bin/who"), f"pod={name}")
+    assert_contains(lab.kubectl("get", "--raw", "/api/v1/namespaces/default/services/web:80/proxy/cgi-bin/who"), "pod=web-")
+
+
+@check
 def terminal(lab):
     """An exec session with a TTY gets the terminal size, and the agent keeps running after it exits."""
     pod = pods(lab)[0]["metadata"]["name"]
