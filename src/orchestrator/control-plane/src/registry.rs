@@ -36,7 +36,7 @@ pub use bind::{BIND_GROUP_MAX, PodBinding};
 use bytes::Bytes;
 pub use recorder::Event;
 use serde_json::Value;
-use tripod_kube_api::{kinds::Resource, meta::child_object_mut, status::Status};
+use tripod_kube_api::{decode, kinds::Resource, meta::child_object_mut, status::Status};
 use tripod_storage::{
     KeyValue, Revision,
     command::{DeleteRange, Put, Range, TxnOp},
@@ -124,6 +124,15 @@ fn read(key: &str) -> Range {
 pub(crate) fn without_revision(mut object: Value) -> Value {
     child_object_mut(&mut object, "metadata").remove("resourceVersion");
     object
+}
+
+/// Brings an object into its canonical form, so that equal objects compare and serialize equally
+/// whoever built them.
+fn normalize(resource: &Resource, object: &mut Value) -> Result<(), Status> {
+    let Some(schema) = resource.schema() else { return Ok(()) };
+    decode::normalize(object, schema).map(drop).map_err(|error| {
+        Status::bad_request(format!("failed to decode {}: {error}", resource.kind))
+    })
 }
 
 fn set_revision(mut object: Value, revision: Revision) -> Value {

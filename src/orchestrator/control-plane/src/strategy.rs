@@ -128,17 +128,13 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
             resource.strategy().prepare_for_update(old, &mut new);
         }
         Subresource::Status | Subresource::Approval => {
-            let mut stored = old.clone();
-            // Only server-side apply passes `managedFields` here.
-            if !new["metadata"]["managedFields"].is_null() {
-                stored["metadata"]["managedFields"] = new["metadata"]["managedFields"].take();
-            }
+            let mut stored = with_managed_fields(old, &mut new);
             resource.strategy().prepare_for_status_update(new, &mut stored);
             return stored;
         }
         Subresource::EphemeralContainers => {
             let containers = new["spec"]["ephemeralContainers"].take();
-            new = old.clone();
+            new = with_managed_fields(old, &mut new);
             if !containers.is_null() {
                 new["spec"]["ephemeralContainers"] = containers;
             }
@@ -146,7 +142,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
         }
         Subresource::Finalize => {
             let finalizers = new["spec"]["finalizers"].take();
-            new = old.clone();
+            new = with_managed_fields(old, &mut new);
             new["spec"]["finalizers"] = if finalizers.is_null() { json!([]) } else { finalizers };
             return new;
         }
@@ -183,6 +179,15 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
     }
     set_type_meta(resource, &mut new);
     new
+}
+
+/// Returns `old` with the `managedFields` that the API server computed for a subresource write.
+fn with_managed_fields(old: &Value, new: &mut Value) -> Value {
+    let mut stored = old.clone();
+    if let Some(entries) = child_object_mut(new, "metadata").remove("managedFields") {
+        stored["metadata"]["managedFields"] = entries;
+    }
+    stored
 }
 
 /// Returns whether anything differs other than metadata and the `status` subresource.

@@ -30,7 +30,7 @@ const UNTRACKED_KINDS: [&str; 2] = ["Event", "Lease"];
 
 impl ApiServer {
     /// Returns the field manager of a request.
-    pub(super) fn field_manager(&self, resource: &Resource, ctx: &RequestContext) -> FieldManager {
+    pub(super) fn field_manager(&self, target: &Target, ctx: &RequestContext) -> FieldManager {
         let agent =
             ctx.headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let agent = agent.split(['/', ' ']).next().unwrap_or_default();
@@ -40,8 +40,8 @@ impl ApiServer {
         };
         FieldManager {
             name: name.chars().take(MANAGER_NAME_MAX).collect(),
-            api_version: resource.api_version(),
-            subresource: String::new(),
+            api_version: target.resource.api_version(),
+            subresource: target.subresource.clone(),
             time: time::format(self.registry.env.now()),
         }
     }
@@ -75,14 +75,8 @@ impl ApiServer {
     ) -> Result<Reply, Status> {
         let resource = &target.resource;
         let subresource = parse_subresource(&target.subresource);
-        let mut manager = self.field_manager(resource, &ctx);
-        if subresource == Subresource::Status {
-            manager.subresource.clone_from(&target.subresource);
-        }
-        if ctx.query.get("fieldManager").is_empty() {
-            let missing = FieldError::required("fieldManager", "is required for apply patch");
-            return Err(Status::invalid_kind("meta.k8s.io", "PatchOptions", "", &[missing]));
-        }
+        let manager = self.field_manager(target, &ctx);
+        require_field_manager(&ctx)?;
         let (mut applied, duplicates) = parse_applied(&ctx.bytes().await?)?;
         let mut warnings = ctx.enforce_field_validation(&applied, duplicates)?;
         check_applied(target, &applied)?;
@@ -137,6 +131,15 @@ impl ApiServer {
         }
         Err(Status::modified(resource, &target.name))
     }
+}
+
+/// Rejects an apply request that does not name its field manager.
+pub(super) fn require_field_manager(ctx: &RequestContext) -> Result<(), Status> {
+    if !ctx.query.get("fieldManager").is_empty() {
+        return Ok(());
+    }
+    let missing = FieldError::required("fieldManager", "is required for apply patch");
+    Err(Status::invalid_kind("meta.k8s.io", "PatchOptions", "", &[missing]))
 }
 
 fn check_applied(target: &Target, applied: &Value) -> Result<(), Status> {

@@ -14,6 +14,7 @@ use tripod_kube_api::{
 
 use super::{ApiServer, RequestContext, response::Reply, target::Target};
 use crate::{
+    admission::Operation,
     authn::User,
     authz::{Action, node},
     ca,
@@ -47,6 +48,10 @@ impl ApiServer {
         }
         review["kind"] = target.resource.kind.as_str().into();
         review["apiVersion"] = target.resource.api_version().into();
+        let writer = self.writer(target, &ctx);
+        let attrs =
+            writer.attributes(Operation::Create, &target.resource, "", &target.namespace, "");
+        writer.admit(&attrs, &mut review).await?;
         let spec = review["spec"].clone();
         review["status"] = match target.resource.builtin_kind() {
             "SelfSubjectReview" => json!({ "userInfo": user_info(&ctx.user) }),

@@ -4,7 +4,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::{find_by_kind, schema_name},
-    managed_fields::FieldManager,
+    managed_fields::{self, FieldManager},
     meta::{child_object_mut, condition, items, set_disruption_target, text},
     schema::Schema,
     selector::Selector,
@@ -12,8 +12,12 @@ use tripod_kube_api::{
 };
 
 use super::{
-    ApiServer, RequestContext, body::check_name_and_namespace, response::Reply, target::Target,
-    write::parse_patch,
+    ApiServer, RequestContext,
+    apply::require_field_manager,
+    body::{check_name_and_namespace, parse_applied},
+    response::Reply,
+    target::Target,
+    write::{APPLY_CONTENT_TYPE, parse_patch},
 };
 use crate::{
     admission::{Attributes, Operation},
@@ -65,8 +69,10 @@ impl ApiServer {
             return Ok(scale::from_parent(resource, &object).into());
         }
         let dry_run = ctx.is_dry_run()?;
-        let manager =
-            FieldManager { subresource: "scale".to_owned(), ..self.field_manager(resource, &ctx) };
+        let manager = self.field_manager(target, &ctx);
+        if ctx.method == Method::PATCH && ctx.content_type() == APPLY_CONTENT_TYPE {
+            return self.apply_scale(target, ctx, &manager).await;
+        }
         let (mut replacement, mut patch, mut warnings) = (Value::Null, None, Vec::new());
         if ctx.method == Method::PUT {
             (replacement, warnings) = ctx.object(Schema::by_name(SCALE_SCHEMA)).await?;
@@ -98,6 +104,37 @@ impl ApiServer {
         let updated =
             writer.update(resource, namespace, name, Subresource::Scale, dry_run, change).await?;
         Ok(Reply::from(scale::from_parent(resource, &updated)).with_warnings(warnings))
+    }
+
+    /// Applies a Scale, which makes the manager an owner of the parent's replicas.
+    async fn apply_scale(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+        manager: &FieldManager,
+    ) -> Result<Reply, Status> {
+        let Target { resource, namespace, name, .. } = target;
+        require_field_manager(&ctx)?;
+        let (submitted, _) = parse_applied(&ctx.bytes().await?)?;
+        let mut applied = json!({ "apiVersion": resource.api_version(), "kind": resource.kind });
+        if let Some(replicas) = submitted["spec"].get("replicas") {
+            let mistyped = || Status::bad_request("spec.replicas must be an integer");
+            replicas.as_i64().ok_or_else(mistyped)?;
+            applied = scale::apply_to_parent(resource, applied, &submitted);
+        }
+        let schema = resource.schema().ok_or_else(Status::no_such_path)?;
+        let (force, dry_run) = (ctx.query.is_true("force"), ctx.is_dry_run()?);
+        let change = |old: &Value| {
+            let mut new = managed_fields::apply(old, &applied, schema, manager, force)?;
+            if let Some(precondition) = submitted["metadata"].get("resourceVersion") {
+                new["metadata"]["resourceVersion"] = precondition.clone();
+            }
+            Ok(new)
+        };
+        let writer = self.writer(target, &ctx);
+        let updated =
+            writer.update(resource, namespace, name, Subresource::Scale, dry_run, change).await?;
+        Ok(scale::from_parent(resource, &updated).into())
     }
 
     /// Decodes the body of a POST to a subresource, and fills in its type, name and namespace.

@@ -38,7 +38,7 @@ const RETURN_DELETED_OBJECT_KINDS: [&str; 7] = [
 ];
 
 /// Content type of server-side apply.
-const APPLY_CONTENT_TYPE: &str = "application/apply-patch+yaml";
+pub(super) const APPLY_CONTENT_TYPE: &str = "application/apply-patch+yaml";
 
 /// Maps a subresource name to the part of the object that it updates.
 pub(super) fn parse_subresource(subresource: &str) -> Subresource {
@@ -49,12 +49,6 @@ pub(super) fn parse_subresource(subresource: &str) -> Subresource {
         "ephemeralcontainers" => Subresource::EphemeralContainers,
         _ => Subresource::Main,
     }
-}
-
-/// Removes `managedFields`, which a subresource write must not change.
-fn strip_managed_fields(mut object: Value) -> Value {
-    child_object_mut(&mut object, "metadata").remove("managedFields");
-    object
 }
 
 impl ApiServer {
@@ -105,7 +99,7 @@ impl ApiServer {
             resource,
             &Value::Null,
             object,
-            &self.field_manager(resource, &ctx),
+            &self.field_manager(target, &ctx),
         );
         let dry_run = ctx.is_dry_run()?;
         let created = self
@@ -150,15 +144,9 @@ impl ApiServer {
         self.wait_for_dependency(target, &object).await;
         self.authorize_write(&ctx.user, target, &object)?;
         let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
-        let manager = self.field_manager(resource, &ctx);
-        let change = |old: &Value| {
-            let new = object.clone();
-            Ok(if subresource == Subresource::Main {
-                Self::track_managed_fields(resource, old, new, &manager)
-            } else {
-                convert::to_storage(resource, strip_managed_fields(new))
-            })
-        };
+        let manager = self.field_manager(target, &ctx);
+        let change =
+            |old: &Value| Ok(Self::track_managed_fields(resource, old, object.clone(), &manager));
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self
             .writer(target, &ctx)
@@ -182,7 +170,7 @@ impl ApiServer {
             return self.apply(target, ctx).await;
         }
         let bytes = ctx.bytes().await?;
-        let manager = self.field_manager(resource, &ctx);
+        let manager = self.field_manager(target, &ctx);
         let apply = parse_patch(&content_type, &bytes, resource.schema())?;
         self.wait_for_dependency(target, &Value::Null).await;
         let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
@@ -199,11 +187,7 @@ impl ApiServer {
             check_kind(resource, &new)?;
             check_name_and_namespace(target, &new)?;
             self.authorize_write(&ctx.user, target, &new)?;
-            Ok(if subresource == Subresource::Main {
-                Self::track_managed_fields(resource, old, new, &manager)
-            } else {
-                convert::to_storage(resource, strip_managed_fields(new))
-            })
+            Ok(Self::track_managed_fields(resource, old, new, &manager))
         };
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, status::Status};
 
-use super::{Registry, custom::has_conversion_webhook};
+use super::{Registry, custom::has_conversion_webhook, normalize};
 use crate::{
     admission::{
         self, Attributes, Caller, Operation,
@@ -24,6 +24,15 @@ pub(super) fn system_caller() -> Caller {
     Caller {
         user: User::new("system:apiserver".to_owned(), groups, String::new()),
         ..Caller::default()
+    }
+}
+
+/// Returns whether the request's object is the one that will be stored.
+fn has_stored_object(attrs: &Attributes<'_>) -> bool {
+    match attrs.operation {
+        Operation::Create => attrs.subresource.is_empty(),
+        Operation::Update => true,
+        Operation::Delete | Operation::Connect => false,
     }
 }
 
@@ -128,6 +137,10 @@ impl Registry {
         }
         // Boxed, so that the future of a write without webhooks stays small.
         Box::pin(async {
+            if has_stored_object(attrs) {
+                // A patch may rely on the fields that Kubernetes always serializes.
+                normalize(attrs.resource, object)?;
+            }
             let (dispatcher, mut state) =
                 (self.dispatcher(attrs, webhooks), Reinvocation::default());
             if dispatcher.mutate(object, &mut state).await? {
@@ -167,12 +180,7 @@ impl Registry {
         attrs: &Attributes<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
-        let is_stored = match attrs.operation {
-            Operation::Create => attrs.subresource.is_empty(),
-            Operation::Update => true,
-            Operation::Delete | Operation::Connect => false,
-        };
-        if !is_stored || self.skips_admission {
+        if !has_stored_object(attrs) || self.skips_admission {
             return Ok(());
         }
         while let Err(rejection) = admission::mutate(attrs, object) {

@@ -11,7 +11,7 @@ use tripod_kube_api::{
 use tripod_storage::{Revision, command::TxnOp};
 
 use super::{
-    ATTEMPTS_MAX, ROOT_CA_CONFIG_MAP, Registry, put, service_allocator, set_revision,
+    ATTEMPTS_MAX, ROOT_CA_CONFIG_MAP, Registry, normalize, put, service_allocator, set_revision,
     transaction::Transaction,
 };
 use crate::{
@@ -123,6 +123,7 @@ impl Registry {
             "Namespace" => defaults::apply_defaults(resource, object),
             _ => {}
         }
+        normalize(resource, object)?;
         let errors = validate::object(resource, object);
         if !errors.is_empty() {
             return Err(Status::invalid(resource, text(object, "metadata.name"), &errors));

@@ -393,6 +393,22 @@ async fn cluster_ip_allocation_does_not_read_other_services() {
 }
 
 #[tokio::test]
+async fn object_in_an_older_form_does_not_count_as_changed() {
+    let fixture = Fixture::new(Settings::default()).await;
+    let mut stored = super::without_revision(fixture.create(pods(), pod("p")).await.unwrap());
+    let container = stored["spec"]["containers"][0].as_object_mut().unwrap();
+    assert!(
+        container.remove("resources").is_some()
+            && container.remove("terminationMessagePath").is_some()
+    );
+    let success = vec![super::put("/registry/pods/default/p", &stored)];
+    fixture.store.txn(Txn { success, ..Txn::default() }, None).await.unwrap();
+    let label = json!({ "metadata": { "labels": { "a": "b" } } });
+    let updated = fixture.patch(pods(), "p", Subresource::Main, label).await.unwrap();
+    assert_eq!(updated["metadata"]["generation"], 1);
+}
+
+#[tokio::test]
 async fn status_writes_change_annotations_but_not_the_spec() {
     let fixture = Fixture::new(Settings::default()).await;
     fixture.create(deployments(), deployment("d")).await.unwrap();

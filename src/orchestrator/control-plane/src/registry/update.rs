@@ -2,16 +2,18 @@
 
 use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
-use tripod_kube_api::{defaults, kinds::Resource, meta::text, status::Status, validate};
+use tripod_kube_api::{
+    defaults, kinds::Resource, managed_fields, meta::text, status::Status, validate,
+};
 
 use super::{
-    ATTEMPTS_MAX, Registry, custom::has_conversion_webhook, service_allocator, set_revision,
-    transaction::Transaction, without_revision,
+    ATTEMPTS_MAX, Registry, custom::has_conversion_webhook, normalize, service_allocator,
+    set_revision, transaction::Transaction, without_revision,
 };
 use crate::{
     admission::{Attributes, Operation, webhook::Matches},
     object::with_revision,
-    resources::services,
+    resources::{pods, services},
     store::object_key,
     strategy,
     strategy::Subresource,
@@ -57,8 +59,9 @@ impl Registry {
             // A store read is much cheaper than calling a webhook twice.
             let may_be_stale = attempt == 0 && !dry_run && webhooks.is_empty();
             let loaded = self.load(resource, namespace, name, may_be_stale).await?;
-            let current =
+            let mut current =
                 self.in_version(resource, with_revision(&loaded.raw, loaded.revision)).await?;
+            upgrade_stored(resource, subresource, &mut current);
             let desired = change(&current);
             let old = without_revision(current);
             let attrs = Attributes {
@@ -136,8 +139,11 @@ impl Registry {
             desired = self.in_version(resource, desired).await?;
         }
         strategy::set_type_meta(resource, &mut desired);
-        if changes_spec {
+        // Custom resources also have defaults in their status.
+        if changes_spec || resource.is_custom() {
             defaults::apply_defaults(resource, &mut desired);
+            // The strategy compares the spec to maintain the generation.
+            normalize(resource, &mut desired)?;
         }
         // Without validation, a webhook's changes could store an invalid object.
         if subresource != Subresource::All {
@@ -147,6 +153,10 @@ impl Registry {
         if changes_spec && resource.is(services()) {
             Box::pin(service_allocator::allocate(self, &mut new, Some(old))).await?;
         }
+        if subresource != Subresource::Main || resource.is(services()) {
+            normalize(resource, &mut new)?;
+        }
+        managed_fields::keep_timestamps_if_unchanged(old, &mut new);
         let errors = match subresource {
             Subresource::Main | Subresource::Scale | Subresource::Finalize => {
                 validate::on_update(resource, old, &new)
@@ -161,6 +171,21 @@ impl Registry {
         }
         self.admit_validating(attrs, webhooks, &new).await?;
         Ok(new)
+    }
+}
+
+/// Adds what an object lacks if an older version stored it. Otherwise, the same defaults in the new
+/// object would count as changes, also of immutable fields.
+fn upgrade_stored(resource: &Resource, subresource: Subresource, stored: &mut Value) {
+    // Conversion has done this for a custom object. The most frequent update compares no spec.
+    if resource.is_custom() || resource.is(pods()) && subresource.name() == "status" {
+        return;
+    }
+    defaults::apply_defaults(resource, stored);
+    // An invalid value must not keep the object from being corrected.
+    let mut normalized = stored.clone();
+    if normalize(resource, &mut normalized).is_ok() {
+        *stored = normalized;
     }
 }
 
