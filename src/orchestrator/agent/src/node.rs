@@ -179,6 +179,19 @@ pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Resul
     }
 }
 
+/// Makes the Node the owner of its Lease, so that the Lease is deleted with it. A controller cannot
+/// do this, because every write to the Lease counts as a heartbeat.
+async fn set_lease_owner(agent: &AgentContext, lease_path: &str) -> Result<Value, crate::ApiError> {
+    let name = &agent.options.name;
+    let node = agent.client.get(&format!("/api/v1/nodes/{name}")).await?;
+    let owner =
+        json!({ "apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"] });
+    agent
+        .client
+        .merge_patch(lease_path, &json!({ "metadata": { "ownerReferences": [owner] } }))
+        .await
+}
+
 /// Renews the node Lease and reports status. Returns only if the node was deleted and cannot
 /// re-register with `pod_cidr`.
 pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
@@ -200,6 +213,11 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
             .await;
         if renewed.as_ref().is_err_and(crate::ApiError::is_not_found) {
             renewed = agent.client.create(leases_path, &lease).await;
+        }
+        if renewed.as_ref().is_ok_and(|lease| lease["metadata"]["ownerReferences"].is_null())
+            && let Err(error) = set_lease_owner(agent, &format!("{leases_path}/{name}")).await
+        {
+            tracing::debug!(%error, "failed to set the owner of the node lease; retrying later");
         }
         if let Err(error) = renewed {
             tracing::warn!(%error, "failed to renew node lease");
