@@ -38,6 +38,7 @@ use tripod_control_plane::{
         BootstrapController, CsrSigner, NodeLifecycleController, Outages, Promotion,
         TokenSecretController,
     },
+    metrics::Metrics,
     outbound::{self, Network},
     registry::Registry,
     runtime::{
@@ -237,9 +238,16 @@ pub(super) async fn start(
     let simulated = simulated_nodes(&config.orchestrator);
     let (client, name) = (client.clone(), config.name.clone());
     lost::register_handler(client.node());
+    let metrics = Arc::clone(&registry.metrics);
     let controllers = move |client: &Client, lost_centers: LostCenters| {
-        let mut all =
-            builtin_controllers(client, &bootstrap, &simulated, &signing_ca, lost_centers);
+        let mut all = builtin_controllers(
+            client,
+            &bootstrap,
+            &simulated,
+            &metrics,
+            &signing_ca,
+            lost_centers,
+        );
         all.extend(custom.iter().map(|new| new()));
         all
     };
@@ -293,12 +301,12 @@ fn simulated_nodes(config: &Orchestrator) -> NodeSimulator {
     };
     if config.sim_nodes == 0 {
         let all = DEMO_NODES.into_iter().filter(|_| config.is_demo);
-        return NodeSimulator { nodes: all.map(to_node).collect(), is_explicit: false };
+        return NodeSimulator::new(all.map(to_node), false);
     }
     let all = (0..config.sim_nodes).zip(DEMO_NODES.into_iter().cycle());
     let numbered = all
         .map(|(number, (_, site, center))| to_node((&format!("{:04}", number + 1), site, center)));
-    NodeSimulator { nodes: numbered.collect(), is_explicit: true }
+    NodeSimulator::new(numbered, true)
 }
 
 /// Returns a copy of `registry` on top of `client`, which should be local to the calling thread.
@@ -429,6 +437,7 @@ fn builtin_controllers(
     client: &Client,
     bootstrap: &BootstrapController,
     simulated: &NodeSimulator,
+    metrics: &Metrics,
     ca: &ClusterCa,
     lost_centers: LostCenters,
 ) -> Vec<Box<dyn Controller>> {
@@ -443,7 +452,7 @@ fn builtin_controllers(
         lost_centers: lost_centers.borrow().clone(),
         promotion: current_promotion(&client),
     })));
-    all.push(Box::new(Scheduler));
+    all.push(Box::new(Scheduler::new(metrics)));
     all.push(Box::new(simulated.clone()));
     all
 }

@@ -36,7 +36,7 @@ const CONNECTIONS: usize = 10;
 /// Timeout for a change to reach all watchers on a busy machine.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn start() -> Result<(Cluster, Port, Kube)> {
+pub(super) async fn start() -> Result<(Cluster, Port, Kube)> {
     let port = Port::claim()?;
     let options = Options::candidate(1)?
         .flag("--sim-nodes=2")

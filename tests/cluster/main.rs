@@ -13,6 +13,7 @@ mod dev;
 mod discovery;
 mod extreme_values;
 mod failover;
+mod gang_scheduling;
 mod kubernetes_api;
 mod kubernetes_centers;
 mod kubernetes_extensions;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::meta::{items, text};
 
 /// The operator of a label requirement.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operator {
     /// The label has one of the values.
     In,
@@ -24,7 +24,7 @@ pub enum Operator {
 }
 
 /// A requirement on one label.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Requirement {
     /// The label key.
     pub key: String,
@@ -56,7 +56,7 @@ impl Requirement {
 }
 
 /// A label selector. All requirements must hold, so an empty selector matches everything.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Selector(pub Vec<Requirement>);
 
 /// An error parsing a selector.

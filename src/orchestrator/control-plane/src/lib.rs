@@ -14,6 +14,7 @@
 //! | `apiserver`, `authn`, `authz`, `ca` | API server, authentication, authorization, CA |
 //! | `runtime` | runs controllers against a consistent snapshot |
 //! | `controllers`, `scheduler` | reconcile logic, as pure functions of that snapshot |
+//! | `conditions` | typed access to pod and node conditions |
 //! | `sim` | simulated nodes |
 //! | `aggregation` | availability of aggregated API servers |
 //! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
@@ -32,6 +33,7 @@ pub mod authz;
 pub mod ca;
 pub mod cache;
 pub mod center_stats;
+mod conditions;
 pub mod controllers;
 mod conversion;
 pub mod metrics;

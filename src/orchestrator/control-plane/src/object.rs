@@ -151,8 +151,8 @@ pub struct PodInfo {
     pub priority: i64,
     /// Host ports that the pod uses.
     pub host_ports: Box<[HostPort]>,
-    /// Required pod anti-affinity terms.
-    pub anti_affinity_terms: Box<[Value]>,
+    /// Whether the pod has required pod anti-affinity terms.
+    pub has_anti_affinity: bool,
 }
 
 /// The lifecycle phase of a pod.
@@ -377,9 +377,7 @@ impl PodInfo {
             requests: ResourceList::from_pod_spec(&pod["spec"], "requests"),
             priority: pod["spec"]["priority"].as_i64().unwrap_or(0),
             host_ports: host_ports.into(),
-            anti_affinity_terms: items(&pod["spec"]["affinity"]["podAntiAffinity"], REQUIRED)
-                .cloned()
-                .collect(),
+            has_anti_affinity: pod["spec"]["affinity"]["podAntiAffinity"][REQUIRED].is_array(),
         }
     }
 }

@@ -1,80 +1,84 @@
-//! The scheduler, a pure function from pods and nodes to bindings.
+//! The scheduler, a pure state machine from changes of pods and nodes to bindings.
 //!
-//! Pods are scheduled by priority, then by age, and each decision accounts for the earlier ones. A
-//! pod that fits no node preempts lower-priority pods or is marked unschedulable with a
-//! Kubernetes-compatible message.
+//! It keeps its view of the cluster up to date change by change, so the cost of a pod does not
+//! depend on the number of nodes or pods, unless few nodes fit it. Each decision accounts for the
+//! earlier ones before they are written. A pod that fits no node preempts lower-priority pods or is
+//! marked unschedulable with a Kubernetes-compatible message.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `queue` | order of pods, fairness between namespaces, retries |
+//! | `cluster`, `nodes`, `counts` | nodes, placed pods and counts per topology domain |
+//! | `pending`, `terms` | a pod's compiled constraints and their limits |
+//! | `search`, `filter`, `affinity`, `score` | sampling, filtering and scoring of nodes |
+//! | `cycle`, `preemption`, `gang`, `groups` | decisions for pods and pod groups |
+//! | `writes` | bindings, conditions and evictions |
 
-pub mod affinity;
+mod affinity;
+mod cluster;
+mod counts;
+mod cycle;
 pub mod filter;
-pub mod nodes;
+mod gang;
+mod groups;
+mod metrics;
+mod nodes;
+mod pending;
 mod preemption;
+mod queue;
 mod score;
+mod search;
+mod terms;
 #[cfg(test)]
 mod tests;
+mod writes;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
 };
 
-use affinity::TopologyState;
-use filter::PodConstraints;
-use nodes::NodeSet;
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta::{condition, items, set_condition, set_disruption_target, text},
-    time,
-};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use tripod_kube_api::status::Status;
 
+use self::{
+    cluster::{Cluster, Placed},
+    groups::Groups,
+    metrics::SchedulerMetrics,
+    queue::{Queue, State, Trigger},
+    writes::{Binding, Preemption, Report, binding_number},
+};
 use crate::{
     cache::{Change, snapshot::Snapshot},
+    metrics::Metrics,
     object::{Key, Object, Phase},
-    registry::Event,
-    resources::pods,
-    runtime::controller::{Controller, Now, Plan, Write},
+    runtime::controller::{Controller, Now, Plan, Watches},
 };
 
 const SCHEDULER_NAME: &str = "default-scheduler";
-/// Maximum number of pods bound per reconcile.
-const BIND_BATCH_MAX: usize = 512;
-/// Maximum number of pods marked unschedulable per reconcile.
-const FAILURE_REPORTS_MAX: usize = 128;
-/// JSON size above which a pod is scheduled in small batches, because each write holds a parsed
-/// copy.
-const LARGE_POD_BYTES: usize = 32 << 10;
-/// Number of large pods bound or preempted that ends a pass. Also limits their failure reports.
-const LARGE_POD_BATCH: usize = 8;
 
 /// The controller that binds pending pods to nodes.
-#[derive(Debug)]
-pub struct Scheduler;
-
-fn is_large(pod: &Object) -> bool {
-    pod.raw.len() > LARGE_POD_BYTES
-}
-
-/// Counts the pods marked unschedulable in one pass. These limits never end the pass, so
-/// unschedulable pods cannot starve others.
 #[derive(Debug, Default)]
-struct ReportBudget {
-    total: usize,
-    large: usize,
+pub struct Scheduler {
+    cluster: Cluster,
+    queue: Queue,
+    groups: Groups,
+    /// Triggers to fire at the end of the current step, so that they reach every pod that failed
+    /// during it.
+    fired: BTreeSet<Trigger>,
+    /// Unfinished bindings by number.
+    bindings: HashMap<u64, Binding>,
+    binding_count: u64,
+    /// Unwritten conditions by pod.
+    reports: HashMap<Key, Report>,
+    /// By victim.
+    preemptions: HashMap<Key, Preemption>,
+    metrics: SchedulerMetrics,
 }
 
-impl ReportBudget {
-    /// Counts a report for `pod`, or returns `false` if it must wait for a later pass.
-    fn try_take(&mut self, pod: &Object) -> bool {
-        if self.total == FAILURE_REPORTS_MAX || is_large(pod) && self.large == LARGE_POD_BATCH {
-            return false;
-        }
-        self.total += 1;
-        self.large += usize::from(is_large(pod));
-        true
-    }
-}
-
-fn singleton_key() -> Key {
-    Key::new("", "all")
+/// Returns the key whose reconcile runs a scheduling cycle.
+fn cycle_key() -> Key {
+    Key::new("", "cycle")
 }
 
 /// Returns whether a pod is waiting to be scheduled by this scheduler.
@@ -88,171 +92,125 @@ fn is_pending(pod: &Object) -> bool {
             .is_none_or(|name| name.is_empty() || name == SCHEDULER_NAME)
 }
 
+/// Returns whether an update can make a pod schedulable, unlike an update of its status.
+fn has_new_constraints(old: &Arc<Object>, new: &Arc<Object>) -> bool {
+    let specs = || old.typed::<Pod>().zip(new.typed::<Pod>());
+    old.labels != new.labels || specs().is_some_and(|(old, new)| old.spec != new.spec)
+}
+
+impl Scheduler {
+    /// Creates a scheduler that reports to `metrics`.
+    #[must_use]
+    pub fn new(metrics: &Metrics) -> Self {
+        let mut scheduler = Self::default();
+        scheduler.metrics = SchedulerMetrics::new(metrics);
+        scheduler
+    }
+
+    fn on_placed(&mut self, namespace: &Arc<str>) {
+        self.fired.extend([Arc::clone(namespace), Arc::default()].map(Trigger::PodPlaced));
+    }
+
+    fn fire_triggers(&mut self) {
+        while let Some(trigger) = self.fired.pop_first() {
+            self.queue.fire(&trigger);
+        }
+        self.metrics.set_pending(self.queue.lengths);
+    }
+
+    fn observe_pod(&mut self, key: &Key, new: Option<&Arc<Object>>) {
+        let pending = new.filter(|pod| is_pending(pod));
+        let groups = self.groups.update(key, new, pending.is_some());
+        self.fired.extend(groups.into_iter().map(Trigger::GroupChanged));
+        let is_victim = |preemption: &Preemption| {
+            new.is_some_and(|pod| pod.uid == preemption.uid && !pod.is_terminating)
+        };
+        if !self.preemptions.get(key).is_none_or(is_victim) {
+            self.preemptions.remove(key);
+        }
+        if let Some(pod) = pending
+            && let Some((old, state)) = self.queue.get(key).filter(|(old, _)| old.uid == pod.uid)
+        {
+            let is_waiting = matches!(state, State::Gated | State::Unschedulable { .. });
+            let is_retried = is_waiting && has_new_constraints(old, pod);
+            self.queue.insert(pod);
+            if is_retried {
+                self.queue.set_state(key, State::Active);
+            }
+            return;
+        }
+        match new.filter(|pod| !pod.pod().node.is_empty() && !pod.pod().phase.is_terminal()) {
+            Some(pod) => {
+                self.observe_latency(pod);
+                let placed = self.cluster.place(pod, &pod.pod().node);
+                if placed != Placed::Unchanged {
+                    self.on_placed(&key.namespace);
+                }
+                self.fired.extend((placed == Placed::Changed).then_some(Trigger::PodRemoved));
+            }
+            None => self.release(key),
+        }
+        self.reports.remove(key);
+        self.queue.remove(key);
+        if let Some(pod) = pending {
+            self.queue.insert(pod);
+        }
+    }
+}
+
 impl Controller for Scheduler {
     fn name(&self) -> &'static str {
         SCHEDULER_NAME
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        let object = change.object();
-        let is_relevant = match object.resource.builtin_kind() {
-            "Node" => true,
-            "Pod" => {
-                let needs_node = change.new.as_ref().is_some_and(|pod| is_pending(pod));
-                let frees_resources =
-                    change.new.as_ref().is_none_or(|pod| pod.pod().phase.is_terminal());
-                // A pod created with `nodeName` may satisfy the affinity of pending pods.
-                let is_prebound = change.old.is_none() && !object.pod().node.is_empty();
-                needs_node || frees_resources || is_prebound
-            }
-            _ => false,
-        };
-        if is_relevant { vec![singleton_key()] } else { Vec::new() }
+    fn watches(&self) -> Watches {
+        Watches::new().observes::<Pod>().observes::<Node>().observes::<Namespace>()
     }
 
-    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let mut pending: Vec<&Arc<Object>> =
-            snapshot.all(pods()).filter(|pod| is_pending(pod)).collect();
-        if pending.is_empty() {
-            return Plan::default();
+    fn observe(&mut self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let (key, new) = (&change.object().key, change.new.as_ref());
+        let before = self.queue.lengths;
+        if change.is::<Pod>() {
+            self.observe_pod(key, new);
+        } else if change.is::<Node>() {
+            self.fired
+                .extend(self.cluster.set_node(&key.name, new).then_some(Trigger::NodeChanged));
+        } else if new.is_none() {
+            self.cluster.set_namespace(&key.name, None);
+            self.queue.remove_namespace(&key.name);
+        } else if self.cluster.set_namespace(&key.name, new) && change.old.is_some() {
+            self.fired.insert(Trigger::PodRemoved);
         }
-        pending.sort_by_key(|pod| {
-            // Nominated pods go first, since they already preempted others.
-            let is_nominated =
-                pod.field("status.nominatedNodeName").is_some_and(|node| !node.is_empty());
-            let info = pod.pod();
-            (std::cmp::Reverse(info.priority), !is_nominated, info.created_at, pod.revision)
-        });
-        let mut nodes = NodeSet::from_snapshot(snapshot);
-        let mut plan = Plan::default();
-        let (mut bound, mut large_writes) = (0, 0);
-        let mut reports = ReportBudget::default();
-        let mut preempted = BTreeSet::new();
-        // Equivalent pods fail in the same way, because later pods never have a higher priority.
-        let mut unschedulable: BTreeMap<(String, bool), String> = BTreeMap::new();
-        for pod in pending {
-            // Skipping a pod instead would give its place to one with a lower priority.
-            if bound == BIND_BATCH_MAX || large_writes >= LARGE_POD_BATCH {
-                break;
-            }
-            let value = pod.value();
-            if items(&value, "spec.schedulingGates").next().is_some() {
-                continue;
-            }
-            let constraints = PodConstraints::from_pod(&value, pod);
-            let may_preempt = preemption::is_allowed(&value);
-            let class = (constraints.equivalence_class.clone(), may_preempt);
-            if let Some(message) = unschedulable.get(&class) {
-                report_unschedulable(pod, value, message, None, &mut reports, now, &mut plan);
-                continue;
-            }
-            let topology = TopologyState::new(&constraints, &nodes, snapshot);
-            match nodes.schedule(pod, &constraints, &topology) {
-                Ok(node) => {
-                    bound += 1;
-                    large_writes += usize::from(is_large(pod));
-                    let name = node.to_owned();
-                    let text = format!("Successfully assigned {} to {name}", pod.key);
-                    plan.events.push(Event::normal(&value, SCHEDULER_NAME, "Scheduled", text));
-                    let uid = pod.uid.to_string();
-                    plan.writes.push(Write::Bind { key: pod.key.clone(), uid, node: name });
-                }
-                Err(error) => {
-                    let priority = pod.pod().priority;
-                    let candidate = may_preempt
-                        .then(|| {
-                            preemption::find_candidate(
-                                &nodes,
-                                &constraints,
-                                &topology,
-                                priority,
-                                snapshot,
-                            )
-                        })
-                        .flatten();
-                    let Some(candidate) = candidate else {
-                        let message = error.with_preemption_failure(may_preempt);
-                        report_unschedulable(
-                            pod,
-                            value,
-                            &message,
-                            None,
-                            &mut reports,
-                            now,
-                            &mut plan,
-                        );
-                        unschedulable.insert(class, message);
-                        continue;
-                    };
-                    // Reserve the resources. Later pods never have a higher priority.
-                    nodes.add_pod(pod, candidate.node_index);
-                    let node = &nodes.infos[candidate.node_index].name;
-                    for victim in candidate.victims.iter().filter(|victim| !victim.is_terminating) {
-                        if preempted.insert(victim.uid.clone()) {
-                            large_writes += usize::from(is_large(victim));
-                            preempt(victim, pod, node, now, &mut plan);
-                        }
-                    }
-                    let message = error.to_string();
-                    report_unschedulable(
-                        pod,
-                        value,
-                        &message,
-                        Some(node),
-                        &mut reports,
-                        now,
-                        &mut plan,
-                    );
-                }
-            }
+        self.fire_triggers();
+        // Otherwise a cycle is already queued or timed.
+        let has_new_work = self.queue.lengths != before && self.queue.has_work();
+        has_new_work.then(cycle_key).into_iter().collect()
+    }
+
+    fn reset(&mut self) {
+        // Keys of earlier bindings may still be queued, so their numbers are not used again.
+        let (metrics, binding_count) = (self.metrics.clone(), self.binding_count);
+        *self = Self::default();
+        (self.metrics, self.binding_count) = (metrics, binding_count);
+    }
+
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        match binding_number(key) {
+            Some(number) => self.bind(&key.namespace, number, now),
+            None if key.namespace.is_empty() => self.run_cycle(snapshot, now.monotonic),
+            None => self.update_pod(key, snapshot, now),
         }
-        plan
+    }
+
+    fn on_write_rejected(&mut self, key: &Key, _: &Snapshot, now: Now, error: &Status) -> Plan {
+        let end = |number| self.end_binding(number, Some(&error.message), now);
+        binding_number(key).map(end).unwrap_or_default()
     }
 }
 
-/// Deletes `victim` in favor of `pod` and records the preemption.
-fn preempt(victim: &Object, pod: &Object, node: &str, now: Now, plan: &mut Plan) {
-    let mut value = victim.value();
-    let text = format!("Preempted by pod {} on node {node}", pod.uid);
-    plan.events.push(Event::normal(&value, SCHEDULER_NAME, "Preempted", text));
-    let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");
-    set_disruption_target(&mut value, "PreemptionByScheduler", &message, now.seconds);
-    plan.writes.push(Write::status(victim, value));
-    plan.writes.push(Write::delete(victim));
-}
-
-/// Sets a pod's `Unschedulable` condition and nominated node, if the budget allows.
-fn report_unschedulable(
-    pod: &Arc<Object>,
-    value: Value,
-    message: &str,
-    nominated: Option<&str>,
-    reports: &mut ReportBudget,
-    now: Now,
-    plan: &mut Plan,
-) {
-    let is_reported = condition(&value, "PodScheduled")
-        .is_some_and(|existing| text(existing, "message") == message)
-        && nominated.is_none_or(|node| text(&value, "status.nominatedNodeName") == node);
-    if is_reported || !reports.try_take(pod) {
-        return;
+impl Drop for Scheduler {
+    /// A member that is no longer the leader has no pending pods.
+    fn drop(&mut self) {
+        self.metrics.set_pending([0; 4]);
     }
-    plan.events.push(Event::warning(
-        &value,
-        SCHEDULER_NAME,
-        "FailedScheduling",
-        message.to_owned(),
-    ));
-    let mut changed = value;
-    if let Some(node) = nominated {
-        changed["status"]["nominatedNodeName"] = node.into();
-    }
-    set_condition(
-        &mut changed,
-        json!({
-            "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message,
-            "lastProbeTime": null, "lastTransitionTime": time::format(now.seconds),
-        }),
-    );
-    plan.writes.push(Write::status(pod, changed));
 }

@@ -9,25 +9,38 @@ mod lifecycle;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta,
-    meta::{items, text},
-    time,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    sync::Arc,
+    time::Duration,
 };
+
+use k8s_openapi::{
+    api::{
+        coordination::v1::{Lease, LeaseSpec},
+        core::v1::{Namespace, Node, NodeAddress, NodeCondition, NodeStatus, NodeSystemInfo, Pod},
+    },
+    apimachinery::pkg::{
+        api::resource::Quantity,
+        apis::meta::v1::{ObjectMeta, OwnerReference},
+    },
+};
+use serde_json::{Value, json};
+use tripod_kube_api::meta::{self, text};
+use tripod_storage::Revision;
 
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
+    conditions::is_node_ready,
+    object::{Key, Object, REGION_LABEL, ZONE_LABEL},
     resources::{leases, namespaces, nodes, pods},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
     strategy::{DeleteOptions, Subresource},
 };
 
 /// Name prefix reserved for simulated nodes.
-pub const PREFIX: &str = crate::settings::SIMULATED_NODE_PREFIX;
+pub const PREFIX: &str = "simulated-";
 /// Label that marks a node as simulated.
 pub const LABEL: &str = "tripod.io/simulated";
 /// Error message for exec, attach and port-forward on a simulated pod.
@@ -66,10 +79,14 @@ pub struct SimulatedNode {
 /// The controller that manages simulated nodes and their pods.
 #[derive(Clone, Debug)]
 pub struct NodeSimulator {
-    /// The nodes to simulate.
-    pub nodes: Vec<SimulatedNode>,
-    /// Whether simulation was explicitly requested. If so, the nodes remain when real ones join.
-    pub is_explicit: bool,
+    /// The nodes to simulate, by full name.
+    nodes: BTreeMap<String, SimulatedNode>,
+    is_explicit: bool,
+    /// The names of the nodes that are not simulated, and of the ready ones among them.
+    real_nodes: BTreeSet<Arc<str>>,
+    ready_real_nodes: BTreeSet<Arc<str>>,
+    /// The number from which the last pod IP was derived.
+    last_address: Revision,
 }
 
 /// Returns a stable hash of the object's UID, used for jitter.
@@ -77,37 +94,56 @@ fn uid_hash(object: &Object) -> u64 {
     object.uid.bytes().fold(17, |sum: u64, byte| sum.wrapping_mul(31).wrapping_add(byte.into()))
 }
 
-fn build_node(spec: &SimulatedNode, now: Now) -> Value {
-    let (name, timestamp) = (format!("{PREFIX}{}", spec.name), time::format(now.seconds));
-    let condition = |condition_type: &str, status: &str, reason: &str| {
-        json!({
-            "type": condition_type, "status": status, "reason": reason, "message": "simulated by Tripod",
-            "lastHeartbeatTime": timestamp, "lastTransitionTime": timestamp,
-        })
+fn build_node(name: &str, spec: &SimulatedNode, now: Now) -> Node {
+    let condition = |(type_, status): (&str, &str)| NodeCondition {
+        type_: type_.to_owned(),
+        status: status.to_owned(),
+        reason: Some("Simulated".to_owned()),
+        message: Some("simulated by Tripod".to_owned()),
+        last_heartbeat_time: Some(now.time()),
+        last_transition_time: Some(now.time()),
     };
+    let pressures = ["MemoryPressure", "DiskPressure", "PIDPressure"].map(|name| (name, "False"));
     let capacity =
-        json!({ "cpu": "32", "memory": "128Gi", "ephemeral-storage": "500Gi", "pods": "110" });
-    json!({
-        "metadata": { "name": name, "labels": {
-            "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64",
-            "topology.kubernetes.io/region": spec.site, "topology.kubernetes.io/zone": spec.center,
-            LABEL: "true", "node-role.kubernetes.io/simulated": "",
-        } },
-        "spec": {},
-        "status": {
-            "capacity": capacity, "allocatable": capacity,
-            "conditions": [
-                condition("MemoryPressure", "False", "Simulated"), condition("DiskPressure", "False", "Simulated"),
-                condition("PIDPressure", "False", "Simulated"), condition("Ready", "True", "Simulated"),
-            ],
-            "addresses": [{ "type": "InternalIP", "address": node_address(spec) }, { "type": "Hostname", "address": name }],
-            "nodeInfo": {
-                "kubeletVersion": "v1.36.0-simulated", "osImage": "simulated by Tripod", "kernelVersion": "simulated",
-                "containerRuntimeVersion": "simulated://1", "operatingSystem": "linux", "architecture": "amd64",
-                "machineID": "", "systemUUID": "", "bootID": "", "kubeProxyVersion": "",
-            },
+        [("cpu", "32"), ("memory", "128Gi"), ("ephemeral-storage", "500Gi"), ("pods", "110")];
+    let capacity = capacity.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
+    let labels = [
+        ("kubernetes.io/hostname", name),
+        ("kubernetes.io/os", "linux"),
+        ("kubernetes.io/arch", "amd64"),
+        (REGION_LABEL, &spec.site),
+        (ZONE_LABEL, &spec.center),
+        (LABEL, "true"),
+        ("node-role.kubernetes.io/simulated", ""),
+    ];
+    let addresses = [("InternalIP", node_address(spec)), ("Hostname", name.to_owned())];
+    let addresses = addresses.map(|(type_, address)| NodeAddress { type_: type_.into(), address });
+    Node {
+        metadata: ObjectMeta {
+            name: Some(name.to_owned()),
+            labels: Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
+            ..ObjectMeta::default()
         },
-    })
+        spec: Some(Default::default()),
+        status: Some(NodeStatus {
+            capacity: Some(capacity.clone().into()),
+            allocatable: Some(capacity.into()),
+            conditions: Some(
+                pressures.into_iter().chain([("Ready", "True")]).map(condition).collect(),
+            ),
+            addresses: Some(addresses.into()),
+            node_info: Some(NodeSystemInfo {
+                kubelet_version: "v1.36.0-simulated".to_owned(),
+                os_image: "simulated by Tripod".to_owned(),
+                kernel_version: "simulated".to_owned(),
+                container_runtime_version: "simulated://1".to_owned(),
+                operating_system: "linux".to_owned(),
+                architecture: "amd64".to_owned(),
+                ..NodeSystemInfo::default()
+            }),
+            ..NodeStatus::default()
+        }),
+    }
 }
 
 /// Returns an address in the documentation range, which no real machine uses.
@@ -117,58 +153,83 @@ fn node_address(spec: &SimulatedNode) -> String {
 }
 
 impl NodeSimulator {
-    /// Returns whether a ready real node supersedes the simulated ones.
-    fn is_replaced(&self, snapshot: &Snapshot) -> bool {
-        let is_real = |node: &&std::sync::Arc<Object>| {
-            node.label(LABEL).is_none()
-                && !node.is_terminating
-                && meta::is_condition_true(&node.value(), "Ready")
-        };
-        !self.is_explicit && snapshot.all(nodes()).find(is_real).is_some()
-    }
-
-    fn node_keys(&self) -> impl Iterator<Item = Key> {
-        self.nodes.iter().map(|spec| Key::new("", &format!("{PREFIX}{}", spec.name)))
-    }
-
-    fn reconcile_node(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let spec = self.nodes.iter().find(|spec| key.name.strip_prefix(PREFIX) == Some(&spec.name));
-        match (spec, snapshot.get(nodes(), key)) {
-            // Do not recreate the node while real nodes exist, even if they are not ready.
-            (Some(_), None)
-                if !self.is_explicit
-                    && snapshot.all(nodes()).any(|node| node.label(LABEL).is_none()) =>
-            {
-                Plan::default()
-            }
-            (Some(spec), None) => vec![Write::Create {
-                resource: nodes().clone(),
-                namespace: String::new(),
-                object: build_node(spec, now),
-            }]
-            .into(),
-            (Some(_), Some(node)) => {
-                if !self.is_replaced(snapshot) {
-                    return ensure_lease(key, snapshot);
-                }
-                // Finished pods and daemon pods are deleted with the node.
-                if !snapshot.pods_on(&key.name).any(|pod| is_movable(pod)) {
-                    return vec![Write::delete(node)].into();
-                }
-                let mut changed = node.value();
-                if changed["spec"]["unschedulable"] != true {
-                    changed["spec"]["unschedulable"] = true.into();
-                    return vec![Write::update(node, changed)].into();
-                }
-                Plan::default()
-            }
-            // A simulated node that is no longer configured.
-            (None, Some(node)) if node.label(LABEL).is_some() => vec![Write::delete(node)].into(),
-            _ => Plan::default(),
+    /// Creates a simulator of `nodes`. If `is_explicit` is set, they remain when real nodes join.
+    #[must_use]
+    pub fn new(nodes: impl IntoIterator<Item = SimulatedNode>, is_explicit: bool) -> Self {
+        Self {
+            nodes: nodes.into_iter().map(|node| (format!("{PREFIX}{}", node.name), node)).collect(),
+            is_explicit,
+            real_nodes: BTreeSet::new(),
+            ready_real_nodes: BTreeSet::new(),
+            last_address: 0,
         }
     }
 
-    fn reconcile_pod(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    /// Returns whether a ready real node supersedes the simulated ones.
+    fn is_replaced(&self) -> bool {
+        !self.is_explicit && !self.ready_real_nodes.is_empty()
+    }
+
+    /// Returns whether missing nodes are created. They are not while real nodes exist, even if
+    /// those are not ready.
+    fn creates_nodes(&self) -> bool {
+        self.is_explicit || self.real_nodes.is_empty()
+    }
+
+    fn node_keys(&self) -> impl Iterator<Item = Key> {
+        self.nodes.keys().map(|name| Key::new("", name))
+    }
+
+    fn observe_node(&mut self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        let (key, before) = (&change.object().key, (self.is_replaced(), self.creates_nodes()));
+        self.real_nodes.remove(&key.name);
+        self.ready_real_nodes.remove(&key.name);
+        if let Some(node) = change.new.as_ref().filter(|node| node.label(LABEL).is_none()) {
+            self.real_nodes.insert(Arc::clone(&key.name));
+            if !node.is_terminating && node.typed::<Node>().is_some_and(|node| is_node_ready(&node))
+            {
+                self.ready_real_nodes.insert(Arc::clone(&key.name));
+            }
+        }
+        let mut keys = vec![key.clone()];
+        if before != (self.is_replaced(), self.creates_nodes()) {
+            let pods = self.nodes.keys().flat_map(|node| snapshot.pods_on(node));
+            keys.extend(self.node_keys().chain(pods.map(|pod| pod.key.clone())));
+        }
+        keys
+    }
+
+    fn reconcile_node(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let mut plan = Plan::default();
+        match (self.nodes.get(&*key.name), snapshot.get(nodes(), key)) {
+            (Some(spec), None) if self.creates_nodes() => {
+                plan.push(Write::create("", &build_node(&key.name, spec, now)));
+            }
+            (Some(_), Some(node)) if !self.is_replaced() => return ensure_lease(node, snapshot),
+            (Some(_), Some(node)) if snapshot.pods_on(&key.name).any(|pod| is_movable(pod)) => {
+                let cordon =
+                    |node: &mut Node| node.spec.get_or_insert_default().unschedulable = Some(true);
+                plan.push(node.typed::<Node>().and_then(|node| node.update(cordon)));
+            }
+            // The node is drained or no longer configured. Finished pods and daemon pods are
+            // deleted with it.
+            (spec, Some(node)) if spec.is_some() || node.label(LABEL).is_some() => {
+                plan.push(Write::delete(node));
+            }
+            _ => {}
+        }
+        plan
+    }
+
+    /// Returns an unused address of the shared address space, 100.64.0.0/10. It follows the
+    /// revision, so that a new leader does not start over.
+    fn next_pod_ip(&mut self, snapshot: &Snapshot) -> String {
+        self.last_address = snapshot.revision().max(self.last_address + 1);
+        let offset = u32::try_from(self.last_address % (1 << 22)).unwrap_or(0);
+        Ipv4Addr::from(0x6440_0000 + offset).to_string()
+    }
+
+    fn reconcile_pod(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let Some(pod) = snapshot.get(pods(), key) else { return Plan::default() };
         let info = pod.pod();
         if !info.node.starts_with(PREFIX) || info.phase.is_terminal() && !pod.is_terminating {
@@ -182,7 +243,7 @@ impl NodeSimulator {
             } else if !pod.is_blocked_by_finalizers() {
                 let options =
                     DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
-                plan.writes.push(Write::Delete {
+                plan.push(Write::Delete {
                     resource: pods().clone(),
                     key: key.clone(),
                     uid: pod.uid.to_string(),
@@ -191,58 +252,66 @@ impl NodeSimulator {
             }
             return plan;
         }
-        if self.is_replaced(snapshot) && is_movable(pod) {
-            plan.writes.push(Write::Update {
+        if self.is_replaced() && is_movable(pod) {
+            plan.push(Write::Update {
                 resource: pods().clone(),
                 subresource: Subresource::All,
                 object: unbind(pod.value()),
             });
             return plan;
         }
-        let value = pod.value();
-        if value["status"]["containerStatuses"].is_null() {
-            let start_delay =
-                START_DELAY_MIN + Duration::from_millis(uid_hash(pod) % START_JITTER_MS);
-            if age < start_delay {
-                plan.requeue_after(start_delay.saturating_sub(age));
-                return plan;
-            }
+        // A pod gets its IP when it starts.
+        let start_delay = START_DELAY_MIN + Duration::from_millis(uid_hash(pod) % START_JITTER_MS);
+        if info.ip.is_empty() && age < start_delay {
+            plan.requeue_after(start_delay.saturating_sub(age));
+            return plan;
         }
-        let node = snapshot.get(nodes(), &Key::new("", &info.node));
-        let node = node.map(|node| node.value()).unwrap_or_default();
-        let host_ip =
-            items(&node, "status.addresses").find(|entry| text(entry, "type") == "InternalIP");
-        let host_ip = host_ip.map_or("", |entry| text(entry, "address"));
-        let next = lifecycle::advance(pod, &value, host_ip, now);
-        if next.pod != value {
-            plan.writes.push(Write::status(pod, next.pod));
+        let Some(typed) = pod.typed::<Pod>() else { return plan };
+        let node = snapshot.lister::<Node>().get(&Key::new("", &info.node));
+        let host_ip = node.as_ref().and_then(internal_ip);
+        let pod_ip = || self.next_pod_ip(snapshot);
+        let next = lifecycle::advance(&typed, host_ip, pod_ip, now);
+        if typed.status != next.pod.status {
+            plan.push(typed.update_status(|pod| pod.status = next.pod.status));
         }
-        plan.events = next.events;
-        if let Some(delay_s) = next.requeue_s {
-            plan.requeue_after(Duration::from_secs(u64::try_from(delay_s).unwrap_or(1)));
+        next.events.into_iter().for_each(|event| plan.event(event));
+        if let Some(at) = next.next_at {
+            plan.requeue_after(now.until(at));
         }
         plan
     }
 }
 
+fn internal_ip(node: &Typed<Node>) -> Option<&str> {
+    let mut addresses = node.status.as_ref()?.addresses.as_ref()?.iter();
+    addresses.find(|entry| entry.type_ == "InternalIP").map(|entry| entry.address.as_str())
+}
+
 /// Creates the node's Lease. It is never renewed, because simulated nodes are not monitored.
-fn ensure_lease(node: &Key, snapshot: &Snapshot) -> Plan {
+fn ensure_lease(node: &Object, snapshot: &Snapshot) -> Plan {
     const LEASE_NAMESPACE: &str = "kube-node-lease";
-    let mut plan = Plan::default();
-    if snapshot.get(leases(), &Key::new(LEASE_NAMESPACE, &node.name)).is_some() {
+    let (mut plan, name) = (Plan::default(), node.key.name.to_string());
+    if snapshot.get(leases(), &Key::new(LEASE_NAMESPACE, &name)).is_some() {
         return plan;
     }
     if snapshot.get(namespaces(), &Key::new("", LEASE_NAMESPACE)).is_none() {
         plan.requeue_after(START_DELAY_MIN);
         return plan;
     }
-    let object =
-        json!({ "metadata": { "name": *node.name }, "spec": { "holderIdentity": *node.name } });
-    plan.writes.push(Write::Create {
-        resource: leases().clone(),
-        namespace: LEASE_NAMESPACE.to_owned(),
-        object,
-    });
+    let owner = OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Node".to_owned(),
+        name: name.clone(),
+        uid: node.uid.to_string(),
+        ..OwnerReference::default()
+    };
+    let metadata = ObjectMeta {
+        name: Some(name.clone()),
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+    let spec = Some(LeaseSpec { holder_identity: Some(name), ..LeaseSpec::default() });
+    plan.push(Write::create(LEASE_NAMESPACE, &Lease { metadata, spec }));
     plan
 }
 
@@ -265,30 +334,39 @@ impl Controller for NodeSimulator {
         "simulated-nodes"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        let old_pod = change.old.as_ref().filter(|before| before.pod.is_some());
-        let old_node = old_pod.map_or("", |before| &before.pod().node);
-        if let Some(key) = key_if_kind(change, pods()) {
-            // The node may be deleted once its last pod has moved.
-            let node_key = old_node.starts_with(PREFIX).then(|| Key::new("", old_node));
-            let is_on_simulated = change.object().pod().node.starts_with(PREFIX);
-            return is_on_simulated.then_some(key).into_iter().chain(node_key).collect();
+    fn watches(&self) -> Watches {
+        Watches::new()
+            .observes::<Pod>()
+            .observes::<Node>()
+            .observes::<Namespace>()
+            .observes::<Lease>()
+    }
+
+    fn observe(&mut self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        let key = &change.object().key;
+        if change.is::<Node>() {
+            return self.observe_node(change, snapshot);
         }
-        let Some(node) = key_if_kind(change, nodes()) else {
+        if change.is::<Namespace>() {
             // Creation of the `default` namespace triggers creation of the nodes.
-            let is_default_namespace = change.object().resource.builtin_kind() == "Namespace"
-                && &*change.object().key.name == "default";
-            return if is_default_namespace { self.node_keys().collect() } else { Vec::new() };
-        };
-        let mut keys = vec![node];
-        if change.object().label(LABEL).is_none() {
-            // A real node changed, so simulated pods may need to move.
-            keys.extend(self.node_keys());
-            let simulated_pods =
-                snapshot.all(pods()).filter(|pod| pod.pod().node.starts_with(PREFIX));
-            keys.extend(simulated_pods.map(|pod| pod.key.clone()));
+            let is_start = &*key.name == "default" && change.old.is_none();
+            return if is_start { self.node_keys().collect() } else { Vec::new() };
         }
-        keys
+        if change.is::<Lease>() {
+            // The Lease of an earlier node with the same name was garbage-collected.
+            let is_missing = change.new.is_none() && self.nodes.contains_key(&*key.name);
+            return is_missing.then(|| Key::new("", &key.name)).into_iter().collect();
+        }
+        let is_simulated = |pod: &&Arc<Object>| pod.pod().node.starts_with(PREFIX);
+        // The node may be deleted once its last pod has moved.
+        let left = change.old.as_ref().filter(is_simulated).filter(|_| self.is_replaced());
+        let pod = change.new.as_ref().filter(is_simulated).map(|_| key.clone());
+        pod.into_iter().chain(left.map(|pod| Key::new("", &pod.pod().node))).collect()
+    }
+
+    fn reset(&mut self) {
+        self.real_nodes.clear();
+        self.ready_real_nodes.clear();
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {

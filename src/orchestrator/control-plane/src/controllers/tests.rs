@@ -491,8 +491,10 @@ fn node(cluster: &mut TestCluster, name: &str, taints: Value) -> Key {
 
 #[test]
 fn daemon_set_runs_one_pod_per_eligible_node() {
-    let mut cluster =
-        TestCluster::new(vec![Box::new(DaemonSetController::default()), Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![
+        Box::new(DaemonSetController::default()),
+        Box::new(Scheduler::default()),
+    ]);
     node(&mut cluster, "a", json!([]));
     cluster.create(daemon_sets(), "default", json!({
         "metadata": { "name": "s" }, "spec": { "selector": { "matchLabels": { "app": "a" } }, "template": template(0) },

@@ -1,69 +1,171 @@
-//! Node filtering: whether a pod can run on a node.
+//! Node filtering: whether a pod can run on a node, regardless of pods on other nodes.
 
 use std::fmt;
 
-use serde_json::Value;
-use tripod_kube_api::{
-    meta::{items, text},
-    selector::{Selector, parse_expression},
+use k8s_openapi::api::core::v1::{
+    NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
+};
+use tripod_kube_api::selector::{Operator, Requirement, Selector};
+
+use super::nodes::{NodeSpec, Usage};
+use crate::{
+    object::{Object, PodInfo},
+    runtime::controller::map_selector,
 };
 
-use super::nodes::{NodeInfo, Taint};
-use crate::object::{HostPort, Object, ResourceList};
+/// The only field that a node selector term can match.
+pub(super) const NAME_FIELD: &str = "metadata.name";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Toleration {
-    key: String,
-    value: String,
-    effect: String,
-    any_value: bool,
+/// Returns the size of a selector: one per requirement, and one more per 16 values.
+pub(super) fn selector_size(selector: &Selector) -> usize {
+    selector.0.iter().map(|requirement| 1 + requirement.values.len() / 16).sum()
 }
 
-/// The scheduling constraints of a pod.
-#[derive(Clone, Debug, Default)]
+/// A node selector term.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct NodeTerm {
+    pub(super) labels: Selector,
+    pub(super) fields: Selector,
+}
+
+impl NodeTerm {
+    /// Returns `None` for an empty or invalid term, which matches no node.
+    fn new(term: &NodeSelectorTerm) -> Option<Self> {
+        let requirement = |expression: &NodeSelectorRequirement| {
+            let operator = match expression.operator.as_str() {
+                "In" => Operator::In,
+                "NotIn" => Operator::NotIn,
+                "Exists" => Operator::Exists,
+                "DoesNotExist" => Operator::DoesNotExist,
+                "Gt" => Operator::GreaterThan,
+                "Lt" => Operator::LessThan,
+                _ => return None,
+            };
+            let values = expression.values.iter().flatten().cloned().collect();
+            Some(Requirement { key: expression.key.clone(), operator, values })
+        };
+        let selector = |expressions: &Option<Vec<NodeSelectorRequirement>>| {
+            expressions.iter().flatten().map(requirement).collect::<Option<_>>().map(Selector)
+        };
+        let (labels, fields) = (selector(&term.match_expressions)?, selector(&term.match_fields)?);
+        (!labels.is_empty() || !fields.is_empty()).then_some(Self { labels, fields })
+    }
+
+    pub(super) fn matches(&self, node: &Object) -> bool {
+        self.labels.matches(|key| node.label(key))
+            && self.fields.matches(|key| (key == NAME_FIELD).then_some(&*node.key.name))
+    }
+
+    fn size(&self) -> usize {
+        selector_size(&self.labels) + selector_size(&self.fields)
+    }
+}
+
+/// A pod's node selector and required node affinity.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct NodeAffinity {
+    pub(super) selector: Selector,
+    /// If present, one of the terms must match.
+    pub(super) terms: Option<Vec<NodeTerm>>,
+}
+
+impl NodeAffinity {
+    pub(super) fn matches(&self, node: &Object) -> bool {
+        self.selector.matches(|key| node.label(key))
+            && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(node)))
+    }
+
+    pub(super) fn size(&self) -> usize {
+        selector_size(&self.selector)
+            + self.terms.iter().flatten().map(NodeTerm::size).sum::<usize>()
+    }
+}
+
+/// What a pod requires and prefers of a node's labels and taints.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodConstraints {
-    /// Equal for pods that fit the same nodes.
-    pub equivalence_class: String,
-    /// Effective resource requests.
-    pub requests: ResourceList,
-    /// Requested host ports.
-    pub ports: Box<[HostPort]>,
-    /// UID of the pod's controller, or empty.
-    pub owner: String,
-    /// The pod's UID, used to break ties between nodes.
-    pub uid: String,
-    /// The pod's labels, for matching affinity terms.
-    pub labels: Value,
-    /// The pod's namespace.
-    pub namespace: String,
-    /// `spec.affinity`.
-    pub affinity: Value,
-    /// `spec.topologySpreadConstraints`.
-    pub spread: Value,
-    selector: Selector,
-    tolerations: Vec<Toleration>,
+    pub(super) affinity: NodeAffinity,
+    /// Preferred node affinity terms and their weights.
+    pub(super) preferred: Vec<(i64, NodeTerm)>,
+    pub(super) tolerations: Vec<Toleration>,
+}
+
+impl PodConstraints {
+    /// Extracts the constraints of a pod or pod template.
+    #[must_use]
+    pub fn new(spec: &PodSpec) -> Self {
+        let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+        let terms = affinity
+            .and_then(|node| node.required_during_scheduling_ignored_during_execution.as_ref())
+            .map(|required| {
+                required.node_selector_terms.iter().filter_map(NodeTerm::new).collect()
+            });
+        let preferred = affinity
+            .iter()
+            .flat_map(|node| &node.preferred_during_scheduling_ignored_during_execution)
+            .flatten()
+            .filter_map(|term| Some((term.weight.into(), NodeTerm::new(&term.preference)?)));
+        let selector = spec.node_selector.as_ref().map(map_selector).unwrap_or_default();
+        Self {
+            affinity: NodeAffinity { selector, terms },
+            preferred: preferred.collect(),
+            tolerations: spec.tolerations.clone().unwrap_or_default(),
+        }
+    }
+
+    /// Returns whether the pod tolerates `taint`.
+    #[must_use]
+    pub fn tolerates(&self, taint: &Taint) -> bool {
+        self.tolerations.iter().any(|toleration| tolerates(toleration, taint))
+    }
+
+    /// Returns whether `node` matches the node selector and required node affinity.
+    #[must_use]
+    pub fn matches_node(&self, node: &Object) -> bool {
+        self.affinity.matches(node)
+    }
+
+    /// Returns the number of requirements and tolerations to evaluate per node.
+    pub(super) fn size(&self) -> usize {
+        let preferred: usize = self.preferred.iter().map(|(_, term)| term.size()).sum();
+        self.affinity.size() + preferred + self.tolerations.len()
+    }
+}
+
+/// Returns whether `toleration` matches `taint`, regardless of `tolerationSeconds`.
+#[must_use]
+pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    fn text(field: &Option<String>) -> &str {
+        field.as_deref().unwrap_or_default()
+    }
+    let (key, effect) = (text(&toleration.key), text(&toleration.effect));
+    let any_value = text(&toleration.operator) == "Exists";
+    (effect.is_empty() || effect == taint.effect)
+        && (key.is_empty() && any_value || key == taint.key)
+        && (any_value || text(&toleration.value) == text(&taint.value))
+}
+
+/// Returns whether the tolerations allow scheduling on `node`.
+pub(super) fn tolerates_node(tolerations: &[Toleration], node: &NodeSpec) -> bool {
+    node.taints.iter().all(|taint| {
+        taint.effect == "PreferNoSchedule"
+            || tolerations.iter().any(|toleration| tolerates(toleration, taint))
+    })
 }
 
 /// Why a node was filtered out. `Display` matches the kube-scheduler messages.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FilterReason {
-    /// The node is marked unschedulable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FilterReason<'a> {
     Cordoned,
-    /// The node has a taint that the pod does not tolerate.
     Tainted,
-    /// The node does not match the node selector or node affinity.
     NodeAffinity,
-    /// A requested host port is in use.
     PortConflict,
-    /// The node has reached its pod limit.
     TooManyPods,
     /// Too little of this resource is free.
-    Insufficient(String),
+    Insufficient(&'a str),
     /// The request for this resource exceeds the node's total allocatable amount.
-    ExceedsAllocatable(String),
-    /// The pod's required affinity is not satisfied.
+    ExceedsAllocatable(&'a str),
     PodAffinity,
-    /// The pod's required anti-affinity is violated.
     PodAntiAffinity,
     /// An existing pod's required anti-affinity is violated.
     ExistingAntiAffinity,
@@ -73,7 +175,7 @@ pub enum FilterReason {
     MissingTopologyLabel,
 }
 
-impl FilterReason {
+impl FilterReason<'_> {
     /// Returns whether removing existing pods could resolve the failure.
     pub(super) fn is_resolvable_by_preemption(&self) -> bool {
         matches!(
@@ -88,7 +190,7 @@ impl FilterReason {
     }
 }
 
-impl fmt::Display for FilterReason {
+impl fmt::Display for FilterReason<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cordoned => f.write_str("node(s) were unschedulable"),
@@ -116,150 +218,55 @@ impl fmt::Display for FilterReason {
     }
 }
 
-impl PodConstraints {
-    /// Extracts the constraints of a pod.
-    #[must_use]
-    pub fn from_pod(pod: &Value, object: &Object) -> Self {
-        let spec = &pod["spec"];
-        let toleration = |entry: &Value| Toleration {
-            key: text(entry, "key").to_owned(),
-            value: text(entry, "value").to_owned(),
-            effect: text(entry, "effect").to_owned(),
-            any_value: text(entry, "operator") == "Exists",
-        };
-        let info = object.pod();
-        let labels = &pod["metadata"]["labels"];
-        let equivalence_class = format!(
-            "{:?}{:?}{}{}{}{}{}{}",
-            info.requests,
-            info.host_ports,
-            spec["nodeSelector"],
-            spec["tolerations"],
-            spec["affinity"],
-            spec["topologySpreadConstraints"],
-            object.key.namespace,
-            // Labels matter because of other pods' anti-affinity.
-            labels,
-        );
-        Self {
-            equivalence_class,
-            requests: info.requests.clone(),
-            ports: info.host_ports.clone(),
-            owner: object.controller().map_or_else(String::new, |owner| owner.uid.to_string()),
-            uid: object.uid.to_string(),
-            labels: labels.clone(),
-            namespace: object.key.namespace.to_string(),
-            affinity: spec["affinity"].clone(),
-            spread: spec["topologySpreadConstraints"].clone(),
-            selector: Selector::from_labels(&spec["nodeSelector"]),
-            tolerations: items(spec, "tolerations").map(toleration).collect(),
-        }
-    }
-
-    /// Returns whether the pod tolerates `taint`.
-    #[must_use]
-    pub fn tolerates(&self, taint: &Taint) -> bool {
-        self.tolerations.iter().any(|toleration| {
-            (toleration.effect.is_empty() || toleration.effect == taint.effect)
-                && (toleration.key.is_empty() && toleration.any_value
-                    || toleration.key == taint.key)
-                && (toleration.any_value || toleration.value == taint.value)
-        })
-    }
-
-    /// Returns the first taint that prevents scheduling on `node`.
-    #[must_use]
-    pub fn untolerated_taint<'a>(&self, node: &'a NodeInfo) -> Option<&'a Taint> {
-        node.taints
-            .iter()
-            .find(|taint| taint.effect != "PreferNoSchedule" && !self.tolerates(taint))
-    }
-
-    /// Returns whether `node` matches the node selector and required node affinity.
-    #[must_use]
-    pub fn matches_node(&self, node: &Object) -> bool {
-        let required =
-            &self.affinity["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-        let mut terms = items(required, "nodeSelectorTerms");
-        self.selector.matches(|key| node.label(key))
-            && (required.is_null() || terms.any(|term| term_matches(term, node)))
-    }
-}
-
-/// Returns whether a node selector term is non-empty and all of its expressions match.
-pub(super) fn term_matches(term: &Value, node: &Object) -> bool {
-    let holds = |expression: &Value, value: &dyn Fn(&str) -> Option<String>| {
-        parse_expression(expression)
-            .is_some_and(|expression| expression.allows(value(&expression.key).as_deref()))
+/// Checks the node's cordon, taints and labels.
+pub(super) fn filter_node(
+    constraints: &PodConstraints,
+    node: &NodeSpec,
+) -> Option<FilterReason<'static>> {
+    let cordon = || Taint {
+        key: "node.kubernetes.io/unschedulable".to_owned(),
+        effect: "NoSchedule".to_owned(),
+        ..Taint::default()
     };
-    let label = |key: &str| node.label(key).map(str::to_owned);
-    let field = |key: &str| (key == "metadata.name").then(|| node.key.name.to_string());
-    let is_empty =
-        items(term, "matchExpressions").chain(items(term, "matchFields")).next().is_none();
-    !is_empty
-        && items(term, "matchExpressions").all(|expression| holds(expression, &label))
-        && items(term, "matchFields").all(|expression| holds(expression, &field))
-}
-
-fn check_resource(name: &str, requested: i64, used: i64, allocatable: i64) -> Option<FilterReason> {
-    if requested <= 0 || requested <= allocatable - used {
-        return None;
-    }
-    Some(if requested > allocatable {
-        FilterReason::ExceedsAllocatable(name.to_owned())
-    } else {
-        FilterReason::Insufficient(name.to_owned())
-    })
-}
-
-/// Returns `None` if the pod fits. Otherwise returns the first failed check, or all insufficient
-/// resources.
-#[must_use]
-pub fn filter_node(constraints: &PodConstraints, node: &NodeInfo) -> Option<Vec<FilterReason>> {
-    const CORDON: &str = "node.kubernetes.io/unschedulable";
-    let fail = |reason| Some(vec![reason]);
-    let cordon =
-        || Taint { key: CORDON.to_owned(), value: String::new(), effect: "NoSchedule".to_owned() };
     if node.is_cordoned && !constraints.tolerates(&cordon()) {
-        return fail(FilterReason::Cordoned);
+        Some(FilterReason::Cordoned)
+    } else if !tolerates_node(&constraints.tolerations, node) {
+        Some(FilterReason::Tainted)
+    } else {
+        (!constraints.matches_node(&node.object)).then_some(FilterReason::NodeAffinity)
     }
-    if constraints.untolerated_taint(node).is_some() {
-        return fail(FilterReason::Tainted);
+}
+
+/// Appends a port conflict, or else every insufficient resource, to `reasons`.
+pub(super) fn filter_resources<'a>(
+    pod: &'a PodInfo,
+    node: &NodeSpec,
+    usage: &Usage,
+    reasons: &mut Vec<FilterReason<'a>>,
+) {
+    if pod.host_ports.iter().any(|port| usage.conflicts_with(port)) {
+        return reasons.push(FilterReason::PortConflict);
     }
-    if !constraints.matches_node(&node.object) {
-        return fail(FilterReason::NodeAffinity);
-    }
-    let has_conflict = |(protocol, address, port): &HostPort| {
-        let is_wildcard = |address: &str| address.is_empty() || address == "0.0.0.0";
-        let conflicts = |other: &HostPort| {
-            other.2 == *port
-                && other.0 == *protocol
-                && (is_wildcard(address) || is_wildcard(&other.1) || other.1 == *address)
-        };
-        node.ports.iter().any(conflicts)
-    };
-    if constraints.ports.iter().any(has_conflict) {
-        return fail(FilterReason::PortConflict);
-    }
-    let mut reasons = Vec::new();
-    if i64::try_from(node.pods.len()).is_ok_and(|pods| pods >= node.pods_max) {
+    let (requests, used, allocatable) = (&pod.requests, &usage.requested, &node.allocatable);
+    if used.pods >= allocatable.pods {
         reasons.push(FilterReason::TooManyPods);
     }
-    let (requested, used, allocatable) = (&constraints.requests, &node.used, &node.allocatable);
-    for (name, requested, used, allocatable) in [
-        ("cpu", requested.cpu_milli, used.cpu_milli, allocatable.cpu_milli),
-        ("memory", requested.memory, used.memory, allocatable.memory),
-        ("ephemeral-storage", requested.storage, used.storage, allocatable.storage),
-    ] {
-        reasons.extend(check_resource(name, requested, used, allocatable));
+    let standard = [
+        ("cpu", requests.cpu_milli, used.cpu_milli, allocatable.cpu_milli),
+        ("memory", requests.memory, used.memory, allocatable.memory),
+        ("ephemeral-storage", requests.storage, used.storage, allocatable.storage),
+    ];
+    let extended = requests.extended.iter().map(|(name, requested)| {
+        let [used, allocatable] =
+            [used, allocatable].map(|all| all.extended.get(name).copied().unwrap_or(0));
+        (&**name, *requested, used, allocatable)
+    });
+    for (name, requested, used, allocatable) in standard.into_iter().chain(extended) {
+        let requested = i128::from(requested);
+        if requested > allocatable.max(0) {
+            reasons.push(FilterReason::ExceedsAllocatable(name));
+        } else if requested > (allocatable - used).max(0) {
+            reasons.push(FilterReason::Insufficient(name));
+        }
     }
-    for (name, amount) in &requested.extended {
-        reasons.extend(check_resource(
-            name,
-            *amount,
-            used.extended_amount(name),
-            allocatable.extended_amount(name),
-        ));
-    }
-    (!reasons.is_empty()).then_some(reasons)
 }

@@ -1,239 +1,150 @@
-//! The scheduler's view of nodes: allocatable resources, usage and taints.
+//! The scheduler's view of a node: allocatable resources, taints and usage.
 
-use std::{collections::BTreeMap, sync::Arc};
-
-use serde_json::Value;
-use tripod_kube_api::{
-    meta::{is_condition_true, items, text},
-    quantity::Quantity,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
 };
 
-use super::{
-    affinity,
-    filter::{FilterReason, PodConstraints, filter_node},
-    score::{Siblings, score},
-};
+use k8s_openapi::api::core::v1::{Node, Taint};
+use tripod_kube_api::quantity::Quantity;
+
 use crate::{
-    cache::snapshot::Snapshot,
-    object::{HostPort, Object, ResourceList},
-    resources,
+    conditions::is_node_ready,
+    object::{HostPort, Object, PodInfo, ZONE_LABEL},
 };
 
 /// Pod limit of a node that does not report one, as in Kubernetes.
-const PODS_DEFAULT: i64 = 110;
+const PODS_DEFAULT: i128 = 110;
 
-/// A node taint.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taint {
-    /// The taint key.
-    pub key: String,
-    /// The taint value.
-    pub value: String,
-    /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.
-    pub effect: String,
+/// Index of a node in the cluster state.
+pub(super) type NodeId = usize;
+/// Index of a placed pod in the cluster state.
+pub(super) type PodId = usize;
+
+/// Amounts of resources. They are wider than any quantity, so sums neither overflow nor saturate,
+/// and removing a pod exactly undoes adding it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resources {
+    pub(super) cpu_milli: i128,
+    pub(super) memory: i128,
+    pub(super) storage: i128,
+    pub(super) pods: i128,
+    pub(super) extended: BTreeMap<Box<str>, i128>,
 }
 
-/// A node and the pods assigned to it.
+/// The parts of a Node object that affect scheduling.
 #[derive(Clone, Debug)]
-pub struct NodeInfo {
-    /// The node name.
-    pub name: String,
-    /// The object, for its labels.
-    pub object: Arc<Object>,
-    /// Resources available to pods.
-    pub allocatable: ResourceList,
-    /// Maximum number of pods.
-    pub pods_max: i64,
-    /// The node's taints.
-    pub taints: Vec<Taint>,
-    /// Whether the node is marked unschedulable.
-    pub is_cordoned: bool,
-    /// Total requests of the assigned pods.
-    pub used: ResourceList,
-    /// The assigned pods.
-    pub pods: Vec<Arc<Object>>,
-    /// Host ports in use.
-    pub ports: Vec<HostPort>,
-    /// Counts of the pods that are not terminating by controller UID, used for spreading.
-    pub pods_by_owner: BTreeMap<Box<str>, i64>,
+pub(super) struct NodeSpec {
+    /// The object, for its name and labels.
+    pub(super) object: Arc<Object>,
+    pub(super) allocatable: Resources,
+    pub(super) taints: Vec<Taint>,
+    pub(super) is_cordoned: bool,
 }
 
-impl NodeInfo {
-    /// Creates the view of a Node object, with no pods assigned.
-    #[must_use]
-    pub fn new(object: &Arc<Object>) -> Self {
-        let value = object.value();
-        let taint = |taint: &Value| Taint {
-            key: text(taint, "key").to_owned(),
-            value: text(taint, "value").to_owned(),
-            effect: text(taint, "effect").to_owned(),
-        };
-        let mut taints: Vec<Taint> = items(&value, "spec.taints").map(taint).collect();
+impl NodeSpec {
+    /// Returns `None` for a node that is terminating or does not decode.
+    pub(super) fn new(object: &Arc<Object>) -> Option<Self> {
+        let node = object.typed::<Node>().filter(|_| !object.is_terminating)?;
+        let spec = node.spec.as_ref();
+        let mut taints = spec.and_then(|spec| spec.taints.clone()).unwrap_or_default();
         // The node lifecycle controller may not have added the taint yet.
-        if !is_condition_true(&value, "Ready")
+        if !is_node_ready(&node)
             && !taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
         {
-            let (key, effect) =
-                ("node.kubernetes.io/not-ready".to_owned(), "NoSchedule".to_owned());
-            taints.push(Taint { key, value: String::new(), effect });
+            let (key, effect) = ("node.kubernetes.io/not-ready".into(), "NoSchedule".into());
+            taints.push(Taint { key, effect, ..Taint::default() });
         }
-        let pods_max = value["status"]["allocatable"]["pods"].as_str().and_then(Quantity::parse);
-        Self {
-            name: object.key.name.to_string(),
-            object: Arc::clone(object),
-            allocatable: ResourceList::from_value(&value["status"]["allocatable"]),
-            pods_max: pods_max.map_or(PODS_DEFAULT, Quantity::value),
-            taints,
-            is_cordoned: value["spec"]["unschedulable"] == true,
-            used: ResourceList::default(),
-            pods: Vec::new(),
-            ports: Vec::new(),
-            pods_by_owner: BTreeMap::new(),
+        let mut allocatable = Resources { pods: PODS_DEFAULT, ..Resources::default() };
+        for (name, amount) in node.status.iter().flat_map(|status| &status.allocatable).flatten() {
+            let Some(amount) = Quantity::parse(&amount.0) else { continue };
+            match name.as_str() {
+                "cpu" => allocatable.cpu_milli = amount.milli().into(),
+                "memory" => allocatable.memory = amount.value().into(),
+                "ephemeral-storage" => allocatable.storage = amount.value().into(),
+                "pods" => allocatable.pods = amount.value().into(),
+                name => drop(allocatable.extended.insert(name.into(), amount.value().into())),
+            }
         }
+        let is_cordoned = spec.is_some_and(|spec| spec.unschedulable == Some(true));
+        Some(Self { object: Arc::clone(object), allocatable, taints, is_cordoned })
     }
 
-    /// Returns a copy with no pods assigned.
-    pub(super) fn without_pods(&self) -> Self {
-        Self {
-            used: ResourceList::default(),
-            pods: Vec::new(),
-            ports: Vec::new(),
-            pods_by_owner: BTreeMap::new(),
-            name: self.name.clone(),
-            object: Arc::clone(&self.object),
-            allocatable: self.allocatable.clone(),
-            pods_max: self.pods_max,
-            taints: self.taints.clone(),
-            is_cordoned: self.is_cordoned,
-        }
+    /// Returns whether every pod gets the same result on both versions of a node.
+    pub(super) fn is_equivalent(&self, other: &Self) -> bool {
+        self.object.labels == other.object.labels
+            && self.allocatable == other.allocatable
+            && self.taints == other.taints
+            && self.is_cordoned == other.is_cordoned
     }
 
-    /// Assigns a pod and accounts for its resources.
-    pub(super) fn add_pod(&mut self, pod: &Arc<Object>) {
-        let info = pod.pod();
-        self.used = self.used.combine(&info.requests, i64::saturating_add);
-        self.ports.extend_from_slice(&info.host_ports);
-        if let Some(owner) = pod.controller().filter(|_| !pod.is_terminating) {
-            *self.pods_by_owner.entry(owner.uid.clone()).or_default() += 1;
-        }
-        self.pods.push(Arc::clone(pod));
+    pub(super) fn label(&self, key: &str) -> Option<&str> {
+        self.object.label(key)
+    }
+
+    /// Returns the node's zone, which is empty if it has no zone label.
+    pub(super) fn zone(&self) -> &str {
+        self.label(ZONE_LABEL).unwrap_or_default()
     }
 }
 
-/// All nodes of the cluster and their pods.
-#[derive(Debug, Default)]
-pub struct NodeSet {
-    /// The nodes.
-    pub infos: Vec<NodeInfo>,
-    /// Pods with required anti-affinity, each with the index of its node.
-    pub(super) pods_with_anti_affinity: Vec<(Arc<Object>, usize)>,
+/// What the pods on a node use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub(super) requested: Resources,
+    /// Number of users of each host port, by port, protocol and host IP.
+    ports: BTreeMap<(i64, Box<str>, Box<str>), i128>,
 }
 
-impl NodeSet {
-    /// Collects the nodes and their non-terminal pods from a snapshot.
-    #[must_use]
-    pub fn from_snapshot(snapshot: &Snapshot) -> Self {
-        let mut nodes = Self::default();
-        for object in snapshot.all(resources::nodes()).filter(|node| !node.is_terminating) {
-            nodes.infos.push(NodeInfo::new(object));
-            let index = nodes.infos.len() - 1;
-            for pod in
-                snapshot.pods_on(&object.key.name).filter(|pod| !pod.pod().phase.is_terminal())
-            {
-                nodes.add_pod(pod, index);
-            }
-        }
-        nodes
-    }
-
-    pub(super) fn add_pod(&mut self, pod: &Arc<Object>, index: usize) {
-        self.infos[index].add_pod(pod);
-        if !pod.pod().anti_affinity_terms.is_empty() {
-            self.pods_with_anti_affinity.push((Arc::clone(pod), index));
-        }
-    }
-
-    /// Selects the best node for a pod and assumes the pod on it.
-    ///
-    /// # Errors
-    /// Returns the filter failures of every node if none fits.
-    pub(super) fn schedule(
-        &mut self,
-        pod: &Arc<Object>,
-        constraints: &PodConstraints,
-        topology: &affinity::TopologyState,
-    ) -> Result<&str, FitError> {
-        let mut failures: Vec<Vec<FilterReason>> = Vec::new();
-        let siblings = Siblings::new(constraints, &self.infos);
-        let mut best = None;
-        for (index, node) in self.infos.iter().enumerate() {
-            if let Some(reasons) = filter_node(constraints, node).or_else(|| topology.filter(node))
-            {
-                failures.push(reasons);
-                continue;
-            }
-            let score = (
-                siblings.center_rank(constraints, node),
-                score(constraints, node, &siblings) + topology.score(node),
-            );
-            if best.is_none_or(|(best_score, _)| score > best_score) {
-                best = Some((score, index));
-            }
-        }
-        let Some((_, index)) = best else { return Err(FitError(failures)) };
-        self.add_pod(pod, index);
-        Ok(&self.infos[index].name)
+/// Adds to the entry of `key`, and removes the entry at zero.
+pub(super) fn add_to<K: Ord + Clone>(map: &mut BTreeMap<K, i128>, key: &K, delta: i128) {
+    let sum = map.get(key).copied().unwrap_or(0) + delta;
+    if sum == 0 {
+        map.remove(key);
+    } else if let Some(entry) = map.get_mut(key) {
+        *entry = sum;
+    } else {
+        map.insert(key.clone(), sum);
     }
 }
 
-/// Per-node filter failures of an unschedulable pod, displayed in the kube-scheduler format.
+impl Usage {
+    /// Adds a pod if `sign` is 1, or removes it if `sign` is -1.
+    pub(super) fn add(&mut self, pod: &PodInfo, sign: i128) {
+        let requested = &mut self.requested;
+        requested.cpu_milli += sign * i128::from(pod.requests.cpu_milli);
+        requested.memory += sign * i128::from(pod.requests.memory);
+        requested.storage += sign * i128::from(pod.requests.storage);
+        requested.pods += sign;
+        for (name, amount) in &pod.requests.extended {
+            add_to(&mut requested.extended, name, sign * i128::from(*amount));
+        }
+        for (protocol, address, port) in &pod.host_ports {
+            add_to(&mut self.ports, &(*port, protocol.clone(), address.clone()), sign);
+        }
+    }
+
+    /// Returns whether a host port is in use.
+    pub(super) fn conflicts_with(&self, (protocol, address, port): &HostPort) -> bool {
+        let is_used =
+            |address: &str| self.ports.contains_key(&(*port, protocol.clone(), address.into()));
+        if address.is_empty() || &**address == "0.0.0.0" {
+            let mut from = self.ports.range((*port, protocol.clone(), Box::default())..);
+            from.next().is_some_and(|(used, _)| used.0 == *port && used.1 == *protocol)
+        } else {
+            is_used(address) || is_used("") || is_used("0.0.0.0")
+        }
+    }
+}
+
+/// A node and the pods placed on it.
 #[derive(Debug)]
-pub(super) struct FitError(Vec<Vec<FilterReason>>);
-
-impl std::fmt::Display for FitError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.0.is_empty() {
-            return f.write_str("no nodes available to schedule pods");
-        }
-        write!(
-            f,
-            "0/{} nodes are available: {}.",
-            self.0.len(),
-            summarize_reasons(self.0.iter().flatten())
-        )
-    }
-}
-
-impl FitError {
-    /// Returns the message extended with the reason that preemption did not help.
-    pub(super) fn with_preemption_failure(&self, may_preempt: bool) -> String {
-        let total = self.0.len();
-        if total == 0 {
-            return self.to_string();
-        }
-        if !may_preempt {
-            return format!("{self} preemption: not eligible due to preemptionPolicy=Never.");
-        }
-        let preemption_reason = |reasons: &Vec<FilterReason>| {
-            if reasons.iter().all(FilterReason::is_resolvable_by_preemption) {
-                "No preemption victims found for incoming pod"
-            } else {
-                "Preemption is not helpful for scheduling"
-            }
-        };
-        let summary = summarize_reasons(self.0.iter().map(preemption_reason));
-        format!("{self} preemption: 0/{total} nodes are available: {summary}.")
-    }
-}
-
-/// Formats the distinct reasons with their counts, sorted.
-fn summarize_reasons(reasons: impl Iterator<Item = impl ToString>) -> String {
-    let mut counts = BTreeMap::<String, usize>::new();
-    for reason in reasons {
-        *counts.entry(reason.to_string()).or_default() += 1;
-    }
-    let mut reasons: Vec<String> =
-        counts.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    reasons.sort();
-    reasons.join(", ")
+pub(super) struct NodeInfo {
+    pub(super) name: Arc<str>,
+    /// Hash of the name, which orders nodes for sampling.
+    pub(super) hash: u64,
+    /// `None` while pods are bound to a node that does not exist.
+    pub(super) spec: Option<NodeSpec>,
+    pub(super) usage: Usage,
+    pub(super) pods: BTreeSet<PodId>,
 }

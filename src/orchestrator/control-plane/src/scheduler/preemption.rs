@@ -3,124 +3,114 @@
 //! It prefers few victims of low priority. The resources stay reserved for the pod while the
 //! victims terminate.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-use serde_json::Value;
-use tripod_kube_api::{meta::text, selector::Selector};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use tripod_kube_api::selector::Selector;
 
 use super::{
-    affinity::TopologyState,
-    filter::{PodConstraints, filter_node},
-    nodes::{NodeInfo, NodeSet},
+    filter::{filter_node, filter_resources, selector_size},
+    nodes::{NodeId, Usage},
+    search::{SAMPLE_SIZE, Search},
 };
-use crate::{cache::snapshot::Snapshot, object::Object, resources::disruption_budgets};
+use crate::{cache::snapshot::Snapshot, object::Object, runtime::controller::label_selector};
 
 /// A node on which the pod fits after preemption.
 #[derive(Debug)]
 pub(super) struct Candidate {
-    pub(super) node_index: usize,
-    /// Pods to evict. Some may already be terminating.
+    pub(super) node: Arc<str>,
+    /// Pods to evict. Some may already be leaving.
     pub(super) victims: Vec<Arc<Object>>,
 }
 
-/// Returns whether the pod's `preemptionPolicy` allows preemption.
-pub(super) fn is_allowed(pod: &Value) -> bool {
-    text(&pod["spec"], "preemptionPolicy") != "Never"
+/// The selector of a PodDisruptionBudget and the number of disruptions that it allows.
+type Budget = (Selector, usize);
+
+fn budgets_in(namespace: &str, snapshot: &Snapshot) -> Vec<Budget> {
+    let budgets = snapshot.lister::<PodDisruptionBudget>().in_namespace(namespace);
+    let parsed = budgets.filter_map(|budget| {
+        let allowed = budget.status.as_ref().and_then(|status| status.disruptions_allowed);
+        let selector = label_selector(budget.spec.as_ref()?.selector.as_ref())?;
+        Some((selector, usize::try_from(allowed.unwrap_or(0)).unwrap_or(0)))
+    });
+    parsed.collect()
 }
 
-/// A PodDisruptionBudget, parsed once for all nodes.
-struct Budget<'a> {
-    namespace: &'a str,
-    selector: Selector,
-    allowed: usize,
-}
-
-impl<'a> Budget<'a> {
-    fn parse(budget: &'a Object) -> Option<Self> {
-        let value = budget.value();
-        let allowed = value["status"]["disruptionsAllowed"].as_u64().unwrap_or(0);
-        Some(Self {
-            namespace: &budget.key.namespace,
-            selector: Selector::from_label_selector(&value["spec"]["selector"])?,
-            allowed: usize::try_from(allowed).unwrap_or(usize::MAX),
-        })
-    }
-
-    /// Returns by how many pods evicting `victims` would exceed the budget.
-    fn violations(&self, victims: &[Arc<Object>]) -> usize {
-        let is_covered = |pod: &&Arc<Object>| {
-            !pod.is_terminating
-                && *pod.key.namespace == *self.namespace
-                && self.selector.matches(|key| pod.label(key))
-        };
-        victims.iter().filter(is_covered).count().saturating_sub(self.allowed)
-    }
-}
-
-/// Returns the candidate that causes the least disruption.
+/// Returns the candidate of a sample that causes the least disruption.
+///
+/// `is_leaving` tells whether a pod can be displaced at no cost, such as a terminating one. This
+/// keeps a preemption in progress from being repeated on another node.
 pub(super) fn find_candidate(
-    nodes: &NodeSet,
-    constraints: &PodConstraints,
-    topology: &TopologyState,
-    priority: i64,
+    search: &Search<'_>,
     snapshot: &Snapshot,
+    is_leaving: &dyn Fn(&Object) -> bool,
 ) -> Option<Candidate> {
-    let budgets: Vec<Budget<'_>> =
-        snapshot.all(disruption_budgets()).filter_map(|budget| Budget::parse(budget)).collect();
-    let on_node = |(node_index, node)| {
-        Some(Candidate {
-            node_index,
-            victims: select_victims(node, constraints, topology, priority)?,
-        })
-    };
+    if search.cluster.lowest_priority()? >= search.pod.object.pod().priority {
+        return None;
+    }
+    let mut budgets: BTreeMap<Arc<str>, Vec<Budget>> = BTreeMap::new();
     let cost = |candidate: &Candidate| {
-        // Terminating victims cost nothing, so a preemption in progress is not repeated on another
-        // node.
-        let active = candidate.victims.iter().filter(|pod| !pod.is_terminating);
-        let priorities = active.map(|pod| pod.pod().priority);
-        let violations: usize =
-            budgets.iter().map(|budget| budget.violations(&candidate.victims)).sum();
-        (
-            violations,
-            priorities.clone().max(),
-            priorities.clone().sum::<i64>(),
-            priorities.count(),
-            candidate.node_index,
-        )
+        let mut by_namespace: BTreeMap<&Arc<str>, Vec<&Object>> = BTreeMap::new();
+        for pod in candidate.victims.iter().filter(|pod| !is_leaving(pod)) {
+            by_namespace.entry(&pod.key.namespace).or_default().push(pod);
+        }
+        let mut violations = 0;
+        for (namespace, pods) in &by_namespace {
+            let budgets = budgets.entry(Arc::clone(namespace));
+            for (selector, allowed) in budgets.or_insert_with(|| budgets_in(namespace, snapshot)) {
+                search.cluster.charge(pods.len() * selector_size(selector));
+                let covered = pods.iter().filter(|pod| selector.matches(|key| pod.label(key)));
+                violations += covered.count().saturating_sub(*allowed);
+            }
+        }
+        let priorities = by_namespace.values().flatten().map(|pod| pod.pod().priority);
+        (violations, priorities.clone().max(), priorities.clone().sum::<i64>(), priorities.count())
     };
-    nodes.infos.iter().enumerate().filter_map(on_node).min_by_key(cost)
+    // The first of equal candidates wins, so a pod keeps its nominated node.
+    let nodes = search.nominated_node().into_iter().chain(search.candidates());
+    nodes.filter_map(|id| select_victims(search, id, is_leaving)).take(SAMPLE_SIZE).min_by_key(cost)
 }
 
-/// Returns the pods to evict from `node`, or `None` if preemption cannot make the pod fit.
+/// Returns the pods to evict from a node, or `None` if preemption cannot make the pod fit.
 fn select_victims(
-    node: &NodeInfo,
-    constraints: &PodConstraints,
-    topology: &TopologyState,
-    priority: i64,
-) -> Option<Vec<Arc<Object>>> {
-    let has_lower_priority = |pod: &&Arc<Object>| pod.pod().priority < priority;
-    let mut lower_priority: Vec<Arc<Object>> =
-        node.pods.iter().filter(has_lower_priority).cloned().collect();
-    if lower_priority.is_empty() || topology.filter(node).is_some() {
+    search: &Search<'_>,
+    id: NodeId,
+    is_leaving: &dyn Fn(&Object) -> bool,
+) -> Option<Candidate> {
+    let (node, pod) = (search.cluster.node(id), search.pod.object.pod());
+    let spec = node.spec.as_ref()?;
+    search.cluster.charge(search.pod.node_cost + node.pods.len());
+    if filter_node(&search.pod.constraints, spec).or_else(|| search.topology.filter(spec)).is_some()
+    {
         return None;
     }
-    let mut remaining = node.without_pods();
-    node.pods.iter().filter(|pod| !has_lower_priority(pod)).for_each(|pod| remaining.add_pod(pod));
-    if filter_node(constraints, &remaining).is_some() {
+    let mut lower_priority = search.cluster.pods_on(node);
+    lower_priority.retain(|other| other.pod().priority < pod.priority);
+    if lower_priority.is_empty() {
         return None;
     }
-    // Try to keep the most important pods first, and terminating pods last.
-    lower_priority
-        .sort_by_key(|pod| (pod.is_terminating, Reverse(pod.pod().priority), pod.pod().created_at));
+    let fits = |usage: &Usage| {
+        let mut reasons = Vec::new();
+        search.cluster.charge(search.pod.node_cost);
+        filter_resources(pod, spec, usage, &mut reasons);
+        reasons.is_empty()
+    };
+    let mut usage = node.usage.clone();
+    lower_priority.iter().for_each(|other| usage.add(other.pod(), -1));
+    if !fits(&usage) {
+        return None;
+    }
+    // Try to keep the most important pods first, and those that are leaving last.
+    lower_priority.sort_by_key(|other| {
+        (is_leaving(other), Reverse(other.pod().priority), other.pod().created_at, &other.key)
+    });
     let mut victims = Vec::new();
-    for pod in lower_priority {
-        let mut trial = remaining.clone();
-        trial.add_pod(&pod);
-        if filter_node(constraints, &trial).is_some() {
-            victims.push(pod)
-        } else {
-            remaining = trial
+    for other in lower_priority {
+        usage.add(other.pod(), 1);
+        if !fits(&usage) {
+            usage.add(other.pod(), -1);
+            victims.push(Arc::clone(other));
         }
     }
-    Some(victims)
+    Some(Candidate { node: Arc::clone(&node.name), victims })
 }

@@ -4,12 +4,21 @@
 //! Source: "Assigning Pods to Nodes", "Taints and Tolerations" and "Pod Topology Spread
 //! Constraints" in the Kubernetes documentation.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod fixture;
+mod gang;
+mod incremental;
+mod scale;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::Scheduler;
+use self::fixture::Fixture;
+use super::{Scheduler, writes::binding_number};
 use crate::{
     resources::{nodes, pods},
     testing::TestCluster,
@@ -344,7 +353,7 @@ proptest! {
     fn scheduler_matches_reference_model(
         node_specs in prop::collection::vec(node(), 1..6), pod_specs in prop::collection::vec(pod(), 1..14),
     ) {
-        let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+        let Fixture { mut cluster, scheduler } = Fixture::new(0);
         for (index, mut node) in node_specs.into_iter().enumerate() {
             let name = format!("node-{index}");
             node["metadata"]["labels"]["name"] = name.clone().into();
@@ -357,22 +366,31 @@ proptest! {
         }
         let mut model =
             Model { nodes: cluster.snapshot.all(nodes()).map(|node| node.value()).collect(), pods: Vec::new() };
-        // Check the bindings in the order in which they were planned.
+        // Check the bindings in the order in which they were planned, letting any backoff end.
         while let Some((_, plan)) = cluster.reconcile_next(0) {
-            for write in plan.writes {
-                if let crate::runtime::controller::Write::Bind { key, node, .. } = &write {
-                    let mut pod = cluster.snapshot.get(pods(), key).unwrap().value();
-                    let target = model.nodes.iter().find(|entry| entry["metadata"]["name"] == **node).unwrap();
-                    let violation = model.violation(&pod, target);
-                    prop_assert_eq!(violation, None, "{} on {}", pod, target);
-                    pod["spec"]["nodeName"] = node.as_str().into();
-                    model.pods.push(pod);
-                }
-                cluster.write(write).expect("no concurrent writers");
+            for number in plan.enqueued.iter().filter_map(binding_number) {
+                let (pod, node) = scheduler.borrow().bindings[&number].pods[0].clone();
+                let mut pod = pod.value();
+                let target = model.nodes.iter().find(|entry| entry["metadata"]["name"] == *node).unwrap();
+                let violation = model.violation(&pod, target);
+                prop_assert_eq!(violation, None, "{} on {}", pod, target);
+                pod["spec"]["nodeName"] = (*node).into();
+                model.pods.push(pod);
             }
+            plan.writes.into_iter().for_each(|write| cluster.write(write).expect("no concurrent writers"));
+            cluster.advance(Duration::from_secs(10));
         }
-        for pod in cluster.pods().iter().filter(|pod| pod.pod().node.is_empty()) {
-            let pod = pod.value();
+        for pod in cluster.pods() {
+            let planned = model.pods.iter().find(|entry| entry["metadata"]["name"] == *pod.key.name);
+            prop_assert_eq!(planned.map_or("", |entry| str_field(&entry["spec"], "nodeName")), &*pod.pod().node);
+        }
+        // A message describes the pod's last attempt. A restart makes that the final state, and
+        // must not find a node for any pod.
+        let pending: Vec<_> = cluster.pods().into_iter().filter(|pod| pod.pod().node.is_empty()).collect();
+        cluster.restart();
+        cluster.run_until_idle();
+        for pod in pending {
+            let pod = cluster.snapshot.get(pods(), &pod.key).unwrap().value();
             let fitting = model.nodes.iter().find(|node| model.violation(&pod, node).is_none());
             prop_assert_eq!(fitting, None, "{} is pending although a node fits", pod);
             let condition = list(&pod["status"], "conditions").find(|entry| entry["type"] == "PodScheduled").unwrap();
@@ -385,7 +403,7 @@ proptest! {
 
 #[test]
 fn preempts_only_lowest_priority_victim() {
-    let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![Box::new(Scheduler::default())]);
     cluster.create(
         nodes(),
         "",
@@ -433,16 +451,17 @@ fn preempts_only_lowest_priority_victim() {
 
 #[test]
 fn large_pods_are_processed_in_small_batches() {
-    let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![Box::new(Scheduler::default())]);
     let container = json!({ "name": "c", "image": "i", "args": ["a".repeat(40_000)] });
     for number in 0..20 {
         let metadata = json!({ "name": format!("p{number}") });
         let pod = json!({ "metadata": metadata, "spec": { "containers": [container] } });
         cluster.create(pods(), "default", pod);
     }
-    assert_eq!(cluster.reconcile_next(0).unwrap().1.writes.len(), super::LARGE_POD_BATCH);
-    cluster.restart();
-    cluster.run_until_idle();
+    while let Some((_, plan)) = cluster.reconcile_next(0) {
+        assert!(plan.writes.len() <= 1);
+        plan.writes.into_iter().for_each(|write| cluster.write(write).unwrap());
+    }
     for pod in cluster.pods() {
         assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
     }
@@ -450,7 +469,7 @@ fn large_pods_are_processed_in_small_batches() {
 
 /// Creates a node with room for 10 pods, 10 large high-priority pods, and one small pod.
 fn large_pods_and_one_small(node_selector: &Value) -> TestCluster {
-    let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![Box::new(Scheduler::default())]);
     let status = json!({
         "allocatable": { "cpu": "1", "memory": "1Gi", "pods": "10" },
         "conditions": [{ "type": "Ready", "status": "True" }],
@@ -481,5 +500,5 @@ fn small_pods_do_not_overtake_large_pods_of_higher_priority() {
 fn large_unschedulable_pods_do_not_delay_others() {
     let mut cluster = large_pods_and_one_small(&json!({ "missing": "label" }));
     let (_, plan) = cluster.reconcile_next(0).unwrap();
-    assert!(matches!(plan.writes.last(), Some(super::Write::Bind { .. })));
+    assert_eq!(plan.enqueued.iter().filter_map(binding_number).count(), 1);
 }

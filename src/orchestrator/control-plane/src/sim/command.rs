@@ -2,8 +2,7 @@
 //!
 //! This is a heuristic for demos, not a shell. Unknown commands are assumed to succeed.
 
-use serde_json::Value;
-use tripod_kube_api::meta::{items, text};
+use k8s_openapi::api::core::v1::Container;
 
 /// Run time of a command that does not sleep, in seconds.
 const DEFAULT_DURATION_S: i64 = 2;
@@ -31,14 +30,15 @@ impl Exit {
 type RunResult = Option<(f64, i64)>;
 
 /// Predicts how a container exits. Returns `None` if it runs until stopped.
-pub(super) fn predict_exit(container: &Value) -> Option<Exit> {
-    let words = items(container, "command").chain(items(container, "args"));
-    let words: Vec<&str> = words.filter_map(Value::as_str).collect();
+pub(super) fn predict_exit(container: &Container) -> Option<Exit> {
+    let words = container.command.iter().chain(&container.args).flatten();
+    let words: Vec<&str> = words.map(String::as_str).collect();
     if words.is_empty() {
-        let image = text(container, "image").rsplit('/').next().unwrap_or_default();
+        let image =
+            container.image.as_deref().unwrap_or_default().rsplit('/').next().unwrap_or_default();
         let image = image.split([':', '@']).next().unwrap_or_default();
         // A shell without stdin exits immediately.
-        return (ONE_SHOT_IMAGES.contains(&image) && container["stdin"] != true)
+        return (ONE_SHOT_IMAGES.contains(&image) && container.stdin != Some(true))
             .then_some(Exit::SUCCESS);
     }
     let (slept, code) = run(&words)?;
@@ -117,6 +117,11 @@ mod tests {
 
     use super::*;
 
+    fn predict(mut container: serde_json::Value) -> Option<Exit> {
+        container["name"] = "c".into();
+        predict_exit(&serde_json::from_value(container).unwrap())
+    }
+
     #[test]
     fn predicts_exit_from_command() {
         let exit = |after_s, code| Some(Exit { after_s, code });
@@ -139,15 +144,11 @@ mod tests {
             (&["perl", "-wle", "print 3"], exit(2, 0)),
         ];
         for (words, want) in cases {
-            assert_eq!(
-                predict_exit(&json!({ "image": "busybox", "args": words })),
-                want,
-                "{words:?}"
-            );
+            assert_eq!(predict(json!({ "image": "busybox", "args": words })), want, "{words:?}");
         }
         for (image, want) in [("busybox:1.36", exit(2, 0)), ("nginx", None), ("k8s.io/pause", None)]
         {
-            assert_eq!(predict_exit(&json!({ "image": image })), want, "{image}");
+            assert_eq!(predict(json!({ "image": image })), want, "{image}");
         }
     }
 }

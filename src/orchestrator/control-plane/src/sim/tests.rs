@@ -16,8 +16,7 @@ use crate::{
 
 fn new_cluster() -> TestCluster {
     let node = SimulatedNode { name: "a".into(), site: "s".into(), center: "c".into() };
-    let mut cluster =
-        TestCluster::new(vec![Box::new(NodeSimulator { nodes: vec![node], is_explicit: true })]);
+    let mut cluster = TestCluster::new(vec![Box::new(NodeSimulator::new([node], true))]);
     cluster.create(namespaces(), "", json!({ "metadata": { "name": "default" } }));
     cluster.run_until_idle();
     cluster
@@ -113,9 +112,11 @@ fn runs_init_containers_and_sidecars() {
 #[test]
 fn real_node_replaces_simulated_nodes() {
     let node = SimulatedNode { name: "a".into(), site: "s".into(), center: "c".into() };
-    let simulated = NodeSimulator { nodes: vec![node], is_explicit: false };
-    let mut cluster =
-        TestCluster::new(vec![Box::new(simulated), Box::new(crate::scheduler::Scheduler)]);
+    let simulated = NodeSimulator::new([node], false);
+    let mut cluster = TestCluster::new(vec![
+        Box::new(simulated),
+        Box::new(crate::scheduler::Scheduler::default()),
+    ]);
     cluster.create(namespaces(), "", json!({ "metadata": { "name": "default" } }));
     let spec = json!({ "containers": [{ "name": "c", "image": "i" }] });
     let key =

@@ -88,7 +88,7 @@ impl Rules {
             selector,
             min_ready_s: spec.min_ready_seconds.unwrap_or(0),
             only_node: pod.node_name.clone().filter(|name| !name.is_empty()),
-            constraints: PodConstraints::from_pod(&serde_json::json!({ "spec": pod }), set),
+            constraints: PodConstraints::new(pod),
         }
     }
 
@@ -106,11 +106,7 @@ impl Rules {
         let taints = node.as_ref().and_then(|node| node.spec.as_ref()?.taints.as_ref());
         let tolerates = |effect: &str| {
             let mut taints = taints.into_iter().flatten().filter(|taint| taint.effect == effect);
-            taints.all(|taint| {
-                let (key, effect) = (taint.key.clone(), taint.effect.clone());
-                let value = taint.value.clone().unwrap_or_default();
-                self.constraints.tolerates(&crate::scheduler::nodes::Taint { key, value, effect })
-            })
+            taints.all(|taint| self.constraints.tolerates(taint))
         };
         let may_stay = tolerates("NoExecute");
         (may_stay && tolerates("NoSchedule"), may_stay)

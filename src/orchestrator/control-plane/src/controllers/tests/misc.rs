@@ -93,8 +93,10 @@ fn parallel_stateful_set_updates_one_pod_at_a_time() {
 
 #[test]
 fn daemon_set_surge_keeps_pods_available() {
-    let mut cluster =
-        TestCluster::new(vec![Box::new(DaemonSetController::default()), Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![
+        Box::new(DaemonSetController::default()),
+        Box::new(Scheduler::default()),
+    ]);
     for name in ["a", "b"] {
         node(&mut cluster, name, json!([]));
     }

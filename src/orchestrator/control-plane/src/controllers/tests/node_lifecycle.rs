@@ -160,7 +160,7 @@ fn reschedules_lost_center_pods_by_priority() {
     let mut cluster = TestCluster::new(vec![
         Box::new(controller),
         Box::new(ReplicaSetController::for_replica_sets()),
-        Box::new(Scheduler),
+        Box::new(Scheduler::default()),
     ]);
     for name in ["a", "b"] {
         node_in(&mut cluster, name, "lost");
@@ -209,7 +209,7 @@ fn deletes_pods_of_deleted_node() {
 
 #[test]
 fn taint_eviction_records_event() {
-    let mut cluster = TestCluster::new(vec![node_controller(), Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![node_controller(), Box::new(Scheduler::default())]);
     node(&mut cluster, "a", json!([]));
     let pod = json!({ "metadata": { "name": "p" }, "spec": { "containers": [] } });
     cluster.create(pods(), "default", pod);
@@ -296,7 +296,7 @@ impl StatefulCluster {
             Box::new(NodeLifecycleController::new(move || shared.borrow().clone())),
             Box::new(PodGcController),
             Box::new(StatefulSetController),
-            Box::new(Scheduler),
+            Box::new(Scheduler::default()),
         ]);
         let selector = json!({ "matchLabels": { "app": "a" } });
         let spec = json!({ "replicas": 1, "selector": selector, "template": template(0) });

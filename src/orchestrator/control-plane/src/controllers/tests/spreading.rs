@@ -14,7 +14,7 @@ use crate::{
 /// Runs a ReplicaSet on centers `a` (one nearly full node), `b` (one idle node) and `c` (four).
 fn deploy(replicas: usize, affinity: &Value) -> TestCluster {
     let controller = ReplicaSetController::for_replica_sets();
-    let mut cluster = TestCluster::new(vec![Box::new(controller), Box::new(Scheduler)]);
+    let mut cluster = TestCluster::new(vec![Box::new(controller), Box::new(Scheduler::default())]);
     for name in ["a1", "b1", "c1", "c2", "c3", "c4"] {
         let key = node(&mut cluster, name, json!([]));
         cluster
