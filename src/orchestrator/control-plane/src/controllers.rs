@@ -69,6 +69,6 @@ pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn C
         Box::new(resource_quota::ResourceQuotaController),
         Box::new(cleanup::PodGcController),
         Box::new(cleanup::EventGcController),
-        Box::new(pod_cidr::PodCidrAllocator { pods: settings.pods, services: settings.services }),
+        Box::new(pod_cidr::PodCidrAllocator::new(settings)),
     ]
 }

@@ -36,7 +36,10 @@ impl Controller for PodGcController {
 
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
         if key_if_kind(change, nodes()).is_some()
-            && change.new.as_ref().is_none_or(|node| is_out_of_service(&node.value()))
+            && change
+                .new
+                .as_ref()
+                .is_none_or(|node| node.typed().is_some_and(|node| is_out_of_service(&node)))
         {
             return snapshot
                 .pods_on(&change.object().key.name)
@@ -99,7 +102,7 @@ fn find_orphan_cause(pod: &Object, snapshot: &Snapshot) -> Option<OrphanCause> {
     let Some(node) = snapshot.get(nodes(), &Key::new("", name)) else {
         return Some(OrphanCause::NodeDeleted);
     };
-    (pod.is_terminating && is_out_of_service(&node.value()))
+    (pod.is_terminating && node.typed().is_some_and(|node| is_out_of_service(&node)))
         .then_some(OrphanCause::NodeOutOfService)
 }
 

@@ -17,16 +17,15 @@ mod eviction;
 mod taints;
 
 use std::{
-    cell::{Cell, OnceCell},
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     fmt,
+    sync::Arc,
     time::Duration,
 };
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta::{condition, items, set_condition, text},
-    time,
+use k8s_openapi::api::{
+    coordination::v1::Lease,
+    core::v1::{Node, NodeCondition, Pod},
 };
 use tripod_storage::Revision;
 
@@ -36,13 +35,12 @@ use self::{
     eviction::{Urgency, evict},
     taints::{NOT_READY, TaintState, UNREACHABLE, sync_taints},
 };
-use super::write_budget::take_batch;
 use crate::{
     cache::{Change, snapshot::Snapshot},
+    conditions::{ready_condition, set_pod_condition},
     object::{Key, Object, REGION_LABEL, ZONE_LABEL},
-    registry::Event,
-    resources::{leases, nodes},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    resources::leases,
+    runtime::controller::{Controller, Now, Plan, Typed, Watches, Write, unix_seconds},
     sim,
 };
 
@@ -81,9 +79,13 @@ pub struct Promotion {
 pub struct NodeLifecycleController {
     outages: Box<dyn Fn() -> Outages>,
     /// Time of the first reconcile.
-    started_at: OnceCell<Duration>,
+    started_at: Option<Duration>,
     /// When a full disruption, in which all heartbeats are stale, was last observed.
-    full_disruption_at: Cell<Option<Duration>>,
+    full_disruption_at: Option<Duration>,
+    /// When this member observed each node's last heartbeat.
+    heartbeats: HashMap<Arc<str>, Duration>,
+    /// The same in order of time.
+    heartbeats_by_time: BTreeSet<(Duration, Arc<str>)>,
 }
 
 impl fmt::Debug for NodeLifecycleController {
@@ -108,61 +110,75 @@ impl Controller for NodeLifecycleController {
         COMPONENT
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        let heartbeat =
-            key_if_kind(change, leases()).filter(|key| &*key.namespace == LEASE_NAMESPACE);
+    fn watches(&self) -> Watches {
+        Watches::of::<Node>().observes::<Lease>()
+    }
+
+    fn observe(&mut self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let Key { namespace, name } = &change.object().key;
+        if &**namespace != LEASE_NAMESPACE {
+            return Vec::new();
+        }
+        if let Some(previous) = self.heartbeats.remove(name) {
+            self.heartbeats_by_time.remove(&(previous, Arc::clone(name)));
+        }
+        if let Some(lease) = &change.new {
+            self.heartbeats.insert(Arc::clone(name), lease.observed_at);
+            self.heartbeats_by_time.insert((lease.observed_at, Arc::clone(name)));
+        }
         // Only the first heartbeat after an outage matters here. Timeouts are detected by
         // requeueing.
-        let heartbeat = heartbeat.map(|key| Key::new("", &key.name));
-        heartbeat.or(key_if_kind(change, nodes())).into_iter().collect()
+        vec![Key::new("", name)]
+    }
+
+    /// Keeps the grace periods, which belong to the term of leadership.
+    fn reset(&mut self) {
+        self.heartbeats.clear();
+        self.heartbeats_by_time.clear();
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
-        let Some(node) = snapshot.get(nodes(), key).filter(|node| !node.is_terminating) else {
-            return plan;
-        };
-        let value = node.value();
-        if node.label(sim::LABEL).is_some() {
+        let node = snapshot.lister::<Node>().get(key);
+        let Some(node) = node.filter(|node| !node.object().is_terminating) else { return plan };
+        if node.object().label(sim::LABEL).is_some() {
             // Simulated nodes send no heartbeats and are always healthy.
-            match sync_taints(&value, TaintState::default(), now) {
-                Some(tainted) => plan.writes.push(Write::update(node, tainted)),
-                None => evict(&value, Urgency::Normal, snapshot, now, &mut plan),
+            match sync_taints(&node, TaintState::default(), now) {
+                Some(write) => plan.push(write),
+                None => evict(&node, Urgency::Normal, snapshot, now, &mut plan),
             }
             return plan;
         }
-        let health = self.assess(node, snapshot, now, &mut plan);
-        let mut next = value.clone();
-        if health.is_unreachable {
-            mark_conditions_unknown(&mut next, now);
-        }
-        if next["status"] != value["status"] {
+        let health = self.assess(node.object(), snapshot, now, &mut plan);
+        if health.is_unreachable
+            && let Some(write) = node.update_status(|node| mark_conditions_unknown(node, now))
+        {
             let text = format!("Node {} status is now: NodeNotReady", key.name);
-            plan.events.push(Event::normal(&value, COMPONENT, "NodeNotReady", text));
-            plan.writes.push(Write::status(node, next));
+            plan.event(node.normal_event(COMPONENT, "NodeNotReady", text));
+            plan.push(write);
             return plan;
         }
-        let health_taint = match condition(&value, "Ready").map(|entry| text(entry, "status")) {
+        let health_taint = match ready_condition(&node).map(|ready| ready.status.as_str()) {
             Some("True") => None,
             Some("False") => Some(NOT_READY),
             _ => Some(UNREACHABLE),
         };
         let may_defer_eviction = health_taint == Some(UNREACHABLE) && !health.is_fenced;
-        let is_full_disruption = may_defer_eviction && self.is_full_disruption(snapshot, now);
+        let is_full_disruption = may_defer_eviction && self.is_full_disruption(now);
         let state = TaintState {
             health_taint,
             is_full_disruption,
             is_center_lost: health.is_center_lost,
             is_fenced: health.is_fenced,
         };
-        if let Some(tainted) = sync_taints(&value, state, now) {
-            plan.writes.push(Write::update(node, tainted));
+        if let Some(write) = sync_taints(&node, state, now) {
+            plan.push(write);
             return plan;
         }
         // Calls to a lost center fail, and leaving a Service is harmless, so it does not wait for
         // the whole grace period.
         if health.is_unreachable || health.is_center_lost {
-            plan.writes = mark_pods_not_ready(&value, snapshot, now);
+            plan.extend(mark_pods_not_ready(&node, snapshot, now));
             if !plan.writes.is_empty() {
                 return plan;
             }
@@ -176,7 +192,7 @@ impl Controller for NodeLifecycleController {
         } else {
             Urgency::Normal
         };
-        evict(&value, urgency, snapshot, now, &mut plan);
+        evict(&node, urgency, snapshot, now, &mut plan);
         plan
     }
 }
@@ -187,13 +203,15 @@ impl NodeLifecycleController {
     pub fn new(outages: impl Fn() -> Outages + 'static) -> Self {
         Self {
             outages: Box::new(outages),
-            started_at: OnceCell::new(),
-            full_disruption_at: None.into(),
+            started_at: None,
+            full_disruption_at: None,
+            heartbeats: HashMap::new(),
+            heartbeats_by_time: BTreeSet::new(),
         }
     }
 
     /// Determines a node's health, and requeues it for when that can next change.
-    fn assess(&self, node: &Object, snapshot: &Snapshot, now: Now, plan: &mut Plan) -> Health {
+    fn assess(&mut self, node: &Object, snapshot: &Snapshot, now: Now, plan: &mut Plan) -> Health {
         let outages = (self.outages)();
         let lease = snapshot.get(leases(), &Key::new(LEASE_NAMESPACE, &node.key.name));
         let is_fenced = outages.promotion.is_some_and(|promotion| {
@@ -209,7 +227,7 @@ impl NodeLifecycleController {
             STALE_HEARTBEAT_AGE.saturating_sub(heartbeat_age)
         });
         // No heartbeat could be stored while the cluster had no leader.
-        let started_at = *self.started_at.get_or_init(|| now.monotonic);
+        let started_at = *self.started_at.get_or_insert(now.monotonic);
         let has_timed_out = heartbeat_age >= MONITOR_GRACE_PERIOD
             && now.monotonic.saturating_sub(started_at) >= RECONNECT_GRACE_PERIOD;
         let is_lost = |center: &str| outages.lost_centers.contains(center);
@@ -221,63 +239,52 @@ impl NodeLifecycleController {
     }
 
     /// Returns whether no node has sent a recent heartbeat, and remembers when that was so.
-    fn is_full_disruption(&self, snapshot: &Snapshot, now: Now) -> bool {
-        // A batch of reconciles shares one `now`, so it scans all Leases only once.
-        let is_full_disruption = self.full_disruption_at.get() == Some(now.monotonic)
-            || snapshot.in_namespace(leases(), LEASE_NAMESPACE).all(|lease| {
-                now.monotonic.saturating_sub(lease.observed_at) >= STALE_HEARTBEAT_AGE
-            });
+    fn is_full_disruption(&mut self, now: Now) -> bool {
+        let is_full_disruption = self
+            .heartbeats_by_time
+            .last()
+            .is_none_or(|(latest, _)| now.monotonic.saturating_sub(*latest) >= STALE_HEARTBEAT_AGE);
         if is_full_disruption {
-            self.full_disruption_at.set(Some(now.monotonic));
+            self.full_disruption_at = Some(now.monotonic);
         }
         is_full_disruption
     }
 
     /// Returns whether healthy agents may still be reconnecting after a control plane outage.
     fn are_agents_reconnecting(&self, now: Now) -> bool {
-        let since = self.full_disruption_at.get().or(self.started_at.get().copied());
+        let since = self.full_disruption_at.or(self.started_at);
         since.is_some_and(|since| now.monotonic.saturating_sub(since) < RECONNECT_GRACE_PERIOD)
     }
 }
 
 /// Marks the pods of an unreachable node not ready, so that Services and disruption budgets stop
 /// counting them. Skips pods that reported ready since then, because their node is recovering.
-fn mark_pods_not_ready(node: &Value, snapshot: &Snapshot, now: Now) -> Vec<Write> {
-    let not_ready = condition(node, "Ready").filter(|entry| text(entry, "status") != "True");
-    let since = not_ready.map(|entry| text(entry, "lastTransitionTime"));
-    let since = since.and_then(time::parse).unwrap_or(now.seconds);
-    let ready = snapshot.pods_on(text(node, "metadata.name")).filter(|pod| pod.pod().is_ready);
-    let ready = ready.filter(|pod| pod.pod().ready_since <= since);
-    take_batch(ready.map(|pod| mark_pod_not_ready(pod, now)))
+fn mark_pods_not_ready(
+    node: &Typed<Node>,
+    snapshot: &Snapshot,
+    now: Now,
+) -> impl Iterator<Item = Write> {
+    let not_ready = ready_condition(node).filter(|ready| ready.status != "True");
+    let since = not_ready.and_then(|ready| ready.last_transition_time.as_ref());
+    let since = since.map_or(now.seconds, unix_seconds);
+    let pods = snapshot.pods_on(&node.object().key.name);
+    let ready = pods.filter(move |pod| pod.pod().is_ready && pod.pod().ready_since <= since);
+    ready.filter_map(move |pod| {
+        let mark = |pod: &mut Pod| set_pod_condition(pod, "Ready", false, ("", ""), &now.time());
+        pod.typed::<Pod>()?.update_status(mark)
+    })
 }
 
 /// Sets all conditions of an unreachable node to `Unknown`.
-fn mark_conditions_unknown(node: &mut Value, now: Now) {
-    let existing: Vec<String> =
-        items(node, "status.conditions").map(|entry| text(entry, "type").to_owned()).collect();
-    let timestamp = time::format(now.seconds);
-    for condition_type in
-        existing.iter().map(String::as_str).chain(["Ready"]).collect::<BTreeSet<_>>()
-    {
-        if condition(node, condition_type).is_some_and(|entry| text(entry, "status") == "Unknown") {
-            continue;
-        }
-        set_condition(
-            node,
-            json!({
-                "type": condition_type, "status": "Unknown", "reason": "NodeStatusUnknown",
-                "message": "Kubelet stopped posting node status.", "lastTransitionTime": timestamp,
-                "lastHeartbeatTime": condition(node, condition_type).map_or(Value::Null, |entry| entry["lastHeartbeatTime"].clone()),
-            }),
-        );
+fn mark_conditions_unknown(node: &mut Node, now: Now) {
+    let conditions = node.status.get_or_insert_default().conditions.get_or_insert_default();
+    if !conditions.iter().any(|condition| condition.type_ == "Ready") {
+        conditions.push(NodeCondition { type_: "Ready".to_owned(), ..NodeCondition::default() });
     }
-}
-
-/// Sets `Ready=False` on a pod of an unreachable node.
-fn mark_pod_not_ready(pod: &Object, now: Now) -> Write {
-    let mut next = pod.value();
-    let timestamp = time::format(now.seconds);
-    let ready = json!({ "type": "Ready", "status": "False", "lastTransitionTime": timestamp });
-    set_condition(&mut next, ready);
-    Write::status(pod, next)
+    for condition in conditions.iter_mut().filter(|condition| condition.status != "Unknown") {
+        "Unknown".clone_into(&mut condition.status);
+        condition.reason = Some("NodeStatusUnknown".to_owned());
+        condition.message = Some("Kubelet stopped posting node status.".to_owned());
+        condition.last_transition_time = Some(now.time());
+    }
 }

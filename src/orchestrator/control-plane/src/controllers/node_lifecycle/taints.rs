@@ -1,12 +1,11 @@
 //! The taints that reflect a node's health.
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta::{is_condition_true, items, object_mut, text},
-    time,
-};
+use k8s_openapi::api::core::v1::{Node, Taint};
 
-use crate::runtime::controller::Now;
+use crate::{
+    conditions::is_node_ready,
+    runtime::controller::{Now, Typed, Write},
+};
 
 pub(super) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -32,60 +31,52 @@ pub(super) struct TaintState {
 
 /// Returns whether a node is fenced, so that its terminating pods are known to have stopped. As in
 /// Kubernetes, the taint has no such effect on a ready node.
-pub(in crate::controllers) fn is_out_of_service(node: &Value) -> bool {
-    !is_condition_true(node, "Ready")
-        && items(node, "spec.taints").any(|taint| text(taint, "key") == OUT_OF_SERVICE_TAINT)
+pub(in crate::controllers) fn is_out_of_service(node: &Node) -> bool {
+    !is_node_ready(node) && taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT)
 }
 
-/// Returns the node with the taints that its state requires, or `None` if it already has them.
-pub(super) fn sync_taints(node: &Value, state: TaintState, now: Now) -> Option<Value> {
+pub(super) fn taints(node: &Node) -> &[Taint] {
+    node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
+}
+
+/// Returns the write that gives a node the taints that its state requires, unless it has them.
+pub(super) fn sync_taints(node: &Typed<Node>, state: TaintState, now: Now) -> Option<Write> {
+    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
     let health_taint = state.health_taint.unwrap_or_default();
     let required = [
         (health_taint, "NoSchedule", state.health_taint.is_some()),
         (health_taint, "NoExecute", state.health_taint.is_some() && !state.is_full_disruption),
-        (UNSCHEDULABLE, "NoSchedule", node["spec"]["unschedulable"] == true),
+        (UNSCHEDULABLE, "NoSchedule", is_cordoned),
         (CENTER_LOST_TAINT, "NoSchedule", state.is_center_lost),
         (OUT_OF_SERVICE_TAINT, "NoExecute", state.is_fenced),
     ];
     let required = || required.iter().filter(|(_, _, is_required)| *is_required);
-    let is = |taint: &Value, key: &str, effect: &str| {
-        text(taint, "key") == key && text(taint, "effect") == effect
-    };
-    let is_managed = |taint: &Value| match text(taint, "key") {
+    let is = |taint: &Taint, key: &str, effect: &str| taint.key == key && taint.effect == effect;
+    let is_managed = |taint: &Taint| match taint.key.as_str() {
         // The fence outlasts failback. It ends when the agent reports the node's status.
         OUT_OF_SERVICE_TAINT => {
-            text(taint, "value") == SITE_LOST && state.health_taint != Some(UNREACHABLE)
+            taint.value.as_deref() == Some(SITE_LOST) && state.health_taint != Some(UNREACHABLE)
         }
         key => [NOT_READY, UNREACHABLE, UNSCHEDULABLE, CENTER_LOST_TAINT].contains(&key),
     };
-    let before: Vec<Value> = items(node, "spec.taints").cloned().collect();
-    let mut taints = before.clone();
-    taints.retain(|taint| {
+    let mut next = taints(node).to_vec();
+    next.retain(|taint| {
         !is_managed(taint) || required().any(|(key, effect, _)| is(taint, key, effect))
     });
-    for (key, effect, _) in required() {
-        if !taints.iter().any(|taint| is(taint, key, effect)) {
-            let mut taint = json!({ "key": key, "effect": effect });
-            if *key == OUT_OF_SERVICE_TAINT {
-                taint["value"] = SITE_LOST.into();
-            }
-            taints.push(taint);
+    for &(key, effect, _) in required() {
+        if !next.iter().any(|taint| is(taint, key, effect)) {
+            let value = (key == OUT_OF_SERVICE_TAINT).then(|| SITE_LOST.to_owned());
+            next.push(Taint { key: key.into(), effect: effect.into(), value, time_added: None });
         }
     }
     // `tolerationSeconds` counts from `timeAdded`.
-    for taint in taints
-        .iter_mut()
-        .filter(|taint| text(taint, "effect") == "NoExecute" && taint["timeAdded"].is_null())
-    {
-        object_mut(taint).insert("timeAdded".to_owned(), time::format(now.seconds).into());
+    for taint in next.iter_mut().filter(|taint| taint.effect == "NoExecute") {
+        taint.time_added.get_or_insert_with(|| now.time());
     }
-    if taints == before {
+    if next == taints(node) {
         return None;
     }
-    let mut changed = node.clone();
-    object_mut(&mut changed["spec"]).remove("taints");
-    if !taints.is_empty() {
-        changed["spec"]["taints"] = taints.into();
-    }
-    Some(changed)
+    node.update(|node| {
+        node.spec.get_or_insert_default().taints = (!next.is_empty()).then_some(next)
+    })
 }
