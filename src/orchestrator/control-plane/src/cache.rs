@@ -343,6 +343,12 @@ impl WatchCache {
         self.query(pods(), |pods| pods.with_term(Term::node(node), "").cloned().collect())
     }
 
+    /// Returns the number of pods on a node that are neither terminating nor finished.
+    #[must_use]
+    pub fn active_pod_count(&self, node: &str) -> u32 {
+        self.state.read().active_pods.get(node).copied().unwrap_or(0)
+    }
+
     /// Returns the number of objects of a resource.
     #[must_use]
     pub fn count(&self, resource: &Resource) -> usize {

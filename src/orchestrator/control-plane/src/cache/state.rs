@@ -58,6 +58,8 @@ pub(super) struct State {
     pub(super) collections: BTreeMap<ResourceId, Collection>,
     /// Number and JSON size of the objects in each namespace.
     pub(super) namespace_usage: HashMap<Arc<str>, (usize, usize)>,
+    /// Number of pods on each node that are neither terminating nor finished.
+    pub(super) active_pods: HashMap<Box<str>, u32>,
     pub(super) subscribers: Vec<Weak<Mutex<Backlog>>>,
     /// The revision of the last relist, if any.
     listed_revision: Option<Revision>,
@@ -72,6 +74,7 @@ impl Default for State {
             catalog: Catalog::builtin(),
             collections: BTreeMap::new(),
             namespace_usage: HashMap::new(),
+            active_pods: HashMap::new(),
             subscribers: Vec::new(),
             listed_revision: None,
             object_bytes: 0,
@@ -100,6 +103,7 @@ impl State {
         (self.revision, self.listed_revision) = (revision, Some(revision));
         (self.object_bytes, self.history_bytes) = (0, 0);
         self.namespace_usage.clear();
+        self.active_pods.clear();
         for collection in self.collections.values_mut() {
             collection.objects = Indexer::default();
             collection.history.clear(revision);
@@ -135,7 +139,21 @@ impl State {
         if *count == 0 {
             self.namespace_usage.remove(&key.namespace);
         }
+        self.count_active_pod(old.as_deref(), new.map(|new| &**new));
         old
+    }
+
+    fn count_active_pod(&mut self, old: Option<&Object>, new: Option<&Object>) {
+        for (object, delta) in [(new, 1), (old, -1)] {
+            let pod = object.filter(|pod| !pod.is_terminating).map(Object::pod);
+            if let Some(pod) = pod.filter(|pod| !pod.node.is_empty() && !pod.phase.is_terminal()) {
+                let count = self.active_pods.entry(pod.node.clone()).or_default();
+                *count = count.saturating_add_signed(delta);
+                if *count == 0 {
+                    self.active_pods.remove(&pod.node);
+                }
+            }
+        }
     }
 
     /// Stores or removes an object and records the change.
