@@ -253,8 +253,10 @@ pub(super) async fn start(
     };
     let started_at = Instant::now();
     let (cache_client, cache) = (client.clone(), Arc::clone(&registry.cache));
-    let cache_health = health.clone();
-    spawn("tripod-cache", move || feed_cache(&cache_client, &cache, &cache_health, started_at))?;
+    let (cache_health, quota) = (health.clone(), config.quota_bytes());
+    spawn("tripod-cache", move || {
+        feed_cache(&cache_client, &cache, quota, &cache_health, started_at)
+    })?;
     spawn("tripod-kube", move || {
         run(client, &name, api_address, &registry, &controllers, &health, started_at)
     })?;
@@ -351,7 +353,13 @@ fn block_on(work: impl Future<Output = ()>) {
 
 /// Feeds the watch cache until the store stops. Runs on its own thread so that busy controllers do
 /// not delay watchers.
-fn feed_cache(client: &Client, cache: &WatchCache, health: &ControllerHealth, started: Instant) {
+fn feed_cache(
+    client: &Client,
+    cache: &WatchCache,
+    quota: Option<u64>,
+    health: &ControllerHealth,
+    started: Instant,
+) {
     // A restart begins with a list, which replaces whatever a panic left behind.
     block_on(health.supervise("watch-cache", || async {
         let mut source = WatchSource::new(&thread_local_client(client));
@@ -362,6 +370,9 @@ fn feed_cache(client: &Client, cache: &WatchCache, health: &ControllerHealth, st
                     None => return,
                 },
                 () = cache.progress_requested() => source.request_progress(),
+            }
+            if let Some(quota) = quota {
+                cache.set_store_size(client.node().state().read().size_in_use_bytes(), quota);
             }
         }
     }));

@@ -92,7 +92,7 @@ static MEMBER: [Flag; 40] = [
     set(&["service-network"], "orchestrator.service-network", Str, "10.96.0.0/16", "CIDR range for Service cluster IPs."),
     set(&["sim-nodes"], "orchestrator.sim-nodes", Uint32, "0", "Number of simulated nodes, which run no containers."),
     set(&["pod-security-level"], "orchestrator.pod-security-level", Str, "privileged", "Pod Security level of unlabeled namespaces other than kube-system: 'privileged', 'baseline' or 'restricted'."),
-    set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 64 MiB plus 256 KiB per node; negative: no limit)."),
+    set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),
     set(&["safe-mode"], "orchestrator.safe-mode", Bool, "false", "Serve the Kubernetes API without running the controllers and the scheduler on this member."),
     set(&["allow-anonymous-admin"], "orchestrator.allow-anonymous-admin", Bool, "false", "Let unauthenticated clients manage members and users although the Kubernetes API is enabled."),
     set(&["enable-v2"], "enable-v2", Bool, "true", "Serve the v2 keys API."),

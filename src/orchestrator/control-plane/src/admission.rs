@@ -13,6 +13,7 @@ mod priority;
 pub(crate) mod quota;
 mod runtime_class;
 pub(crate) mod service_account;
+mod storage_limit;
 #[cfg(test)]
 mod tests;
 pub(crate) mod webhook;
@@ -57,6 +58,7 @@ const VALIDATING: &[Validator] = &[
     priority::validate,
     runtime_class::validate,
     external_ips::validate,
+    storage_limit::validate,
 ];
 
 /// Maximum number of warnings in a response.

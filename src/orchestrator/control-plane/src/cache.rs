@@ -16,6 +16,7 @@ pub mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -118,6 +119,7 @@ pub struct WatchCache {
     /// Publishes the revision of `state`.
     revision: tokio::sync::watch::Sender<Revision>,
     progress_request: Notify,
+    store_space: Mutex<(u64, u64)>,
     /// Used only by the thread that feeds the cache.
     unclaimed: Mutex<Unclaimed>,
 }
@@ -355,10 +357,19 @@ impl WatchCache {
         self.query(resource, Indexer::len)
     }
 
-    /// Returns the number of objects of all resources in `namespace`, and their JSON size in bytes.
-    #[must_use]
-    pub fn namespace_usage(&self, namespace: &str) -> (usize, usize) {
-        self.state.read().namespace_usage.get(namespace).copied().unwrap_or_default()
+    /// Returns how much `namespace` stores and has recently written.
+    pub(crate) fn namespace_usage(&self, namespace: &str) -> usage::NamespaceUsage {
+        self.state.read().usage.get(namespace)
+    }
+
+    /// Records the size of the store, including history, and its quota. Both are in bytes.
+    pub fn set_store_size(&self, used: u64, quota: u64) {
+        *self.store_space.lock() = (used, quota.saturating_sub(used));
+    }
+
+    /// Returns the used and free bytes of the store. Both are zero if it has no quota.
+    pub(crate) fn store_space(&self) -> (u64, u64) {
+        *self.store_space.lock()
     }
 
     /// Returns a snapshot of all objects and a subscription to exactly the changes after it.

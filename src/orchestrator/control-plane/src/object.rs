@@ -96,6 +96,8 @@ pub struct Object {
     pub revision: Revision,
     /// The stored JSON, without `resourceVersion`.
     pub raw: Bytes,
+    /// The estimated memory of this version in bytes, which counts against its namespace's limit.
+    pub(crate) cost: u64,
     /// When this member observed this version, on its monotonic clock.
     pub observed_at: Duration,
     /// `metadata.uid`.
@@ -438,6 +440,7 @@ impl Object {
             finalizers: items(meta, "finalizers").filter_map(Value::as_str).map(boxed).collect(),
             fields: resource.selectable_fields.iter().map(field).collect(),
             pod: (resource.builtin_kind() == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
+            cost: estimate_cost(resource, &kv.value),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
             decoded: OnceLock::new(),
         })
@@ -508,6 +511,20 @@ impl Object {
         static EMPTY: LazyLock<PodInfo> = LazyLock::new(PodInfo::default);
         self.pod.as_deref().unwrap_or(&EMPTY)
     }
+}
+
+/// Estimates the memory of an object in bytes from its JSON. Indexes and typed forms grow with the
+/// number of values, and can be many times the size of the text.
+pub(crate) fn estimate_cost(resource: &Resource, json: &[u8]) -> u64 {
+    const FIXED: usize = 1024;
+    // Pods and Events are numerous, and are never kept in typed form.
+    let (per_object, per_value) =
+        if ["Pod", "Event"].contains(&resource.builtin_kind()) { (0, 16) } else { (256, 48) };
+    // A quote within a string follows a backslash, so these match little but structure.
+    let text = std::str::from_utf8(json).unwrap_or_default();
+    let values = text.matches(",\"").count();
+    let objects = if per_object == 0 { 0 } else { text.matches("{\"").count() };
+    (FIXED + json.len() + objects * per_object + values * per_value) as u64
 }
 
 /// Returns the offset after the top-level `"metadata":{`, if it appears in exactly that form.

@@ -12,7 +12,10 @@ use super::*;
 use crate::{
     authn::NODES_GROUP,
     ca::MASTERS_GROUP,
-    resources::{deployments, leases, nodes, pods, runtime_classes, service_accounts, services},
+    resources::{
+        config_maps, deployments, events, leases, nodes, pods, runtime_classes, service_accounts,
+        services,
+    },
     settings::{PodSecurityLevel, tests::FakeEnvironment},
     store::WatchEvent,
 };
@@ -312,4 +315,20 @@ fn external_ips_cannot_capture_cluster_traffic() {
         });
         assert_eq!(is_allowed, expected, "{ip}:{port}");
     }
+}
+
+#[test]
+fn full_namespace_can_only_shrink() {
+    let mut request = Request::new();
+    request.settings.namespace_storage_bytes = Some(10_000);
+    let sized = |bytes: usize| json!({ "metadata": {}, "data": { "a": "a".repeat(bytes) } });
+    assert!(request.validate(config_maps(), &sized(20_000)).is_ok());
+    request.store(config_maps(), "ns", "large", sized(20_000));
+    request.assert_rejects(config_maps(), &sized(1), "exceeded the storage limit of namespace ns");
+    assert!(request.validate(events(), &json!({})).is_ok(), "Events have their own limit");
+    request.old = Some(sized(20_000));
+    request.assert_rejects(config_maps(), &sized(20_001), "exceeded the storage limit");
+    assert!(request.validate(config_maps(), &sized(19_000)).is_ok());
+    request.user.groups = vec![MASTERS_GROUP.to_owned()];
+    assert!(request.validate(config_maps(), &sized(20_001)).is_ok());
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tripod_kube_api::{catalog::Catalog, kinds::ResourceId};
 use tripod_storage::Revision;
 
-use super::{Change, history::History, indexer::Indexer};
+use super::{Change, history::History, indexer::Indexer, usage::Usage};
 use crate::object::{Key, Object};
 
 /// Changes retained per resource for watchers, in addition to a share of its object count.
@@ -56,8 +56,7 @@ pub(super) struct State {
     pub(super) revision: Revision,
     pub(super) catalog: Arc<Catalog>,
     pub(super) collections: BTreeMap<ResourceId, Collection>,
-    /// Number and JSON size of the objects in each namespace.
-    pub(super) namespace_usage: HashMap<Arc<str>, (usize, usize)>,
+    pub(super) usage: Usage,
     /// Number of pods on each node that are neither terminating nor finished.
     pub(super) active_pods: HashMap<Box<str>, u32>,
     pub(super) subscribers: Vec<Weak<Mutex<Backlog>>>,
@@ -73,7 +72,7 @@ impl Default for State {
             revision: 0,
             catalog: Catalog::builtin(),
             collections: BTreeMap::new(),
-            namespace_usage: HashMap::new(),
+            usage: Usage::default(),
             active_pods: HashMap::new(),
             subscribers: Vec::new(),
             listed_revision: None,
@@ -102,7 +101,7 @@ impl State {
     pub(super) fn replace(&mut self, revision: Revision, objects: &[Arc<Object>]) {
         (self.revision, self.listed_revision) = (revision, Some(revision));
         (self.object_bytes, self.history_bytes) = (0, 0);
-        self.namespace_usage.clear();
+        self.usage.clear_objects();
         self.active_pods.clear();
         for collection in self.collections.values_mut() {
             collection.objects = Indexer::default();
@@ -133,12 +132,7 @@ impl State {
         let (added, removed) = (size(new), size(old.as_ref()));
         collection.bytes = collection.bytes + added - removed;
         self.object_bytes = self.object_bytes + added - removed;
-        let (count, bytes) = self.namespace_usage.entry(Arc::clone(&key.namespace)).or_default();
-        *count = *count + usize::from(new.is_some()) - usize::from(old.is_some());
-        *bytes = *bytes + added - removed;
-        if *count == 0 {
-            self.namespace_usage.remove(&key.namespace);
-        }
+        self.usage.replace(old.as_deref(), new.map(|new| &**new));
         self.count_active_pod(old.as_deref(), new.map(|new| &**new));
         old
     }
@@ -168,6 +162,7 @@ impl State {
         if old.is_none() && new.is_none() {
             return;
         }
+        new.iter().for_each(|new| self.usage.record_write(new));
         let change = Arc::new(Change { revision, old, new });
         let collection = self.collection_mut(id);
         collection.revision = revision;
