@@ -15,18 +15,19 @@ use tripod_test_support::{
 const MEMORY_LIMIT: [&str; 3] = ["sh", "-c", "ulimit -d 3145728 && exec \"$0\" \"$@\""];
 
 /// One member with the Kubernetes API and a simulated node.
-struct Fixture {
-    cluster: Cluster,
-    port: Port,
-    kube: Kube,
+pub(super) struct Fixture {
+    pub(super) cluster: Cluster,
+    pub(super) port: Port,
+    pub(super) kube: Kube,
 }
 
 impl Fixture {
-    async fn start() -> Result<Self> {
+    pub(super) async fn start(flags: &[&str]) -> Result<Self> {
         let port = Port::claim()?;
         let listen = format!("--orchestrator-listen=127.0.0.1:{}", port.number);
-        let mut cluster =
-            Cluster::prepare(Options::candidate(1)?.flag("--sim-nodes=1").flag(listen))?;
+        let mut options = Options::candidate(1)?.flag("--sim-nodes=1").flag(listen);
+        options.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        let mut cluster = Cluster::prepare(options)?;
         cluster.members[0].start_under(&MEMORY_LIMIT)?;
         cluster.wait_healthy().await?;
         let dir = &cluster.members[0].data_dir;
@@ -36,13 +37,18 @@ impl Fixture {
         Ok(Self { cluster, port, kube })
     }
 
-    async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value> {
+    pub(super) async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value> {
         let call = || self.kube.call(self.port.number, method, path, &body);
         wait::eventually(path, START_TIMEOUT, call).await
     }
 
     /// Waits until the field at the JSON `pointer` has the expected value, and returns the object.
-    async fn wait_for(&self, path: &str, pointer: &str, expected: Value) -> Result<Value> {
+    pub(super) async fn wait_for(
+        &self,
+        path: &str,
+        pointer: &str,
+        expected: Value,
+    ) -> Result<Value> {
         wait::eventually(path, START_TIMEOUT * 3, || async {
             let object = self.kube.call(self.port.number, "GET", path, &Value::Null).await?;
             let actual = object.pointer(pointer);
@@ -77,24 +83,36 @@ impl Fixture {
     async fn assert_survives_restart(mut self) -> Result<()> {
         let spec = json!({ "replicas": 2, "template": sleep_template("infinity") });
         self.run_workload("before-restart", "ReplicaSet", spec.clone()).await?;
+        self.restart().await?;
+        self.run_workload("after-restart", "ReplicaSet", spec).await?;
+        self.assert_no_panic()?;
+        self.cluster.close()
+    }
+
+    /// Kills the member and starts it again.
+    pub(super) async fn restart(&mut self) -> Result<()> {
         self.cluster.members[0].kill()?;
         self.cluster.members[0].start_under(&MEMORY_LIMIT)?;
         self.cluster.wait_healthy().await?;
-        self.run_workload("after-restart", "ReplicaSet", spec).await?;
+        self.call("GET", "/api/v1/nodes", Value::Null).await.map(drop)
+    }
+
+    fn assert_no_panic(&self) -> Result<()> {
         let log = self.cluster.members[0].log();
-        let panic = log.lines().find(|line| line.contains("panicked"));
-        ensure!(panic.is_none(), "{panic:?}");
-        self.cluster.close()
+        let panics: Vec<&str> =
+            log.lines().filter(|line| line.contains("panicked")).take(20).collect();
+        ensure!(panics.is_empty(), "{}", panics.join("\n"));
+        Ok(())
     }
 }
 
-fn sleep_template(seconds: &str) -> Value {
+pub(super) fn sleep_template(seconds: &str) -> Value {
     json!({ "spec": { "containers": [{ "name": "c", "image": "i", "command": ["sleep", seconds] }] } })
 }
 
 #[tokio::test]
 async fn maximum_replica_counts_do_not_exhaust_memory() -> Result<()> {
-    let fixture = Fixture::start().await?;
+    let fixture = Fixture::start(&[]).await?;
     let indexed = json!({
         "completionMode": "Indexed", "completions": i32::MAX, "parallelism": 2,
         "successPolicy": { "rules": [{ "succeededIndexes": "0-2147483646" }] },
@@ -116,7 +134,7 @@ async fn maximum_replica_counts_do_not_exhaust_memory() -> Result<()> {
 
 #[tokio::test]
 async fn large_pod_templates_do_not_exhaust_memory() -> Result<()> {
-    let fixture = Fixture::start().await?;
+    let fixture = Fixture::start(&[]).await?;
     let mut spec = json!({ "replicas": 500, "template": sleep_template("infinity") });
     spec["template"]["spec"]["containers"][0]["args"] = vec!["a"; 200_000].into();
     fixture.run_workload("large", "ReplicaSet", spec).await?;
@@ -125,7 +143,7 @@ async fn large_pod_templates_do_not_exhaust_memory() -> Result<()> {
 
 #[tokio::test]
 async fn maximum_durations_do_not_stop_controllers() -> Result<()> {
-    let fixture = Fixture::start().await?;
+    let fixture = Fixture::start(&[]).await?;
     let mut template = sleep_template(&i64::MAX.to_string());
     template["spec"]["terminationGracePeriodSeconds"] = i64::MAX.into();
     template["spec"]["tolerations"] =

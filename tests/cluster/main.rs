@@ -18,6 +18,7 @@ mod kubernetes_api;
 mod kubernetes_centers;
 mod kubernetes_extensions;
 mod membership;
+mod multi_tenancy;
 mod namespaces;
 mod placement;
 mod promotion;
