@@ -90,6 +90,14 @@ fn endpoints(
     select(|conditions| conditions["serving"] == true && conditions["terminating"] == true)
 }
 
+/// Returns whether the agent implements a Service. As for kube-proxy, either label opts out.
+fn is_proxied(service: &Value) -> bool {
+    let labels = &service["metadata"]["labels"];
+    ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"]
+        .iter()
+        .all(|label| labels[*label].is_null())
+}
+
 /// Renders a script that replaces the whole table.
 pub(super) fn render_table(input: &RulesetInput<'_>) -> String {
     let (mut ports, mut chains, mut rejected) = (String::new(), String::new(), String::new());
@@ -100,7 +108,7 @@ pub(super) fn render_table(input: &RulesetInput<'_>) -> String {
     // wins.
     let mut services = BTreeMap::new();
     let mut chain_id = 0;
-    for service in input.state.services.values() {
+    for service in input.state.services.values().filter(|service| is_proxied(service)) {
         let Some(address) = cluster_ip(service) else { continue };
         let has_affinity = text(service, "spec.sessionAffinity") == "ClientIP";
         for port in items(service, "spec.ports") {
@@ -282,6 +290,11 @@ mod tests {
         for name in ["web2", "web3"] {
             state.services.insert(format!("default/{name}"), external.clone());
         }
+        for label in ["service-proxy-name", "headless"] {
+            let mut ignored = service(label, "10.96.0.99");
+            ignored["metadata"]["labels"] = json!({ format!("service.kubernetes.io/{label}"): "" });
+            state.services.insert(format!("default/{label}"), ignored);
+        }
         let slice = json!({"metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
             "ports": [{"name": "", "port": 8080}],
             "endpoints": [{"addresses": ["10.244.1.2", "x } evil {"], "conditions": {"ready": true}}, {"addresses": ["10.244.2.2"], "conditions": {"ready": false}}]});
@@ -305,6 +318,7 @@ mod tests {
             !text.contains("10.96.0.8 . tcp . 80 : goto"),
             "an external IP must not take over a cluster IP: {text}"
         );
+        assert!(!text.contains("10.96.0.99"), "Services may opt out: {text}");
         assert!(!text.contains("evil") && !text.contains("::1"), "{text}");
     }
 }
