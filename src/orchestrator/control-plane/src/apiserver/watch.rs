@@ -3,7 +3,11 @@
 //! A watch is a cursor into the watch cache that advances only as the client reads. A client that
 //! falls too far behind gets an `Expired` error and must relist.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::stream;
@@ -55,8 +59,11 @@ struct WatchStream {
     pending: VecDeque<Arc<Change>>,
     /// Converts the changes of a custom resource.
     converter: Option<Box<Registry>>,
-    /// Objects to send before any change. They are encoded only as the client reads.
-    initial_objects: std::vec::IntoIter<Arc<Object>>,
+    /// Objects to send before any change. They are encoded only as the client reads, and are held
+    /// weakly, so that a stalled client does not retain versions that have left the cache.
+    initial_objects: std::vec::IntoIter<Weak<Object>>,
+    /// Keeps alive those initial objects that were read from the store instead.
+    uncached_objects: Vec<Arc<Object>>,
     /// The revision of the bookmark that follows them, if the client asked for it.
     initial_bookmark: Option<Revision>,
     /// Time of the next bookmark, and the bookmark interval.
@@ -113,7 +120,15 @@ impl ApiServer {
             watch,
             pending: VecDeque::new(),
             converter: target.resource.is_custom().then(|| Box::new(self.registry.clone())),
-            initial_objects: initial_objects.into_iter(),
+            initial_objects: initial_objects
+                .iter()
+                .map(Arc::downgrade)
+                .collect::<Vec<_>>()
+                .into_iter(),
+            uncached_objects: initial_objects
+                .into_iter()
+                .filter(|object| Arc::strong_count(object) == 1)
+                .collect(),
             initial_bookmark: send_initial_events.then_some(after),
             bookmarks: query
                 .is_true("allowWatchBookmarks")
@@ -194,12 +209,20 @@ impl WatchStream {
     fn encode_pending(&mut self) -> Vec<u8> {
         let mut chunk = Vec::new();
         for object in self.initial_objects.by_ref() {
+            let Some(object) = object.upgrade() else {
+                // The change that replaced it has been evicted, so the watch has expired.
+                self.is_done = true;
+                let error =
+                    TooOld { requested: self.watch.revision(), oldest: self.watch.revision() + 1 };
+                chunk.extend(expired_event(&error));
+                return chunk;
+            };
             self.encoder.event("ADDED", &object, object.revision, &mut chunk);
             if chunk.len() >= CHUNK_BYTES {
                 return chunk;
             }
         }
-        self.initial_objects = Vec::new().into_iter();
+        (self.initial_objects, self.uncached_objects) = Default::default();
         if let Some(revision) = self.initial_bookmark.take() {
             self.encoder.bookmark(revision, true, &mut chunk);
         }
@@ -318,6 +341,7 @@ mod tests {
             pending: VecDeque::new(),
             converter: None,
             initial_objects: Vec::new().into_iter(),
+            uncached_objects: Vec::new(),
             initial_bookmark: None,
             bookmarks: Some((now + interval, interval)),
             deadline: now + interval * 5 / 2,

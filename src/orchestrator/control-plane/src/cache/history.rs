@@ -17,7 +17,7 @@ use super::{Change, TooOld};
 /// Maximum number of changes that one read returns, unless they share a revision.
 const READ_CHANGES_MAX: usize = 1024;
 /// JSON size of the objects after which a read ends. A stalled watcher retains its last read.
-const READ_BYTES_MAX: usize = 1 << 20;
+const READ_BYTES_MAX: usize = 64 << 10;
 
 /// The subset of a resource's objects that a list or watch is limited to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
