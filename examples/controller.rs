@@ -7,9 +7,11 @@ use tripod::{
     Tripod,
     orchestrator::{
         DeleteOptions,
-        cache::{Change, snapshot::Snapshot},
-        controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
-        object::Key,
+        controller::{Change, Controller, Key, Now, Plan, Snapshot, Watches, Write},
+        k8s_openapi::api::{
+            apps::v1::Deployment,
+            core::v1::{Service, ServicePort, ServiceSpec},
+        },
         objects::json,
         registry::Preconditions,
         resources::{deployments, services},
@@ -23,38 +25,29 @@ impl Controller for Expose {
         "expose"
     }
 
-    // Reconcile a Deployment when it changes, or when its Service is changed or deleted.
-    fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
-        key_if_kind(change, deployments())
-            .into_iter()
-            .chain(owner_keys(change, deployments()))
-            .collect()
+    // Reconcile a Deployment when its labels change, or when its Service is changed or deleted.
+    fn watches(&self) -> Watches {
+        Watches::of::<Deployment>().when(Change::labels_changed).owns::<Service>()
     }
 
     // A pure function of the cluster state. It runs again after its own writes, so it must
     // converge.
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _: Now) -> Plan {
-        let Some(deployment) = snapshot.get(deployments(), key) else { return Plan::default() };
-        let port = deployment.label("expose").and_then(|port| port.parse::<u16>().ok());
-        let (Some(port), None) = (port, snapshot.get(services(), key)) else {
-            return Plan::default();
-        };
-        let service = json!({
-            "metadata": {
-                "name": &*key.name,
-                // The Service is garbage-collected with its owner.
-                "ownerReferences": [{
-                    "apiVersion": "apps/v1", "kind": "Deployment", "name": &*key.name,
-                    "uid": &*deployment.uid, "controller": true,
-                }],
-            },
-            "spec": {
-                "selector": deployment.value()["spec"]["selector"]["matchLabels"],
-                "ports": [{ "port": port }],
-            },
+        let mut plan = Plan::default();
+        let Some(deployment) = snapshot.lister::<Deployment>().get(key) else { return plan };
+        let port = deployment.object().label("expose").and_then(|port| port.parse().ok());
+        let (Some(port), None) = (port, snapshot.lister::<Service>().get(key)) else { return plan };
+        let mut service = Service::default();
+        service.metadata.name = Some(key.name.to_string());
+        // The Service is garbage-collected with its owner.
+        service.metadata.owner_references = Some(vec![deployment.owner_reference()]);
+        service.spec = Some(ServiceSpec {
+            selector: deployment.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone()),
+            ports: Some(vec![ServicePort { port, ..ServicePort::default() }]),
+            ..ServiceSpec::default()
         });
-        let namespace = key.namespace.to_string();
-        vec![Write::Create { resource: services().clone(), namespace, object: service }].into()
+        plan.push(Write::create(&key.namespace, &service));
+        plan
     }
 }
 

@@ -354,11 +354,10 @@ mod tests {
     };
 
     use tripod_control_plane::{
-        cache::{Change, snapshot::Snapshot},
-        object::Key,
+        k8s_openapi::api::apps::v1::Deployment,
         objects::json,
         resources::{deployments, replica_sets},
-        runtime::controller::{Now, Plan, key_if_kind},
+        runtime::controller::{Key, Now, Plan, Snapshot, Watches},
     };
 
     use super::*;
@@ -420,8 +419,8 @@ mod tests {
             fn name(&self) -> &'static str {
                 "idle"
             }
-            fn keys_to_reconcile(&self, _: &Change, _: &Snapshot) -> Vec<Key> {
-                Vec::new()
+            fn watches(&self) -> Watches {
+                Watches::of::<Deployment>()
             }
             fn reconcile(&mut self, _: &Key, _: &Snapshot, _: Now) -> Plan {
                 Plan::default()
@@ -452,8 +451,8 @@ mod tests {
         fn name(&self) -> &'static str {
             "panicking"
         }
-        fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
-            key_if_kind(change, deployments()).into_iter().collect()
+        fn watches(&self) -> Watches {
+            Watches::of::<Deployment>()
         }
         fn reconcile(&mut self, _: &Key, _: &Snapshot, _: Now) -> Plan {
             self.0.fetch_add(1, Ordering::SeqCst);
