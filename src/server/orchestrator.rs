@@ -454,8 +454,11 @@ fn builtin_controllers(
 ) -> Vec<Box<dyn Controller>> {
     let fork_revision = current_promotion(client).map_or(0, |promotion| promotion.fork_revision);
     let settings = &bootstrap.settings;
-    let mut all =
-        controllers::all(BootstrapController { fork_revision, ..bootstrap.clone() }, settings);
+    let mut all = controllers::all(
+        BootstrapController { fork_revision, ..bootstrap.clone() },
+        settings,
+        &ca.certificate,
+    );
     all.push(Box::new(CsrSigner(ca.clone())));
     all.push(Box::new(TokenSecretController(ca.clone())));
     let client = client.clone();

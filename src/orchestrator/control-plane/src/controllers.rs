@@ -12,6 +12,7 @@ mod custom_resource_definition;
 mod daemon_set;
 mod deployment;
 mod disruption;
+mod endpoint_slices;
 mod endpoints;
 mod endpoints_mirroring;
 mod garbage_collector;
@@ -43,12 +44,17 @@ pub use workload::template::template_hash;
 use crate::{runtime::controller::Controller, settings::Settings};
 
 /// Returns all controllers except the scheduler, the simulated nodes, [`NodeLifecycleController`],
-/// [`CsrSigner`] and [`TokenSecretController`], which need additional dependencies.
+/// [`CsrSigner`] and [`TokenSecretController`], which need additional dependencies. `root_ca` is
+/// the PEM-encoded cluster CA certificate.
 #[must_use]
-pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn Controller>> {
+pub fn all(
+    bootstrap: BootstrapController,
+    settings: &Settings,
+    root_ca: &str,
+) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(bootstrap),
-        Box::new(service_account::ServiceAccountController),
+        Box::new(service_account::ServiceAccountController { root_ca: root_ca.into() }),
         Box::new(namespace::NamespaceController),
         Box::new(custom_resource_definition::CustomResourceDefinitionController),
         Box::new(garbage_collector::GarbageCollector),
@@ -66,9 +72,9 @@ pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn C
         Box::new(autoscaler::HpaController),
         Box::new(volume_binder::VolumeBinder::default()),
         Box::new(volume_protection::VolumeProtectionController),
-        Box::new(resource_quota::ResourceQuotaController),
+        Box::new(resource_quota::ResourceQuotaController::default()),
         Box::new(cleanup::PodGcController),
-        Box::new(cleanup::EventGcController),
+        Box::new(cleanup::EventGcController::default()),
         Box::new(pod_cidr::PodCidrAllocator::new(settings)),
     ]
 }

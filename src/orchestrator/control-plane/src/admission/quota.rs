@@ -164,7 +164,7 @@ pub(crate) fn calculate_usage<'a>(
     usage_to_json(&sums)
 }
 
-fn usage_to_json(usage: &Usage) -> Value {
+pub(crate) fn usage_to_json(usage: &Usage) -> Value {
     let entry = |(name, amount): (&String, &Quantity)| {
         (name.clone(), Value::from(format_quantity(name, *amount)))
     };

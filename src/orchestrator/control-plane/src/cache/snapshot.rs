@@ -34,6 +34,8 @@ use crate::{
 pub struct Snapshot {
     revision: Revision,
     catalog: Arc<Catalog>,
+    /// The last definition of each custom resource that has lost an object, by group and kind.
+    custom_resources: BTreeMap<(String, String), Resource>,
     collections: BTreeMap<ResourceId, Indexer>,
     /// Resource and slot by UID.
     by_uid: HashMap<Box<str>, (ResourceId, usize)>,
@@ -69,6 +71,7 @@ impl Snapshot {
         let mut snapshot = Self {
             revision,
             catalog,
+            custom_resources: BTreeMap::new(),
             collections: BTreeMap::new(),
             by_uid: HashMap::new(),
             by_owner: BTreeMap::new(),
@@ -92,6 +95,13 @@ impl Snapshot {
     #[must_use]
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    /// Returns the resource of a kind that is served, or whose objects this snapshot saw being
+    /// deleted before their CustomResourceDefinition was.
+    pub(crate) fn known_resource(&self, group: &str, kind: &str) -> Option<&Resource> {
+        let removed = || self.custom_resources.get(&(group.to_owned(), kind.to_owned()));
+        self.catalog.find_group_kind(group, kind).or_else(removed)
     }
 
     /// Replaces the catalog.
@@ -151,6 +161,11 @@ impl Snapshot {
             return;
         };
         self.unlink(&old);
+        let resource = &object.resource;
+        if resource.is_custom() {
+            let name = (resource.group.clone(), resource.kind.clone());
+            self.custom_resources.insert(name, resource.clone());
+        }
         for data in &mut self.indexes {
             if data.index.kind.matches(&object.resource) {
                 data.remove(&object.key);

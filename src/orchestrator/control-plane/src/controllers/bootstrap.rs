@@ -6,13 +6,22 @@ use std::{
     time::Duration,
 };
 
+use k8s_openapi::api::{
+    coordination::v1::Lease,
+    core::v1::{Endpoints, Namespace, Service},
+    discovery::v1::EndpointSlice,
+    rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule},
+    scheduling::v1::PriorityClass,
+};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::Resource,
     meta::{child_object_mut, items},
+    selector::Selector,
 };
 use tripod_storage::Revision;
 
+use super::endpoint_slices::SERVICE_NAME_LABEL;
 use crate::{
     authz::roles::{cluster_role_bindings, cluster_roles, labels_and_aggregation},
     cache::{Change, snapshot::Snapshot},
@@ -22,16 +31,16 @@ use crate::{
         members::{LEASE_DURATION_S, advertised_address},
     },
     resources::{endpoint_slices, endpoints, kind, leases, namespaces, priority_classes, services},
-    runtime::controller::{Controller, Now, Plan, Write},
+    runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
     settings::Settings,
 };
 
 const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const RBAC: &str = "rbac.authorization.k8s.io/v1";
+/// Annotation that, if `false`, keeps a default role as its owner left it.
+const AUTOUPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
 /// The service through which pods reach the API.
 const SERVICE: &str = "kubernetes";
-/// Label that links an EndpointSlice to its Service.
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// Ensures that the cluster's built-in objects exist.
 #[derive(Clone, Debug)]
@@ -45,6 +54,12 @@ pub struct BootstrapController {
     pub fork_revision: Revision,
 }
 
+/// The key of the `kubernetes` Service and its endpoints.
+fn service_key() -> Key {
+    Key::new("", SERVICE)
+}
+
+/// The key of all other objects.
 fn singleton_key() -> Key {
     Key::new("", "all")
 }
@@ -54,36 +69,48 @@ impl Controller for BootstrapController {
         "bootstrap-controller"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        let object = change.object();
-        let kinds = [
-            "Namespace",
-            "ClusterRole",
-            "ClusterRoleBinding",
-            "PriorityClass",
-            "Service",
-            "Endpoints",
-            "Lease",
-        ];
-        // The leader's Lease is the first object of a new cluster. A renewal may mean that a member
-        // is back.
-        let is_renewed =
-            object.resource.builtin_kind() == "Lease" && advertised_address(object).is_some();
-        if kinds.contains(&object.resource.builtin_kind())
-            && (change.new.is_none() || change.old.is_none() || is_renewed)
-        {
-            vec![singleton_key()]
-        } else {
-            Vec::new()
-        }
+    fn watches(&self) -> Watches {
+        let on_deletion = |change: &Change, _: &Snapshot| {
+            change.new.is_none().then(singleton_key).into_iter().collect()
+        };
+        let on_service_change = |change: &Change, _: &Snapshot| {
+            let is_relevant = change.states().any(|object| {
+                let name = object.label(SERVICE_NAME_LABEL).unwrap_or(&object.key.name);
+                &*object.key.namespace == "default" && name == SERVICE
+            });
+            is_relevant.then(service_key).into_iter().collect()
+        };
+        Watches::new()
+            .on_start(singleton_key())
+            .on_start(service_key())
+            .watches::<Namespace>(|change, _| {
+                let is_system = SYSTEM_NAMESPACES.contains(&&*change.object().key.name);
+                if is_system { vec![singleton_key(), service_key()] } else { Vec::new() }
+            })
+            .watches::<ClusterRole>(on_deletion)
+            .watches::<ClusterRoleBinding>(on_deletion)
+            .watches::<PriorityClass>(on_deletion)
+            .watches::<Service>(on_service_change)
+            .watches::<Endpoints>(on_service_change)
+            .watches::<EndpointSlice>(on_service_change)
+            // A renewal may mean that a member is back.
+            .watches::<Lease>(|change, _| {
+                advertised_address(change.object()).map(|_| service_key()).into_iter().collect()
+            })
     }
 
-    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
+        if *key == service_key() {
+            if snapshot.get(namespaces(), &Key::new("", "default")).is_some() {
+                self.sync_kubernetes_service(snapshot, now, &mut plan);
+            }
+            return plan;
+        }
         let mut ensure = |resource: &Resource, namespace: &str, object: Value| {
             let name = tripod_kube_api::meta::name(&object).to_owned();
             if snapshot.get(resource, &Key::new(namespace, &name)).is_none() {
-                plan.writes.push(Write::Create {
+                plan.push(Write::Create {
                     resource: resource.clone(),
                     namespace: namespace.to_owned(),
                     object,
@@ -132,6 +159,11 @@ impl Controller for BootstrapController {
                     continue;
                 }
             }
+            if role["aggregationRule"].is_null() {
+                let existing = snapshot.lister().get(&Key::new("", name));
+                migrations
+                    .extend(existing.and_then(|existing| add_missing_rules(&existing, &role)));
+            }
             ensure(roles, "", role);
         }
         for (name, role, group) in cluster_role_bindings() {
@@ -146,12 +178,35 @@ impl Controller for BootstrapController {
         {
             ensure(priority_classes(), "", json!({ "metadata": { "name": name }, "value": value }));
         }
-        if snapshot.get(namespaces(), &Key::new("", "default")).is_some() {
-            self.sync_kubernetes_service(snapshot, now, &mut plan);
-        }
-        plan.writes.extend(migrations);
+        plan.extend(migrations);
         plan
     }
+}
+
+/// Adds the rules of `default` that an existing role lacks, such as those of a newer version.
+fn add_missing_rules(existing: &Typed<ClusterRole>, default: &Value) -> Option<Write> {
+    let annotations = existing.metadata.annotations.as_ref();
+    if annotations
+        .and_then(|all| all.get(AUTOUPDATE_ANNOTATION))
+        .is_some_and(|value| value == "false")
+        || existing.aggregation_rule.is_some()
+    {
+        return None;
+    }
+    // Empty lists are not stored.
+    let lists = |rule: &PolicyRule| {
+        let lists =
+            [&rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls];
+        (rule.verbs.clone(), lists.map(|list| list.clone().unwrap_or_default()))
+    };
+    let present: BTreeSet<_> = existing.rules.iter().flatten().map(lists).collect();
+    let rules: Vec<PolicyRule> =
+        serde_json::from_slice(default["rules"].to_string().as_bytes()).ok()?;
+    existing.update(|role| {
+        for rule in rules.into_iter().filter(|rule| !present.contains(&lists(rule))) {
+            role.rules.get_or_insert_default().push(rule);
+        }
+    })
 }
 
 impl Registry {
@@ -176,7 +231,7 @@ impl BootstrapController {
                 "spec": { "clusterIP": self.settings.api_address().to_string(),
                     "ports": [{ "name": "https", "port": 443, "targetPort": 6443, "protocol": "TCP" }] },
             });
-            plan.writes.push(Write::Create {
+            plan.push(Write::Create {
                 resource: services().clone(),
                 namespace: "default".to_owned(),
                 object,
@@ -207,12 +262,11 @@ impl BootstrapController {
             create_or_update(endpoint_slices(), slice, &["endpoints", "ports"], snapshot, plan);
             names.insert(name);
         }
-        let existing = snapshot
-            .in_namespace(endpoint_slices(), "default")
-            .filter(|slice| slice.label(SERVICE_NAME_LABEL) == Some(SERVICE));
+        let selector = Selector::from_labels(&json!({ SERVICE_NAME_LABEL: SERVICE }));
+        let existing = snapshot.matching(endpoint_slices(), "default", &selector);
         let surplus =
             existing.filter(|slice| !names.contains(&*slice.key.name) && !slice.is_terminating);
-        plan.writes.extend(surplus.map(|slice| Write::delete(slice)));
+        plan.extend(surplus.map(|slice| Write::delete(slice)));
     }
 
     /// Returns the addresses of this leader and of members with an unexpired Lease, grouped by
@@ -255,7 +309,7 @@ fn create_or_update(
     let Some(existing) =
         snapshot.get(resource, &Key::new(&namespace, tripod_kube_api::meta::name(&object)))
     else {
-        plan.writes.push(Write::Create { resource: resource.clone(), namespace, object });
+        plan.push(Write::Create { resource: resource.clone(), namespace, object });
         return;
     };
     let mut changed = existing.value();
@@ -263,7 +317,7 @@ fn create_or_update(
         changed[*field] = object[*field].clone();
     }
     if changed != existing.value() {
-        plan.writes.push(Write::update(existing, changed));
+        plan.push(Write::update(existing, changed));
     }
 }
 

@@ -1,149 +1,204 @@
-//! Garbage collection of pods on deleted or fenced nodes, and of expired Events.
+//! Garbage collection of pods that no agent will remove, and of expired Events.
 
-use std::time::Duration;
-
-use tripod_kube_api::{
-    meta::{child_object_mut, set_disruption_target, text},
-    time,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
 };
+
+use k8s_openapi::api::core::v1::{Event, Node, Pod, PodCondition};
 
 use super::node_lifecycle::is_out_of_service;
 use crate::{
-    cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
+    object::Object,
     resources::{events, nodes, pods},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{
+        Change, Controller, Key, Now, Plan, Snapshot, Watches, Write, unix_seconds,
+    },
     strategy::DeleteOptions,
 };
 
 /// How long events are kept, in seconds.
 const EVENT_TTL_S: i64 = 3600;
-/// Interval between scans for expired Events.
-const EVENT_GC_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of Events deleted per reconcile.
-const DELETE_BATCH_MAX: usize = 512;
+/// Events that expire within this time of each other are deleted together.
+const EVENT_GC_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of Events examined per reconcile.
+const EVENT_BATCH_MAX: usize = 256;
 /// How long to wait for a missing node, since a pod may be observed before its new node.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Deletes pods whose node no longer exists, and terminating pods whose node is out of service.
+/// Fails and deletes pods whose node no longer exists, and terminating pods that have no node or
+/// one that is out of service.
 #[derive(Debug)]
 pub(super) struct PodGcController;
-
-impl Controller for PodGcController {
-    fn name(&self) -> &'static str {
-        "pod-garbage-collector"
-    }
-
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        if key_if_kind(change, nodes()).is_some()
-            && change
-                .new
-                .as_ref()
-                .is_none_or(|node| node.typed().is_some_and(|node| is_out_of_service(&node)))
-        {
-            return snapshot
-                .pods_on(&change.object().key.name)
-                .map(|pod| pod.key.clone())
-                .collect();
-        }
-        let is_orphaned = |key: &Key| {
-            snapshot.get(pods(), key).is_some_and(|pod| find_orphan_cause(pod, snapshot).is_some())
-        };
-        key_if_kind(change, pods()).filter(is_orphaned).into_iter().collect()
-    }
-
-    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let Some(pod) = snapshot.get(pods(), key) else { return Plan::default() };
-        let Some(cause) = find_orphan_cause(pod, snapshot) else { return Plan::default() };
-        let age = now.monotonic.saturating_sub(pod.observed_at);
-        if cause == OrphanCause::NodeDeleted && age < ORPHAN_GRACE_PERIOD {
-            let mut plan = Plan::default();
-            plan.requeue_after(ORPHAN_GRACE_PERIOD.saturating_sub(age));
-            return plan;
-        }
-        // Already deleted and only waiting for finalizers.
-        if pod.is_blocked_by_finalizers() {
-            return Plan::default();
-        }
-        // Force deletion, because there is no agent to stop the containers.
-        let options =
-            DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
-        let mut marked = pod.value();
-        if !pod.pod().phase.is_terminal() {
-            child_object_mut(&mut marked, "status").insert("phase".to_owned(), "Failed".into());
-        }
-        let message = match cause {
-            OrphanCause::NodeDeleted => "PodGC: node no longer exists",
-            OrphanCause::NodeOutOfService => "PodGC: node is out of service",
-        };
-        set_disruption_target(&mut marked, "DeletionByPodGC", message, now.seconds);
-        let delete = Write::Delete {
-            resource: pods().clone(),
-            key: key.clone(),
-            uid: pod.uid.to_string(),
-            options,
-        };
-        vec![Write::status(pod, marked), delete].into()
-    }
-}
 
 /// Why no agent will remove a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OrphanCause {
     NodeDeleted,
     NodeOutOfService,
+    NeverScheduled,
+}
+
+fn is_fenced(node: &Arc<Object>) -> bool {
+    node.typed::<Node>().is_some_and(|node| is_out_of_service(&node))
 }
 
 fn find_orphan_cause(pod: &Object, snapshot: &Snapshot) -> Option<OrphanCause> {
     let name = &pod.pod().node;
     if name.is_empty() {
-        return None;
+        return pod.is_terminating.then_some(OrphanCause::NeverScheduled);
     }
     let Some(node) = snapshot.get(nodes(), &Key::new("", name)) else {
         return Some(OrphanCause::NodeDeleted);
     };
-    (pod.is_terminating && node.typed().is_some_and(|node| is_out_of_service(&node)))
-        .then_some(OrphanCause::NodeOutOfService)
+    (pod.is_terminating && is_fenced(node)).then_some(OrphanCause::NodeOutOfService)
 }
 
-/// Deletes expired Events.
-#[derive(Debug)]
-pub(super) struct EventGcController;
+fn orphan_keys<'a>(pods: impl Iterator<Item = &'a Arc<Object>>, snapshot: &Snapshot) -> Vec<Key> {
+    let orphans = pods.filter(|pod| find_orphan_cause(pod, snapshot).is_some());
+    orphans.map(|pod| pod.key.clone()).collect()
+}
+
+impl Controller for PodGcController {
+    fn name(&self) -> &'static str {
+        "pod-garbage-collector"
+    }
+
+    fn watches(&self) -> Watches {
+        Watches::new()
+            .watches::<Pod>(|change, snapshot| orphan_keys(change.new.iter(), snapshot))
+            .when(|change| change.changed(|pod| (&pod.pod().node, pod.is_terminating)))
+            .watches::<Node>(|change, snapshot| {
+                orphan_keys(snapshot.pods_on(&change.object().key.name), snapshot)
+            })
+            .when(|change| change.new.as_ref().is_some_and(is_fenced))
+    }
+
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let mut plan = Plan::default();
+        let Some(pod) = snapshot.get(pods(), key) else { return plan };
+        let Some(cause) = find_orphan_cause(pod, snapshot) else { return plan };
+        let is_deleted = pod.is_blocked_by_finalizers();
+        let age = now.monotonic.saturating_sub(pod.observed_at);
+        if cause == OrphanCause::NodeDeleted && age < ORPHAN_GRACE_PERIOD && !is_deleted {
+            plan.requeue_after(ORPHAN_GRACE_PERIOD.saturating_sub(age));
+            return plan;
+        }
+        // A finalizer's controller may wait for the pod to finish.
+        if !pod.pod().phase.is_terminal() {
+            let fail = |pod: &mut Pod| mark_failed(pod, cause, now);
+            plan.push(pod.typed::<Pod>().and_then(|pod| pod.update_status(fail)));
+        }
+        if !is_deleted {
+            // Force deletion, because there is no agent to stop the containers.
+            let propagation = Some("Background".to_owned());
+            plan.push(Write::delete_with(pod, DeleteOptions { grace_s: Some(0), propagation }));
+        }
+        plan
+    }
+}
+
+fn mark_failed(pod: &mut Pod, cause: OrphanCause, now: Now) {
+    const DISRUPTION_TARGET: &str = "DisruptionTarget";
+    let status = pod.status.get_or_insert_default();
+    status.phase = Some("Failed".to_owned());
+    let message = match cause {
+        OrphanCause::NodeDeleted => "PodGC: node no longer exists",
+        OrphanCause::NodeOutOfService => "PodGC: node is out of service",
+        OrphanCause::NeverScheduled => return,
+    };
+    let conditions = status.conditions.get_or_insert_default();
+    conditions.retain(|condition| condition.type_ != DISRUPTION_TARGET);
+    conditions.push(PodCondition {
+        type_: DISRUPTION_TARGET.to_owned(),
+        status: "True".to_owned(),
+        reason: Some("DeletionByPodGC".to_owned()),
+        message: Some(message.to_owned()),
+        last_transition_time: Some(now.time()),
+        ..PodCondition::default()
+    });
+}
+
+/// Deletes expired Events. Keyed by namespace, with an empty name.
+#[derive(Debug, Default)]
+pub(super) struct EventGcController {
+    /// The Events of each namespace, by the earliest Unix time at which they can expire. An Event
+    /// is decoded only then.
+    schedules: BTreeMap<Arc<str>, BTreeSet<(i64, Arc<str>)>>,
+}
+
+fn earliest_expiry(event: &Object) -> (i64, Arc<str>) {
+    (event.created_at.saturating_add(EVENT_TTL_S), Arc::clone(&event.key.name))
+}
+
+/// Returns the Unix time at which an Event expires.
+fn expiry(object: &Arc<Object>, now: Now) -> i64 {
+    let last_seen = object.typed::<Event>().and_then(|event| {
+        let series = event.series.as_ref().and_then(|series| series.last_observed_time.as_ref());
+        let precise = series.into_iter().chain(&event.event_time).map(|time| time.0.as_second());
+        precise.chain(event.last_timestamp.as_ref().map(unix_seconds)).max()
+    });
+    // Clients choose those times, so none counts as later than the write that stored it.
+    let age_s = now.monotonic.saturating_sub(object.observed_at).as_secs();
+    let written_at = now.seconds.saturating_sub_unsigned(age_s);
+    last_seen.unwrap_or(0).min(written_at).max(object.created_at).saturating_add(EVENT_TTL_S)
+}
 
 impl Controller for EventGcController {
     fn name(&self) -> &'static str {
         "event-expiry"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        // The sweep requeues itself while any Event exists, so one Event is enough to start it.
-        // A new leader sees every stored Event as added, including the first in key order.
-        let added = key_if_kind(change, events()).filter(|_| change.old.is_none());
-        let is_first = added
-            .is_some_and(|key| snapshot.all(events()).next().is_some_and(|first| first.key == key));
-        if is_first { vec![Key::new("", "all")] } else { Vec::new() }
+    fn watches(&self) -> Watches {
+        Watches::new().observes::<Event>().when(|_| false)
     }
 
-    fn reconcile(&mut self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
-        let is_expired = |event: &&std::sync::Arc<Object>| {
-            // Skip decoding recently observed Events, which cannot have expired.
-            if now.monotonic.saturating_sub(event.observed_at).as_secs() < 60
-                && now.monotonic.as_secs() > 120
-            {
-                return false;
+    fn observe(&mut self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let event = change.object();
+        let (namespace, entry) = (&event.key.namespace, earliest_expiry(event));
+        if change.new.is_none() {
+            // An entry that was rescheduled is dropped when it is due.
+            if let Some(schedule) = self.schedules.get_mut(namespace) {
+                schedule.remove(&entry);
             }
-            let value = event.value();
-            let timestamp_fields = ["lastTimestamp", "eventTime", "metadata.creationTimestamp"];
-            let last = timestamp_fields
-                .into_iter()
-                .filter_map(|path| time::parse(text(&value, path)))
-                .max();
-            last.is_none_or(|last| now.seconds - last > EVENT_TTL_S)
-        };
-        let expired = snapshot.all(events()).filter(is_expired).take(DELETE_BATCH_MAX);
-        let mut plan = Plan::from(expired.map(|event| Write::delete(event)).collect::<Vec<_>>());
-        if snapshot.all(events()).next().is_some() {
-            plan.requeue_after(EVENT_GC_INTERVAL);
+            return Vec::new();
+        }
+        let schedule = self.schedules.entry(Arc::clone(namespace)).or_default();
+        let is_earliest = schedule.first().is_none_or(|first| entry.0 < first.0);
+        schedule.insert(entry);
+        is_earliest.then(|| Key::new(namespace, "")).into_iter().collect()
+    }
+
+    fn reset(&mut self) {
+        self.schedules.clear();
+    }
+
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let mut plan = Plan::default();
+        let Some(schedule) = self.schedules.get_mut(&key.namespace) else { return plan };
+        let due = schedule.iter().take_while(|(time, _)| *time <= now.seconds);
+        let due: Vec<_> = due.take(EVENT_BATCH_MAX).cloned().collect();
+        if due.len() == EVENT_BATCH_MAX {
+            plan.enqueue(key.clone());
+        }
+        for entry in due {
+            let event = snapshot.get(events(), &Key::new(&key.namespace, &entry.1));
+            match event
+                .filter(|event| !event.is_terminating)
+                .map(|event| (event, expiry(event, now)))
+            {
+                // The entry stays until the deletion is observed, in case it fails.
+                Some((event, expiry)) if expiry <= now.seconds => plan.push(Write::delete(event)),
+                later => {
+                    schedule.remove(&entry);
+                    schedule.extend(later.map(|(_, expiry)| (expiry, entry.1)));
+                }
+            }
+        }
+        match schedule.first() {
+            Some((time, _)) => plan.requeue_after(now.until(*time).max(EVENT_GC_INTERVAL)),
+            None => drop(self.schedules.remove(&key.namespace)),
         }
         plan
     }
@@ -158,7 +213,7 @@ mod tests {
 
     #[test]
     fn events_expire_after_a_cold_start() {
-        let mut cluster = TestCluster::new(vec![Box::new(EventGcController)]);
+        let mut cluster = TestCluster::new(vec![Box::new(EventGcController::default())]);
         for name in ["b", "a", "c"] {
             let pod = json!({ "kind": "Pod", "namespace": "default", "name": "p" });
             cluster.create(

@@ -1,29 +1,54 @@
 //! Maintains the Endpoints and EndpointSlices of Services.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc, time::Duration};
 
-use serde_json::{Map, Value, json};
-use tripod_kube_api::{
-    defaults,
-    meta::{child_object_mut, items, object_mut, text},
-    selector::Selector,
+use k8s_openapi::{
+    api::{
+        core::v1::{
+            self as core, EndpointAddress, EndpointSubset, Endpoints, Node, ObjectReference, Pod,
+            Service, ServicePort, ServiceSpec,
+        },
+        discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice},
+    },
+    apimachinery::pkg::util::intstr::IntOrString,
 };
+use tripod_kube_api::selector::Selector;
 
-use super::{workload::ownership::controller_ref, write_budget::WriteBudget};
+use super::endpoint_slices::{
+    Assignment, ENDPOINTS_PER_SLICE_MAX, MANAGED_BY_LABEL, SERVICE_NAME_LABEL, SliceTemplate,
+    assign, service_keys,
+};
 use crate::{
-    cache::{Change, snapshot::Snapshot},
-    object::{Key, Object, ZONE_LABEL},
+    object::{NamedPort, Object, ZONE_LABEL},
     resources::{endpoint_slices, endpoints, nodes, pods, services},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{
+        Change, Controller, Index, Key, Now, Plan, Snapshot, Typed, Watches, Write, map_selector,
+    },
 };
 
 const COMPONENT: &str = "endpointslice-controller.k8s.io";
-pub(super) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-pub(super) const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 /// The managed-by label of Endpoints objects.
 const ENDPOINTS_MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
-/// Same limit as in Kubernetes.
-pub(super) const ENDPOINTS_PER_SLICE_MAX: usize = 100;
+/// Label that tells service proxies to ignore the endpoints of a headless Service.
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// Annotation of an Endpoints object that does not list all pods.
+const OVER_CAPACITY_ANNOTATION: &str = "endpoints.kubernetes.io/over-capacity";
+/// Maximum addresses in an Endpoints object, as in Kubernetes.
+const ADDRESSES_MAX: usize = 1000;
+/// Number of ports, over all subsets, after which an Endpoints object gets no further subset.
+const SUBSET_PORTS_MAX: usize = 10_000;
+/// Shortest time between two writes of an Endpoints object that is larger than a slice.
+const LARGE_ENDPOINTS_INTERVAL: Duration = Duration::from_secs(1);
+
+static SELECTORS: Index = Index::selector::<Service>("selector", |service| {
+    pod_selector(service.typed::<Service>()?.spec.as_ref()?)
+});
+
+/// Returns a Service's selector, or `None` if its endpoints are managed externally.
+fn pod_selector(spec: &ServiceSpec) -> Option<Selector> {
+    let labels = spec.selector.as_ref().filter(|labels| !labels.is_empty())?;
+    (spec.type_.as_deref() != Some("ExternalName")).then(|| map_selector(labels))
+}
 
 #[derive(Debug)]
 pub(super) struct EndpointsController;
@@ -33,303 +58,304 @@ impl Controller for EndpointsController {
         "endpoints-controller"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        if let Some(key) = key_if_kind(change, services()) {
-            return vec![key];
-        }
-        // Manually managed Endpoints may be created before their Service.
-        if let Some(key) = key_if_kind(change, endpoints()) {
-            let is_managed = change.object().label(ENDPOINTS_MANAGED_BY_LABEL).is_some();
-            let service_exists = snapshot.get(services(), &key).is_some();
-            return (service_exists || is_managed).then_some(key).into_iter().collect();
-        }
-        if key_if_kind(change, endpoint_slices()).is_some() {
-            let object = change.object();
-            let service = object
-                .label(SERVICE_NAME_LABEL)
-                .filter(|_| object.label(MANAGED_BY_LABEL) == Some(COMPONENT));
-            return service.map(|name| Key::new(&object.key.namespace, name)).into_iter().collect();
-        }
-        if key_if_kind(change, pods()).is_none() || !affects_endpoints(change) {
-            return Vec::new();
-        }
-        let is_affected = |service: &&Arc<Object>| {
-            let value = service.value();
-            let selector = Selector::from_labels(&value["spec"]["selector"]);
-            let selects = |pod: &Option<Arc<Object>>| {
-                pod.as_ref().is_some_and(|pod| selector.matches(|key| pod.label(key)))
-            };
-            !selector.is_empty() && (selects(&change.old) || selects(&change.new))
-        };
-        let candidates = snapshot.in_namespace(services(), &change.object().key.namespace);
-        candidates.filter(is_affected).map(|service| service.key.clone()).collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<Service>()
+            .index(&SELECTORS)
+            .watches::<EndpointSlice>(|change, _| service_keys(change, COMPONENT))
+            .watches::<Endpoints>(|change, snapshot| {
+                // Manually managed Endpoints may be created before their Service.
+                let object = change.object();
+                let is_relevant = object.label(ENDPOINTS_MANAGED_BY_LABEL).is_some()
+                    || snapshot.get(services(), &object.key).is_some();
+                is_relevant.then(|| object.key.clone()).into_iter().collect()
+            })
+            .watches::<Pod>(|change, snapshot| services_of(change.states(), snapshot))
+            .when(affects_endpoints)
+            .watches::<Node>(|change, snapshot| {
+                services_of(snapshot.pods_on(&change.object().key.name), snapshot)
+            })
+            .when(|change| change.changed(|node| node.label(ZONE_LABEL)))
     }
 
-    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
-        let mut plan = Plan::default();
-        let existing: Vec<&Arc<Object>> = snapshot
-            .in_namespace(endpoint_slices(), &key.namespace)
-            .filter(|slice| {
-                slice.label(SERVICE_NAME_LABEL) == Some(&*key.name)
-                    && slice.label(MANAGED_BY_LABEL) == Some(COMPONENT)
-            })
-            .collect();
-        let Some(service) = snapshot.get(services(), key).filter(|object| !object.is_terminating)
+    fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let labels = [(SERVICE_NAME_LABEL, &*key.name), (MANAGED_BY_LABEL, COMPONENT)];
+        let labels = map_selector(&labels.map(|(key, value)| (key.into(), value.into())).into());
+        let slices = snapshot.matching(endpoint_slices(), &key.namespace, &labels);
+        let slices = slices.filter(|slice| !slice.is_terminating);
+        let Some(service) = snapshot.get(services(), key).filter(|found| !found.is_terminating)
         else {
-            plan.writes.extend(existing.into_iter().map(|slice| Write::delete(slice)));
-            plan.writes.extend(snapshot.get(endpoints(), key).map(|object| Write::delete(object)));
-            return plan;
+            let legacy = snapshot.get(endpoints(), key).filter(|found| !found.is_terminating);
+            return slices.chain(legacy).map(|object| Write::delete(object)).collect();
         };
-        let value = service.value();
-        let selector = Selector::from_labels(&value["spec"]["selector"]);
-        // The endpoints of a Service without a selector are managed externally.
-        if selector.is_empty() || text(&value, "spec.type") == "ExternalName" {
-            return plan;
-        }
-        let groups = group_by_ports(&value, &selector, &key.namespace, snapshot);
-        sync_slices(service, &value, &groups, &existing, snapshot, &mut plan);
-        sync_endpoints(service, &value, &groups, snapshot, &mut plan);
+        let Some(service) = service.typed::<Service>() else { return Plan::default() };
+        let Some(spec) = &service.spec else { return Plan::default() };
+        let Some(selector) = pod_selector(spec) else {
+            return slices.map(|slice| Write::delete(slice)).collect();
+        };
+        let selected = snapshot.matching(pods(), &key.namespace, &selector);
+        let backends = selected.map(|pod| &**pod).filter(|pod| is_backend(pod));
+        let groups = group_by_ports(spec, backends);
+        let sync = ServiceSync { service: &service, spec, groups, snapshot };
+        let mut plan = Plan::default();
+        sync.sync_slices(slices, &mut plan);
+        sync.sync_endpoints(now, &mut plan);
         plan
     }
 }
 
-/// Returns whether a pod change is relevant to endpoints.
+fn is_backend(pod: &Object) -> bool {
+    !pod.pod().phase.is_terminal() && pod.pod().ip.parse::<Ipv4Addr>().is_ok()
+}
+
 fn affects_endpoints(change: &Change) -> bool {
-    let endpoint_state = |pod: &Option<Arc<Object>>| {
-        pod.as_ref().map(|pod| {
-            let info = pod.pod();
-            (
-                info.ip.clone(),
-                info.is_ready,
-                info.phase.is_terminal(),
-                pod.is_terminating,
-                pod.labels.clone(),
-            )
-        })
-    };
-    endpoint_state(&change.old) != endpoint_state(&change.new)
-}
-
-/// A Service's pods grouped by resolved ports, since a named port can differ between pods.
-type PortGroups<'a> = BTreeMap<String, (Vec<Value>, Vec<&'a Arc<Object>>)>;
-
-fn group_by_ports<'a>(
-    service: &Value,
-    selector: &Selector,
-    namespace: &'a str,
-    snapshot: &'a Snapshot,
-) -> PortGroups<'a> {
-    let mut groups = PortGroups::new();
-    let is_backend = |pod: &&Arc<Object>| {
+    change.changed(|pod| {
         let info = pod.pod();
-        selector.matches(|key| pod.label(key)) && !info.ip.is_empty() && !info.phase.is_terminal()
+        (&info.ip, info.is_ready, info.phase.is_terminal(), pod.is_terminating, &pod.labels)
+    })
+}
+
+/// Returns the keys of the Services that have any of `pods` as a backend.
+fn services_of<'a>(pods: impl Iterator<Item = &'a Arc<Object>>, snapshot: &Snapshot) -> Vec<Key> {
+    let services = pods.filter(|pod| is_backend(pod));
+    let services = services.flat_map(|pod| snapshot.selecting(&SELECTORS, pod));
+    services.map(|service| service.key.clone()).collect()
+}
+
+/// Groups pods that resolve a Service's named target ports alike.
+fn group_by_ports<'a>(
+    spec: &ServiceSpec,
+    pods: impl Iterator<Item = &'a Object>,
+) -> Vec<Vec<&'a Object>> {
+    let target_name = |port: &ServicePort| match &port.target_port {
+        Some(IntOrString::String(name)) => Some((name.clone().into(), protocol(port).into())),
+        _ => None,
     };
-    let backends: Vec<&Arc<Object>> =
-        snapshot.in_namespace(pods(), namespace).filter(is_backend).collect();
-    for pod in backends {
-        let ports: Vec<Value> =
-            items(service, "spec.ports").filter_map(|port| resolve_port(port, pod)).collect();
-        groups
-            .entry(Value::from(ports.clone()).to_string())
-            .or_insert_with(|| (ports, Vec::new()))
-            .1
-            .push(pod);
-    }
-    groups
-}
-
-/// Resolves a Service port's `targetPort` for a pod.
-fn resolve_port(port: &Value, pod: &Object) -> Option<Value> {
-    let target = &port["targetPort"];
-    let number = match target {
-        Value::String(name) => {
-            let value = pod.value();
-            // Sidecar containers can also expose ports.
-            let is_sidecar = |container: &&Value| text(container, "restartPolicy") == "Always";
-            let sidecars = items(&value, "spec.initContainers").filter(is_sidecar);
-            let is_target = |candidate: &&Value| {
-                text(candidate, "name") == name
-                    && text(candidate, "protocol") == text(port, "protocol")
-            };
-            items(&value, "spec.containers")
-                .chain(sidecars)
-                .flat_map(|container| items(container, "ports"))
-                .find(is_target)?["containerPort"]
-                .as_i64()?
-        }
-        other => other.as_i64().filter(|number| *number > 0).or(port["port"].as_i64())?,
+    let mut targets: Vec<(Box<str>, Box<str>)> =
+        spec.ports.iter().flatten().filter_map(target_name).collect();
+    targets.sort_unstable();
+    let is_target = |(name, protocol, _): &&NamedPort| {
+        targets.binary_search_by(|target| (&target.0, &target.1).cmp(&(name, protocol))).is_ok()
     };
-    let mut entry =
-        json!({ "name": text(port, "name"), "port": number, "protocol": text(port, "protocol") });
-    if let Some(protocol) = port.get("appProtocol") {
-        entry["appProtocol"] = protocol.clone();
+    let mut groups: BTreeMap<Vec<&NamedPort>, Vec<&Object>> = BTreeMap::new();
+    for pod in pods {
+        let mut resolved: Vec<_> = pod.pod().named_ports.iter().filter(is_target).collect();
+        // Of two ports with the same name, the first counts.
+        resolved.sort_by_key(|(name, protocol, _)| (name, protocol));
+        resolved.dedup_by_key(|port| (port.0.clone(), port.1.clone()));
+        groups.entry(resolved).or_default().push(pod);
     }
-    Some(entry)
+    groups.into_values().collect()
 }
 
-fn target_ref(pod: &Object) -> Value {
-    json!({ "kind": "Pod", "namespace": *pod.key.namespace, "name": *pod.key.name, "uid": *pod.uid })
+fn protocol(port: &ServicePort) -> &str {
+    port.protocol.as_deref().unwrap_or("TCP")
 }
 
-fn endpoint(pod: &Object, publish_not_ready: bool, snapshot: &Snapshot) -> Value {
-    let info = pod.pod();
-    let serves = info.is_ready || publish_not_ready;
-    let mut entry = json!({
-        "addresses": [*info.ip], "nodeName": *info.node, "targetRef": target_ref(pod),
-        "conditions": { "ready": serves && !pod.is_terminating || publish_not_ready, "serving": info.is_ready, "terminating": pod.is_terminating },
-    });
-    let node = snapshot.get(nodes(), &Key::new("", &info.node));
-    if let Some(zone) = node.and_then(|node| node.label(ZONE_LABEL)) {
-        entry["zone"] = zone.into();
-    }
-    let value = pod.value();
-    if !text(&value, "spec.subdomain").is_empty() && !text(&value, "spec.hostname").is_empty() {
-        entry["hostname"] = text(&value, "spec.hostname").into();
-    }
-    entry
-}
-
-fn sync_slices(
-    service: &Arc<Object>,
-    value: &Value,
-    groups: &PortGroups<'_>,
-    existing: &[&Arc<Object>],
-    snapshot: &Snapshot,
-    plan: &mut Plan,
-) {
-    let publish_not_ready = value["spec"]["publishNotReadyAddresses"] == true;
-    // Rebuild the labels, so that those removed from the Service are dropped.
-    let mut labels = value["metadata"]["labels"].as_object().cloned().unwrap_or_default();
-    labels.insert(SERVICE_NAME_LABEL.to_owned(), (*service.key.name).into());
-    labels.insert(MANAGED_BY_LABEL.to_owned(), COMPONENT.into());
-    if text(value, "spec.clusterIP") == "None" {
-        labels.insert("service.kubernetes.io/headless".to_owned(), "".into());
-    }
-    let desired = groups.values().flat_map(|(ports, pods)| {
-        pods.chunks(ENDPOINTS_PER_SLICE_MAX).map(move |chunk| {
-            let list: Vec<Value> =
-                chunk.iter().map(|pod| endpoint(pod, publish_not_ready, snapshot)).collect();
-            json!({ "ports": ports, "endpoints": list })
+/// Resolves a Service's target ports for a pod. Names that the pod does not have are left out.
+fn resolve_ports(spec: &ServiceSpec, pod: &Object) -> Vec<EndpointPort> {
+    let resolve = |port: &ServicePort| {
+        let number = match &port.target_port {
+            Some(IntOrString::String(target)) => {
+                let mut ports = pod.pod().named_ports.iter();
+                let found = ports.find(|found| *found.0 == **target && *found.1 == *protocol(port));
+                i32::try_from(found?.2).ok()?
+            }
+            Some(IntOrString::Int(number)) if *number > 0 => *number,
+            _ => port.port,
+        };
+        Some(EndpointPort {
+            name: Some(port.name.clone().unwrap_or_default()),
+            port: Some(number),
+            protocol: Some(protocol(port).to_owned()),
+            app_protocol: port.app_protocol.clone(),
         })
-    });
-    let placeholder = groups.is_empty().then(|| json!({ "ports": null, "endpoints": null }));
-    reconcile_slices(service, &labels, desired.chain(placeholder), existing, plan);
+    };
+    spec.ports.iter().flatten().filter_map(resolve).collect()
 }
 
-/// Plans the next batch of writes that make an owner's EndpointSlices match `desired`.
-pub(super) fn reconcile_slices(
-    owner: &Object,
-    labels: &Map<String, Value>,
-    desired: impl IntoIterator<Item = Value>,
-    existing: &[&Arc<Object>],
-    plan: &mut Plan,
-) {
-    let mut existing = existing.iter();
-    let mut budget = WriteBudget::default();
-    for content in desired {
-        if budget.is_exhausted(plan) {
-            // The remaining slices may still be needed, so do not delete them.
-            return;
+/// Returns a value that is equal for lists of the same ports.
+fn ports_key(ports: &[EndpointPort]) -> Vec<(Option<String>, Option<i32>)> {
+    ports.iter().map(|port| (port.name.clone(), port.port)).collect()
+}
+
+/// A Service and its backends.
+struct ServiceSync<'a> {
+    service: &'a Typed<Service>,
+    spec: &'a ServiceSpec,
+    /// Pods with the same resolved ports. No group is empty.
+    groups: Vec<Vec<&'a Object>>,
+    snapshot: &'a Snapshot,
+}
+
+impl ServiceSync<'_> {
+    fn publishes_not_ready(&self) -> bool {
+        self.spec.publish_not_ready_addresses == Some(true)
+    }
+
+    fn set_headless_label(&self, labels: &mut BTreeMap<String, String>) {
+        labels.remove(HEADLESS_LABEL);
+        if self.spec.cluster_ip.as_deref() == Some("None") {
+            labels.insert(HEADLESS_LABEL.to_owned(), String::new());
         }
-        let old = existing.next();
-        let before = old.map(|old| old.value());
-        let mut slice = before.clone().unwrap_or_else(|| {
-            json!({ "metadata": {
-                "generateName": format!("{}-", owner.key.name), "ownerReferences": [controller_ref(owner)],
-            }, "addressType": "IPv4" })
-        });
-        slice["metadata"]["labels"] = labels.clone().into();
-        for field in ["ports", "endpoints"] {
-            if content[field].is_null() {
-                object_mut(&mut slice).remove(field);
-            } else {
-                slice[field] = content[field].clone();
-            }
-        }
-        // Apply defaults, or the comparison with the stored slice would always differ.
-        defaults::apply_defaults(endpoint_slices(), &mut slice);
-        match old {
-            Some(old) if before.as_ref() != Some(&slice) => {
-                plan.writes.push(Write::update(old, slice));
-            }
-            Some(_) => {}
-            None => plan.writes.push(Write::Create {
-                resource: endpoint_slices().clone(),
-                namespace: owner.key.namespace.to_string(),
-                object: slice,
+    }
+
+    fn address(&self, pod: &Object) -> EndpointAddress {
+        let info = pod.pod();
+        let dns_name = info.dns_name.as_deref();
+        let dns_name =
+            dns_name.filter(|[_, subdomain]| **subdomain == *self.service.object().key.name);
+        EndpointAddress {
+            ip: info.ip.to_string(),
+            hostname: dns_name.map(|[hostname, _]| hostname.to_string()),
+            node_name: (!info.node.is_empty()).then(|| info.node.to_string()),
+            target_ref: Some(ObjectReference {
+                kind: Some("Pod".to_owned()),
+                namespace: Some(pod.key.namespace.to_string()),
+                name: Some(pod.key.name.to_string()),
+                uid: Some(pod.uid.to_string()),
+                ..ObjectReference::default()
             }),
         }
     }
-    plan.writes.extend(existing.map(|slice| Write::delete(slice)));
-}
 
-/// Syncs the legacy Endpoints object, which kubectl and client libraries still read.
-fn sync_endpoints(
-    service: &Arc<Object>,
-    value: &Value,
-    groups: &PortGroups<'_>,
-    snapshot: &Snapshot,
-    plan: &mut Plan,
-) {
-    let publish_not_ready = value["spec"]["publishNotReadyAddresses"] == true;
-    let address = |pod: &Arc<Object>| json!({ "ip": *pod.pod().ip, "nodeName": *pod.pod().node, "targetRef": target_ref(pod) });
-    let subset = |(ports, pods): &(Vec<Value>, Vec<&Arc<Object>>)| {
-        let live = pods.iter().filter(|pod| !pod.is_terminating);
-        let (ready, not_ready): (Vec<&&Arc<Object>>, Vec<_>) =
-            live.partition(|pod| pod.pod().is_ready || publish_not_ready);
-        if ready.is_empty() && not_ready.is_empty() {
-            return None;
+    fn endpoint(&self, pod: &Object) -> Endpoint {
+        let EndpointAddress { ip, hostname, node_name, target_ref } = self.address(pod);
+        let node = self.snapshot.get(nodes(), &Key::new("", &pod.pod().node));
+        let zone = node.and_then(|node| node.label(ZONE_LABEL)).map(str::to_owned);
+        let is_serving = pod.pod().is_ready;
+        let conditions = Some(EndpointConditions {
+            ready: Some(is_serving && !pod.is_terminating || self.publishes_not_ready()),
+            serving: Some(is_serving),
+            terminating: Some(pod.is_terminating),
+        });
+        let addresses = vec![ip];
+        Endpoint {
+            addresses,
+            conditions,
+            hostname,
+            node_name,
+            target_ref,
+            zone,
+            ..Endpoint::default()
         }
-        let ports: Vec<Value> = ports
-            .iter()
-            .map(|port| {
-                let mut port = port.clone();
-                if text(&port, "name").is_empty() {
-                    object_mut(&mut port).remove("name");
+    }
+
+    fn sync_slices<'a>(&self, existing: impl Iterator<Item = &'a Arc<Object>>, plan: &mut Plan) {
+        let mut by_ports: BTreeMap<_, Vec<Typed<EndpointSlice>>> = BTreeMap::new();
+        let mut foreign = Vec::new();
+        for object in existing {
+            // A slice of an earlier Service with this name is about to be garbage-collected.
+            let is_owned =
+                object.controller().is_some_and(|owner| owner.uid == self.service.object().uid);
+            match object
+                .typed::<EndpointSlice>()
+                .filter(|slice| is_owned && slice.address_type == "IPv4")
+            {
+                Some(slice) => {
+                    let key = ports_key(slice.ports.as_deref().unwrap_or_default());
+                    by_ports.entry(key).or_default().push(slice);
                 }
-                port
-            })
-            .collect();
-        let mut subset = json!({});
-        for (field, pods) in [("addresses", ready), ("notReadyAddresses", not_ready)] {
-            if !pods.is_empty() {
-                subset[field] = pods.into_iter().map(|pod| address(pod)).collect();
+                None => foreign.push(Write::delete(object)),
             }
         }
-        if !ports.is_empty() {
-            subset["ports"] = ports.into();
+        let mut assignments = Vec::new();
+        for group in &self.groups {
+            let slices = by_ports.remove(&ports_key(&resolve_ports(self.spec, group[0])));
+            assignments.extend(assign(group, slices.unwrap_or_default()));
         }
-        Some(subset)
-    };
-    let subsets: Vec<Value> = groups.values().filter_map(subset).collect();
-    let mut desired = match snapshot.get(endpoints(), &service.key) {
-        Some(old) => old.value(),
-        None => json!({ "metadata": { "name": *service.key.name } }),
-    };
-    let before = desired.clone();
-    let meta = child_object_mut(&mut desired, "metadata");
-    meta.remove("labels");
-    let labels = &value["metadata"]["labels"];
-    let mut labels = labels.as_object().cloned().unwrap_or_default();
-    labels.insert(ENDPOINTS_MANAGED_BY_LABEL.to_owned(), "endpoint-controller".into());
-    if text(value, "spec.clusterIP") == "None" {
-        labels.insert("service.kubernetes.io/headless".to_owned(), "".into());
+        let (mut assignments, emptied): (Vec<_>, Vec<_>) =
+            assignments.into_iter().partition(|assignment| !assignment.pods.is_empty());
+        // An empty slice tells consumers that the Service has been processed.
+        if assignments.is_empty() {
+            assignments.push(Assignment { slice: None, pods: Vec::new() });
+        }
+        // Reuse slices instead of deleting and creating, which could leave a gap.
+        let emptied = emptied.into_iter().filter_map(|assignment| assignment.slice);
+        let mut spare = emptied.chain(by_ports.into_values().flatten());
+        for assignment in assignments.iter_mut().filter(|assignment| assignment.slice.is_none()) {
+            assignment.slice = spare.next();
+        }
+        let mut template = SliceTemplate::new(self.service, COMPONENT);
+        self.set_headless_label(&mut template.labels);
+        plan.extend(assignments.iter().filter_map(|Assignment { slice, pods }| {
+            let ports = pods.first().map(|pod| resolve_ports(self.spec, pod)).unwrap_or_default();
+            let endpoints = pods.iter().map(|pod| self.endpoint(pod)).collect();
+            template.write(slice.as_ref(), "IPv4", &ports, endpoints)
+        }));
+        plan.extend(spare.map(|slice| Write::delete(slice.object())).chain(foreign));
     }
-    meta.insert("labels".to_owned(), labels.into());
-    object_mut(&mut desired).remove("subsets");
-    if !subsets.is_empty() {
-        desired["subsets"] = subsets.into();
-    }
-    match snapshot.get(endpoints(), &service.key) {
-        Some(old) if before != desired => plan.writes.push(Write::update(old, desired)),
-        Some(_) => {}
-        None => {
-            let namespace = service.key.namespace.to_string();
-            plan.writes.push(Write::Create {
-                resource: endpoints().clone(),
-                namespace,
-                object: desired,
+
+    /// Returns the subsets of the Endpoints object, and whether they leave out pods. Ready pods
+    /// take precedence.
+    fn subsets(&self) -> (Vec<EndpointSubset>, bool) {
+        let publishes_all = self.publishes_not_ready();
+        let is_listed = |pod: &&&Object| publishes_all || !pod.is_terminating;
+        let is_ready = |pod: &&&Object| publishes_all || pod.pod().is_ready;
+        let listed = || self.groups.iter().flatten().filter(is_listed);
+        let ready_room = listed().filter(is_ready).count().min(ADDRESSES_MAX);
+        let mut room = [ADDRESSES_MAX - ready_room, ready_room];
+        let (mut subsets, mut port_count) = (Vec::new(), 0);
+        for group in &self.groups {
+            if port_count >= SUBSET_PORTS_MAX {
+                return (subsets, true);
+            }
+            let [not_ready_addresses, addresses] = [false, true].map(|ready| {
+                let room = &mut room[usize::from(ready)];
+                let pods = group.iter().filter(is_listed).filter(|pod| is_ready(pod) == ready);
+                let list: Vec<_> = pods.take(*room).map(|pod| self.address(pod)).collect();
+                *room -= list.len();
+                (!list.is_empty()).then_some(list)
             });
+            if addresses.is_none() && not_ready_addresses.is_none() {
+                continue;
+            }
+            let legacy_port = |port: EndpointPort| core::EndpointPort {
+                name: port.name.filter(|name| !name.is_empty()),
+                port: port.port.unwrap_or(0),
+                protocol: port.protocol,
+                app_protocol: port.app_protocol,
+            };
+            let ports: Vec<_> =
+                resolve_ports(self.spec, group[0]).into_iter().map(legacy_port).collect();
+            port_count += ports.len();
+            let ports = (!ports.is_empty()).then_some(ports);
+            subsets.push(EndpointSubset { addresses, not_ready_addresses, ports });
+        }
+        (subsets, listed().count() > ADDRESSES_MAX)
+    }
+
+    /// Syncs the legacy Endpoints object, which kubectl and client libraries still read.
+    fn sync_endpoints(&self, now: Now, plan: &mut Plan) {
+        let key = &self.service.object().key;
+        let existing = self.snapshot.get(endpoints(), key);
+        // The whole object is rewritten for every pod, so batch the changes of a large one.
+        let age = existing.map(|object| now.monotonic.saturating_sub(object.observed_at));
+        if let Some(age) = age.filter(|age| *age < LARGE_ENDPOINTS_INTERVAL)
+            && self.groups.iter().map(Vec::len).sum::<usize>() > ENDPOINTS_PER_SLICE_MAX
+        {
+            return plan.requeue_after(LARGE_ENDPOINTS_INTERVAL.saturating_sub(age));
+        }
+        let fill = |endpoints: &mut Endpoints| {
+            let mut labels = self.service.metadata.labels.clone().unwrap_or_default();
+            labels.insert(ENDPOINTS_MANAGED_BY_LABEL.to_owned(), "endpoint-controller".to_owned());
+            self.set_headless_label(&mut labels);
+            let (subsets, is_truncated) = self.subsets();
+            let metadata = &mut endpoints.metadata;
+            (metadata.name, metadata.labels) = (Some(key.name.to_string()), Some(labels));
+            if is_truncated {
+                let annotations = metadata.annotations.get_or_insert_default();
+                annotations.insert(OVER_CAPACITY_ANNOTATION.to_owned(), "truncated".to_owned());
+            } else if let Some(annotations) = &mut metadata.annotations {
+                annotations.remove(OVER_CAPACITY_ANNOTATION);
+            }
+            endpoints.subsets = (!subsets.is_empty()).then_some(subsets);
+        };
+        if let Some(existing) = existing {
+            plan.push(existing.typed::<Endpoints>().and_then(|existing| existing.update(fill)));
+        } else {
+            let mut new = Endpoints::default();
+            fill(&mut new);
+            plan.push(Write::create(&key.namespace, &new));
         }
     }
 }

@@ -1,19 +1,16 @@
 //! Mirrors manually managed Endpoints to EndpointSlices.
 
-use std::sync::Arc;
+use k8s_openapi::api::{
+    core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service},
+    discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice},
+};
 
-use serde_json::{Value, json};
-use tripod_kube_api::meta::{items, text};
-
-use super::endpoints::{
-    ENDPOINTS_PER_SLICE_MAX, MANAGED_BY_LABEL, SERVICE_NAME_LABEL, reconcile_slices,
+use super::endpoint_slices::{
+    ENDPOINTS_PER_SLICE_MAX, MANAGED_BY_LABEL, SliceTemplate, service_keys,
 };
 use crate::{
-    cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
-    registry::Event,
-    resources::{endpoint_slices, endpoints, services},
-    runtime::controller::{Controller, Now, Plan, json_size, key_if_kind},
+    resources::endpoints,
+    runtime::controller::{Controller, Event, Key, Now, Plan, Snapshot, Typed, Watches, Write},
 };
 
 const COMPONENT: &str = "endpointslicemirroring-controller.k8s.io";
@@ -23,104 +20,139 @@ const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 const ADDRESSES_PER_SUBSET_MAX: usize = 1_000;
 /// Maximum number of slices for one Endpoints object.
 const SLICES_MAX: usize = 1_000;
-/// Maximum total JSON size of those slices, each of which repeats the labels and ports.
-const MIRRORED_BYTES_MAX: usize = 4 << 20;
+/// Maximum total size of the labels and ports, which each of those slices repeats.
+const REPEATED_BYTES_MAX: usize = 4 << 20;
+/// Approximate JSON size of a port.
+const PORT_BYTES: usize = 64;
+const ADDRESS_TYPES: [&str; 2] = ["IPv4", "IPv6"];
 
 #[derive(Debug)]
 pub(super) struct MirroringController;
+
+/// The content of one mirrored slice.
+struct Content<'a> {
+    address_type: &'static str,
+    subset: &'a EndpointSubset,
+    /// Addresses and their readiness.
+    addresses: Vec<(&'a EndpointAddress, bool)>,
+}
 
 impl Controller for MirroringController {
     fn name(&self) -> &'static str {
         "endpointslice-mirroring-controller"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        let object = change.object();
-        let service_key = key_if_kind(change, endpoint_slices())
-            .filter(|_| object.label(MANAGED_BY_LABEL) == Some(COMPONENT));
-        let service_key = service_key.and(object.label(SERVICE_NAME_LABEL));
-        let service_key = service_key.map(|name| Key::new(&object.key.namespace, name));
-        service_key
-            .or(key_if_kind(change, endpoints()))
-            .or(key_if_kind(change, services()))
-            .into_iter()
-            .collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<Endpoints>()
+            .watches::<Service>(|change, _| vec![change.object().key.clone()])
+            .watches::<EndpointSlice>(|change, _| service_keys(change, COMPONENT))
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
-        let mut plan = Plan::default();
         // The slices of deleted Endpoints are garbage-collected.
         let Some(object) = snapshot.get(endpoints(), key).filter(|object| !object.is_terminating)
         else {
-            return plan;
+            return Plan::default();
         };
-        let existing: Vec<&Arc<Object>> = snapshot
-            .controlled_by(endpoint_slices(), &object.uid)
-            .filter(|slice| slice.label(MANAGED_BY_LABEL) == Some(COMPONENT))
+        let mut existing: Vec<Typed<EndpointSlice>> = snapshot
+            .lister::<EndpointSlice>()
+            .controlled_by(&object.uid)
+            .filter(|slice| slice.object().label(MANAGED_BY_LABEL) == Some(COMPONENT))
+            .filter(|slice| !slice.object().is_terminating)
             .collect();
         // The slices of a Service with a selector are derived from its pods.
-        let has_no_selector = snapshot.get(services(), key).is_some_and(|service| {
-            let selector = service.value()["spec"]["selector"].take();
-            selector.as_object().is_none_or(serde_json::Map::is_empty)
+        let has_no_selector = snapshot.lister::<Service>().get(key).is_some_and(|service| {
+            let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+            selector.is_none_or(|selector| selector.is_empty())
         });
-        let should_mirror = has_no_selector && object.label(SKIP_MIRROR_LABEL) != Some("true");
-        let value = object.value();
-        let mut labels = value["metadata"]["labels"].as_object().cloned().unwrap_or_default();
-        labels.insert(SERVICE_NAME_LABEL.to_owned(), (*key.name).into());
-        labels.insert(MANAGED_BY_LABEL.to_owned(), COMPONENT.into());
-        let subsets = || items(&value, "subsets").filter(|_| should_mirror);
-        let (label_bytes, mut bytes) = (json_size(&value["metadata"]["labels"]), 0);
-        let fits = |slice: &Value| {
-            bytes += label_bytes + json_size(slice);
-            bytes <= MIRRORED_BYTES_MAX
-        };
-        let desired: Vec<Value> =
-            subsets().flat_map(subset_to_slices).take(SLICES_MAX).take_while(fits).collect();
-        let mirrored = desired.iter().flat_map(|slice| items(slice, "endpoints")).count();
-        let skipped = subsets().flat_map(addresses).count() - mirrored;
-        if skipped > 0 {
-            let message = format!("Skipped {skipped} addresses that exceed the mirroring limits");
-            plan.events.push(Event::warning(
-                &value,
-                self.name(),
-                "TooManyAddressesToMirror",
-                message,
-            ));
+        let mut plan = Plan::default();
+        if has_no_selector && object.label(SKIP_MIRROR_LABEL) != Some("true") {
+            let Some(source) = object.typed::<Endpoints>() else { return plan };
+            let (contents, skipped) = split(&source);
+            if skipped > 0 {
+                let message =
+                    format!("Skipped {skipped} addresses that exceed the mirroring limits");
+                let reason = "TooManyAddressesToMirror";
+                plan.event(Event::warning_for(object, self.name(), reason, message));
+            }
+            let template = SliceTemplate::new(&source, COMPONENT);
+            plan.extend(contents.iter().filter_map(|content| {
+                let has_type =
+                    |slice: &Typed<EndpointSlice>| slice.address_type == content.address_type;
+                let slice = existing.iter().position(has_type).map(|found| existing.remove(found));
+                let (ports, endpoints) = (content.ports(), content.endpoints());
+                template.write(slice.as_ref(), content.address_type, &ports, endpoints)
+            }));
         }
-        reconcile_slices(object, &labels, desired, &existing, &mut plan);
+        // This adds nothing to a full plan, whose remaining slices may still be needed.
+        plan.extend(existing.iter().map(|slice| Write::delete(slice.object())));
         plan
     }
 }
 
 /// Returns the addresses of a subset with their readiness, ready ones first.
-fn addresses(subset: &Value) -> impl Iterator<Item = (&Value, bool)> {
-    let ready = items(subset, "addresses").map(|address| (address, true));
-    ready.chain(items(subset, "notReadyAddresses").map(|address| (address, false)))
+fn addresses(subset: &EndpointSubset) -> impl Iterator<Item = (&EndpointAddress, bool)> {
+    let ready = subset.addresses.iter().flatten().map(|address| (address, true));
+    ready.chain(subset.not_ready_addresses.iter().flatten().map(|address| (address, false)))
 }
 
-fn subset_to_slices(subset: &Value) -> impl Iterator<Item = Value> {
-    let mut entries =
-        addresses(subset).take(ADDRESSES_PER_SUBSET_MAX).map(|(address, is_ready)| {
-            let mut endpoint =
-                json!({ "addresses": [text(address, "ip")], "conditions": { "ready": is_ready } });
-            for field in ["hostname", "nodeName", "targetRef"] {
-                if !address[field].is_null() {
-                    endpoint[field] = address[field].clone();
+/// Splits Endpoints into slices. Also returns the number of addresses that exceed the limits.
+fn split(source: &Typed<Endpoints>) -> (Vec<Content<'_>>, usize) {
+    let labels = source.object().labels.iter();
+    let label_bytes: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
+    let (mut contents, mut bytes, mut skipped) = (Vec::new(), 0, 0);
+    for subset in source.subsets.iter().flatten() {
+        skipped += addresses(subset).count();
+        for address_type in ADDRESS_TYPES {
+            let of_type: Vec<_> = addresses(subset)
+                .take(ADDRESSES_PER_SUBSET_MAX)
+                .filter(|(address, _)| address.ip.contains(':') == (address_type == "IPv6"))
+                .collect();
+            for chunk in of_type.chunks(ENDPOINTS_PER_SLICE_MAX) {
+                bytes += label_bytes + PORT_BYTES * subset.ports.as_ref().map_or(0, Vec::len);
+                if bytes <= REPEATED_BYTES_MAX && contents.len() < SLICES_MAX {
+                    skipped -= chunk.len();
+                    contents.push(Content { address_type, subset, addresses: chunk.to_vec() });
                 }
             }
-            endpoint
+        }
+    }
+    (contents, skipped)
+}
+
+impl Content<'_> {
+    fn ports(&self) -> Vec<EndpointPort> {
+        let ports = self.subset.ports.iter().flatten().map(|port| EndpointPort {
+            name: Some(port.name.clone().unwrap_or_default()),
+            port: Some(port.port),
+            protocol: Some(port.protocol.clone().unwrap_or_else(|| "TCP".to_owned())),
+            app_protocol: port.app_protocol.clone(),
         });
-    std::iter::from_fn(move || {
-        let chunk: Vec<Value> = entries.by_ref().take(ENDPOINTS_PER_SLICE_MAX).collect();
-        (!chunk.is_empty()).then(|| json!({ "ports": subset["ports"], "endpoints": chunk }))
-    })
+        ports.collect()
+    }
+
+    fn endpoints(&self) -> Vec<Endpoint> {
+        let endpoints = self.addresses.iter().map(|(address, is_ready)| Endpoint {
+            addresses: vec![address.ip.clone()],
+            conditions: Some(EndpointConditions { ready: Some(*is_ready), ..Default::default() }),
+            hostname: address.hostname.clone(),
+            node_name: address.node_name.clone(),
+            target_ref: address.target_ref.clone(),
+            ..Endpoint::default()
+        });
+        endpoints.collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::{
-        controllers::write_budget::WRITES_MAX, runtime::controller::Write, testing::TestCluster,
+        resources::{endpoint_slices, services},
+        runtime::plan::OBJECTS_MAX,
+        testing::TestCluster,
     };
 
     fn mirror(subsets: usize, addresses: usize, label_bytes: usize) -> (TestCluster, Key) {
@@ -151,10 +183,10 @@ mod tests {
 
     #[test]
     fn partial_update_keeps_the_remaining_slices() {
-        let (mut cluster, key) = mirror(WRITES_MAX + 5, 1, 1);
+        let (mut cluster, key) = mirror(OBJECTS_MAX + 5, 1, 1);
         cluster.edit(endpoints(), &key, |object| object["metadata"]["labels"]["a"] = "b".into());
         let (_, plan) = cluster.reconcile_next(0).unwrap();
-        assert_eq!(plan.writes.len(), WRITES_MAX);
+        assert_eq!(plan.writes.len(), OBJECTS_MAX);
         assert!(plan.writes.iter().all(|write| matches!(write, Write::Update { .. })));
     }
 }

@@ -1,59 +1,139 @@
-//! Recalculates ResourceQuota usage. New objects are charged earlier, by quota admission.
+//! Keeps ResourceQuota usage current. New objects are charged earlier, by quota admission.
+//!
+//! A namespace is counted once per quota specification. After that, each change only adjusts the
+//! sums.
 
-use serde_json::json;
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::ResourceQuota;
+use serde_json::{Value, json};
+use tripod_kube_api::{kinds::Resource, quantity::Quantity};
 
 use crate::{
-    admission::quota::calculate_usage,
-    cache::{Change, snapshot::Snapshot},
-    object::Key,
+    admission::quota::{Usage, matches_scopes, usage, usage_to_json},
+    object::Object,
     resources::quotas,
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    runtime::controller::{Change, Controller, Key, Now, Plan, Snapshot, Watches, Write},
 };
 
+/// The usage of one quota.
 #[derive(Debug)]
-pub(super) struct ResourceQuotaController;
+struct Tally {
+    /// The quota with only its `spec`.
+    quota: Value,
+    /// A sum for each of its hard limits.
+    used: Usage,
+    /// Whether a sum became so large that it may have saturated, which subtraction cannot undo.
+    is_inexact: bool,
+}
+
+impl Tally {
+    /// Adds or subtracts the usage of an object.
+    fn count(
+        &mut self,
+        resource: &Resource,
+        object: &Value,
+        op: fn(Quantity, Quantity) -> Quantity,
+    ) {
+        if !matches_scopes(&self.quota, resource, object) {
+            return;
+        }
+        for (name, amount) in usage(resource, object) {
+            if let Some(sum) = self.used.get_mut(&name) {
+                *sum = op(*sum, amount);
+                self.is_inexact |= *sum > Quantity::from_units(i64::MAX);
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ResourceQuotaController {
+    tallies: BTreeMap<Key, Tally>,
+}
+
+/// Returns whether the usage of an object depends on its content. Others are only counted.
+fn has_variable_usage(object: &Object) -> bool {
+    matches!(object.resource.builtin_kind(), "Pod" | "Service" | "PersistentVolumeClaim")
+}
+
+fn is_counted(resource: &Resource) -> bool {
+    resource.is_namespaced && resource.builtin_kind() != "Event"
+}
+
+fn content(object: &Object) -> Value {
+    if has_variable_usage(object) { object.value() } else { Value::Null }
+}
 
 impl Controller for ResourceQuotaController {
     fn name(&self) -> &'static str {
         "resourcequota-controller"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        if let Some(key) = key_if_kind(change, quotas()) {
-            return vec![key];
+    fn watches(&self) -> Watches {
+        Watches::of::<ResourceQuota>()
+            .observes_all()
+            .when(|change| has_variable_usage(change.object()))
+    }
+
+    fn observe(&mut self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let Object { resource, key, .. } = &**change.object();
+        if self.tallies.is_empty() || !is_counted(resource) {
+            return Vec::new();
         }
-        // Detects creation, deletion and pod phase changes.
-        let phase = |object: &Option<std::sync::Arc<crate::object::Object>>| {
-            object.as_ref().map(|object| object.pod().phase)
-        };
-        let affects_usage = phase(&change.old) != phase(&change.new)
-            || change.object().resource.builtin_kind() == "Service";
-        let affected = snapshot
-            .in_namespace(quotas(), &change.object().key.namespace)
-            .filter(|_| affects_usage);
-        affected.map(|quota| quota.key.clone()).collect()
+        let range = self.tallies.range_mut(Key::new(&key.namespace, "")..);
+        let (mut contents, mut changed) = (None, Vec::new());
+        for (quota, tally) in range.take_while(|(quota, _)| quota.namespace == key.namespace) {
+            let [old, new] = contents.get_or_insert_with(|| {
+                [&change.old, &change.new].map(|state| state.as_deref().map(content))
+            });
+            let before = tally.used.clone();
+            old.iter().for_each(|old| tally.count(resource, old, Quantity::saturating_sub));
+            new.iter().for_each(|new| tally.count(resource, new, Quantity::saturating_add));
+            changed.extend((tally.used != before || tally.is_inexact).then(|| quota.clone()));
+        }
+        changed
+    }
+
+    fn reset(&mut self) {
+        self.tallies.clear();
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let Some(object) = snapshot.get(quotas(), key).filter(|object| !object.is_terminating)
         else {
+            self.tallies.remove(key);
             return Plan::default();
         };
-        let value = object.value();
-        let kinds = snapshot.catalog().stored().filter(|resource| {
-            resource.is_namespaced && resource.is_stored() && resource.builtin_kind() != "Event"
-        });
-        let kinds = kinds.filter(|resource| std::ptr::eq(resource.storage_resource(), *resource));
-        let objects = kinds.flat_map(|kind| {
-            snapshot.in_namespace(kind, &key.namespace).map(move |object| (kind, object.value()))
-        });
-        let status =
-            json!({ "hard": value["spec"]["hard"], "used": calculate_usage(&value, objects) });
+        // Admission computes usage on JSON, and both must agree to the byte.
+        let mut value = object.value();
+        let known = self
+            .tallies
+            .remove(key)
+            .filter(|tally| !tally.is_inexact && tally.quota["spec"] == value["spec"]);
+        let tally = known.unwrap_or_else(|| count_namespace(&value["spec"], key, snapshot));
+        let status = if tally.used.is_empty() {
+            json!({})
+        } else {
+            json!({ "hard": value["spec"]["hard"], "used": usage_to_json(&tally.used) })
+        };
+        self.tallies.insert(key.clone(), tally);
         if value["status"] == status {
             return Plan::default();
         }
-        let mut changed = value;
-        changed["status"] = status;
-        vec![Write::status(object, changed)].into()
+        value["status"] = status;
+        Some(Write::status(object, value)).into()
     }
+}
+
+fn count_namespace(spec: &Value, key: &Key, snapshot: &Snapshot) -> Tally {
+    let limits = spec["hard"].as_object().into_iter().flatten();
+    let used = limits.map(|(name, _)| (name.clone(), Quantity::default())).collect();
+    let mut tally = Tally { quota: json!({ "spec": spec }), used, is_inexact: false };
+    for resource in snapshot.catalog().stored().filter(|resource| is_counted(resource)) {
+        for object in snapshot.in_namespace(resource, &key.namespace) {
+            tally.count(resource, &content(object), Quantity::saturating_add);
+        }
+    }
+    tally
 }

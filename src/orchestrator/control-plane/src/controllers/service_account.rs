@@ -1,69 +1,74 @@
-//! Ensures that every namespace has the default ServiceAccount and the root CA ConfigMap.
+//! Ensures that every namespace has the default ServiceAccount and an unaltered root CA ConfigMap.
 
-use serde_json::json;
+use std::{collections::BTreeMap, sync::Arc};
+
+use k8s_openapi::{
+    api::core::v1::{ConfigMap, Namespace, ServiceAccount},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
 
 use crate::{
-    cache::{Change, snapshot::Snapshot},
-    object::Key,
     registry::ROOT_CA_CONFIG_MAP,
-    resources::{config_maps, namespaces, service_accounts},
-    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    resources::{namespaces, service_accounts},
+    runtime::controller::{Change, Controller, Key, Now, Plan, Snapshot, Watches, Write},
 };
 
 /// Service account of pods that do not specify one.
 const DEFAULT_ACCOUNT: &str = "default";
 
 #[derive(Debug)]
-pub(super) struct ServiceAccountController;
+pub(super) struct ServiceAccountController {
+    /// The PEM-encoded cluster CA certificate.
+    pub(super) root_ca: Arc<str>,
+}
+
+/// Returns the key of the changed object's namespace if the object is called `name`.
+fn namespace_of(change: &Change, name: &str) -> Vec<Key> {
+    let key = &change.object().key;
+    (*key.name == *name).then(|| Key::new("", &key.namespace)).into_iter().collect()
+}
+
+fn named(name: &str) -> ObjectMeta {
+    ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() }
+}
 
 impl Controller for ServiceAccountController {
     fn name(&self) -> &'static str {
         "serviceaccount-controller"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        let name = &*change.object().key.name;
-        let is_deleted =
-            change.new.is_none() && (name == DEFAULT_ACCOUNT || name == ROOT_CA_CONFIG_MAP);
-        let deleted_key = key_if_kind(change, service_accounts())
-            .or(key_if_kind(change, config_maps()))
-            .filter(|_| is_deleted);
-        let namespace = deleted_key
-            .map(|key| Key::new("", &key.namespace))
-            .or(key_if_kind(change, namespaces()));
-        namespace.into_iter().collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<Namespace>()
+            .watches::<ServiceAccount>(|change, _| namespace_of(change, DEFAULT_ACCOUNT))
+            .watches::<ConfigMap>(|change, _| namespace_of(change, ROOT_CA_CONFIG_MAP))
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
-        let Some(namespace) =
-            snapshot.get(namespaces(), key).filter(|namespace| !namespace.is_terminating)
-        else {
-            return Plan::default();
-        };
         let mut plan = Plan::default();
-        let name = namespace.key.name.to_string();
-        if snapshot.get(service_accounts(), &Key::new(&name, DEFAULT_ACCOUNT)).is_none() {
-            let object = json!({ "metadata": { "name": DEFAULT_ACCOUNT } });
-            plan.writes.push(Write::Create {
-                resource: service_accounts().clone(),
-                namespace: name.clone(),
-                object,
-            });
+        if snapshot.get(namespaces(), key).is_none_or(|namespace| namespace.is_terminating) {
+            return plan;
         }
-        if snapshot.get(config_maps(), &Key::new(&name, ROOT_CA_CONFIG_MAP)).is_none() {
-            // Copy the CA from any other namespace.
-            let existing = snapshot
-                .all(config_maps())
-                .find(|config_map| &*config_map.key.name == ROOT_CA_CONFIG_MAP);
-            if let Some(existing) = existing {
-                let object = json!({ "metadata": { "name": ROOT_CA_CONFIG_MAP }, "data": existing.value()["data"] });
-                plan.writes.push(Write::Create {
-                    resource: config_maps().clone(),
-                    namespace: name,
-                    object,
-                });
+        let namespace = &key.name;
+        if snapshot.get(service_accounts(), &Key::new(namespace, DEFAULT_ACCOUNT)).is_none() {
+            let account = ServiceAccount { metadata: named(DEFAULT_ACCOUNT), ..Default::default() };
+            plan.push(Write::create(namespace, &account));
+        }
+        let data = Some(BTreeMap::from([("ca.crt".to_owned(), self.root_ca.to_string())]));
+        let existing = snapshot.lister::<ConfigMap>().get(&Key::new(namespace, ROOT_CA_CONFIG_MAP));
+        plan.push(match existing {
+            None => {
+                let metadata = named(ROOT_CA_CONFIG_MAP);
+                Some(Write::create(namespace, &ConfigMap { metadata, data, ..Default::default() }))
             }
-        }
+            Some(existing) if existing.data == data => None,
+            // It can only be replaced.
+            Some(existing) if existing.immutable == Some(true) => {
+                (!existing.object().is_terminating).then(|| Write::delete(existing.object()))
+            }
+            Some(existing) => existing.update(|config_map| {
+                (config_map.data, config_map.binary_data) = (data, None);
+            }),
+        });
         plan
     }
 }

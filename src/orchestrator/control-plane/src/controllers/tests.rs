@@ -26,10 +26,13 @@ use crate::{
 
 mod deletion;
 mod disruption;
+mod housekeeping;
 mod job_policies;
 mod jobs;
+mod manager;
 mod misc;
 mod node_lifecycle;
+mod services;
 mod spreading;
 mod volumes;
 mod with_manager;

@@ -11,7 +11,6 @@ use k8s_openapi::{
 };
 use tripod_kube_api::{kinds::Resource, selector::Selector, status::Status};
 
-pub(crate) use super::write::json_size;
 pub use super::{plan::Plan, watches::Watches, write::Write};
 pub use crate::{
     cache::{Change, index::Index, lister::Lister, snapshot::Snapshot},

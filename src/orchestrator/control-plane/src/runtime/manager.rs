@@ -25,7 +25,7 @@ use super::{
     health::ControllerHealth,
     in_flight::{InFlight, Reservation},
     router::{Routed, Router, catch_panic},
-    work_queue::WorkQueue,
+    work_queue::{WorkQueue, Written},
 };
 use crate::{
     cache::{Deltas, Subscription, snapshot::Snapshot},
@@ -49,6 +49,8 @@ struct Completion {
     controller: usize,
     key: Key,
     reservation: Reservation,
+    /// The revision of the snapshot that the plan was computed from.
+    planned_revision: Revision,
     /// Whether the plan only reported an earlier rejection, which is still to be retried.
     is_report: bool,
     outcome: Outcome,
@@ -355,14 +357,22 @@ impl ControllerManager {
         let (reservation, parse_permits) =
             self.in_flight.reserve(controller, &key.namespace, &writes);
         let (registry, events) = (Arc::clone(&worker.registry), self.events.clone());
+        let planned_revision = self.snapshot.revision();
         self.writes.spawn(async move {
             let outcome = Executor { registry, parse_permits, events }.run(writes).await;
-            Completion { controller, key, reservation, is_report, outcome }
+            Completion { controller, key, reservation, planned_revision, is_report, outcome }
         });
     }
 
     fn complete(&mut self, completion: Completion) {
-        let Completion { controller: index, key, reservation, is_report, outcome } = completion;
+        let Completion {
+            controller: index,
+            key,
+            reservation,
+            planned_revision,
+            is_report,
+            outcome,
+        } = completion;
         self.in_flight.release(reservation);
         self.workers.iter_mut().for_each(|worker| worker.queue.unpark(&key.namespace));
         let worker = &mut self.workers[index];
@@ -371,8 +381,14 @@ impl ControllerManager {
         let report = if is_report { Plan::default() } else { self.report(index, &key, &outcome) };
         let queue = &mut self.workers[index].queue;
         if report.writes.is_empty() {
-            let has_failed = is_report || outcome.error.is_some();
-            queue.written(key.clone(), outcome.revision, has_failed, Instant::now());
+            let result = if is_report || outcome.error.is_some() {
+                Written::Failed
+            } else if outcome.revision > planned_revision {
+                Written::Changed
+            } else {
+                Written::Unchanged
+            };
+            queue.written(key.clone(), outcome.revision, result, Instant::now());
         } else {
             queue.require_revision(&key, outcome.revision);
         }

@@ -51,9 +51,21 @@ enum Stage {
     Suspended,
 }
 
+/// The effect of a plan's writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Written {
+    Changed,
+    /// They succeeded without effect, for example because a webhook undid them. The same plan would
+    /// follow at once, so this backs off like a failure unless an input has changed.
+    Unchanged,
+    Failed,
+}
+
 #[derive(Debug, Default)]
 struct KeyState {
     stage: Stage,
+    /// Whether it was added since its last reconcile.
+    is_dirty: bool,
     /// Number of consecutive failures.
     failures: u32,
     timer: Option<Instant>,
@@ -94,6 +106,7 @@ impl WorkQueue {
 
     pub(super) fn add(&mut self, key: Key, now: Instant) {
         let state = self.states.entry(key.clone()).or_default();
+        state.is_dirty = true;
         if state.stage == Stage::Idle {
             state.stage = Stage::Queued;
             self.queue.push(&Arc::clone(&key.namespace), (key, now));
@@ -127,6 +140,7 @@ impl WorkQueue {
                 self.waiting.entry(state.min_revision).or_default().push(key);
                 continue;
             }
+            state.is_dirty = false;
             // The new plan decides when the key is due again.
             if let Some(deadline) = state.timer.take() {
                 self.timers.remove(&(deadline, key.clone()));
@@ -155,12 +169,12 @@ impl WorkQueue {
     }
 
     /// Records that a key's writes have finished, the last of them at `revision`. Enqueues the key,
-    /// after a backoff if it `has_failed`.
-    pub(super) fn written(&mut self, key: Key, revision: Revision, has_failed: bool, now: Instant) {
+    /// after a backoff unless it can make progress.
+    pub(super) fn written(&mut self, key: Key, revision: Revision, result: Written, now: Instant) {
         self.require_revision(&key, revision);
         let state = self.states.entry(key.clone()).or_default();
         state.stage = Stage::Idle;
-        if has_failed {
+        if result == Written::Failed || result == Written::Unchanged && !state.is_dirty {
             let backoff = self.next_backoff(&key);
             self.add_after(&key, backoff, now);
         } else {
@@ -257,7 +271,7 @@ mod tests {
         queue.reconciled(&key, true, Some(Duration::MAX), now);
         queue.add(key.clone(), now);
         assert_eq!(queue.pop(9, now, |_| true), None, "the writes are in flight");
-        queue.written(key.clone(), 5, false, now);
+        queue.written(key.clone(), 5, Written::Changed, now);
         assert_eq!(queue.pop(4, now, |_| true), None, "the snapshot is behind");
         queue.advance(5, now);
         assert_eq!(queue.pop(5, now, |_| true).as_ref(), Some(&key));
@@ -269,9 +283,9 @@ mod tests {
     fn failures_back_off_exponentially() {
         let (mut queue, key, mut now) = queue_with_key();
         let mut delays = Vec::new();
-        for _ in 0..40 {
+        for result in [Written::Failed, Written::Unchanged].repeat(20) {
             queue.reconciled(&key, true, None, now);
-            queue.written(key.clone(), 0, true, now);
+            queue.written(key.clone(), 0, result, now);
             let deadline = queue.next_deadline().unwrap();
             delays.push((deadline - now).as_millis());
             now = deadline;

@@ -239,7 +239,7 @@ fn find_origin(before: &[Value], position: usize, item: &Value) -> Option<usize>
 }
 
 /// Estimates the JSON size of a value without serializing it.
-pub(crate) fn json_size(value: &Value) -> usize {
+fn json_size(value: &Value) -> usize {
     // Quotes or brackets, and a separator.
     const PUNCTUATION: usize = 3;
     let field_size = |(name, value): (&String, &Value)| PUNCTUATION + name.len() + json_size(value);

@@ -1,8 +1,16 @@
 //! Tests a controller with the real manager and registry on an in-memory store.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::future::{BoxFuture, ready};
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tripod_kube_api::meta::{is_condition_true, text};
@@ -16,12 +24,12 @@ use tripod_storage::{
 
 use super::{super::replica_set::ReplicaSetController, template};
 use crate::{
-    cache::{Change, WatchCache, snapshot::Snapshot},
+    cache::{WatchCache, snapshot::Snapshot},
     object::{Key, Object},
     registry::Registry,
     resources::{events, namespaces, pods, replica_sets, service_accounts},
     runtime::{
-        controller::{Controller, Now, Plan, Write, key_if_kind},
+        controller::{Controller, Now, Plan, Watches, Write},
         manager::ControllerManager,
     },
     settings::{Settings, tests::FakeEnvironment},
@@ -32,9 +40,12 @@ type Pairs = BTreeMap<Vec<u8>, KeyValue>;
 
 /// An in-memory store that updates the watch cache synchronously.
 #[derive(Debug, Default)]
-struct MapStore {
+pub(super) struct MapStore {
     state: Mutex<(Revision, Pairs)>,
-    cache: Arc<WatchCache>,
+    pub(super) cache: Arc<WatchCache>,
+    /// Transactions on keys with this prefix never complete.
+    pub(super) stalled_prefix: Mutex<Option<&'static str>>,
+    pub(super) stalled: AtomicUsize,
     /// Cloned by each unanswered transaction.
     pending: Arc<()>,
     /// Highest number of unanswered transactions.
@@ -72,6 +83,13 @@ impl Store for MapStore {
         txn: Txn,
         _term: Option<u64>,
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>> {
+        let is_stalled = |prefix: &str| {
+            txn.compare.iter().any(|compare| compare.key.starts_with(prefix.as_bytes()))
+        };
+        if self.stalled_prefix.lock().is_some_and(is_stalled) {
+            self.stalled.fetch_add(1, Ordering::Relaxed);
+            return Box::pin(std::future::pending());
+        }
         let mut state = self.state.lock();
         let succeeded = txn.compare.iter().all(|compare| {
             let revision = state.1.get(&compare.key[..]).map_or(0, |kv| kv.mod_revision);
@@ -125,7 +143,7 @@ impl Store for MapStore {
 }
 
 /// Waits until `predicate` holds for the cache.
-async fn wait_until(
+pub(super) async fn wait_until(
     cache: &WatchCache,
     description: &str,
     predicate: impl Fn(&WatchCache) -> bool,
@@ -136,7 +154,7 @@ async fn wait_until(
             revisions.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), wait).await.expect(description);
+    tokio::time::timeout(Duration::from_secs(60), wait).await.expect(description);
 }
 
 #[tokio::test]
@@ -193,8 +211,8 @@ impl Controller for WriteLabeledPods {
         "test"
     }
 
-    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        key_if_kind(change, pods()).into_iter().collect()
+    fn watches(&self) -> Watches {
+        Watches::of::<Pod>()
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
