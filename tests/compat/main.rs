@@ -10,6 +10,7 @@ mod ctl;
 mod differential;
 mod edge_cases;
 mod etcd_e2e;
+mod kopf;
 mod kubectl;
 mod quick_start;
 mod shell_suites;
