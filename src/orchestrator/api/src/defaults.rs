@@ -1,15 +1,18 @@
 //! Kubernetes API defaulting. Applying defaults is idempotent.
 
+pub(crate) mod derived;
+mod extensions;
 mod pod;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    kinds::Resource,
-    meta::{child_object_mut, object_mut},
+    meta::{child_object_mut, items, object_mut, text},
+    resource::Resource,
 };
 
+pub(crate) use pod::container_totals;
 pub use pod::image_pull_policy;
 
 /// Sets a field if it is missing or null.
@@ -17,6 +20,24 @@ pub(crate) fn set_default(map: &mut Map<String, Value>, key: &str, value: impl I
     if map.get(key).is_none_or(Value::is_null) {
         map.insert(key.to_owned(), value.into());
     }
+}
+
+/// Sets a field if it is missing or has its zero value, for fields that are not pointers in Go.
+fn replace_zero(map: &mut Map<String, Value>, key: &str, value: impl Into<Value>) {
+    if map.get(key).is_none_or(|old| old.is_null() || *old == 0 || *old == "" || *old == json!([]))
+    {
+        map.insert(key.to_owned(), value.into());
+    }
+}
+
+/// Returns the object at `key`, creating it if necessary.
+fn child<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a mut Map<String, Value> {
+    object_mut(map.entry(key).or_insert(Value::Null))
+}
+
+/// Returns the object at a dotted path, if there is one.
+fn nested<'a>(map: &'a mut Map<String, Value>, path: &str) -> Option<&'a mut Map<String, Value>> {
+    path.split('.').try_fold(map, |map, key| map.get_mut(key)?.as_object_mut())
 }
 
 /// Iterates over the objects in the list at `key`.
@@ -33,56 +54,59 @@ pub(crate) fn objects_mut<'a>(
 
 /// Applies the defaults of `resource` to an object.
 pub fn apply_defaults(resource: &Resource, object: &mut Value) {
+    let meta = nested(object_mut(object), "metadata");
+    if let Some(Value::Array(owners)) = meta.and_then(|meta| meta.get_mut("ownerReferences"))
+        && owners.len() > 1
+    {
+        // As in Kubernetes, a repeated owner reference is dropped.
+        let mut seen = std::collections::BTreeSet::new();
+        owners.retain(|owner| seen.insert(owner.to_string()));
+    }
     match resource.builtin_kind() {
-        "Pod" => pod::pod(child_object_mut(object, "spec")),
-        "PodTemplate" => template(object_mut(object)),
-        "Deployment" => deployment(child_object_mut(object, "spec")),
-        "ReplicaSet" => replicas(child_object_mut(object, "spec")),
-        "ReplicationController" => replication_controller(object),
-        "DaemonSet" => daemon_set(child_object_mut(object, "spec")),
-        "StatefulSet" => stateful_set(child_object_mut(object, "spec")),
-        "HorizontalPodAutoscaler" => autoscaler(child_object_mut(object, "spec")),
-        "PersistentVolumeClaim" => {
-            set_default(child_object_mut(object, "spec"), "volumeMode", "Filesystem")
-        }
-        "PersistentVolume" => {
-            let spec = child_object_mut(object, "spec");
-            set_default(spec, "volumeMode", "Filesystem");
-            set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
-        }
-        "StorageClass" => {
-            let fields = object_mut(object);
-            set_default(fields, "reclaimPolicy", "Delete");
-            set_default(fields, "volumeBindingMode", "Immediate");
-        }
-        "Job" => job(child_object_mut(object, "spec")),
-        "CronJob" => cron_job(child_object_mut(object, "spec")),
-        "Service" => service(child_object_mut(object, "spec")),
-        "Secret" => {
-            merge_string_data(object);
-            set_default(object_mut(object), "type", "Opaque");
-        }
-        "LimitRange" => objects_mut(child_object_mut(object, "spec"), "limits").for_each(limits),
+        "APIService" => extensions::api_service(object),
+        "CSIDriver" => extensions::csi_driver(object),
+        "CronJob" => cron_job(object),
+        "DaemonSet" => daemon_set(object),
+        "Deployment" => deployment(object),
+        "EndpointSlice" => endpoint_slice(object),
         "Endpoints" => endpoints(object),
-        "EndpointSlice" => objects_mut(object_mut(object), "ports").for_each(|port| {
-            set_default(port, "name", "");
-            set_default(port, "protocol", "TCP");
-        }),
+        "FlowSchema" => extensions::flow_schema(object),
+        "HorizontalPodAutoscaler" => autoscaler(object),
+        "IngressClass" => ingress_class(object),
+        "Job" => job(object),
+        "LimitRange" => limit_range(object),
+        "MutatingAdmissionPolicy" | "ValidatingAdmissionPolicy" => {
+            extensions::admission_policy(object)
+        }
+        "MutatingAdmissionPolicyBinding" | "ValidatingAdmissionPolicyBinding" => {
+            extensions::admission_policy_binding(object)
+        }
+        "MutatingWebhookConfiguration" => extensions::mutating_webhooks(object),
         "Namespace" => namespace(object),
-        "PriorityClass" => {
-            set_default(object_mut(object), "preemptionPolicy", "PreemptLowerPriority")
-        }
-        "NetworkPolicy" => network_policy(child_object_mut(object, "spec")),
+        "NetworkPolicy" => network_policy(object),
+        "Node" => node(object),
+        "PersistentVolume" => volume(object),
+        "PersistentVolumeClaim" => claim(object),
+        "Pod" => pod::pod(object),
+        "PodTemplate" => pod_template(object),
+        "PriorityClass" => priority_class(object),
+        "PriorityLevelConfiguration" => extensions::priority_level(object),
+        "ReplicaSet" => replica_set(object),
+        "ReplicationController" => replication_controller(object),
+        "ResourceClaim" | "ResourceClaimTemplate" => extensions::resource_claim(object),
         "RoleBinding" | "ClusterRoleBinding" => binding(object),
-        "CertificateSigningRequest" => {
-            set_default(
-                child_object_mut(object, "spec"),
-                "usages",
-                json!(["digital signature", "key encipherment"]),
-            );
-        }
+        "Secret" => secret(object),
+        "Service" => service(object),
+        "StatefulSet" => stateful_set(object),
+        "StorageClass" => storage_class(object),
+        "ValidatingWebhookConfiguration" => extensions::validating_webhooks(object),
         _ => resource.strategy().apply_defaults(object),
     }
+}
+
+fn secret(secret: &mut Value) {
+    merge_string_data(secret);
+    set_default(object_mut(secret), "type", "Opaque");
 }
 
 /// Moves a Secret's `stringData` into `data`, so a writer of the former owns the latter.
@@ -94,93 +118,115 @@ pub fn merge_string_data(secret: &mut Value) {
     }
 }
 
+fn pod_template(object: &mut Value) {
+    template(object_mut(object));
+}
+
 fn template(owner: &mut Map<String, Value>) {
-    let template = owner.entry("template").or_insert_with(|| json!({}));
-    child_object_mut(template, "metadata");
-    pod::spec(child_object_mut(template, "spec"));
+    let template = child(owner, "template");
+    child(template, "metadata");
+    pod::spec(child(template, "spec"));
 }
 
-fn deployment(spec: &mut Map<String, Value>) {
-    replicas(spec);
-    set_default(spec, "revisionHistoryLimit", 10);
-    set_default(spec, "progressDeadlineSeconds", 600);
-    let strategy = object_mut(spec.entry("strategy").or_insert_with(|| json!({})));
-    set_default(strategy, "type", "RollingUpdate");
-    if strategy["type"] == "RollingUpdate" {
-        let rolling = object_mut(strategy.entry("rollingUpdate").or_insert_with(|| json!({})));
-        set_default(rolling, "maxUnavailable", "25%");
-        set_default(rolling, "maxSurge", "25%");
-    }
-}
-
-fn replicas(spec: &mut Map<String, Value>) {
+fn replica_set(object: &mut Value) {
+    let spec = child_object_mut(object, "spec");
     set_default(spec, "replicas", 1);
     template(spec);
 }
 
-fn replication_controller(object: &mut Value) {
-    replicas(child_object_mut(object, "spec"));
-    let labels = object["spec"]["template"]["metadata"]["labels"].clone();
+/// Defaults the update strategy of a Deployment or DaemonSet.
+fn rolling_update(strategy: &mut Map<String, Value>, unavailable: Value, surge: Value) {
+    set_default(strategy, "type", "RollingUpdate");
+    if strategy["type"] == "RollingUpdate" {
+        let rolling = child(strategy, "rollingUpdate");
+        set_default(rolling, "maxUnavailable", unavailable);
+        set_default(rolling, "maxSurge", surge);
+    }
+}
+
+fn deployment(object: &mut Value) {
+    replica_set(object);
+    let spec = child_object_mut(object, "spec");
+    set_default(spec, "revisionHistoryLimit", 10);
+    set_default(spec, "progressDeadlineSeconds", 600);
+    rolling_update(child(spec, "strategy"), "25%".into(), "25%".into());
+}
+
+/// Gives an object without labels those of its pod template.
+fn inherit_labels(object: &mut Value) {
+    let labels = &object["spec"]["template"]["metadata"]["labels"];
     if labels.as_object().is_some_and(|labels| !labels.is_empty()) {
-        set_default(child_object_mut(object, "spec"), "selector", labels.clone());
+        let labels = labels.clone();
         set_default(child_object_mut(object, "metadata"), "labels", labels);
     }
 }
 
-fn daemon_set(spec: &mut Map<String, Value>) {
-    template(spec);
-    set_default(spec, "revisionHistoryLimit", 10);
-    let strategy = object_mut(spec.entry("updateStrategy").or_insert_with(|| json!({})));
-    set_default(strategy, "type", "RollingUpdate");
-    if strategy["type"] == "RollingUpdate" {
-        let rolling = object_mut(strategy.entry("rollingUpdate").or_insert_with(|| json!({})));
-        set_default(rolling, "maxUnavailable", 1);
-        set_default(rolling, "maxSurge", 0);
+fn replication_controller(object: &mut Value) {
+    inherit_labels(object);
+    let spec = child_object_mut(object, "spec");
+    set_default(spec, "replicas", 1);
+    if let Some(labels) = nested(spec, "template.metadata.labels").cloned() {
+        set_default(spec, "selector", labels);
+    }
+    if nested(spec, "template").is_some() {
+        template(spec);
     }
 }
 
-fn stateful_set(spec: &mut Map<String, Value>) {
-    replicas(spec);
+fn daemon_set(object: &mut Value) {
+    let spec = child_object_mut(object, "spec");
+    template(spec);
+    set_default(spec, "revisionHistoryLimit", 10);
+    rolling_update(child(spec, "updateStrategy"), 1.into(), 0.into());
+}
+
+fn stateful_set(object: &mut Value) {
+    replica_set(object);
+    let spec = child_object_mut(object, "spec");
     set_default(spec, "revisionHistoryLimit", 10);
     set_default(spec, "podManagementPolicy", "OrderedReady");
-    let strategy = object_mut(spec.entry("updateStrategy").or_insert_with(|| json!({})));
-    set_default(strategy, "type", "RollingUpdate");
-    if strategy["type"] == "RollingUpdate" {
-        set_default(
-            object_mut(strategy.entry("rollingUpdate").or_insert_with(|| json!({}))),
-            "partition",
-            0,
-        );
+    let strategy = child(spec, "updateStrategy");
+    if !strategy.contains_key("type") {
+        set_default(strategy, "type", "RollingUpdate");
+        child(strategy, "rollingUpdate");
     }
-    let retention =
-        object_mut(spec.entry("persistentVolumeClaimRetentionPolicy").or_insert_with(|| json!({})));
+    if strategy["type"] == "RollingUpdate"
+        && let Some(rolling) = nested(strategy, "rollingUpdate")
+    {
+        set_default(rolling, "partition", 0);
+    }
+    let retention = child(spec, "persistentVolumeClaimRetentionPolicy");
     set_default(retention, "whenDeleted", "Retain");
     set_default(retention, "whenScaled", "Retain");
     for claim in objects_mut(spec, "volumeClaimTemplates") {
         claim.insert("apiVersion".to_owned(), "v1".into());
         claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
-        claim.insert("status".to_owned(), json!({ "phase": "Pending" }));
-        set_default(
-            object_mut(claim.entry("spec").or_insert_with(|| json!({}))),
-            "volumeMode",
-            "Filesystem",
-        );
+        set_default(child(claim, "status"), "phase", "Pending");
+        set_default(child(claim, "spec"), "volumeMode", "Filesystem");
     }
 }
 
-fn autoscaler(spec: &mut Map<String, Value>) {
+fn autoscaler(object: &mut Value) {
+    let spec = child_object_mut(object, "spec");
     set_default(spec, "minReplicas", 1);
-    if spec.get("metrics").and_then(Value::as_array).is_none_or(Vec::is_empty) {
-        let target = json!({ "type": "Utilization", "averageUtilization": 80 });
-        spec.insert(
-            "metrics".to_owned(),
-            json!([{ "type": "Resource", "resource": { "name": "cpu", "target": target } }]),
-        );
-    }
+    let target = json!({ "type": "Utilization", "averageUtilization": 80 });
+    let cpu = json!({ "type": "Resource", "resource": { "name": "cpu", "target": target } });
+    replace_zero(spec, "metrics", json!([cpu]));
+    let Some(behavior) = nested(spec, "behavior") else { return };
+    let policy = |unit, value| json!({ "type": unit, "value": value, "periodSeconds": 15 });
+    let up = child(behavior, "scaleUp");
+    set_default(up, "stabilizationWindowSeconds", 0);
+    set_default(up, "selectPolicy", "Max");
+    set_default(up, "policies", json!([policy("Pods", 4), policy("Percent", 100)]));
+    let down = child(behavior, "scaleDown");
+    set_default(down, "selectPolicy", "Max");
+    set_default(down, "policies", json!([policy("Percent", 100)]));
 }
 
-fn job(spec: &mut Map<String, Value>) {
-    template(spec);
+fn job(object: &mut Value) {
+    inherit_labels(object);
+    let spec = child_object_mut(object, "spec");
+    job_template(spec);
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
         set_default(spec, "completions", 1);
     }
@@ -190,47 +236,125 @@ fn job(spec: &mut Map<String, Value>) {
     set_default(spec, "backoffLimit", limit);
     set_default(spec, "completionMode", "NonIndexed");
     set_default(spec, "suspend", false);
+    set_default(spec, "manualSelector", false);
     let policy =
         if spec.contains_key("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" };
     set_default(spec, "podReplacementPolicy", policy);
 }
 
-fn cron_job(spec: &mut Map<String, Value>) {
+/// Applies the defaults that a Job shares with the template in a CronJob.
+fn job_template(spec: &mut Map<String, Value>) {
+    template(spec);
+    let rules = nested(spec, "podFailurePolicy").map(|policy| objects_mut(policy, "rules"));
+    for rule in rules.into_iter().flatten() {
+        objects_mut(rule, "onPodConditions").for_each(|it| replace_zero(it, "status", "True"));
+    }
+}
+
+fn cron_job(object: &mut Value) {
+    let spec = child_object_mut(object, "spec");
     set_default(spec, "concurrencyPolicy", "Allow");
     set_default(spec, "suspend", false);
     set_default(spec, "successfulJobsHistoryLimit", 3);
     set_default(spec, "failedJobsHistoryLimit", 1);
-    let job_template = spec.entry("jobTemplate").or_insert_with(|| json!({}));
-    child_object_mut(job_template, "metadata");
-    // Job defaults are applied when the Job is created. Only the pod template is defaulted here.
-    template(child_object_mut(job_template, "spec"));
+    let template = child(spec, "jobTemplate");
+    child(template, "metadata");
+    job_template(child(template, "spec"));
 }
 
-fn service(spec: &mut Map<String, Value>) {
-    set_default(spec, "type", "ClusterIP");
+/// Returns whether a Service with this `spec` takes traffic from outside the cluster.
+pub(crate) fn is_externally_accessible(spec: &Value) -> bool {
+    match text(spec, "type") {
+        "NodePort" | "LoadBalancer" => true,
+        other => other == "ClusterIP" && items(spec, "externalIPs").next().is_some(),
+    }
+}
+
+fn service(object: &mut Value) {
+    set_default(child_object_mut(object, "spec"), "type", "ClusterIP");
+    let is_external = is_externally_accessible(&object["spec"]);
+    let spec = child_object_mut(object, "spec");
     set_default(spec, "sessionAffinity", "None");
     if spec["sessionAffinity"] == "ClientIP" {
-        set_default(spec, "sessionAffinityConfig", json!({"clientIP": {"timeoutSeconds": 10800}}));
+        let config = child(child(spec, "sessionAffinityConfig"), "clientIP");
+        set_default(config, "timeoutSeconds", 10_800);
+    } else if spec["sessionAffinity"] == "None" {
+        spec.remove("sessionAffinityConfig");
     }
     for port in objects_mut(spec, "ports") {
         set_default(port, "protocol", "TCP");
-        let port_number = port.get("port").cloned().unwrap_or_default();
-        if port.get("targetPort").is_none_or(|target| *target == 0 || *target == "") {
-            port.insert("targetPort".to_owned(), port_number);
-        }
+        let number = port.get("port").cloned().unwrap_or_else(|| 0.into());
+        replace_zero(port, "targetPort", number);
     }
-    let service_type = spec["type"].as_str().unwrap_or_default().to_owned();
-    if service_type != "ExternalName" {
+    if spec["type"] != "ExternalName" {
         set_default(spec, "internalTrafficPolicy", "Cluster");
-        set_default(spec, "ipFamilies", json!(["IPv4"]));
-        set_default(spec, "ipFamilyPolicy", "SingleStack");
     }
-    if service_type == "NodePort" || service_type == "LoadBalancer" {
+    if is_external {
         set_default(spec, "externalTrafficPolicy", "Cluster");
     }
-    if service_type == "LoadBalancer" {
+    if spec["type"] == "LoadBalancer" {
         set_default(spec, "allocateLoadBalancerNodePorts", true);
+        let status = nested(object_mut(object), "status.loadBalancer");
+        for ingress in status.into_iter().flat_map(|status| objects_mut(status, "ingress")) {
+            if ingress.contains_key("ip") {
+                set_default(ingress, "ipMode", "VIP");
+            }
+        }
     }
+}
+
+fn node(node: &mut Value) {
+    // Older clients know only `podCIDR`, so it wins over the list.
+    let spec = child_object_mut(node, "spec");
+    let first = spec.get("podCIDRs").and_then(|list| list.get(0)).cloned();
+    match (spec.get("podCIDR").cloned(), first) {
+        (Some(cidr), first) if first.as_ref() != Some(&cidr) => {
+            spec.insert("podCIDRs".to_owned(), json!([cidr]));
+        }
+        (None, Some(first)) => set_default(spec, "podCIDR", first),
+        _ => {}
+    }
+    if let Some(capacity) = nested(object_mut(node), "status.capacity").cloned() {
+        set_default(child_object_mut(node, "status"), "allocatable", capacity);
+    }
+}
+
+fn claim(claim: &mut Value) {
+    set_default(child_object_mut(claim, "spec"), "volumeMode", "Filesystem");
+    set_default(child_object_mut(claim, "status"), "phase", "Pending");
+}
+
+fn volume(volume: &mut Value) {
+    claim(volume);
+    let spec = child_object_mut(volume, "spec");
+    set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
+    pod::shared_sources(spec);
+}
+
+fn storage_class(class: &mut Value) {
+    set_default(object_mut(class), "reclaimPolicy", "Delete");
+    set_default(object_mut(class), "volumeBindingMode", "Immediate");
+}
+
+fn priority_class(class: &mut Value) {
+    set_default(object_mut(class), "preemptionPolicy", "PreemptLowerPriority");
+}
+
+fn ingress_class(class: &mut Value) {
+    if let Some(parameters) = nested(object_mut(class), "spec.parameters") {
+        set_default(parameters, "scope", "Cluster");
+    }
+}
+
+fn endpoint_slice(slice: &mut Value) {
+    for port in objects_mut(object_mut(slice), "ports") {
+        set_default(port, "name", "");
+        set_default(port, "protocol", "TCP");
+    }
+}
+
+fn limit_range(range: &mut Value) {
+    objects_mut(child_object_mut(range, "spec"), "limits").for_each(limits);
 }
 
 /// The default limit falls back to `max`, and the default request to the default limit or `min`.
@@ -253,30 +377,32 @@ fn endpoints(object: &mut Value) {
 }
 
 fn namespace(object: &mut Value) {
-    let name = object["metadata"]["name"].clone();
-    let labels = child_object_mut(object, "metadata").entry("labels").or_insert_with(|| json!({}));
-    object_mut(labels).insert("kubernetes.io/metadata.name".to_owned(), name);
+    let meta = child_object_mut(object, "metadata");
+    if let Some(name) = meta.get("name").cloned() {
+        child(meta, "labels").insert("kubernetes.io/metadata.name".to_owned(), name);
+    }
     set_default(child_object_mut(object, "status"), "phase", "Active");
 }
 
-fn network_policy(spec: &mut Map<String, Value>) {
+fn network_policy(policy: &mut Value) {
+    let spec = child_object_mut(policy, "spec");
     let mut types = vec!["Ingress"];
     if spec.get("egress").and_then(Value::as_array).is_some_and(|rules| !rules.is_empty()) {
         types.push("Egress");
     }
     set_default(spec, "policyTypes", types);
-    objects_mut(spec, "ingress").chain([]).for_each(|rule| {
-        objects_mut(rule, "ports").for_each(|port| set_default(port, "protocol", "TCP"));
-    });
+    for direction in ["ingress", "egress"] {
+        for rule in objects_mut(spec, direction) {
+            objects_mut(rule, "ports").for_each(|port| set_default(port, "protocol", "TCP"));
+        }
+    }
 }
 
 fn binding(object: &mut Value) {
     const GROUP: &str = "rbac.authorization.k8s.io";
-    if object["roleRef"]["apiGroup"].as_str().is_none_or(str::is_empty) {
-        child_object_mut(object, "roleRef").insert("apiGroup".to_owned(), GROUP.into());
-    }
+    replace_zero(child_object_mut(object, "roleRef"), "apiGroup", GROUP);
     for subject in objects_mut(object_mut(object), "subjects") {
-        if subject.get("kind").is_some_and(|kind| kind != "ServiceAccount") {
+        if subject.get("kind").is_some_and(|kind| kind == "User" || kind == "Group") {
             set_default(subject, "apiGroup", GROUP);
         }
     }

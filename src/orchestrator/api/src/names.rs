@@ -202,24 +202,78 @@ pub(crate) fn validate_config_key(text: &str) -> Vec<String> {
     errors
 }
 
-/// Validates the name of an object of the given kind.
-pub(crate) fn validate_object_name(kind: &str, name: &str) -> Vec<String> {
+/// Validates an RFC 1035 label, as Service names and API versions are.
+pub(crate) fn validate_service_name(name: &str) -> Vec<String> {
     let is_label =
         matches_syntax(name, |byte| is_lower_alnum(byte) || byte == b'-', is_lower_alnum);
-    let (bytes_max, is_valid, message) = match kind {
-        "Namespace" => return validate_dns_label(name),
-        "Service" => (
-            LABEL_BYTES_MAX,
-            is_label && !name.starts_with(|ch: char| ch.is_ascii_digit()),
-            DNS_1035_LABEL_ERROR,
-        ),
-        "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" => {
-            let is_segment = !name.contains(['/', '%']) && name != "." && name != "..";
-            (usize::MAX, is_segment, "may not contain '/' or '%'")
-        }
-        _ => return validate_subdomain(name),
+    let is_valid = is_label && !name.starts_with(|ch: char| ch.is_ascii_digit());
+    check_with_unit("characters", name, LABEL_BYTES_MAX, is_valid, DNS_1035_LABEL_ERROR)
+}
+
+fn require(is_valid: bool, message: &str) -> Vec<String> {
+    if is_valid { Vec::new() } else { vec![message.to_owned()] }
+}
+
+/// Validates a name that only has to be usable in a URL path.
+pub(crate) fn validate_path_segment(name: &str) -> Vec<String> {
+    match name {
+        "." | ".." => vec![format!("may not be '{name}'")],
+        _ => require(!name.contains(['/', '%']), "may not contain '/' or '%'"),
+    }
+}
+
+/// Validates the name of an IPAddress.
+pub(crate) fn validate_ip_name(name: &str) -> Vec<String> {
+    let is_canonical = name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.to_string() == name);
+    require(is_canonical, "must be a valid IP address in canonical form")
+}
+
+/// Validates a domain name with at least two labels and an optional trailing dot.
+pub(crate) fn validate_fqdn(name: &str) -> Vec<String> {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let is_valid = is_subdomain(name) && name.contains('.') && name.split('.').all(is_dns_label);
+    require(is_valid, "should be a domain with at least two segments separated by dots")
+}
+
+/// Validates a DNS search domain, which may contain underscores.
+pub(crate) fn validate_search_domain(name: &str) -> Vec<String> {
+    let is_label = |label: &str| {
+        let is_allowed = |byte| is_lower_alnum(byte) || byte == b'-' || byte == b'_';
+        matches_syntax(label.strip_prefix('_').unwrap_or(label), is_allowed, is_lower_alnum)
     };
-    check_with_unit("characters", name, bytes_max, is_valid, message)
+    let bare = name.strip_suffix('.').unwrap_or(name);
+    let is_valid = name == "." || bare.split('.').all(is_label);
+    check_with_unit("characters", bare, NAME_BYTES_MAX, is_valid, SUBDOMAIN_ERROR)
+}
+
+/// Validates a controller name such as `example.com/ingress`.
+pub(crate) fn validate_domain_prefixed_path(text: &str) -> Vec<String> {
+    let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(ch);
+    let is_valid = text.split_once('/').is_some_and(|(domain, path)| {
+        is_subdomain(domain) && !path.is_empty() && path.chars().all(is_allowed)
+    });
+    require(is_valid, "must be a domain-prefixed path (such as \"acme.io/foo\")")
+}
+
+pub(crate) fn validate_env_name(name: &str) -> Vec<String> {
+    require(
+        name.bytes().all(|byte| (b' '..=b'~').contains(&byte) && byte != b'='),
+        "a valid environment variable name must consist only of printable ASCII characters other than '='",
+    )
+}
+
+pub(crate) fn validate_header_name(name: &str) -> Vec<String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    let message = "a valid HTTP header must consist of alphanumeric characters or '-'";
+    require(matches_syntax(name, is_allowed, is_allowed), message)
+}
+
+pub(crate) fn validate_sysctl_name(name: &str) -> Vec<String> {
+    let is_allowed = |byte| is_lower_alnum(byte) || byte == b'-' || byte == b'_';
+    let is_valid =
+        name.split(['.', '/']).all(|part| matches_syntax(part, is_allowed, is_lower_alnum));
+    let message = "must consist of lower case alphanumeric segments separated by '.' or '/'";
+    check_with_unit("characters", name, NAME_BYTES_MAX, is_valid, message)
 }
 
 #[cfg(test)]
@@ -228,21 +282,14 @@ mod tests {
 
     #[test]
     fn validates_names() {
-        for (kind, name, is_valid) in [
-            ("Pod", "a.b-c", true),
-            ("Pod", "a..b", false),
-            ("Pod", "-a", false),
-            ("Service", "1a", false),
-            ("Namespace", "a.b", false),
-            ("ClusterRole", "system:node", true),
-        ] {
-            assert_eq!(validate_object_name(kind, name).is_empty(), is_valid, "{kind} {name}");
-        }
-        assert_eq!(
-            validate_object_name("Pod", &"a".repeat(254)),
-            ["must be no more than 253 characters"]
+        assert!(
+            validate_subdomain("a.b-c").is_empty()
+                && validate_path_segment("system:node").is_empty()
         );
-        assert_eq!(validate_object_name("Namespace", "a.b"), ["must not contain dots"]);
+        assert!(!validate_subdomain("a..b").is_empty() && !validate_subdomain("-a").is_empty());
+        assert!(!validate_service_name("1a").is_empty());
+        assert_eq!(validate_subdomain(&"a".repeat(254)), ["must be no more than 253 characters"]);
+        assert_eq!(validate_dns_label("a.b"), ["must not contain dots"]);
         assert!(validate_port_name("http").is_empty());
         assert_eq!(
             validate_port_name("Very-Long--Port-"),

@@ -1,123 +1,226 @@
-//! Object validation with Kubernetes-compatible messages. Errors accumulate so that all are
-//! reported at once.
+//! Validation of the built-in kinds, with Kubernetes' rules and field paths.
 //!
-//! Objects must already be defaulted. Rules that matter only to Kubernetes controllers not
-//! implemented here are omitted.
+//! Invariants:
+//! - objects must already be defaulted;
+//! - the cost is O(n log n) in the size of the object, and at most 100 errors are returned;
+//! - an update is not blamed for errors that the stored object already had, so they block neither
+//!   unrelated changes nor a controller releasing the object.
+//!
+//! A custom resource gets only the rules for metadata here; its schema has the others.
+//! Reference: kube-apiserver, through `tests/compat/kubernetes-diff`.
 
+mod address;
+mod admission;
 mod affinity;
+mod autoscaler;
 mod batch;
+mod certificates;
+mod cluster;
 mod container;
+mod csi;
 mod data;
-mod ephemeral;
+mod device;
+mod env;
+mod field;
+mod flow_control;
+mod job_status;
+mod metadata;
 mod network;
 mod pod;
+mod pod_update;
+mod quota;
+mod rbac;
 mod resources;
+mod security;
 mod service;
 mod storage;
-mod update;
+#[cfg(test)]
+mod tests;
+mod volume;
+mod volume_source;
 mod warnings;
 mod workload;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
+use self::field::{ERRORS_MAX, Field, Syntax, collect};
 use crate::{
-    kinds::Resource,
-    meta::{items, text},
-    names,
+    names::{
+        validate_dns_label, validate_ip_name, validate_path_segment, validate_service_name,
+        validate_subdomain,
+    },
+    resource::Resource,
     status::FieldError,
 };
 
-pub use ephemeral::ephemeral_containers;
-pub use update::on_update;
 pub use warnings::warnings;
 
-/// Maximum total size of an object's annotations.
-const ANNOTATION_BYTES_MAX: usize = 256 << 10;
-/// Maximum length of a CronJob name. Its Job names are 11 characters longer.
-const CRON_JOB_NAME_MAX: usize = 52;
-/// The built-in priority classes.
-const SYSTEM_CLASSES: [(&str, i64); 2] =
-    [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
+/// A rule for one object.
+type Rule = fn(&Field);
+/// A rule for a change. It takes the stored object and the new one.
+type Transition = fn(&Value, &Field);
 
-/// Largest TCP or UDP port.
-const PORT_MAX: i64 = 65_535;
-const PORT_RANGE_ERROR: &str = "must be between 1 and 65535, inclusive";
-const NEGATIVE_ERROR: &str = "must be greater than or equal to 0";
+/// The validation rules of one kind.
+struct Rules {
+    name: Syntax,
+    /// Whether finalizers need a domain prefix.
+    qualifies_finalizers: bool,
+    object: Rule,
+    create: Rule,
+    update: Transition,
+    status: Transition,
+}
 
-/// Finalizers that need no domain prefix.
-const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
+impl Rules {
+    fn new(object: Rule) -> Self {
+        let (name, create) = (validate_subdomain, |_: &Field| {});
+        Self {
+            name,
+            qualifies_finalizers: true,
+            object,
+            create,
+            update: |_, _| {},
+            status: |_, _| {},
+        }
+    }
 
-/// Accumulated validation errors.
-pub(crate) type Errors = Vec<FieldError>;
+    fn name(self, name: Syntax) -> Self {
+        Self { name, ..self }
+    }
 
-/// Validates an object before it is stored.
+    fn any_finalizer(self) -> Self {
+        Self { qualifies_finalizers: false, ..self }
+    }
+
+    fn create(self, create: Rule) -> Self {
+        Self { create, ..self }
+    }
+
+    fn update(self, update: Transition) -> Self {
+        Self { update, ..self }
+    }
+
+    fn status(self, status: Transition) -> Self {
+        Self { status, ..self }
+    }
+
+    fn metadata(&self, object: &Field) {
+        let meta = object.get("metadata");
+        metadata::object_meta(&meta, self.name);
+        if self.qualifies_finalizers {
+            meta.list("finalizers").for_each(|finalizer| metadata::qualified_finalizer(&finalizer));
+        }
+    }
+
+    fn all(&self, object: &Field) {
+        self.metadata(object);
+        (self.object)(object);
+    }
+}
+
+fn immutable_spec(old: &Value, new: &Field) {
+    new.immutable(old, &["spec"]);
+}
+
+#[rustfmt::skip]
+fn rules(resource: &Resource) -> Rules {
+    let new = Rules::new;
+    let workload = |rule| new(rule).update(workload::selector_update).status(workload::status);
+    let rbac = |rule| new(rule).name(validate_path_segment);
+    match resource.builtin_kind() {
+        "APIService" => new(admission::api_service).name(validate_path_segment).any_finalizer().status(admission::api_service_status),
+        "CSIDriver" => new(csi::driver).update(csi::driver_update),
+        "CSINode" => new(csi::node).update(csi::node_update),
+        "CSIStorageCapacity" => new(csi::storage_capacity).update(csi::storage_capacity_update),
+        "CertificateSigningRequest" => new(certificates::signing_request).name(validate_path_segment).status(certificates::status),
+        "ClusterRole" => rbac(rbac::cluster_role),
+        "ClusterRoleBinding" => rbac(rbac::cluster_role_binding).update(rbac::binding_update),
+        "ConfigMap" => new(data::config_map).update(data::update),
+        "ControllerRevision" => new(workload::controller_revision).update(workload::controller_revision_update),
+        "CronJob" => new(batch::cron_job).create(batch::cron_job_create),
+        "DaemonSet" => workload(workload::daemon_set),
+        "Deployment" => workload(workload::deployment),
+        "DeviceClass" => new(device::class),
+        "EndpointSlice" => new(service::endpoint_slice).update(service::endpoint_slice_update),
+        "Endpoints" => new(service::endpoints),
+        "Event" => new(cluster::event).name(validate_path_segment).any_finalizer(),
+        "FlowSchema" => new(flow_control::flow_schema),
+        "HorizontalPodAutoscaler" => new(autoscaler::autoscaler).status(autoscaler::status),
+        "IPAddress" => new(network::ip_address).name(validate_ip_name).update(network::ip_address_update),
+        "Ingress" => new(network::ingress).create(network::ingress_create).status(network::ingress_status),
+        "IngressClass" => new(network::ingress_class).update(network::ingress_class_update),
+        "Job" => new(batch::job).update(batch::job_update).status(job_status::job_status),
+        "Lease" => new(cluster::lease).any_finalizer(),
+        "LimitRange" => new(quota::limit_range),
+        "MutatingAdmissionPolicy" => new(admission::mutating_policy).any_finalizer(),
+        "MutatingAdmissionPolicyBinding" => new(admission::policy_binding).any_finalizer(),
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => new(admission::webhook_configuration).any_finalizer(),
+        "Namespace" => new(cluster::namespace).name(validate_dns_label).status(cluster::namespace_status),
+        "NetworkPolicy" => new(network::policy),
+        "Node" => new(cluster::node).update(cluster::node_update).status(cluster::node_status),
+        "PersistentVolume" => new(storage::volume).update(storage::volume_update),
+        "PersistentVolumeClaim" => new(storage::claim).update(storage::claim_update).status(storage::claim_status),
+        "Pod" => new(pod::pod).create(pod::pod_create).update(pod_update::pod_update).status(pod_update::pod_status),
+        "PodDisruptionBudget" => new(workload::disruption_budget).name(validate_path_segment).any_finalizer().status(workload::disruption_budget_status),
+        "PodTemplate" => new(pod::pod_template),
+        "PriorityClass" => new(cluster::priority_class).update(cluster::priority_class_update),
+        "PriorityLevelConfiguration" => new(flow_control::priority_level),
+        "ReplicaSet" => workload(workload::replica_set),
+        "ReplicationController" => new(workload::replication_controller).status(workload::status),
+        "ResourceClaim" => new(device::claim).update(immutable_spec),
+        "ResourceClaimTemplate" => new(device::claim_template).update(immutable_spec),
+        "ResourceQuota" => new(quota::quota).update(quota::quota_update).status(quota::quota_status),
+        "ResourceSlice" => new(device::slice).update(device::slice_update),
+        "Role" => rbac(rbac::role),
+        "RoleBinding" => rbac(rbac::role_binding).update(rbac::binding_update),
+        "RuntimeClass" => new(cluster::runtime_class).any_finalizer().update(cluster::runtime_class_update),
+        "Secret" => new(data::secret).update(data::update),
+        "Service" => new(service::service).name(validate_service_name).update(service::service_update).status(service::service_status),
+        "ServiceAccount" => new(|_| {}),
+        "ServiceCIDR" => new(network::service_cidr).update(network::service_cidr_update),
+        "StatefulSet" => new(workload::stateful_set).name(validate_dns_label).create(workload::stateful_set_create).update(workload::stateful_set_update).status(workload::status),
+        "StorageClass" => new(storage::class).update(storage::class_update),
+        "ValidatingAdmissionPolicy" => new(admission::validating_policy).any_finalizer(),
+        "ValidatingAdmissionPolicyBinding" => new(admission::validating_policy_binding).any_finalizer(),
+        "VolumeAttachment" => new(csi::attachment).update(immutable_spec).status(csi::attachment_status),
+        "VolumeAttributesClass" => new(csi::attributes_class).update(storage::class_update),
+        _ => new(|_| {}).any_finalizer(),
+    }
+}
+
+/// Validates a new object before it is stored.
 #[must_use]
 pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    metadata(resource, object, &mut errors);
-    match resource.builtin_kind() {
-        "Pod" => pod::spec(&object["spec"], "spec", &mut errors),
-        "PodTemplate" => pod::template(&object["template"], "template", &mut errors),
-        "Deployment" | "ReplicaSet" | "DaemonSet" | "StatefulSet" | "ReplicationController" => {
-            workload::workload(resource.builtin_kind(), object, &mut errors);
-        }
-        "Job" => batch::job(&object["spec"], "spec", &mut errors),
-        "CronJob" => batch::cron_job(&object["spec"], &mut errors),
-        "Service" => service::service(&object["spec"], &mut errors),
-        "ConfigMap" | "Secret" => data::data(resource.builtin_kind(), object, &mut errors),
-        "Role" | "ClusterRole" => rules(object, &mut errors),
-        "RoleBinding" | "ClusterRoleBinding" => {
-            binding(resource.builtin_kind(), object, &mut errors)
-        }
-        "PriorityClass" => priority_class(object, &mut errors),
-        "HorizontalPodAutoscaler" => workload::autoscaler(&object["spec"], &mut errors),
-        "PersistentVolume" => storage::volume(&object["spec"], &mut errors),
-        "PersistentVolumeClaim" => storage::claim(&object["spec"], &mut errors),
-        "StorageClass" => storage::class(object, &mut errors),
-        "PodDisruptionBudget" => workload::disruption_budget(&object["spec"], &mut errors),
-        "Ingress" => network::ingress(&object["spec"], &mut errors),
-        "NetworkPolicy" => network::policy(&object["spec"], &mut errors),
-        "ResourceQuota" => resources::quota(&object["spec"], &mut errors),
-        "LimitRange" => resources::limit_range(&object["spec"], &mut errors),
-        "Node" => taints(&object["spec"], &mut errors),
-        "Lease" => lease(&object["spec"], &mut errors),
-        "CertificateSigningRequest" => signing_request(&object["spec"], &mut errors),
-        "EndpointSlice" => {
-            let address_type = text(object, "addressType");
-            if address_type.is_empty() {
-                errors.push(FieldError::required("addressType", ""));
-            }
-        }
-        _ => resource.strategy().validate(object, &mut errors),
-    }
+    let rules = rules(resource);
+    let mut errors = collect(object, |object| {
+        rules.all(object);
+        (rules.create)(object);
+    });
+    resource.strategy().validate(object, &mut errors);
     errors
 }
 
-/// Applies the create-only rules to an object as the client submitted it.
+/// Applies the rules that only the API version of the request has, which are those for Events in
+/// `events.k8s.io`. Both objects are in the storage version, and `old` is null on create.
 #[must_use]
-pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    let name = text(object, "metadata.name");
+pub fn request_version(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
     match resource.builtin_kind() {
-        "CronJob" if name.len() > CRON_JOB_NAME_MAX => {
-            let detail = format!("must be no more than {CRON_JOB_NAME_MAX} characters");
-            errors.push(FieldError::invalid("metadata.name", name, &detail));
-        }
-        // The selector is generated from the UID, which the client cannot know.
-        "Job"
-            if !object["spec"]["selector"].is_null()
-                && object["spec"]["manualSelector"] != true =>
-        {
-            let (selector, detail) =
-                (object["spec"]["selector"].clone(), "`selector` not auto-generated");
-            errors.push(FieldError::invalid("spec.selector", selector, detail));
-        }
-        "Pod" if items(object, "spec.ephemeralContainers").next().is_some() => {
-            errors
-                .push(FieldError::forbidden("spec.ephemeralContainers", "cannot be set on create"));
-        }
-        _ => {}
+        "Event" if !resource.group.is_empty() => collect(new, |new| cluster::events_api(old, new)),
+        _ => Vec::new(),
+    }
+}
+
+/// Validates an update of the main resource, including its immutable fields.
+#[must_use]
+pub fn on_update(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
+    let rules = rules(resource);
+    let mut errors = new_errors(old, new, |old, new| {
+        rules.all(new);
+        metadata::object_meta_update(old, new);
+        (rules.update)(old, new);
+    });
+    if errors.is_empty() {
+        resource.strategy().validate_update(old, new, &mut errors);
     }
     errors
 }
@@ -125,370 +228,43 @@ pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
 /// Validates a write to the `status` subresource.
 #[must_use]
 pub fn validate_status(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
-    let (mut errors, mut preexisting) = (Errors::new(), Errors::new());
-    metadata(resource, new, &mut errors);
-    metadata(resource, old, &mut preexisting);
-    errors.retain(|error| !preexisting.contains(error));
+    let rules = rules(resource);
+    let mut errors = new_errors(old, new, |old, new| {
+        rules.metadata(new);
+        metadata::object_meta_update(old, new);
+        (rules.status)(old, new);
+    });
     resource.strategy().validate_status(old, new, &mut errors);
     errors
 }
 
 /// Validates a write to a CertificateSigningRequest's `approval` subresource.
 #[must_use]
-pub fn validate_approval(_old: &Value, new: &Value) -> Vec<FieldError> {
-    let has = |name| crate::meta::condition(new, name).is_some();
-    let detail = "Approved and Denied conditions are mutually exclusive";
-    let error = FieldError::invalid("status.conditions", "Denied", detail);
-    if has("Approved") && has("Denied") { vec![error] } else { Vec::new() }
+pub fn validate_approval(old: &Value, new: &Value) -> Vec<FieldError> {
+    new_errors(old, new, certificates::approval)
 }
 
-fn signing_request(spec: &Value, errors: &mut Errors) {
-    if text(spec, "signerName").is_empty() {
-        errors.push(FieldError::required("spec.signerName", ""));
-    }
-    let request = STANDARD.decode(text(spec, "request")).unwrap_or_default();
-    if !request.trim_ascii_start().starts_with(b"-----BEGIN CERTIFICATE REQUEST-----") {
-        let detail = "PEM block type must be CERTIFICATE REQUEST";
-        errors.push(FieldError::invalid("spec.request", text(spec, "request"), detail));
-    }
+/// Validates a write to a pod's `ephemeralcontainers` subresource.
+#[must_use]
+pub fn ephemeral_containers(old: &Value, new: &Value) -> Vec<FieldError> {
+    new_errors(old, new, |old, new| {
+        pod::pod(new);
+        pod_update::ephemeral_containers(old, new);
+    })
 }
 
-/// Adds an invalid-value error for each message.
-fn add_invalid(path: &str, value: &str, details: Vec<String>, errors: &mut Errors) {
-    errors.extend(details.iter().map(|detail| FieldError::invalid(path, value, detail)));
+/// Validates a webhook's `clientConfig`, and reports the errors under `path`.
+pub(crate) fn client_config(config: &Value, path: &str) -> Vec<FieldError> {
+    collect(config, |root| admission::client_config(&root.get(path).with(root.value)))
 }
 
-/// Checks that a field is unset or has one of the supported values.
-fn one_of(object: &Value, path: &str, field: &str, supported: &[&str], errors: &mut Errors) {
-    let value = text(object, field);
-    if !value.is_empty() && !supported.contains(&value) {
-        errors.push(FieldError::unsupported(format!("{path}.{field}"), value, supported));
+/// Returns the errors of the change from `old` to `new` that writing `old` again would not have.
+fn new_errors(old: &Value, new: &Value, check: impl Fn(&Value, &Field)) -> Vec<FieldError> {
+    let mut errors = collect(new, |new| check(old, new));
+    // A full list may be incomplete, so nothing can be excused from it.
+    if !errors.is_empty() && errors.len() < ERRORS_MAX {
+        let preexisting = collect(old, |unchanged| check(old, unchanged));
+        errors.retain(|error| !preexisting.contains(error));
     }
-}
-
-/// Checks that the given fields are not negative.
-fn non_negative(object: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
-    for field in fields {
-        if let Some(number) = object[*field].as_i64().filter(|number| *number < 0) {
-            errors.push(FieldError::invalid(format!("{path}.{field}"), number, NEGATIVE_ERROR));
-        }
-    }
-}
-
-fn taints(spec: &Value, errors: &mut Errors) {
-    let mut seen = std::collections::BTreeSet::new();
-    for (index, taint) in items(spec, "taints").enumerate() {
-        // Kubernetes reports taint errors under `metadata`.
-        let path = format!("metadata.taints[{index}]");
-        let (key, value, effect) =
-            (text(taint, "key"), text(taint, "value"), text(taint, "effect"));
-        add_invalid(&format!("{path}.key"), key, names::validate_qualified_name(key), errors);
-        add_invalid(&format!("{path}.value"), value, names::validate_label_value(value), errors);
-        let effects = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
-        if effect.is_empty() {
-            errors.push(FieldError::required(format!("{path}.effect"), ""));
-        } else if !effects.contains(&effect) {
-            errors.push(FieldError::unsupported(format!("{path}.effect"), effect, &effects));
-        }
-        if !seen.insert((key, effect)) {
-            errors.push(FieldError::duplicate(path, taint.clone()));
-        }
-    }
-}
-
-fn lease(spec: &Value, errors: &mut Errors) {
-    if let Some(seconds) = spec["leaseDurationSeconds"].as_i64().filter(|seconds| *seconds <= 0) {
-        let path = "spec.leaseDurationSeconds";
-        errors.push(FieldError::invalid(path, seconds, "must be greater than 0"));
-    }
-    non_negative(spec, "spec", &["leaseTransitions"], errors);
-}
-
-fn metadata(resource: &Resource, object: &Value, errors: &mut Errors) {
-    let name = text(object, "metadata.name");
-    if name.is_empty() {
-        errors.push(FieldError::required("metadata.name", "name or generateName is required"));
-    }
-    for detail in names::validate_object_name(resource.builtin_kind(), name)
-        .iter()
-        .filter(|_| !name.is_empty())
-    {
-        errors.push(FieldError::invalid("metadata.name", name, detail));
-    }
-    labels(&object["metadata"]["labels"], "metadata.labels", errors);
-    annotations(&object["metadata"]["annotations"], "metadata.annotations", errors);
-    owners(object, errors);
-    let finalizers = items(object, "metadata.finalizers").filter_map(Value::as_str);
-    for (index, finalizer) in finalizers.enumerate() {
-        let details = names::validate_qualified_name(finalizer);
-        for detail in &details {
-            errors.push(FieldError::invalid("metadata.finalizers", finalizer, detail));
-        }
-        if details.is_empty()
-            && !finalizer.contains(['/', '.'])
-            && !STANDARD_FINALIZERS.contains(&finalizer)
-        {
-            let detail = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.push(FieldError::invalid(
-                format!("metadata.finalizers[{index}]"),
-                finalizer,
-                detail,
-            ));
-        }
-    }
-}
-
-fn annotations(annotations: &Value, field: &str, errors: &mut Errors) {
-    let mut bytes = 0;
-    for (key, value) in annotations.as_object().into_iter().flatten() {
-        for detail in names::validate_qualified_name(&key.to_ascii_lowercase()) {
-            errors.push(FieldError::invalid(field, key.as_str(), &detail));
-        }
-        bytes += key.len() + value.as_str().map_or(0, str::len);
-    }
-    if bytes > ANNOTATION_BYTES_MAX {
-        errors.push(FieldError::too_long(field, ANNOTATION_BYTES_MAX));
-    }
-}
-
-fn owners(object: &Value, errors: &mut Errors) {
-    let path = "metadata.ownerReferences";
-    let mut first = None;
-    for owner in items(object, path) {
-        for field in ["apiVersion", "kind", "name", "uid"] {
-            if text(owner, field).is_empty() {
-                let detail = if field == "apiVersion" {
-                    "version must not be empty"
-                } else {
-                    "must not be empty"
-                };
-                errors.push(FieldError::invalid(format!("{path}.{field}"), "", detail));
-            }
-        }
-        if owner["controller"] == true {
-            let name = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
-            match &first {
-                Some(first) => {
-                    let detail = format!(
-                        "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {name}"
-                    );
-                    errors.push(FieldError::invalid(
-                        path,
-                        object["metadata"]["ownerReferences"].clone(),
-                        &detail,
-                    ));
-                }
-                None => first = Some(name),
-            }
-        }
-    }
-}
-
-/// Validates a label map.
-pub(crate) fn labels(labels: &Value, field: &str, errors: &mut Errors) {
-    for (key, value) in labels.as_object().into_iter().flatten() {
-        for detail in names::validate_qualified_name(key) {
-            errors.push(FieldError::invalid(field, key.as_str(), &detail));
-        }
-        let value = value.as_str().unwrap_or_default();
-        for detail in names::validate_label_value(value) {
-            errors.push(FieldError::invalid(field, value, &detail));
-        }
-    }
-}
-
-fn rules(object: &Value, errors: &mut Errors) {
-    for (index, rule) in items(object, "rules").enumerate() {
-        let is_missing = |field: &str| items(rule, field).next().is_none();
-        if is_missing("verbs") {
-            let path = format!("rules[{index}].verbs");
-            errors.push(FieldError::required(path, "verbs must contain at least one value"));
-        }
-        if is_missing("nonResourceURLs") {
-            for field in ["apiGroups", "resources"] {
-                if is_missing(field) {
-                    let detail = "resource rules must supply at least one ";
-                    let noun = if field == "apiGroups" { "api group" } else { "resource" };
-                    errors.push(FieldError::required(
-                        format!("rules[{index}].{field}"),
-                        &format!("{detail}{noun}"),
-                    ));
-                }
-            }
-        }
-    }
-}
-
-fn binding(kind: &str, object: &Value, errors: &mut Errors) {
-    let role = text(object, "roleRef.kind");
-    let supported: &[&str] =
-        if kind == "RoleBinding" { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
-    if !supported.contains(&role) {
-        errors.push(FieldError::unsupported("roleRef.kind", role, supported));
-    }
-    if text(object, "roleRef.name").is_empty() {
-        errors.push(FieldError::required("roleRef.name", ""));
-    }
-    for (index, subject) in items(object, "subjects").enumerate() {
-        let path = |field: &str| format!("subjects[{index}].{field}");
-        let kind = text(subject, "kind");
-        if !["ServiceAccount", "User", "Group"].contains(&kind) {
-            errors.push(FieldError::unsupported(
-                path("kind"),
-                kind,
-                &["ServiceAccount", "User", "Group"],
-            ));
-        }
-        if text(subject, "name").is_empty() {
-            errors.push(FieldError::required(path("name"), ""));
-        }
-        if kind == "ServiceAccount" && text(subject, "namespace").is_empty() {
-            errors.push(FieldError::required(path("namespace"), ""));
-        }
-    }
-}
-
-/// Maximum user-defined priority.
-const PRIORITY_MAX: i64 = 1_000_000_000;
-
-fn priority_class(object: &Value, errors: &mut Errors) {
-    let name = text(object, "metadata.name");
-    let value = object["value"].as_i64().unwrap_or(0);
-    if name.starts_with("system-") {
-        let class = SYSTEM_CLASSES.iter().find(|(class, _)| *class == name);
-        let detail = match class {
-            None => format!("{name} is not a known system priority class"),
-            Some((_, expected)) if value != *expected => {
-                format!("value of {name} PriorityClass must be {expected}")
-            }
-            Some(_) if object["globalDefault"] == true => {
-                format!("globalDefault of {name} PriorityClass must be false")
-            }
-            Some(_) => return,
-        };
-        let detail = format!(
-            "priority class names with 'system-' prefix are reserved for system use only. error: {detail}"
-        );
-        errors.push(FieldError::forbidden("metadata.name", &detail));
-    } else if value > PRIORITY_MAX {
-        let detail = format!("maximum allowed value of a user defined priority is {PRIORITY_MAX}");
-        errors.push(FieldError::forbidden("value", &detail));
-    }
-    let (policy, policies) = (text(object, "preemptionPolicy"), ["PreemptLowerPriority", "Never"]);
-    if !policies.contains(&policy) {
-        errors.push(FieldError::unsupported("preemptionPolicy", policy, &policies));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::{defaults, kinds::find_by_kind};
-
-    /// Applies defaults and returns the validation errors.
-    pub(super) fn validation_errors(
-        api_version: &str,
-        kind: &str,
-        mut value: Value,
-    ) -> Vec<String> {
-        let resource = find_by_kind(api_version, kind).unwrap();
-        defaults::apply_defaults(resource, &mut value);
-        object(resource, &value).iter().map(ToString::to_string).collect()
-    }
-
-    /// Returns the validation errors of a pod spec, adding a valid container if it has none.
-    pub(super) fn pod_errors(mut spec: Value) -> Vec<String> {
-        if spec["containers"].is_null() {
-            spec["containers"] = json!([{"name": "a", "image": "x"}]);
-        }
-        validation_errors("v1", "Pod", json!({"metadata": {"name": "p"}, "spec": spec}))
-    }
-
-    #[test]
-    fn validates_priority_class_lease_and_node() {
-        let errors_for = |api_version: &str, kind: &str, mut object: Value| {
-            object["metadata"] = json!({"name": "system-a"});
-            validation_errors(api_version, kind, object)
-        };
-        assert_eq!(
-            errors_for("scheduling.k8s.io/v1", "PriorityClass", json!({"value": 1})),
-            [
-                "metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
-                 error: system-a is not a known system priority class",
-            ]
-        );
-        assert_eq!(
-            errors_for(
-                "coordination.k8s.io/v1",
-                "Lease",
-                json!({"spec": {"leaseDurationSeconds": 0}})
-            ),
-            ["spec.leaseDurationSeconds: Invalid value: 0: must be greater than 0"]
-        );
-        assert_eq!(
-            errors_for("v1", "Node", json!({"spec": {"taints": [{"key": "a"}]}})),
-            ["metadata.taints[0].effect: Required value"]
-        );
-    }
-
-    #[test]
-    fn applies_create_only_rules() {
-        for (api_version, kind, object, want) in [
-            (
-                "batch/v1",
-                "CronJob",
-                json!({"metadata": {"name": "a".repeat(53)}}),
-                "must be no more than 52 characters",
-            ),
-            (
-                "batch/v1",
-                "Job",
-                json!({"spec": {"selector": {"matchLabels": {"a": "b"}}}}),
-                "spec.selector: Invalid value: {\"matchLabels\":{\"a\":\"b\"}}: `selector` not auto-generated",
-            ),
-            (
-                "v1",
-                "Pod",
-                json!({"spec": {"ephemeralContainers": [{}]}}),
-                "spec.ephemeralContainers: Forbidden: cannot be set on create",
-            ),
-        ] {
-            let errors = on_create(find_by_kind(api_version, kind).unwrap(), &object);
-            assert!(errors[0].to_string().ends_with(want), "{errors:?}");
-        }
-    }
-
-    #[test]
-    fn validates_names_labels_and_data() {
-        let map = |name: &str, key: &str| {
-            validation_errors(
-                "v1",
-                "ConfigMap",
-                json!({"metadata": {"name": name}, "data": {key: "v"}}),
-            )
-        };
-        assert_eq!(map("good", "a.txt"), [""; 0]);
-        assert!(
-            map("Bad_name", "a")[0]
-                .starts_with("metadata.name: Invalid value: \"Bad_name\": a lowercase RFC 1123")
-        );
-        assert!(map("a", "a b")[0].starts_with("data[a b]: Invalid value"));
-        let invalid = json!({"metadata": {"name": "a", "labels": {"k": "not ok"}}});
-        assert_eq!(validation_errors("v1", "ServiceAccount", invalid).len(), 1);
-    }
-
-    #[test]
-    fn validates_role_binding() {
-        let invalid = json!({"metadata": {"name": "b"}, "roleRef": {"kind": "Role", "name": "r"},
-            "subjects": [{"kind": "ServiceAccount", "name": "s"}]});
-        assert_eq!(
-            validation_errors("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", invalid),
-            [
-                "roleRef.kind: Unsupported value: \"Role\": supported values: \"ClusterRole\"",
-                "subjects[0].namespace: Required value",
-            ]
-        );
-    }
+    errors
 }

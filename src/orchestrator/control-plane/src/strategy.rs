@@ -75,31 +75,6 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
     set_type_meta(resource, object);
 }
 
-/// Generates a Job's selector from its UID, unless `manualSelector` is set. The name must already
-/// be set.
-pub fn generate_job_selector(job: &mut Value) {
-    if job["spec"]["manualSelector"] == true {
-        return;
-    }
-    let (uid, name) = (job["metadata"]["uid"].clone(), job["metadata"]["name"].clone());
-    job["spec"]["selector"] =
-        json!({ "matchLabels": { "batch.kubernetes.io/controller-uid": uid } });
-    let template = child_object_mut(job, "spec").entry("template").or_insert_with(|| json!({}));
-    child_object_mut(template, "metadata");
-    let labels = child_object_mut(&mut template["metadata"], "labels");
-    let user_labels = labels.clone();
-    for (key, value) in [("controller-uid", uid), ("job-name", name)] {
-        labels.insert(format!("batch.kubernetes.io/{key}"), value.clone());
-        labels.insert(key.to_owned(), value);
-    }
-    // A Job without labels inherits those of its pod template.
-    let labels = if user_labels.is_empty() { labels.clone() } else { user_labels };
-    let meta = child_object_mut(job, "metadata");
-    if meta.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty) {
-        meta.insert("labels".to_owned(), labels.into());
-    }
-}
-
 /// Sets `apiVersion` and `kind`.
 pub(crate) fn set_type_meta(resource: &Resource, object: &mut Value) {
     let fields = object_mut(object);
@@ -163,10 +138,6 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
         };
     }
     meta.remove("selfLink");
-    meta.remove("generateName");
-    if let Some(value) = value_at(old, "metadata").get("generateName") {
-        meta.insert("generateName".to_owned(), value.clone());
-    }
     meta.remove("resourceVersion");
     // Clients expect empty lists and maps to be omitted.
     meta.retain(|_, value| {

@@ -81,10 +81,6 @@ impl TestCluster {
         defaults::apply_defaults(resource, &mut object);
         let status = object["status"].take();
         let env: &dyn Environment = &self.env;
-        strategy::create(resource, &mut object, &env.uid(), self.now.seconds);
-        if !status.is_null() {
-            object["status"] = status;
-        }
         if text(&object, "metadata.name").is_empty() {
             let name = format!(
                 "{}{}",
@@ -93,8 +89,9 @@ impl TestCluster {
             );
             object["metadata"]["name"] = name.into();
         }
-        if resource.builtin_kind() == "Job" {
-            strategy::generate_job_selector(&mut object);
+        strategy::create(resource, &mut object, &env.uid(), self.now.seconds);
+        if !status.is_null() {
+            object["status"] = status;
         }
         let key = Key::new(namespace, text(&object, "metadata.name"));
         assert!(self.snapshot.get(resource, &key).is_none(), "{key} already exists");

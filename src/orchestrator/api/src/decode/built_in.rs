@@ -153,7 +153,11 @@ fn is_unset(value: &Value, field: &Field) -> bool {
         Value::Bool(value) => field.omit_empty && !value,
         Value::Number(number) => field.omit_empty && number.as_f64() == Some(0.0),
         Value::String(text) => field.omit_empty && text.is_empty(),
-        Value::Array(items) => items.is_empty() && matches!(field.field_type, FieldType::List(_)),
+        // A list that is marked as a pointer stays, because an empty one suppresses its default.
+        Value::Array(items) => {
+            let is_pointer = !field.omit_empty && field.unset != Unset::Null;
+            items.is_empty() && matches!(field.field_type, FieldType::List(_)) && !is_pointer
+        }
         Value::Object(fields) => fields.is_empty() && matches!(field.field_type, FieldType::Map(_)),
     }
 }

@@ -34,6 +34,8 @@ pub(super) fn kinds() -> Vec<Kind> {
         .status()
         .subresource(Subresource::updatable("approval"))
         .selectable_fields(&["spec.signerName"])
+        // The request is immutable, and changes to it are ignored.
+        .on_update(|old, new| new["spec"] = old["spec"].clone())
         .table(signing_request, table::others::signing_request),
         cluster_scoped(RBAC, "ClusterRoleBinding", "clusterrolebindings")
             .table(binding, table::others::binding),

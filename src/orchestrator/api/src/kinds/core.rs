@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 use super::builder::{Kind, cluster_scoped, namespaced};
 use crate::{
     convert,
+    defaults::derived,
     meta::{child_object_mut, items, object_mut, text},
+    quantity::Quantity,
     resource_info::Subresource,
     table::{self, age, name},
 };
@@ -135,7 +137,10 @@ fn pod() -> Kind {
             "status.podIP",
         ])
         .generation()
-        .on_create(initial_pod_status)
+        .on_create(|pod| {
+            derived::pod(pod);
+            initial_pod_status(pod);
+        })
         .grace_period(pod_grace_period)
         .table(columns, table::core::pod)
 }
@@ -146,16 +151,24 @@ fn initial_pod_status(pod: &mut Value) {
         pod["status"]["conditions"] = json!([{
             "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
             "message": "Scheduling is blocked due to non-empty scheduling gates",
-            "lastProbeTime": null, "lastTransitionTime": null,
+            "lastProbeTime": null, "lastTransitionTime": pod["metadata"]["creationTimestamp"],
         }]);
     }
 }
 
 /// Computes a pod's QoS class from its requests and limits.
 fn qos_class(spec: &Value) -> &'static str {
-    let containers = || items(spec, "containers").chain(items(spec, "initContainers"));
+    // Pod-level resources take the place of those of the containers.
+    let own = ["limits", "requests"].iter().any(|kind| !spec["resources"][kind].is_null());
+    let containers = || {
+        let all = items(spec, "containers").chain(items(spec, "initContainers"));
+        all.filter(|_| !own).chain(own.then_some(spec))
+    };
     let quantities = |container: &Value, kind: &str| {
-        ["cpu", "memory"].map(|name| container["resources"][kind][name].as_str().map(str::to_owned))
+        ["cpu", "memory"].map(|name| {
+            let quantity = container["resources"][kind][name].as_str().and_then(Quantity::parse);
+            quantity.filter(|quantity| *quantity > Quantity::default())
+        })
     };
     let is_guaranteed = |container: &Value| {
         let limits = quantities(container, "limits");

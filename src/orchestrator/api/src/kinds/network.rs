@@ -3,12 +3,18 @@
 use serde_json::{Value, json};
 
 use super::builder::{Kind, cluster_scoped, namespaced};
-use crate::table::{self, age, name};
+use crate::{
+    defaults::derived,
+    table::{self, age, name},
+};
 
 const NETWORKING: &str = "networking.k8s.io/v1";
 
+fn no_load_balancer(object: &mut Value) {
+    object["status"] = json!({ "loadBalancer": {} });
+}
+
 pub(super) fn kinds() -> Vec<Kind> {
-    let no_load_balancer = |object: &mut Value| object["status"] = json!({ "loadBalancer": {} });
     let fixed_range = "Service addresses come from the range that the members are started with";
     vec![
         namespaced("v1", "Endpoints", "endpoints")
@@ -25,7 +31,11 @@ pub(super) fn kinds() -> Vec<Kind> {
             .status()
             .proxy("ServiceProxyOptions")
             .selectable_fields(&["spec.clusterIP", "spec.type"])
-            .on_create(no_load_balancer)
+            .on_create(|service| {
+                derived::service(&Value::Null, service);
+                no_load_balancer(service);
+            })
+            .on_update(derived::service)
             .table("Name|Type|Cluster-IP|External-IP|Port(s)|Age|Selector+", table::core::service),
         namespaced("discovery.k8s.io/v1", "EndpointSlice", "endpointslices")
             .generation()

@@ -3,12 +3,15 @@
 use serde_json::{Value, json};
 
 use super::builder::{Kind, cluster_scoped, namespaced};
-use crate::table;
+use crate::{defaults::derived, table};
 
 const STORAGE: &str = "storage.k8s.io/v1";
 
+fn pending(object: &mut Value) {
+    object["status"] = json!({ "phase": "Pending" });
+}
+
 pub(super) fn kinds() -> Vec<Kind> {
-    let pending = |object: &mut Value| object["status"] = json!({ "phase": "Pending" });
     let claim = "Name|Status|Volume|Capacity|Access Modes|StorageClass|VolumeAttributesClass|Age|VolumeMode+";
     let volume = "Name|Capacity|Access Modes|Reclaim Policy|Status|Claim|StorageClass|\
                   VolumeAttributesClass|Reason|Age|VolumeMode+";
@@ -17,12 +20,20 @@ pub(super) fn kinds() -> Vec<Kind> {
         namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
             .short_names(&["pvc"])
             .status()
-            .on_create(pending)
+            .on_create(|claim| {
+                derived::claim(&Value::Null, claim);
+                pending(claim);
+            })
+            .on_update(derived::claim)
             .table(claim, table::storage::claim),
         cluster_scoped("v1", "PersistentVolume", "persistentvolumes")
             .short_names(&["pv"])
             .status()
-            .on_create(pending)
+            .on_create(|volume| {
+                pending(volume);
+                let now = volume["metadata"]["creationTimestamp"].clone();
+                volume["status"]["lastPhaseTransitionTime"] = now;
+            })
             .table(volume, table::storage::volume),
         cluster_scoped(STORAGE, "StorageClass", "storageclasses")
             .short_names(&["sc"])

@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::builder::{Kind, cluster_scoped, namespaced};
 use crate::{
     convert,
+    defaults::derived,
     meta::text,
     table::{self, age, name},
 };
@@ -39,6 +40,8 @@ fn controllers() -> Vec<Kind> {
             .table("Name|Controller|Revision|Age", table::others::revision),
         workload("apps/v1", "DaemonSet", "daemonsets")
             .short_names(&["ds"])
+            .on_create(|object| derived::daemon_set(&Value::Null, object))
+            .on_update(derived::daemon_set)
             .table(daemon_set, table::apps::daemon_set),
         workload("apps/v1", "Deployment", "deployments")
             .status_metadata(&["annotations"])
@@ -59,6 +62,7 @@ fn controllers() -> Vec<Kind> {
             .table(cron_job, table::apps::cron_job),
         workload("batch/v1", "Job", "jobs")
             .selectable_fields(&["status.successful"])
+            .on_create(derived::job)
             .orphans_by_default()
             .table(job, table::apps::job),
     ]

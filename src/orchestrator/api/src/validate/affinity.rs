@@ -1,174 +1,205 @@
-//! Validation of label selectors, affinity and topology spread.
+//! Validation of scheduling constraints: node selectors, affinity, topology spread and tolerations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
-
-use super::{Errors, add_invalid, labels, names};
-use crate::{
-    meta::{items, text},
-    status::FieldError,
+use super::{
+    field::{Field, Seen},
+    metadata::{label_selector, label_values, set_operator},
+};
+use crate::names::{
+    validate_dns_label, validate_label_value, validate_qualified_name, validate_subdomain,
 };
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-/// Maximum weight of a preferred term.
-const WEIGHT_MAX: i64 = 100;
+pub(super) const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// Validates a `LabelSelector`.
-pub(super) fn selector(selector: &Value, path: &str, errors: &mut Errors) {
-    labels(&selector["matchLabels"], &format!("{path}.matchLabels"), errors);
-    for (index, requirement) in items(selector, "matchExpressions").enumerate() {
-        expression(requirement, &format!("{path}.matchExpressions[{index}]"), false, errors);
-    }
-}
-
-fn expression(requirement: &Value, path: &str, is_node_selector: bool, errors: &mut Errors) {
-    let values: Vec<&str> = items(requirement, "values").filter_map(Value::as_str).collect();
-    let operator = text(requirement, "operator");
-    let field = format!("{path}.values");
-    match operator {
-        "In" | "NotIn" if values.is_empty() => {
-            let detail = "must be specified when `operator` is 'In' or 'NotIn'";
-            errors.push(FieldError::required(field, detail));
-        }
-        "Exists" | "DoesNotExist" if !values.is_empty() => {
-            let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-            errors.push(FieldError::forbidden(field, detail));
-        }
-        "Gt" | "Lt" if is_node_selector && values.len() != 1 => {
+/// Validates a `NodeSelectorTerm`. Kubernetes checks label values only in required terms.
+fn node_term(term: &Field, is_required: bool) {
+    for expression in term.list("matchExpressions") {
+        if !matches!(expression.text("operator"), "Gt" | "Lt") {
+            set_operator(&expression);
+        } else if expression.count("values") != 1 {
             let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-            errors.push(FieldError::required(field, detail));
+            expression.get("values").required(detail);
         }
-        "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-        "Gt" | "Lt" if is_node_selector => {}
-        _ => {
-            let detail = "not a valid selector operator";
-            errors.push(FieldError::invalid(format!("{path}.operator"), operator, detail));
+        expression.get("key").check(validate_qualified_name);
+        if is_required {
+            label_values(&expression);
         }
     }
-    let key = text(requirement, "key");
-    add_invalid(&format!("{path}.key"), key, names::validate_qualified_name(key), errors);
-    for (index, value) in values.iter().enumerate() {
-        add_invalid(
-            &format!("{path}.values[{index}]"),
-            value,
-            names::validate_label_value(value),
-            errors,
-        );
-    }
-}
-
-fn node_term(term: &Value, path: &str, errors: &mut Errors) {
-    for (index, requirement) in items(term, "matchExpressions").enumerate() {
-        expression(requirement, &format!("{path}.matchExpressions[{index}]"), true, errors);
-    }
-    for (index, requirement) in items(term, "matchFields").enumerate() {
-        let path = format!("{path}.matchFields[{index}]");
-        let (operator, key) = (text(requirement, "operator"), text(requirement, "key"));
-        if !["In", "NotIn"].contains(&operator) {
-            let detail = "not a valid selector operator";
-            errors.push(FieldError::invalid(format!("{path}.operator"), operator, detail));
-        } else if items(requirement, "values").count() != 1 {
-            let detail =
-                "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
-            errors.push(FieldError::required(format!("{path}.values"), detail));
+    for expression in term.list("matchFields") {
+        if !matches!(expression.text("operator"), "In" | "NotIn") {
+            expression.get("operator").invalid("not a valid selector operator");
+        } else if expression.count("values") != 1 {
+            expression.get("values").required(
+                "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
+            );
         }
-        if key != "metadata.name" {
-            let detail = "not a valid field selector key";
-            errors.push(FieldError::invalid(format!("{path}.key"), key, detail));
+        if expression.text("key") == "metadata.name" {
+            expression.list("values").for_each(|name| _ = name.check(validate_subdomain));
+        } else {
+            expression.get("key").invalid("not a valid field selector key");
         }
     }
 }
 
 /// Validates a `NodeSelector`.
-pub(super) fn node_selector(selector: &Value, path: &str, errors: &mut Errors) {
-    let path = format!("{path}.nodeSelectorTerms");
-    if items(selector, "nodeSelectorTerms").next().is_none() {
-        errors.push(FieldError::required(path, "must have at least one node selector term"));
+pub(super) fn node_selector(selector: &Field) {
+    let terms = selector.get("nodeSelectorTerms");
+    if terms.is_empty() {
+        terms.required("must have at least one node selector term");
+    }
+    terms.items().for_each(|term| node_term(&term, true));
+}
+
+fn weight(preference: &Field) {
+    let weight = preference.get("weight");
+    if !(1..=100).contains(&weight.int()) {
+        weight.invalid("must be in the range 1-100");
+    }
+}
+
+fn pod_term(term: &Field) {
+    for selector in term.present(["labelSelector", "namespaceSelector"]) {
+        label_selector(&selector);
+    }
+    for namespace in term.list("namespaces") {
+        term.get("namespace").check_text(namespace.str(), validate_dns_label);
+    }
+    label_keys(term);
+    let key = term.get("topologyKey");
+    if key.is_empty() {
+        key.required("can not be empty");
+    }
+    key.check(validate_qualified_name);
+}
+
+/// Validates the `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread
+/// constraint.
+fn label_keys(term: &Field) {
+    for keys in term.present(["matchLabelKeys", "mismatchLabelKeys"]) {
+        if term.has("labelSelector") {
+            keys.items().for_each(|key| _ = key.check(validate_qualified_name));
+        } else if !keys.is_empty() {
+            keys.forbidden("must not be specified when labelSelector is not set");
+        }
+    }
+    if term.count("matchLabelKeys") == 0 {
         return;
     }
-    for (index, term) in items(selector, "nodeSelectorTerms").enumerate() {
-        node_term(term, &format!("{path}[{index}]"), errors);
+    // Creating a pod adds one expression per key to the selector, so only a second use conflicts.
+    let indexes: BTreeMap<&str, usize> =
+        term.list("matchLabelKeys").enumerate().map(|(index, key)| (key.str(), index)).collect();
+    let mut used: Seen =
+        term.get("labelSelector.matchLabels").entries().map(|(key, _)| key).collect();
+    for expression in term.list("labelSelector.matchExpressions") {
+        let key = expression.text("key");
+        if let (false, Some(index)) = (used.insert(key), indexes.get(key)) {
+            term.at(*index).invalid_text(key, "exists in both matchLabelKeys and labelSelector");
+        }
     }
-}
-
-fn weight(preference: &Value, path: &str, errors: &mut Errors) {
-    let weight = preference["weight"].as_i64().unwrap_or(0);
-    if !(1..=WEIGHT_MAX).contains(&weight) {
-        let detail = "must be in the range 1-100";
-        errors.push(FieldError::invalid(format!("{path}.weight"), weight, detail));
+    let mismatched: Seen = term.list("mismatchLabelKeys").map(|key| key.str()).collect();
+    for key in term.list("matchLabelKeys").filter(|key| mismatched.contains(key.str())) {
+        key.invalid("exists in both matchLabelKeys and mismatchLabelKeys");
     }
-}
-
-fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
-    for field in ["labelSelector", "namespaceSelector"] {
-        selector(&term[field], &format!("{path}.{field}"), errors);
-    }
-    for namespace in items(term, "namespaces").filter_map(Value::as_str) {
-        add_invalid(
-            &format!("{path}.namespace"),
-            namespace,
-            names::validate_dns_label(namespace),
-            errors,
-        );
-    }
-    let (key, path) = (text(term, "topologyKey"), format!("{path}.topologyKey"));
-    if key.is_empty() {
-        errors.push(FieldError::required(path.clone(), "can not be empty"));
-    }
-    add_invalid(&path, key, names::validate_qualified_name(key), errors);
 }
 
 /// Validates a pod's `affinity`.
-pub(super) fn affinity(affinity: &Value, path: &str, errors: &mut Errors) {
-    let nodes = &affinity["nodeAffinity"];
-    let node_path = format!("{path}.nodeAffinity");
-    if !nodes[REQUIRED].is_null() {
-        node_selector(&nodes[REQUIRED], &format!("{node_path}.{REQUIRED}"), errors);
+pub(super) fn affinity(affinity: &Field) {
+    let nodes = affinity.get("nodeAffinity");
+    nodes.opt(REQUIRED).iter().for_each(node_selector);
+    for preference in nodes.list(PREFERRED) {
+        weight(&preference);
+        node_term(&preference.get("preference"), false);
     }
-    for (index, preference) in items(nodes, PREFERRED).enumerate() {
-        let path = format!("{node_path}.{PREFERRED}[{index}]");
-        weight(preference, &path, errors);
-        node_term(&preference["preference"], &format!("{path}.preference"), errors);
-    }
-    for kind in ["podAffinity", "podAntiAffinity"] {
-        for (index, term) in items(&affinity[kind], REQUIRED).enumerate() {
-            pod_term(term, &format!("{path}.{kind}.{REQUIRED}[{index}]"), errors);
-        }
-        for (index, preference) in items(&affinity[kind], PREFERRED).enumerate() {
-            let path = format!("{path}.{kind}.{PREFERRED}[{index}]");
-            weight(preference, &path, errors);
-            pod_term(&preference["podAffinityTerm"], &format!("{path}.podAffinityTerm"), errors);
+    for pods in affinity.present(["podAffinity", "podAntiAffinity"]) {
+        pods.list(REQUIRED).for_each(|term| pod_term(&term));
+        for preference in pods.list(PREFERRED) {
+            weight(&preference);
+            pod_term(&preference.get("podAffinityTerm"));
         }
     }
 }
 
 /// Validates a pod's `topologySpreadConstraints`.
-pub(super) fn topology_spread(spec: &Value, path: &str, errors: &mut Errors) {
+pub(super) fn topology_spread(constraints: &Field) {
+    let identity = |constraint: &Field| {
+        format!("{{{}, {}}}", constraint.text("topologyKey"), constraint.text("whenUnsatisfiable"))
+    };
+    let last: BTreeMap<String, usize> =
+        constraints.items().enumerate().map(|(index, item)| (identity(&item), index)).collect();
+    for (index, constraint) in constraints.items().enumerate() {
+        if constraint.get("maxSkew").int() <= 0 {
+            constraint.get("maxSkew").invalid("must be greater than zero");
+        }
+        if constraint.count("topologyKey") == 0 {
+            constraint.get("topologyKey").required("can not be empty");
+        }
+        let action = constraint.get("whenUnsatisfiable");
+        action.required_one_of(&["DoNotSchedule", "ScheduleAnyway"]);
+        let identity = identity(&constraint);
+        if last.get(&identity) != Some(&index) {
+            constraint.get("{topologyKey, whenUnsatisfiable}").with(&identity.into()).duplicate();
+        }
+        if let Some(domains) = constraint.opt("minDomains") {
+            domains.at_least(1);
+            if action.str() != "DoNotSchedule" {
+                domains.invalid("can only use minDomains if whenUnsatisfiable=DoNotSchedule");
+            }
+        }
+        for policy in constraint.present(["nodeAffinityPolicy", "nodeTaintsPolicy"]) {
+            policy.one_of(&["Honor", "Ignore"]);
+        }
+        label_keys(&constraint);
+        label_selector(&constraint.get("labelSelector"));
+    }
+}
+
+/// Validates a list of tolerations.
+pub(super) fn tolerations(tolerations: &Field) {
+    for toleration in tolerations.items() {
+        let [key, operator, effect] =
+            ["key", "operator", "effect"].map(|name| toleration.get(name));
+        let value = toleration.text("value");
+        key.check_optional(validate_qualified_name);
+        if key.is_empty() && operator.str() != "Exists" {
+            operator.invalid(
+                "operator must be Exists when `key` is empty, which means \"match all values and all keys\"",
+            );
+        }
+        if toleration.has("tolerationSeconds") && effect.str() != "NoExecute" {
+            effect.invalid("effect must be 'NoExecute' when `tolerationSeconds` is set");
+        }
+        match operator.str() {
+            "" | "Equal" => _ = operator.check_text(value, validate_label_value),
+            "Exists" if value.is_empty() => {}
+            "Exists" => {
+                operator.invalid_text(value, "value must be empty when `operator` is 'Exists'");
+            }
+            _ => operator.unsupported(&["Equal", "Exists"]),
+        }
+        if !effect.is_empty() {
+            effect.one_of(&TAINT_EFFECTS);
+        }
+    }
+}
+
+/// Identifies a toleration regardless of its `tolerationSeconds`.
+pub(super) fn toleration_identity<'a>(toleration: &Field<'a>) -> [&'a str; 4] {
+    ["key", "operator", "value", "effect"].map(|name| toleration.text(name))
+}
+
+/// Validates a node's taints.
+pub(super) fn taints(taints: &Field) {
     let mut seen = BTreeSet::new();
-    for (index, constraint) in items(spec, "topologySpreadConstraints").enumerate() {
-        let path = format!("{path}.topologySpreadConstraints[{index}]");
-        let (key, action) =
-            (text(constraint, "topologyKey"), text(constraint, "whenUnsatisfiable"));
-        let skew = constraint["maxSkew"].as_i64().unwrap_or(0);
-        if skew <= 0 {
-            let detail = "must be greater than zero";
-            errors.push(FieldError::invalid(format!("{path}.maxSkew"), skew, detail));
+    for taint in taints.items() {
+        taint.get("key").check(validate_qualified_name);
+        taint.get("value").check(validate_label_value);
+        taint.get("effect").required_one_of(&TAINT_EFFECTS);
+        if !seen.insert((taint.text("key"), taint.text("effect"))) {
+            taint.duplicate();
         }
-        if key.is_empty() {
-            errors.push(FieldError::required(format!("{path}.topologyKey"), "can not be empty"));
-        }
-        let actions = ["DoNotSchedule", "ScheduleAnyway"];
-        if !actions.contains(&action) {
-            let field = format!("{path}.whenUnsatisfiable");
-            errors.push(FieldError::unsupported(field, action, &actions));
-        }
-        if !seen.insert((key, action)) {
-            let field = format!("{path}.{{topologyKey, whenUnsatisfiable}}");
-            errors.push(FieldError::duplicate(field, format!("{{{key}, {action}}}")));
-        }
-        selector(&constraint["labelSelector"], &format!("{path}.labelSelector"), errors);
     }
 }
 

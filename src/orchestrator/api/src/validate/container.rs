@@ -1,361 +1,232 @@
-//! Container validation.
+//! Validation of regular, init and ephemeral containers.
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-
 use super::{
-    Errors, PORT_MAX, PORT_RANGE_ERROR, add_invalid, names, non_negative, one_of, resources,
+    address::{self, PROTOCOLS},
+    env,
+    field::{Field, Seen},
+    resources, security, volume,
 };
-use crate::{
-    meta::{items, text},
-    status::FieldError,
-};
+use crate::names::{validate_dns_label, validate_header_name, validate_port_name};
 
-/// Pod fields that the downward API exposes as environment variables.
-const ENV_FIELD_PATHS: [&str; 9] = [
-    "metadata.name",
-    "metadata.namespace",
-    "metadata.uid",
-    "spec.nodeName",
-    "spec.serviceAccountName",
-    "status.hostIP",
-    "status.hostIPs",
-    "status.podIP",
-    "status.podIPs",
+const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
+pub(super) const PULL_POLICIES: [&str; 3] = ["Always", "IfNotPresent", "Never"];
+const RESTART_RULES_MAX: usize = 20;
+const EXIT_CODES_MAX: usize = 255;
+/// Fields that an ephemeral container must not set.
+const NOT_EPHEMERAL: [&str; 9] = [
+    "ports",
+    "resources",
+    "resizePolicy",
+    "restartPolicy",
+    "restartPolicyRules",
+    "livenessProbe",
+    "readinessProbe",
+    "startupProbe",
+    "lifecycle",
 ];
-/// Known pod fields that environment variables cannot reference.
-const NON_ENV_FIELD_PATHS: [&str; 5] = [
-    "metadata.annotations",
-    "metadata.labels",
-    "spec.restartPolicy",
-    "spec.schedulerName",
-    "status.phase",
-];
-/// Resources that a `resourceFieldRef` can reference.
-const ENV_RESOURCES: [&str; 6] = [
-    "limits.cpu",
-    "limits.ephemeral-storage",
-    "limits.memory",
-    "requests.cpu",
-    "requests.ephemeral-storage",
-    "requests.memory",
-];
-const MULTIPLE_HANDLERS_ERROR: &str = "may not specify more than 1 handler type";
-const MULTIPLE_SOURCES_ERROR: &str = "may not have more than one field specified at a time";
 
-/// Validates a container. `grace_s` is the pod's termination grace period.
-pub(super) fn container(
-    container: &Value,
-    path: &str,
-    volumes: &BTreeSet<String>,
-    grace_s: i64,
-    errors: &mut Errors,
-) {
-    let (name, image) = (text(container, "name"), text(container, "image"));
-    if name.is_empty() {
-        errors.push(FieldError::required(format!("{path}.name"), ""));
-    } else {
-        add_invalid(&format!("{path}.name"), name, names::validate_dns_label(name), errors);
-    }
-    if image.is_empty() {
-        errors.push(FieldError::required(format!("{path}.image"), ""));
-    } else if image.trim() != image {
-        let detail = "must not have leading or trailing whitespace";
-        errors.push(FieldError::invalid(format!("{path}.image"), image, detail));
-    }
-    let policies = ["File", "FallbackToLogsOnError"];
-    one_of(container, path, "terminationMessagePolicy", &policies, errors);
-    ports(container, path, errors);
-    environment(container, path, errors);
-    mounts(container, path, volumes, errors);
-    one_of(container, path, "imagePullPolicy", &["Always", "IfNotPresent", "Never"], errors);
-    resources::requirements(&container["resources"], &format!("{path}.resources"), errors);
-    security(&container["securityContext"], &format!("{path}.securityContext"), errors);
-    for hook in ["postStart", "preStop"] {
-        let handler = &container["lifecycle"][hook];
-        if !handler.is_null() {
-            let kinds = ["exec", "httpGet", "tcpSocket", "sleep"];
-            action(handler, &format!("{path}.lifecycle.{hook}"), &kinds, grace_s, errors);
+/// The pod around a container.
+pub(super) struct Pod<'a> {
+    pub(super) spec: Field<'a>,
+    /// The valid volumes.
+    pub(super) volumes: volume::Volumes<'a>,
+    /// The names of the valid resource claims.
+    pub(super) claims: Seen<'a>,
+}
+
+/// Iterates over the init, regular and ephemeral containers of a pod spec.
+pub(super) fn all<'a>(spec: &Field<'a>) -> impl Iterator<Item = Field<'a>> + use<'a> {
+    let lists = ["initContainers", "containers", "ephemeralContainers"];
+    spec.present(lists).into_iter().flat_map(|list| list.items())
+}
+
+/// Validates all containers of a pod.
+pub(super) fn containers(pod: &Pod) {
+    let spec = &pod.spec;
+    spec.get("containers").require();
+    let (mut names, mut host_ports) = (Seen::new(), BTreeSet::new());
+    for container in spec.list("containers") {
+        common(&container, pod);
+        container.get("name").unique(&mut names);
+        hooks_and_probes(&container, spec);
+        unique_host_ports(&container, &mut host_ports);
+        for port in container.list("ports").filter(|_| spec.is_true("hostNetwork")) {
+            let host_port = port.get("hostPort");
+            if host_port.int() != 0 && host_port.int() != port.get("containerPort").int() {
+                host_port.invalid("must match `containerPort` when `hostNetwork` is true");
+            }
         }
     }
-    for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if !container[name].is_null() {
-            probe(&container[name], &format!("{path}.{name}"), name, grace_s, errors);
+    for container in spec.list("initContainers") {
+        common(&container, pod);
+        if container.count("name") > 0 {
+            container.get("name").unique(&mut names);
+        }
+        // Init containers run one at a time, so they may share host ports.
+        unique_host_ports(&container, &mut BTreeSet::new());
+        if container.text("restartPolicy") == "Always" {
+            hooks_and_probes(&container, spec);
+            continue;
+        }
+        for field in container.present(["lifecycle", PROBES[0], PROBES[1], PROBES[2]]) {
+            field.forbidden("may not be set for init containers without restartPolicy=Always");
+        }
+    }
+    if spec.count("ephemeralContainers") > 0 {
+        ephemeral_containers(pod, &names);
+    }
+}
+
+fn ephemeral_containers<'a>(pod: &Pod<'a>, targets: &Seen<'a>) {
+    let mut names = targets.clone();
+    for container in pod.spec.list("ephemeralContainers") {
+        common(&container, pod);
+        container.get("name").unique(&mut names);
+        let target = container.get("targetContainerName");
+        if !target.is_empty() && !targets.contains(target.str()) {
+            target.not_found();
+        }
+        let detail = "cannot be set for an Ephemeral Container";
+        for name in NOT_EPHEMERAL {
+            // `resources` is always serialized.
+            if container.has(name) && (name != "resources" || container.count(name) > 0) {
+                container.get(name).forbidden(detail);
+            }
+        }
+        for mount in container.list("volumeMounts") {
+            for path in mount.present(["subPath", "subPathExpr"]) {
+                path.forbidden(detail);
+            }
         }
     }
 }
 
-/// Rejects probes and hooks on an init container that is not a sidecar.
-pub(super) fn init_container(container: &Value, path: &str, errors: &mut Errors) {
-    for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
-        if !container[field].is_null() {
-            let detail = "may not be set for init containers without restartPolicy=Always";
-            errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
+fn common(container: &Field, pod: &Pod) {
+    container.get("name").check_required(validate_dns_label);
+    container.get("image").require();
+    container.get("terminationMessagePolicy").one_of(&["File", "FallbackToLogsOnError"]);
+    ports(container);
+    env::environment(container, &pod.volumes);
+    volume::mounts(container, &pod.volumes);
+    container.get("imagePullPolicy").one_of(&PULL_POLICIES);
+    resources::requirements(&container.get("resources"), &pod.claims);
+    resize_policy(&container.get("resizePolicy"), &pod.spec);
+    restart_policy(container);
+    if let Some(context) = container.opt("securityContext") {
+        security::container(&context, &pod.spec);
+    }
+}
+
+fn ports(container: &Field) {
+    let mut names = Seen::new();
+    for port in container.list("ports") {
+        let name = port.get("name");
+        if !name.is_empty() && name.check(validate_port_name) {
+            name.unique(&mut names);
+        }
+        match port.get("containerPort") {
+            number if number.int() == 0 => number.required(""),
+            number => address::port(&number),
+        }
+        port.opt("hostPort").filter(|number| number.int() != 0).iter().for_each(address::port);
+        port.get("protocol").one_of(&PROTOCOLS);
+    }
+}
+
+fn unique_host_ports(container: &Field, seen: &mut BTreeSet<String>) {
+    for port in container.list("ports") {
+        let Some(number) = port.number("hostPort").filter(|number| *number != 0) else { continue };
+        let key = format!("{}/{}/{number}", port.text("protocol"), port.text("hostIP"));
+        if !seen.insert(key.clone()) {
+            port.get("hostPort").with(&key.into()).duplicate();
         }
     }
 }
 
-/// Validates the seccomp profile and the user and group IDs of a pod or container.
-pub(super) fn common_security(context: &Value, path: &str, errors: &mut Errors) {
-    let kinds = ["Localhost", "RuntimeDefault", "Unconfined"];
-    let profile = &context["seccompProfile"];
-    if !profile.is_null() {
-        let path = format!("{path}.seccompProfile");
-        match text(profile, "type") {
-            "" => errors.push(FieldError::required(format!("{path}.type"), "type is required")),
-            _ => one_of(profile, &path, "type", &kinds, errors),
-        }
-    }
-    for field in ["runAsUser", "runAsGroup", "fsGroup"] {
-        if let Some(id) =
-            context[field].as_i64().filter(|id| !(0..=i64::from(i32::MAX)).contains(id))
-        {
-            let detail = "must be between 0 and 2147483647, inclusive";
-            errors.push(FieldError::invalid(format!("{path}.{field}"), id, detail));
+fn resize_policy(policies: &Field, spec: &Field) {
+    let mut resources = Seen::new();
+    for policy in policies.items() {
+        let (resource, restart) = (&policy.value["resourceName"], &policy.value["restartPolicy"]);
+        policy.with(resource).unique(&mut resources);
+        policies.with(resource).required_one_of(&["cpu", "memory"]);
+        policies.with(restart).required_one_of(&["NotRequired", "RestartContainer"]);
+        if spec.text("restartPolicy") == "Never" && restart != "NotRequired" {
+            policies.with(restart).invalid("must be 'NotRequired' when `restartPolicy` is 'Never'");
         }
     }
 }
 
-fn security(context: &Value, path: &str, errors: &mut Errors) {
-    common_security(context, path, errors);
-    let adds_sys_admin =
-        items(context, "capabilities.add").any(|capability| capability == "CAP_SYS_ADMIN");
-    for (is_set, setting) in [
-        (context["privileged"] == true, "`privileged` to true"),
-        (adds_sys_admin, "`capabilities.Add` CAP_SYS_ADMIN"),
-    ] {
-        if is_set && context["allowPrivilegeEscalation"] == false {
-            let detail = format!("cannot set `allowPrivilegeEscalation` to false and {setting}");
-            errors.push(FieldError::invalid(path, context.clone(), &detail));
+fn restart_policy(container: &Field) {
+    let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
+    if !policy.is_set() && !rules.is_empty() {
+        policy.required("must specify restartPolicy when restart rules are used");
+    }
+    policy.one_of(&["Always", "Never", "OnFailure"]);
+    rules.max_len(RESTART_RULES_MAX);
+    for rule in rules.items() {
+        rule.get("action").required_one_of(&["Restart"]);
+        let Some(codes) = rule.opt("exitCodes") else {
+            rule.get("exitCodes").required("must be specified");
+            continue;
+        };
+        codes.get("operator").required_one_of(&["In", "NotIn"]);
+        codes.get("values").max_len(EXIT_CODES_MAX);
+    }
+}
+
+fn hooks_and_probes(container: &Field, spec: &Field) {
+    for hook in container.present(["lifecycle.postStart", "lifecycle.preStop"]) {
+        handler(&hook, "sleep", spec);
+    }
+    for name in PROBES {
+        let Some(probe) = container.opt(name) else { continue };
+        handler(&probe, "grpc", spec);
+        probe.all_non_negative(&[
+            "initialDelaySeconds",
+            "timeoutSeconds",
+            "periodSeconds",
+            "successThreshold",
+            "failureThreshold",
+        ]);
+        let grace = probe.get("terminationGracePeriodSeconds");
+        grace.at_least(1);
+        if name != "readinessProbe" && probe.number("successThreshold") != Some(1) {
+            probe.get("successThreshold").invalid("must be 1");
+        }
+        if name == "readinessProbe" && grace.is_set() {
+            grace.invalid("must not be set for readinessProbes");
         }
     }
 }
 
-fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
-    let mut paths = BTreeSet::new();
-    for (index, mount) in items(container, "volumeMounts").enumerate() {
-        let path = format!("{path}.volumeMounts[{index}]");
-        let (volume, mount_path) = (text(mount, "name"), text(mount, "mountPath"));
-        if volume.is_empty() {
-            errors.push(FieldError::required(format!("{path}.name"), ""));
-        }
-        if !volumes.contains(volume) {
-            errors.push(FieldError::not_found(format!("{path}.name"), volume));
-        }
-        if mount_path.is_empty() {
-            errors.push(FieldError::required(format!("{path}.mountPath"), ""));
-        }
-        if !paths.insert(mount_path) {
-            errors.push(FieldError::invalid(
-                format!("{path}.mountPath"),
-                mount_path,
-                "must be unique",
-            ));
-        }
-        if text(mount, "subPath").split('/').any(|part| part == "..") {
-            let detail = "must not contain '..'";
-            errors.push(FieldError::invalid(
-                format!("{path}.subPath"),
-                text(mount, "subPath"),
-                detail,
-            ));
-        }
-    }
-}
-
-/// Validates a port number or name.
-pub(super) fn port(port: &Value, path: &str, errors: &mut Errors) {
-    if let Some(name) = port.as_str() {
-        add_invalid(path, name, names::validate_port_name(name), errors);
-        return;
-    }
-    let number = port.as_i64().unwrap_or(0);
-    if !(1..=PORT_MAX).contains(&number) {
-        errors.push(FieldError::invalid(path, number, PORT_RANGE_ERROR));
-    }
-}
-
-/// Validates a probe or hook handler, which must set exactly one of `kinds`.
-fn action(handler: &Value, path: &str, kinds: &[&str], grace_s: i64, errors: &mut Errors) {
-    let specified: Vec<&&str> = kinds.iter().filter(|kind| !handler[**kind].is_null()).collect();
-    for extra in specified.iter().skip(1) {
-        errors.push(FieldError::forbidden(format!("{path}.{extra}"), MULTIPLE_HANDLERS_ERROR));
-    }
-    let Some(kind) = specified.first() else {
-        errors.push(FieldError::required(path, "must specify a handler type"));
-        return;
-    };
-    let (config, path) = (&handler[**kind], format!("{path}.{kind}"));
-    match **kind {
-        "exec" if items(config, "command").next().is_none() => {
-            errors.push(FieldError::required(format!("{path}.command"), ""));
-        }
-        "exec" => {}
+/// Validates a probe or hook. `extra` is the action that only this kind of handler has.
+fn handler(handler: &Field, extra: &'static str, spec: &Field) {
+    let mut kinds =
+        ["exec", "httpGet", "tcpSocket", extra].into_iter().filter(|it| handler.has(it));
+    let Some(kind) = kinds.next() else { return handler.required("must specify a handler type") };
+    let action = handler.get(kind);
+    match kind {
+        "exec" => _ = action.get("command").require(),
         "sleep" => {
-            let seconds = config["seconds"].as_i64().unwrap_or(0);
-            if !(0..=grace_s).contains(&seconds) {
-                let detail = format!(
+            let grace_s = spec.number("terminationGracePeriodSeconds").unwrap_or(0);
+            let seconds = action.get("seconds");
+            if !(0..=grace_s).contains(&seconds.int()) {
+                action.with(seconds.value).invalid(&format!(
                     "must be non-negative and less than terminationGracePeriodSeconds ({grace_s})"
-                );
-                errors.push(FieldError::invalid(path, seconds, &detail));
+                ));
             }
         }
         _ => {
-            port(&config["port"], &format!("{path}.port"), errors);
-            one_of(config, &path, "scheme", &["HTTP", "HTTPS"], errors);
-        }
-    }
-}
-
-fn probe(probe: &Value, path: &str, name: &str, grace_s: i64, errors: &mut Errors) {
-    action(probe, path, &["exec", "httpGet", "tcpSocket", "grpc"], grace_s, errors);
-    let numbers = [
-        "initialDelaySeconds",
-        "timeoutSeconds",
-        "periodSeconds",
-        "successThreshold",
-        "failureThreshold",
-    ];
-    non_negative(probe, path, &numbers, errors);
-    if name != "readinessProbe"
-        && probe["successThreshold"].as_i64().is_some_and(|count| count != 1)
-    {
-        let field = format!("{path}.successThreshold");
-        errors.push(FieldError::invalid(field, probe["successThreshold"].clone(), "must be 1"));
-    }
-}
-
-fn ports(container: &Value, path: &str, errors: &mut Errors) {
-    let mut seen = BTreeSet::new();
-    for (index, port) in items(container, "ports").enumerate() {
-        let path = format!("{path}.ports[{index}]");
-        let name = text(port, "name");
-        let details = if name.is_empty() { Vec::new() } else { names::validate_port_name(name) };
-        if !name.is_empty() && details.is_empty() && !seen.insert(name) {
-            errors.push(FieldError::duplicate(format!("{path}.name"), name));
-        }
-        add_invalid(&format!("{path}.name"), name, details, errors);
-        let number = port["containerPort"].as_i64().unwrap_or(0);
-        if number == 0 {
-            errors.push(FieldError::required(format!("{path}.containerPort"), ""));
-        } else if !(1..=PORT_MAX).contains(&number) {
-            errors.push(FieldError::invalid(
-                format!("{path}.containerPort"),
-                number,
-                PORT_RANGE_ERROR,
-            ));
-        }
-        if port["hostPort"].as_i64().is_some_and(|port| !(0..=PORT_MAX).contains(&port)) {
-            let field = format!("{path}.hostPort");
-            errors.push(FieldError::invalid(field, port["hostPort"].clone(), PORT_RANGE_ERROR));
-        }
-        one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
-    }
-}
-
-fn environment(container: &Value, path: &str, errors: &mut Errors) {
-    for (index, variable) in items(container, "env").enumerate() {
-        let path = format!("{path}.env[{index}]");
-        let name = text(variable, "name");
-        if name.is_empty() {
-            errors.push(FieldError::required(format!("{path}.name"), ""));
-        } else if name.contains('=') || !name.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-            let detail = "a valid environment variable name must consist only of printable ASCII characters other than '='";
-            errors.push(FieldError::invalid(format!("{path}.name"), name, detail));
-        }
-        if !variable["valueFrom"].is_null() {
-            value_from(variable, &format!("{path}.valueFrom"), errors);
-        }
-    }
-    for (index, source) in items(container, "envFrom").enumerate() {
-        let mut count = 0;
-        for kind in ["configMapRef", "secretRef"].iter().filter(|kind| !source[**kind].is_null()) {
-            count += 1;
-            if text(&source[*kind], "name").is_empty() {
-                let field = format!("{path}.envFrom[{index}].{kind}.name");
-                errors.push(FieldError::required(field, ""));
-            }
-        }
-        let detail = match count {
-            0 => "must specify one of: `configMapRef` or `secretRef`",
-            1 => continue,
-            _ => MULTIPLE_SOURCES_ERROR,
-        };
-        errors.push(FieldError::invalid(format!("{path}.envFrom"), "", detail));
-    }
-}
-
-fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
-    let source = &variable["valueFrom"];
-    if !source["fieldRef"].is_null() {
-        field_ref(&source["fieldRef"], &format!("{path}.fieldRef"), errors);
-    }
-    let resource = text(source, "resourceFieldRef.resource");
-    if !source["resourceFieldRef"].is_null() {
-        let field = format!("{path}.resourceFieldRef.resource");
-        let huge_page_prefixes = ["limits.hugepages-", "requests.hugepages-"];
-        if resource.is_empty() {
-            errors.push(FieldError::required(field, ""));
-        } else if !ENV_RESOURCES.contains(&resource)
-            && !huge_page_prefixes.iter().any(|prefix| resource.starts_with(prefix))
-        {
-            errors.push(FieldError::unsupported(field, resource, &ENV_RESOURCES));
-        }
-    }
-    for kind in ["configMapKeyRef", "secretKeyRef"] {
-        if !source[kind].is_null() {
-            let (name, key) = (text(&source[kind], "name"), text(&source[kind], "key"));
-            add_invalid(
-                &format!("{path}.{kind}.name"),
-                name,
-                names::validate_subdomain(name),
-                errors,
-            );
-            if key.is_empty() {
-                errors.push(FieldError::required(format!("{path}.{kind}.key"), ""));
-            } else {
-                add_invalid(
-                    &format!("{path}.{kind}.key"),
-                    key,
-                    names::validate_config_key(key),
-                    errors,
-                );
+            address::port(&action.get("port"));
+            action.get("scheme").one_of(&["HTTP", "HTTPS"]);
+            for header in action.list("httpHeaders") {
+                action.get("httpHeaders").check_text(header.text("name"), validate_header_name);
             }
         }
     }
-    let sources = source.as_object().map_or(0, serde_json::Map::len);
-    let detail = match sources {
-        0 => {
-            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef` or `secretKeyRef`"
-        }
-        _ if !text(variable, "value").is_empty() => {
-            "may not be specified when `value` is not empty"
-        }
-        1 => return,
-        _ => MULTIPLE_SOURCES_ERROR,
-    };
-    errors.push(FieldError::invalid(path, "", detail));
-}
-
-fn field_ref(selector: &Value, path: &str, errors: &mut Errors) {
-    let (field_path, path) = (text(selector, "fieldPath"), format!("{path}.fieldPath"));
-    let keyed = field_path.strip_suffix("']").and_then(|rest| rest.split_once("['"));
-    if field_path.is_empty() {
-        errors.push(FieldError::required(path, ""));
-    } else if let Some((field, _)) = keyed {
-        if !["metadata.annotations", "metadata.labels"].contains(&field) {
-            let detail = format!(
-                "error converting fieldPath: field label does not support subscript: {field_path}"
-            );
-            errors.push(FieldError::invalid(path, field_path, &detail));
-        }
-    } else if NON_ENV_FIELD_PATHS.contains(&field_path) {
-        errors.push(FieldError::unsupported(path, field_path, &ENV_FIELD_PATHS));
-    } else if !ENV_FIELD_PATHS.contains(&field_path) {
-        let detail = format!("error converting fieldPath: field label not supported: {field_path}");
-        errors.push(FieldError::invalid(path, field_path, &detail));
-    }
+    kinds.for_each(|kind| handler.get(kind).forbidden("may not specify more than 1 handler type"));
 }
 
 #[cfg(test)]

@@ -3,69 +3,73 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
 
-use super::{Errors, add_invalid, names};
-use crate::{meta::text, status::FieldError};
+use super::field::Field;
+use crate::names::validate_config_key;
 
 /// Maximum data size of a ConfigMap or Secret.
 const BYTES_MAX: usize = 1 << 20;
 const SERVICE_ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
-/// Validates the data of a ConfigMap or Secret.
-pub(super) fn data(kind: &str, object: &Value, errors: &mut Errors) {
-    let mut bytes = 0;
-    for field in ["data", "binaryData"] {
-        for (key, value) in object[field].as_object().into_iter().flatten() {
-            let path = format!("{field}[{key}]");
-            add_invalid(&path, key, names::validate_config_key(key), errors);
-            if field == "data" && !object["binaryData"][key].is_null() {
-                let detail = "duplicate of key present in binaryData";
-                errors.push(FieldError::invalid(path, key.as_str(), detail));
-            }
-            let value = value.as_str().unwrap_or_default();
-            let is_text = kind == "ConfigMap" && field == "data";
-            bytes += if is_text { value.len() } else { value.len() / 4 * 3 };
-        }
+/// Validates the keys of a data map, and returns the total size of its decoded values.
+fn entries(data: &Field, is_base64: bool) -> usize {
+    let size = |(key, value): (&str, Field)| {
+        value.check_text(key, validate_config_key);
+        if is_base64 { value.str().trim_end_matches('=').len() * 3 / 4 } else { value.len() }
+    };
+    data.entries().map(size).sum()
+}
+
+pub(super) fn config_map(map: &Field) {
+    let (data, binary) = (map.get("data"), map.get("binaryData"));
+    if entries(&data, false) + entries(&binary, true) > BYTES_MAX {
+        map.key("").too_long(BYTES_MAX);
     }
-    if bytes > BYTES_MAX {
-        errors.push(FieldError::too_long(if kind == "Secret" { "data" } else { "[]" }, BYTES_MAX));
-    }
-    if kind == "Secret" {
-        secret(object, errors);
+    for (key, value) in data.entries().filter(|(key, _)| !binary.value[*key].is_null()) {
+        value.invalid_text(key, "duplicate of key present in binaryData");
     }
 }
 
-/// Checks the keys that the Secret's type requires.
-fn secret(object: &Value, errors: &mut Errors) {
-    let has_key = |key: &str| !object["data"][key].is_null();
-    let required: &[&str] = match text(object, "type") {
+pub(super) fn secret(secret: &Field) {
+    let data = secret.get("data");
+    if entries(&data, true) > BYTES_MAX {
+        data.too_long(BYTES_MAX);
+    }
+    let required: &[&str] = match secret.text("type") {
         "kubernetes.io/tls" => &["tls.crt", "tls.key"],
         "kubernetes.io/dockerconfigjson" => &[".dockerconfigjson"],
         "kubernetes.io/dockercfg" => &[".dockercfg"],
-        "kubernetes.io/ssh-auth" => &["ssh-privatekey"],
+        "kubernetes.io/ssh-auth" => {
+            data.key("ssh-privatekey").require();
+            return;
+        }
         // Either key is sufficient.
-        "kubernetes.io/basic-auth" if !has_key("username") && !has_key("password") => {
+        "kubernetes.io/basic-auth" if !data.has("username") && !data.has("password") => {
             &["username", "password"]
         }
         "kubernetes.io/service-account-token" => {
-            if object["metadata"]["annotations"][SERVICE_ACCOUNT_ANNOTATION]
-                .as_str()
-                .is_none_or(str::is_empty)
-            {
-                let path = format!("metadata.annotations[{SERVICE_ACCOUNT_ANNOTATION}]");
-                errors.push(FieldError::required(path, ""));
-            }
+            secret.get("metadata.annotations").key(SERVICE_ACCOUNT_ANNOTATION).require();
             return;
         }
         _ => return,
     };
     for key in required {
-        let path = format!("data[{key}]");
-        if !has_key(key) {
-            errors.push(FieldError::required(path, ""));
+        let value = data.key(key);
+        if !value.is_set() {
+            value.required("");
         } else if key.starts_with(".docker")
-            && let Some(detail) = json_error(&object["data"][key])
+            && let Some(detail) = json_error(value.value)
         {
-            errors.push(FieldError::invalid(path, "<secret contents redacted>", &detail));
+            value.invalid_text("<secret contents redacted>", &detail);
+        }
+    }
+}
+
+/// Validates an update of a ConfigMap or Secret.
+pub(super) fn update(old: &Value, new: &Field) {
+    new.immutable(old, &["type"]);
+    if old["immutable"] == true {
+        for field in new.changed(old, &["immutable", "data", "binaryData"]) {
+            field.forbidden("field is immutable when `immutable` is set");
         }
     }
 }

@@ -1,207 +1,222 @@
-//! Validation of Ingresses and NetworkPolicies.
+//! Validation of Ingresses, IngressClasses, NetworkPolicies, ServiceCIDRs and IPAddresses.
 
-use std::net::IpAddr;
-
-use ipnet::IpNet;
 use serde_json::Value;
 
 use super::{
-    Errors, PORT_MAX, PORT_RANGE_ERROR, add_invalid, affinity, container::port, names, one_of,
+    address::{self, PROTOCOLS},
+    field::Field,
+    metadata::label_selector,
+    service::load_balancer_addresses,
 };
-use crate::{
-    meta::{items, text},
-    status::FieldError,
+use crate::names::{
+    validate_dns_label, validate_domain_prefixed_path, validate_host, validate_path_segment,
+    validate_service_name, validate_subdomain,
 };
 
-const PATH_TYPES: [&str; 3] = ["Exact", "ImplementationSpecific", "Prefix"];
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+const CONTROLLER_BYTES_MAX: usize = 250;
 
-/// Validates an Ingress's `spec`.
-pub(super) fn ingress(spec: &Value, errors: &mut Errors) {
-    if spec["defaultBackend"].is_null() && items(spec, "rules").next().is_none() {
-        let detail = "either `defaultBackend` or `rules` must be specified";
-        errors.push(FieldError::invalid("spec", Value::Null, detail));
+pub(super) fn ingress(ingress: &Field) {
+    let spec = ingress.get("spec");
+    if !spec.has("defaultBackend") && spec.count("rules") == 0 {
+        spec.with(&Value::Null).invalid("either `defaultBackend` or `rules` must be specified");
     }
-    if !spec["defaultBackend"].is_null() {
-        backend(&spec["defaultBackend"], "spec.defaultBackend", errors);
+    spec.opt("defaultBackend").iter().for_each(backend);
+    for rule in spec.list("rules") {
+        address::not_an_ip(&rule.get("host"));
+        rule.get("host").check_optional(validate_host);
+        if rule.has("http") {
+            rule.get("http.paths").require();
+        }
+        rule.list("http.paths").for_each(|entry| ingress_path(&entry));
     }
-    for (index, rule) in items(spec, "rules").enumerate() {
-        let path = format!("spec.rules[{index}]");
-        host(text(rule, "host"), &format!("{path}.host"), errors);
-        if !rule["http"].is_null() && items(rule, "http.paths").next().is_none() {
-            errors.push(FieldError::required(format!("{path}.http.paths"), ""));
-        }
-        for (index, entry) in items(rule, "http.paths").enumerate() {
-            ingress_path(entry, &format!("{path}.http.paths[{index}]"), errors);
-        }
+    for tls in spec.list("tls") {
+        tls.list("hosts").for_each(|host| _ = host.check(validate_host));
+        tls.get("secretName").check_optional(validate_subdomain);
     }
-    for (index, tls) in items(spec, "tls").enumerate() {
-        for (host_index, name) in items(tls, "hosts").filter_map(Value::as_str).enumerate() {
-            let path = format!("spec.tls[{index}].hosts[{host_index}]");
-            add_invalid(&path, name, names::validate_host(name), errors);
-        }
+    spec.opt("ingressClassName").iter().for_each(|name| _ = name.check(validate_subdomain));
+}
+
+pub(super) fn ingress_create(ingress: &Field) {
+    let annotation = &ingress.value["metadata"]["annotations"][CLASS_ANNOTATION];
+    let class = ingress.get("spec.ingressClassName");
+    if !annotation.is_null() && class.is_set() && annotation != class.value {
+        let field = ingress.get("annotations").get(CLASS_ANNOTATION).with(annotation);
+        field.invalid("must match `ingressClassName` when both are specified");
     }
 }
 
-fn host(name: &str, path: &str, errors: &mut Errors) {
-    if name.parse::<IpAddr>().is_ok() {
-        errors.push(FieldError::invalid(path, name, "must be a DNS name, not an IP address"));
-    }
-    if !name.is_empty() {
-        add_invalid(path, name, names::validate_host(name), errors);
-    }
+pub(super) fn ingress_status(_: &Value, new: &Field) {
+    load_balancer_addresses(&new.get("status.loadBalancer.ingress"));
 }
 
-fn ingress_path(entry: &Value, path: &str, errors: &mut Errors) {
-    let (path_type, url_path) = (text(entry, "pathType"), text(entry, "path"));
-    if entry["pathType"].is_null() {
-        errors.push(FieldError::required(format!("{path}.pathType"), "pathType must be specified"));
-        return;
+fn ingress_path(entry: &Field) {
+    let (path_type, path) = (entry.get("pathType"), entry.get("path"));
+    if !path_type.is_set() {
+        return path_type.required("pathType must be specified");
     }
-    let is_exact_or_prefix = ["Exact", "Prefix"].contains(&path_type);
-    let field = format!("{path}.path");
-    if !PATH_TYPES.contains(&path_type) {
-        errors.push(FieldError::unsupported(format!("{path}.pathType"), path_type, &PATH_TYPES));
-    } else if !url_path.starts_with('/') && (is_exact_or_prefix || !url_path.is_empty()) {
-        errors.push(FieldError::invalid(field.clone(), url_path, "must be an absolute path"));
+    let is_exact_or_prefix = matches!(path_type.str(), "Exact" | "Prefix");
+    let is_known = path_type.one_of(&["Exact", "ImplementationSpecific", "Prefix"]);
+    if is_known && !path.str().starts_with('/') && (is_exact_or_prefix || !path.is_empty()) {
+        path.invalid("must be an absolute path");
     }
-    for part in ["//", "/./", "/../", "%2f", "%2F"] {
-        if is_exact_or_prefix && url_path.contains(part) {
-            let detail = format!("must not contain '{part}'");
-            errors.push(FieldError::invalid(field.clone(), url_path, &detail));
+    if is_exact_or_prefix {
+        for part in ["//", "/./", "/../", "%2f", "%2F"].iter().filter(|it| path.str().contains(*it))
+        {
+            path.invalid(&format!("must not contain '{part}'"));
+        }
+        for suffix in ["/..", "/."].iter().filter(|it| path.str().ends_with(*it)) {
+            path.invalid(&format!("cannot end with '{suffix}'"));
         }
     }
-    for suffix in ["/..", "/."] {
-        if is_exact_or_prefix && url_path.ends_with(suffix) {
-            let detail = format!("cannot end with '{suffix}'");
-            errors.push(FieldError::invalid(field.clone(), url_path, &detail));
-        }
-    }
-    backend(&entry["backend"], &format!("{path}.backend"), errors);
+    backend(&entry.get("backend"));
 }
 
-fn backend(backend: &Value, path: &str, errors: &mut Errors) {
-    let service = &backend["service"];
-    let detail = match (service.is_null(), backend["resource"].is_null()) {
-        (false, true) => {
-            let name = text(service, "name");
-            let (number, port_name) =
-                (service["port"]["number"].as_i64(), text(service, "port.name"));
-            if name.is_empty() {
-                errors.push(FieldError::required(format!("{path}.service.name"), ""));
-            } else {
-                add_invalid(
-                    &format!("{path}.service.name"),
-                    name,
-                    names::validate_object_name("Service", name),
-                    errors,
-                );
-            }
-            match (number, port_name) {
-                (None, "") => {
-                    errors.push(FieldError::required(path, "port name or number is required"));
-                }
-                (Some(number), "") => {
-                    port(&number.into(), &format!("{path}.service.port.number"), errors);
-                }
-                (None, name) => port(&name.into(), &format!("{path}.service.port.name"), errors),
-                (Some(_), _) => {
-                    let detail = "cannot set both port name & port number";
-                    errors.push(FieldError::invalid(path, "", detail));
+fn backend(backend: &Field) {
+    match (backend.opt("service"), backend.opt("resource")) {
+        (Some(service), None) => {
+            service.get("name").check_required(validate_service_name);
+            let (name, number) = (service.get("port.name"), service.get("port.number"));
+            match (name.is_empty(), number.int() == 0) {
+                (true, true) => backend.required("port name or number is required"),
+                (true, false) => address::port(&number),
+                (false, true) => address::port(&name),
+                (false, false) => {
+                    backend.invalid_text("", "cannot set both port name & port number")
                 }
             }
-            return;
         }
-        (true, false) => return,
-        (true, true) => "resource or service backend is required",
-        (false, false) => "cannot set both resource and service backends",
-    };
-    errors.push(FieldError::invalid(path, "", detail));
+        (None, Some(resource)) => typed_reference(&resource),
+        (None, None) => backend.invalid_text("", "resource or service backend is required"),
+        _ => backend.invalid_text("", "cannot set both resource and service backends"),
+    }
 }
 
-/// Validates a NetworkPolicy's `spec`.
-pub(super) fn policy(spec: &Value, errors: &mut Errors) {
-    affinity::selector(&spec["podSelector"], "spec.podSelector", errors);
+fn typed_reference(reference: &Field) {
+    reference.opt("apiGroup").iter().for_each(|group| _ = group.check(validate_subdomain));
+    for name in ["kind", "name"] {
+        reference.get(name).check_required(validate_path_segment);
+    }
+}
+
+pub(super) fn ingress_class(class: &Field) {
+    let controller = class.get("spec.controller");
+    controller.max_len(CONTROLLER_BYTES_MAX);
+    controller.check_required(validate_domain_prefixed_path);
+    let Some(parameters) = class.opt("spec.parameters") else { return };
+    typed_reference(&parameters);
+    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    scope.required_one_of(&["Cluster", "Namespace"]);
+    match scope.str() {
+        "Namespace" => _ = namespace.check_required(validate_dns_label),
+        "Cluster" if namespace.is_set() => {
+            namespace.forbidden("`parameters.scope` is set to 'Cluster'");
+        }
+        _ => {}
+    }
+}
+
+pub(super) fn ingress_class_update(old: &Value, new: &Field) {
+    new.immutable(old, &["spec.controller"]);
+}
+
+pub(super) fn policy(policy: &Field) {
+    let spec = policy.get("spec");
+    label_selector(&spec.get("podSelector"));
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
-        for (index, rule) in items(spec, direction).enumerate() {
-            let path = format!("spec.{direction}[{index}]");
-            for (index, entry) in items(rule, "ports").enumerate() {
-                policy_port(entry, &format!("{path}.ports[{index}]"), errors);
-            }
-            for (index, entry) in items(rule, peers).enumerate() {
-                peer(entry, &format!("{path}.{peers}[{index}]"), errors);
-            }
+        for rule in spec.list(direction) {
+            rule.list("ports").for_each(|entry| policy_port(&entry));
+            rule.list(peers).for_each(|entry| peer(&entry));
         }
     }
-    let types = ["Ingress", "Egress"];
-    for (index, policy_type) in items(spec, "policyTypes").filter_map(Value::as_str).enumerate() {
-        if !types.contains(&policy_type) {
-            errors.push(FieldError::unsupported(
-                format!("spec.policyTypes[{index}]"),
-                policy_type,
-                &types,
-            ));
-        }
+    let types = spec.get("policyTypes");
+    if types.len() > 2 {
+        return types.invalid("may not specify more than two policyTypes");
+    }
+    types.items().for_each(|policy_type| _ = policy_type.one_of(&["Ingress", "Egress"]));
+}
+
+fn policy_port(entry: &Field) {
+    entry.get("protocol").one_of(&PROTOCOLS);
+    let port = entry.get("port");
+    if port.is_set() {
+        address::port(&port);
+    }
+    let Some(end) = entry.opt("endPort") else { return };
+    match port.value {
+        Value::Null => end.invalid("may not be specified when `port` is not specified"),
+        Value::String(_) => end.invalid("may not be specified when `port` is non-numeric"),
+        _ if end.int() < port.int() => end.invalid("must be greater than or equal to `port`"),
+        _ => address::port(&end),
     }
 }
 
-fn policy_port(entry: &Value, path: &str, errors: &mut Errors) {
-    one_of(entry, path, "protocol", &["TCP", "UDP", "SCTP"], errors);
-    if !entry["port"].is_null() {
-        port(&entry["port"], &format!("{path}.port"), errors);
-    }
-    let Some(end) = entry["endPort"].as_i64() else { return };
-    let detail = match &entry["port"] {
-        Value::Null => "may not be specified when `port` is not specified",
-        Value::String(_) => "may not be specified when `port` is non-numeric",
-        first if first.as_i64().is_some_and(|first| end < first) => {
-            "must be greater than or equal to `port`"
+fn peer(peer: &Field) {
+    let selectors = peer.present(["podSelector", "namespaceSelector"]);
+    selectors.iter().for_each(|selector| _ = label_selector(selector));
+    let Some(block) = peer.opt("ipBlock") else {
+        if selectors.is_empty() {
+            peer.required("must specify a peer");
         }
-        _ if end > PORT_MAX => PORT_RANGE_ERROR,
-        _ => return,
+        return;
     };
-    errors.push(FieldError::invalid(format!("{path}.endPort"), end, detail));
-}
-
-fn peer(peer: &Value, path: &str, errors: &mut Errors) {
-    let selectors = ["podSelector", "namespaceSelector"];
-    for field in selectors {
-        affinity::selector(&peer[field], &format!("{path}.{field}"), errors);
+    if !selectors.is_empty() {
+        peer.forbidden("may not specify both ipBlock and another peer");
     }
-    let (has_selector, block) =
-        (selectors.iter().any(|field| !peer[*field].is_null()), &peer["ipBlock"]);
-    if has_selector && !block.is_null() {
-        let detail = "may not specify both ipBlock and another peer";
-        errors.push(FieldError::forbidden(path, detail));
-    } else if !has_selector && block.is_null() {
-        errors.push(FieldError::required(path, "must specify a peer"));
-    }
-    if block.is_null() {
-        return;
-    }
-    let (cidr, field) = (text(block, "cidr"), format!("{path}.ipBlock.cidr"));
-    if cidr.is_empty() {
-        errors.push(FieldError::required(field, ""));
-        return;
-    }
-    let outer = parse_cidr(cidr, &field, errors);
-    for (index, except) in items(block, "except").filter_map(Value::as_str).enumerate() {
-        let path = format!("{path}.ipBlock.except[{index}]");
-        let (Some(outer), Some(inner)) = (outer, parse_cidr(except, &path, errors)) else {
-            continue;
-        };
+    let cidr = block.get("cidr");
+    let Some(outer) = cidr.require().then(|| address::cidr(&cidr)).flatten() else { return };
+    for except in block.list("except") {
+        let Some(inner) = address::cidr(&except) else { continue };
         if inner.prefix_len() <= outer.prefix_len() || !outer.contains(&inner) {
-            errors.push(FieldError::invalid(path, except, "must be a strict subset of `cidr`"));
+            except.invalid("must be a strict subset of `cidr`");
         }
     }
 }
 
-fn parse_cidr(text: &str, path: &str, errors: &mut Errors) -> Option<IpNet> {
-    let range = text.parse().ok();
-    if range.is_none() {
-        let detail = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
-        errors.push(FieldError::invalid(path, text, detail));
+pub(super) fn service_cidr(object: &Field) {
+    let cidrs = object.get("spec.cidrs");
+    if !cidrs.require() || !cidrs.max_len(2) {
+        return;
     }
-    range
+    let mut is_ipv4 = Vec::new();
+    for entry in cidrs.items() {
+        let Some(range) = address::cidr(&entry) else { continue };
+        if range.trunc().to_string() != entry.str() {
+            entry.invalid("must be in canonical form, without bits set beyond the prefix length");
+        }
+        is_ipv4.push(range.addr().is_ipv4());
+    }
+    if is_ipv4.len() == 2 {
+        address::one_per_family(&cidrs, &is_ipv4);
+    }
+}
+
+/// A second IP family may be added. Nothing else may change.
+pub(super) fn service_cidr_update(old: &Value, new: &Field) {
+    let cidrs = new.get("spec.cidrs");
+    let before = cidrs.with(&old["spec"]["cidrs"]);
+    if cidrs.len() < before.len() {
+        return cidrs.invalid("field is immutable");
+    }
+    for (_, entry) in before.items().zip(cidrs.items()).filter(|(old, new)| old.value != new.value)
+    {
+        entry.invalid("field is immutable");
+    }
+}
+
+pub(super) fn ip_address(object: &Field) {
+    let Some(parent) = object.opt("spec.parentRef") else {
+        return object.get("spec.parentRef").required("");
+    };
+    parent.get("group").check_optional(validate_subdomain);
+    parent.get("namespace").check_optional(validate_path_segment);
+    for name in ["resource", "name"] {
+        parent.get(name).check_required(validate_path_segment);
+    }
+}
+
+pub(super) fn ip_address_update(old: &Value, new: &Field) {
+    new.immutable(old, &["spec.parentRef"]);
 }
 
 #[cfg(test)]

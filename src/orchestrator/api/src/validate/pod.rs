@@ -1,184 +1,192 @@
 //! Validation of pods and pod templates.
 
-use std::collections::BTreeSet;
-
-use serde_json::Value;
-
-use super::{Errors, add_invalid, affinity, container, labels, names, one_of};
-use crate::{
-    meta::{items, text},
-    status::FieldError,
+use super::{
+    address, affinity, container,
+    field::{Field, Seen},
+    metadata, resources, security, volume,
+};
+use crate::names::{
+    validate_dns_label, validate_qualified_name, validate_search_domain, validate_subdomain,
 };
 
-/// Maximum number of name servers, the limit of the libc resolver.
+/// Limits of the libc resolver.
 const NAME_SERVERS_MAX: usize = 3;
+const SEARCH_DOMAINS_MAX: usize = 32;
+const SEARCH_LIST_BYTES_MAX: usize = 2048;
+/// Maximum length of a Linux host name.
+const HOSTNAME_BYTES_MAX: usize = 64;
+pub(super) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+pub(super) const PREEMPTION_POLICIES: [&str; 2] = ["PreemptLowerPriority", "Never"];
 
-/// Validates a pod template.
-pub(super) fn template(template: &Value, path: &str, errors: &mut Errors) {
-    labels(&template["metadata"]["labels"], &format!("{path}.labels"), errors);
-    spec(&template["spec"], &format!("{path}.spec"), errors);
-    if items(template, "spec.ephemeralContainers").next().is_some() {
+/// Validates a Pod.
+pub(super) fn pod(pod: &Field) {
+    let spec = pod.get("spec");
+    annotations(&pod.get("metadata.annotations"), &spec);
+    let volumes = volume::volumes(&spec.get("volumes"), pod.text("metadata.name"));
+    pod_spec(&spec, volumes);
+    for container in container::all(&spec) {
+        let image = container.get("image");
+        if image.str().trim() != image.str() {
+            image.invalid("must not have leading or trailing whitespace");
+        }
+    }
+}
+
+/// Validates a PodTemplate.
+pub(super) fn pod_template(object: &Field) {
+    template(&object.get("template"));
+}
+
+/// Validates a `PodTemplateSpec`.
+pub(super) fn template(template: &Field) {
+    template_with_volumes(template, volume::volumes(&template.get("spec.volumes"), ""));
+}
+
+/// Like [`template`], for a caller that has validated the volumes.
+pub(super) fn template_with_volumes<'a>(template: &Field<'a>, volumes: volume::Volumes<'a>) {
+    // Kubernetes omits `metadata` from these paths.
+    let (meta, spec) = (template.with(&template.value["metadata"]), template.get("spec"));
+    metadata::labels_and_annotations(&meta);
+    annotations(&meta.get("annotations"), &spec);
+    pod_spec(&spec, volumes);
+    if spec.count("ephemeralContainers") > 0 {
         let detail = "ephemeral containers not allowed in pod template";
-        errors.push(FieldError::forbidden(format!("{path}.spec.ephemeralContainers"), detail));
+        spec.get("ephemeralContainers").forbidden(detail);
     }
+    security::annotations_match_fields(&meta.get("annotations"), &spec);
 }
 
-/// Validates a pod's `spec`.
-pub(super) fn spec(spec: &Value, path: &str, errors: &mut Errors) {
-    let volumes = volumes(spec, path, errors);
-    containers(spec, path, &volumes, errors);
-    one_of(spec, path, "restartPolicy", &["Always", "OnFailure", "Never"], errors);
+/// Validates the annotations that have a meaning for pods.
+pub(super) fn annotations(annotations: &Field, spec: &Field) {
+    if annotations.is_empty() {
+        return;
+    }
+    let mirror = annotations.key(MIRROR_ANNOTATION);
+    if mirror.is_set() && spec.count("nodeName") == 0 {
+        mirror.invalid("must set spec.nodeName if mirror pod annotation is set");
+    }
+    let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
+    let is_padded = cost.str().starts_with(['+', '0']) && cost.str() != "0";
+    if cost.is_set() && (is_padded || cost.str().parse::<i32>().is_err()) {
+        cost.invalid("must be a 32bit integer");
+    }
+    security::profile_annotations(annotations, spec);
+}
+
+fn pod_spec<'a>(spec: &Field<'a>, volumes: volume::Volumes<'a>) {
+    let claims = resource_claims(&spec.get("resourceClaims"));
+    container::containers(&container::Pod { spec: spec.clone(), volumes, claims });
+    resources::pod_level(spec);
+    spec.get("restartPolicy").required_one_of(&["Always", "OnFailure", "Never"]);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
-    one_of(spec, path, "dnsPolicy", &policies, errors);
-    super::non_negative(spec, path, &["terminationGracePeriodSeconds"], errors);
-    container::common_security(
-        &spec["securityContext"],
-        &format!("{path}.securityContext"),
-        errors,
-    );
-    labels(&spec["nodeSelector"], &format!("{path}.nodeSelector"), errors);
-    affinity::affinity(&spec["affinity"], &format!("{path}.affinity"), errors);
-    name_servers(spec, path, errors);
-    affinity::topology_spread(spec, path, errors);
-    for (field, validate_name) in [
-        ("serviceAccountName", names::validate_subdomain as fn(&str) -> Vec<String>),
-        ("nodeName", names::validate_subdomain),
-        ("hostname", names::validate_dns_label),
-        ("subdomain", names::validate_dns_label),
-        ("priorityClassName", names::validate_subdomain),
-    ] {
-        let value = text(spec, field);
-        if !value.is_empty() {
-            add_invalid(&format!("{path}.{field}"), value, validate_name(value), errors);
+    spec.get("dnsPolicy").required_one_of(&policies);
+    metadata::labels(&spec.get("nodeSelector"));
+    security::pod(spec);
+    spec.opt("affinity").iter().for_each(affinity::affinity);
+    dns_config(spec);
+    for gate in spec.list("readinessGates") {
+        gate.get("conditionType").check(validate_qualified_name);
+    }
+    let mut gates = Seen::new();
+    for gate in spec.list("schedulingGates") {
+        let name = gate.with(&gate.value["name"]);
+        name.check(validate_qualified_name);
+        name.unique(&mut gates);
+    }
+    affinity::topology_spread(&spec.get("topologySpreadConstraints"));
+    for name in spec.present(["serviceAccountName", "nodeName", "priorityClassName"]) {
+        name.check_optional(validate_subdomain);
+    }
+    spec.get("activeDeadlineSeconds").in_range(1..=i32::MAX.into());
+    host_names(spec);
+    affinity::tolerations(&spec.get("tolerations"));
+    if let Some(class) = spec.opt("runtimeClassName") {
+        class.check(validate_subdomain);
+    }
+    spec.get("preemptionPolicy").one_of(&PREEMPTION_POLICIES);
+    spec.opt("overhead").iter().for_each(resources::overhead);
+}
+
+/// Validates `resourceClaims` and returns their names.
+fn resource_claims<'a>(claims: &Field<'a>) -> Seen<'a> {
+    let mut names = Seen::new();
+    for claim in claims.items() {
+        let name = claim.get("name");
+        if name.check_required(validate_dns_label) {
+            name.unique(&mut names);
         }
+        let sources = claim.present(["resourceClaimName", "resourceClaimTemplateName"]);
+        if sources.len() != 1 {
+            claim.invalid("must specify one of: `resourceClaimName`, `resourceClaimTemplateName`");
+        }
+        sources.iter().for_each(|source| _ = source.check(validate_subdomain));
     }
-    if let Some(seconds) = spec["activeDeadlineSeconds"].as_i64()
-        && !(1..=i64::from(i32::MAX)).contains(&seconds)
-    {
-        let detail = "must be between 1 and 2147483647, inclusive";
-        errors.push(FieldError::invalid(format!("{path}.activeDeadlineSeconds"), seconds, detail));
+    names
+}
+
+fn host_names(spec: &Field) {
+    for name in spec.present(["hostname", "subdomain"]) {
+        name.check_optional(validate_dns_label);
     }
-    for (index, entry) in items(spec, "tolerations").enumerate() {
-        toleration(entry, &format!("{path}.tolerations[{index}]"), errors);
+    if let Some(name) = spec.opt("hostnameOverride") {
+        for other in ["setHostnameAsFQDN", "hostNetwork"].iter().filter(|name| spec.is_true(name)) {
+            name.forbidden(&format!("may not be specified when {other} is true"));
+        }
+        name.max_len(HOSTNAME_BYTES_MAX);
+        name.check(validate_subdomain);
+    }
+    for alias in spec.list("hostAliases") {
+        address::ip(&alias.get("ip"));
+        alias.list("hostnames").for_each(|name| _ = name.check(validate_subdomain));
     }
 }
 
-fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
-    if items(spec, "containers").next().is_none() {
-        errors.push(FieldError::required(format!("{path}.containers"), ""));
+fn dns_config(spec: &Field) {
+    let config = spec.get("dnsConfig");
+    let (servers, searches) = (config.get("nameservers"), config.get("searches"));
+    if spec.text("dnsPolicy") == "None" && !config.is_set() {
+        return config.required("must provide `dnsConfig` when `dnsPolicy` is None");
     }
-    let grace_s = spec["terminationGracePeriodSeconds"].as_i64().unwrap_or(i64::MAX);
-    let (mut seen, mut host_ports) = (BTreeSet::new(), BTreeSet::new());
-    for list in ["containers", "initContainers"] {
-        for (index, entry) in items(spec, list).enumerate() {
-            let path = format!("{path}.{list}[{index}]");
-            let name = text(entry, "name");
-            if !name.is_empty() && !seen.insert(name) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), name));
-            }
-            container::container(entry, &path, volumes, grace_s, errors);
-            if list == "initContainers" {
-                if text(entry, "restartPolicy") != "Always" {
-                    container::init_container(entry, &path, errors);
-                }
-                continue;
-            }
-            for (index, port) in items(entry, "ports").enumerate() {
-                let Some(number) = port["hostPort"].as_i64().filter(|number| *number > 0) else {
-                    continue;
-                };
-                let field = format!("{path}.ports[{index}].hostPort");
-                if spec["hostNetwork"] == true && port["containerPort"] != number {
-                    let detail = "must match `containerPort` when `hostNetwork` is true";
-                    errors.push(FieldError::invalid(field.clone(), number, detail));
-                }
-                let key = format!("{}/{}/{number}", text(port, "protocol"), text(port, "hostIP"));
-                if !host_ports.insert(key.clone()) {
-                    errors.push(FieldError::duplicate(field, key));
-                }
+    if spec.text("dnsPolicy") == "None" && servers.is_empty() {
+        return servers
+            .required("must provide at least one DNS nameserver when `dnsPolicy` is None");
+    }
+    if servers.len() > NAME_SERVERS_MAX {
+        servers.invalid(&format!("must not have more than {NAME_SERVERS_MAX} nameservers"));
+    }
+    servers.items().for_each(|server| _ = address::ip(&server));
+    if searches.len() > SEARCH_DOMAINS_MAX {
+        searches.invalid(&format!("must not have more than {SEARCH_DOMAINS_MAX} search paths"));
+    }
+    if searches.items().map(|domain| domain.len() + 1).sum::<usize>() > SEARCH_LIST_BYTES_MAX + 1 {
+        searches.invalid(&format!(
+            "must not have more than {SEARCH_LIST_BYTES_MAX} characters (including spaces) in the search list"
+        ));
+    }
+    searches.items().for_each(|domain| _ = domain.check(validate_search_domain));
+    for option in config.list("options") {
+        if option.count("name") == 0 {
+            option.required("must not be empty");
+        }
+        // Stricter than Kubernetes: a line break would add a directive to resolv.conf.
+        for part in option.present(["name", "value"]) {
+            if part.str().contains(['\n', '\r']) {
+                part.invalid("must not contain line breaks");
             }
         }
     }
 }
 
-fn name_servers(spec: &Value, path: &str, errors: &mut Errors) {
-    let count = items(spec, "dnsConfig.nameservers").count();
-    let field = format!("{path}.dnsConfig.nameservers");
-    if text(spec, "dnsPolicy") == "None" && spec["dnsConfig"].is_null() {
-        let detail = "must provide `dnsConfig` when `dnsPolicy` is None";
-        errors.push(FieldError::required(format!("{path}.dnsConfig"), detail));
-    } else if text(spec, "dnsPolicy") == "None" && count == 0 {
-        let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-        errors.push(FieldError::required(field, detail));
-    } else if count > NAME_SERVERS_MAX {
-        let detail = format!("must not have more than {NAME_SERVERS_MAX} nameservers");
-        errors.push(FieldError::invalid(field, spec["dnsConfig"]["nameservers"].clone(), &detail));
+/// Applies the rules that hold only when a Pod is created.
+pub(super) fn pod_create(pod: &Field) {
+    let spec = pod.get("spec");
+    if spec.count("ephemeralContainers") > 0 {
+        spec.get("ephemeralContainers").forbidden("cannot be set on create");
     }
-}
-
-fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
-    let get = |field: &str| text(toleration, field);
-    let (key, operator, value) = (get("key"), get("operator"), get("value"));
-    if !key.is_empty() {
-        add_invalid(&format!("{path}.key"), key, names::validate_qualified_name(key), errors);
-    } else if operator != "Exists" {
-        let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
-        errors.push(FieldError::invalid(format!("{path}.operator"), operator, detail));
+    if spec.count("nodeName") > 0 && spec.count("schedulingGates") > 0 {
+        spec.get("nodeName").forbidden("cannot be set until all schedulingGates have been cleared");
     }
-    if !toleration["tolerationSeconds"].is_null() && get("effect") != "NoExecute" {
-        let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-        errors.push(FieldError::invalid(format!("{path}.effect"), get("effect"), detail));
-    }
-    if operator == "Exists" && !value.is_empty() {
-        let detail = "value must be empty when `operator` is 'Exists'";
-        errors.push(FieldError::invalid(format!("{path}.operator"), value, detail));
-    }
-    one_of(toleration, path, "operator", &["Equal", "Exists"], errors);
-    one_of(toleration, path, "effect", &["NoSchedule", "PreferNoSchedule", "NoExecute"], errors);
-}
-
-/// Validates the volumes and returns their names.
-fn volumes(spec: &Value, path: &str, errors: &mut Errors) -> BTreeSet<String> {
-    let mut seen = BTreeSet::new();
-    for (index, volume) in items(spec, "volumes").enumerate() {
-        let path = format!("{path}.volumes[{index}]");
-        let name = text(volume, "name");
-        if name.is_empty() {
-            errors.push(FieldError::required(format!("{path}.name"), ""));
-        } else {
-            add_invalid(&format!("{path}.name"), name, names::validate_dns_label(name), errors);
-        }
-        if !seen.insert(name.to_owned()) {
-            errors.push(FieldError::duplicate(format!("{path}.name"), name));
-        }
-        let sources = volume.as_object().into_iter().flatten().filter(|(key, _)| *key != "name");
-        if sources.count() > 1 {
-            let detail = "may not specify more than 1 volume type";
-            errors.push(FieldError::forbidden(path.clone(), detail));
-        }
-        for source in ["secret", "configMap", "downwardAPI"] {
-            for (index, item) in items(&volume[source], "items").enumerate() {
-                let item_path = text(item, "path");
-                let detail = if item_path.starts_with('/') {
-                    "must be a relative path"
-                } else if item_path.split('/').any(|part| part == "..") {
-                    "must not contain '..'"
-                } else {
-                    continue;
-                };
-                let path = format!("{path}.{source}.items[{index}].path");
-                errors.push(FieldError::invalid(path, item_path, detail));
-            }
-        }
-        for (source, field) in
-            [("hostPath", "path"), ("secret", "secretName"), ("configMap", "name")]
-        {
-            if !volume[source].is_null() && text(&volume[source], field).is_empty() {
-                errors.push(FieldError::required(format!("{path}.{source}.{field}"), ""));
-            }
-        }
-    }
-    seen
+    security::annotations_match_fields(&pod.get("metadata.annotations"), &spec);
 }
 
 #[cfg(test)]
@@ -219,8 +227,8 @@ mod tests {
                 "spec.containers[0].image: Required value",
                 "spec.containers[0].ports[0].containerPort: Invalid value: 70000: must be between 1 and 65535, inclusive",
                 "spec.containers[0].volumeMounts[0].name: Not found: \"v\"",
-                "spec.containers[1].name: Duplicate value: \"a\"",
                 "spec.containers[1].resources.requests: Invalid value: \"2\": must be less than or equal to cpu limit of 1",
+                "spec.containers[1].name: Duplicate value: \"a\"",
                 "spec.restartPolicy: Unsupported value: \"Sometimes\": supported values: \"Always\", \"OnFailure\", \"Never\"",
             ]
         );

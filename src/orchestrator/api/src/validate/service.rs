@@ -1,130 +1,303 @@
-//! Service validation.
+//! Validation of Services, Endpoints and EndpointSlices.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Errors, PORT_MAX, PORT_RANGE_ERROR, add_invalid, container, labels, names, one_of};
+use super::{
+    address::{self, PROTOCOLS},
+    field::{Field, Seen},
+    metadata,
+};
 use crate::{
-    meta::{items, text},
-    status::FieldError,
+    meta::text,
+    names::{validate_dns_label, validate_fqdn, validate_qualified_name, validate_subdomain},
 };
 
-/// Validates a Service's `spec`.
-pub(super) fn service(spec: &Value, errors: &mut Errors) {
-    let service_type = text(spec, "type");
-    let is_headless = text(spec, "clusterIP") == "None";
-    let count = items(spec, "ports").count();
-    if count == 0 && !is_headless && service_type != "ExternalName" {
-        errors.push(FieldError::required("spec.ports", ""));
-    }
-    match service_type {
-        "LoadBalancer" | "NodePort" if is_headless => {
-            let detail = format!("may not be set to 'None' for {service_type} services");
-            errors.push(FieldError::invalid("spec.clusterIPs[0]", "None", &detail));
-        }
-        "ExternalName" => {
-            let name = text(spec, "externalName");
-            // A trailing dot is allowed.
-            let bare = name.strip_suffix('.').unwrap_or(name);
-            if bare.is_empty() {
-                errors.push(FieldError::required("spec.externalName", ""));
-            } else {
-                add_invalid("spec.externalName", bare, names::validate_subdomain(bare), errors);
-            }
-        }
-        _ => {}
-    }
-    for (index, address) in items(spec, "externalIPs").filter_map(Value::as_str).enumerate() {
-        if let Some(detail) = external_ip_error(address) {
-            errors.push(FieldError::invalid(format!("spec.externalIPs[{index}]"), address, detail));
-        }
-    }
-    ports(spec, service_type, errors);
-    labels(&spec["selector"], "spec.selector", errors);
-    one_of(spec, "spec", "sessionAffinity", &["ClientIP", "None"], errors);
-    one_of(spec, "spec", "internalTrafficPolicy", &["Cluster", "Local"], errors);
-    one_of(spec, "spec", "externalTrafficPolicy", &["Cluster", "Local"], errors);
-    // A headless Service without a selector may use any IP family.
-    if service_type != "ExternalName" && !(is_headless && spec["selector"].is_null()) {
-        ip_families(spec, errors);
-    }
-    let types = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
-    one_of(spec, "spec", "type", &types, errors);
-}
+const AFFINITY_TIMEOUT_MAX_S: i64 = 86_400;
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+const SLICE_ENDPOINTS_MAX: usize = 1000;
+const SLICE_PORTS_MAX: usize = 20_000;
+const ENDPOINT_ADDRESSES_MAX: usize = 100;
+const ENDPOINT_HINTS_MAX: usize = 8;
 
-/// Returns the reason if `address` is not a valid external IP.
-fn external_ip_error(address: &str) -> Option<&'static str> {
-    let Ok(address) = address.parse::<IpAddr>() else {
-        return Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
-    };
-    let is_link_local = match address {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    if address.is_unspecified() {
-        Some("may not be unspecified (0.0.0.0 or ::)")
-    } else if address.is_loopback() {
-        Some("may not be in the loopback range (127.0.0.0/8, ::1/128)")
-    } else if is_link_local {
-        Some("may not be in the link-local range (169.254.0.0/16, fe80::/10)")
-    } else if address.is_multicast() {
-        Some("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)")
+pub(super) fn service(service: &Field) {
+    let spec = service.get("spec");
+    let service_type = spec.text("type");
+    let is_headless = spec.text("clusterIP") == "None";
+    if spec.count("ports") == 0 && !is_headless && service_type != "ExternalName" {
+        spec.get("ports").required("");
+    }
+    if is_headless && matches!(service_type, "LoadBalancer" | "NodePort") {
+        let detail = format!("may not be set to 'None' for {service_type} services");
+        spec.get("clusterIPs").at(0).invalid_text("None", &detail);
+    }
+    if service_type == "ExternalName" {
+        external_name(&spec);
     } else {
-        None
+        cluster_ips(&spec);
     }
+    ports(&spec);
+    metadata::labels(&spec.get("selector"));
+    spec.get("sessionAffinity").one_of(&["ClientIP", "None"]);
+    if spec.text("sessionAffinity") == "ClientIP" {
+        spec.get("sessionAffinityConfig.clientIP.timeoutSeconds")
+            .in_range(1..=AFFINITY_TIMEOUT_MAX_S);
+    }
+    spec.list("externalIPs").for_each(|ip| _ = address::endpoint_ip(&ip));
+    spec.get("type").one_of(&["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"]);
+    load_balancer(service);
+    traffic_policies(&spec);
 }
 
-/// Validates the IP families. Only IPv4 is supported.
-fn ip_families(spec: &Value, errors: &mut Errors) {
-    let policy = text(spec, "ipFamilyPolicy");
-    if policy == "RequireDualStack" {
-        let detail = "this cluster is not configured for dual-stack services";
-        errors.push(FieldError::invalid("spec.ipFamilyPolicy", policy, detail));
-    }
-    for (index, family) in items(spec, "ipFamilies").filter_map(Value::as_str).enumerate() {
-        if family != "IPv4" {
-            let path = format!("spec.ipFamilies[{index}]");
-            errors.push(FieldError::invalid(path, family, "not configured on this cluster"));
+fn external_name(spec: &Field) {
+    for name in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
+        if spec.count(name) > 0 || name == "clusterIPs" && spec.count("clusterIP") > 0 {
+            spec.get(name).forbidden("may not be set for ExternalName services");
         }
     }
+    let name = spec.get("externalName");
+    // A trailing dot is allowed.
+    let bare = name.str().strip_suffix('.').unwrap_or(name.str());
+    name.with(&bare.into()).check_required(validate_subdomain);
 }
 
-fn ports(spec: &Value, service_type: &str, errors: &mut Errors) {
-    let count = items(spec, "ports").count();
-    let (mut names_seen, mut ports_seen) = (BTreeSet::new(), BTreeSet::new());
-    let mut node_ports = BTreeSet::new();
-    for (index, port) in items(spec, "ports").enumerate() {
-        let path = format!("spec.ports[{index}]");
-        let (name, number) = (text(port, "name"), port["port"].as_i64().unwrap_or(0));
-        let protocol = text(port, "protocol");
+/// Validates the cluster IPs and IP families. The cluster has only IPv4.
+fn cluster_ips(spec: &Field) {
+    let (addresses, policy) = (spec.get("clusterIPs"), spec.get("ipFamilyPolicy"));
+    if !addresses.is_empty() && addresses.at(0).str() != spec.text("clusterIP") {
+        addresses.invalid("first value must match `clusterIP`");
+    }
+    // A headless Service without a selector may use any IP family.
+    let is_manual = spec.text("clusterIP") == "None" && spec.count("selector") == 0;
+    if addresses.len() > 1 {
+        addresses.invalid("this cluster is not configured for dual-stack services");
+    }
+    policy.one_of(&["PreferDualStack", "RequireDualStack", "SingleStack"]);
+    if policy.str() == "RequireDualStack" && !is_manual {
+        policy.invalid("this cluster is not configured for dual-stack services");
+    }
+    let mut families = Seen::new();
+    for family in spec.list("ipFamilies") {
+        let is_valid = family.one_of(&["IPv4", "IPv6"]) & family.unique(&mut families);
+        if is_valid && family.str() != "IPv4" && !is_manual {
+            family.invalid("not configured on this cluster");
+        }
+    }
+    if families.len() > 1 && policy.str() == "SingleStack" {
+        policy.invalid("must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are specified");
+    }
+}
+
+fn ports(spec: &Field) {
+    let (mut names, mut numbers, mut node_ports) = (Seen::new(), BTreeSet::new(), BTreeSet::new());
+    for port in spec.list("ports") {
+        let name = port.get("name");
         if !name.is_empty() {
-            add_invalid(&format!("{path}.name"), name, names::validate_dns_label(name), errors);
-            if !names_seen.insert(name) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), name));
+            name.check(validate_dns_label);
+            name.unique(&mut names);
+        } else if spec.count("ports") > 1 {
+            name.required("");
+        }
+        port_and_protocol(&port);
+        address::port(&port.get("targetPort"));
+        let (protocol, number) = (port.text("protocol"), port.get("port").int());
+        if let Some(node_port) = port.opt("nodePort").filter(|port| port.int() != 0) {
+            if spec.text("type") == "ClusterIP" {
+                node_port.forbidden("may not be used when `type` is 'ClusterIP'");
             }
-        } else if count > 1 {
-            errors.push(FieldError::required(format!("{path}.name"), ""));
-        }
-        if !(1..=PORT_MAX).contains(&number) {
-            errors.push(FieldError::invalid(format!("{path}.port"), number, PORT_RANGE_ERROR));
-        }
-        one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
-        container::port(&port["targetPort"], &format!("{path}.targetPort"), errors);
-        if let Some(node_port) = port["nodePort"].as_i64().filter(|port| *port != 0) {
-            let field = format!("{path}.nodePort");
-            if service_type == "ClusterIP" {
-                let detail = "may not be used when `type` is 'ClusterIP'";
-                errors.push(FieldError::forbidden(field, detail));
-            } else if !node_ports.insert((protocol, node_port)) {
-                errors.push(FieldError::duplicate(field, node_port));
+            if !node_ports.insert((protocol, node_port.int())) {
+                node_port.duplicate();
             }
         }
-        if !ports_seen.insert((number, protocol)) {
-            let value = serde_json::json!({ "port": number, "protocol": protocol });
-            errors.push(FieldError::duplicate(path, value));
+        if !numbers.insert((protocol, number)) {
+            port.with(&json!({ "port": number, "protocol": protocol })).duplicate();
         }
     }
+}
+
+fn port_and_protocol(port: &Field) {
+    address::port(&port.get("port"));
+    protocols(port);
+}
+
+fn protocols(port: &Field) {
+    port.get("protocol").one_of(&PROTOCOLS);
+    if let Some(protocol) = port.opt("appProtocol") {
+        protocol.check(validate_qualified_name);
+    }
+}
+
+fn load_balancer(service: &Field) {
+    let spec = service.get("spec");
+    let is_load_balancer = spec.text("type") == "LoadBalancer";
+    let only_for_load_balancer = |field: &Field| {
+        if !is_load_balancer {
+            field.forbidden("may only be used when `type` is 'LoadBalancer'");
+        }
+    };
+    // Kubernetes capitalizes this path.
+    let ranges = spec.get("LoadBalancerSourceRanges").with(&spec.value["loadBalancerSourceRanges"]);
+    let annotation = service.get("metadata.annotations").key(SOURCE_RANGES_ANNOTATION);
+    if !ranges.is_empty() {
+        only_for_load_balancer(&ranges);
+        ranges.items().for_each(|range| _ = address::cidr(&range.with(&range.str().trim().into())));
+    } else if annotation.is_set() {
+        only_for_load_balancer(&annotation);
+        for range in annotation.str().split(',').filter(|_| !annotation.str().trim().is_empty()) {
+            address::cidr(&annotation.with(&range.trim().into()));
+        }
+    }
+    spec.present(["allocateLoadBalancerNodePorts", "loadBalancerClass"])
+        .iter()
+        .for_each(only_for_load_balancer);
+    if let Some(class) = spec.opt("loadBalancerClass") {
+        class.check(validate_qualified_name);
+    }
+}
+
+fn needs_health_check(spec: &Value) -> bool {
+    spec["type"] == "LoadBalancer" && spec["externalTrafficPolicy"] == "Local"
+}
+
+fn traffic_policies(spec: &Field) {
+    let external = spec.get("externalTrafficPolicy");
+    if crate::defaults::is_externally_accessible(spec.value) {
+        external.one_of(&["Cluster", "Local"]);
+    } else if !external.is_empty() {
+        external.invalid("may only be set for externally-accessible services");
+    }
+    if let Some(port) = spec.opt("healthCheckNodePort") {
+        if needs_health_check(spec.value) {
+            address::port(&port);
+        } else {
+            port.invalid("may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'");
+        }
+    }
+    spec.get("internalTrafficPolicy").one_of(&["Cluster", "Local"]);
+    spec.get("trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"]);
+}
+
+pub(super) fn service_update(old: &Value, new: &Field) {
+    let (before, spec) = (&old["spec"], new.get("spec"));
+    let types = [text(before, "type"), spec.text("type")];
+    let had_address = !text(before, "clusterIP").is_empty() && !types.contains(&"ExternalName");
+    if had_address && text(before, "clusterIP") != spec.text("clusterIP") {
+        spec.get("clusterIPs")
+            .at(0)
+            .with(&spec.value["clusterIPs"])
+            .invalid("may not change once set");
+    }
+    if types == ["LoadBalancer"; 2] {
+        for class in spec.changed(before, &["loadBalancerClass"]) {
+            class.invalid("may not change once set");
+        }
+    }
+    if needs_health_check(before)
+        && needs_health_check(spec.value)
+        && before["healthCheckNodePort"].is_number()
+    {
+        for port in spec.changed(before, &["healthCheckNodePort"]) {
+            port.forbidden("field is immutable");
+        }
+    }
+}
+
+pub(super) fn service_status(_: &Value, new: &Field) {
+    let list = new.get("status.loadBalancer.ingress");
+    if !list.is_empty() && new.text("spec.type") != "LoadBalancer" {
+        return list.forbidden("may only be used when `spec.type` is 'LoadBalancer'");
+    }
+    load_balancer_addresses(&list);
+    for ingress in list.items() {
+        let mode = ingress.get("ipMode");
+        if mode.is_set() && ingress.count("ip") == 0 {
+            mode.forbidden("may not be specified when `ip` is not set");
+        }
+        mode.one_of(&["Proxy", "VIP"]);
+    }
+}
+
+/// Validates `status.loadBalancer.ingress` of a Service or an Ingress.
+pub(super) fn load_balancer_addresses(list: &Field) {
+    for ingress in list.items() {
+        if ingress.count("ip") > 0 {
+            address::ip(&ingress.get("ip"));
+        }
+        address::dns_name(&ingress.get("hostname"));
+    }
+}
+
+pub(super) fn endpoints(endpoints: &Field) {
+    for subset in endpoints.list("subsets") {
+        if subset.count("addresses") + subset.count("notReadyAddresses") == 0 {
+            subset.required("must specify `addresses` or `notReadyAddresses`");
+        }
+        for entry in subset.list("addresses").chain(subset.list("notReadyAddresses")) {
+            address::endpoint_ip(&entry.get("ip"));
+            entry.get("hostname").check_optional(validate_dns_label);
+            entry.opt("nodeName").iter().for_each(|name| _ = name.check(validate_subdomain));
+        }
+        for port in subset.list("ports") {
+            let name = port.get("name");
+            if subset.count("ports") > 1 {
+                name.require();
+            }
+            name.check_optional(validate_dns_label);
+            port_and_protocol(&port);
+        }
+    }
+}
+
+pub(super) fn endpoint_slice(slice: &Field) {
+    let address_type = slice.get("addressType");
+    address_type.required_one_of(&["FQDN", "IPv4", "IPv6"]);
+    let (endpoints, ports) = (slice.get("endpoints"), slice.get("ports"));
+    if endpoints.max_len(SLICE_ENDPOINTS_MAX) {
+        endpoints.items().for_each(|endpoint| slice_endpoint(&endpoint, address_type.str()));
+    }
+    ports.max_len(SLICE_PORTS_MAX);
+    let mut names = Seen::new();
+    for port in ports.items() {
+        port.get("name").check_optional(validate_dns_label);
+        port.get("name").unique(&mut names);
+        protocols(&port);
+    }
+}
+
+fn slice_endpoint(endpoint: &Field, address_type: &str) {
+    let addresses = endpoint.get("addresses");
+    addresses.require();
+    addresses.max_len(ENDPOINT_ADDRESSES_MAX);
+    for entry in addresses.items() {
+        match address_type {
+            "FQDN" => _ = entry.check_required(validate_fqdn),
+            "IPv4" | "IPv6" => {
+                let ip = address::endpoint_ip(&entry);
+                if ip.is_some_and(|ip| ip.is_ipv4() != (address_type == "IPv4")) {
+                    entry.invalid(&format!("must be a valid {address_type} address"));
+                }
+            }
+            _ => {}
+        }
+    }
+    endpoint.opt("nodeName").iter().for_each(|name| _ = name.check(validate_subdomain));
+    endpoint.opt("hostname").iter().for_each(|name| _ = name.check(validate_dns_label));
+    for (list, syntax) in [
+        ("hints.forZones", crate::names::validate_label_value as super::field::Syntax),
+        ("hints.forNodes", validate_subdomain),
+    ] {
+        endpoint.get(list).max_len(ENDPOINT_HINTS_MAX);
+        let mut names = Seen::new();
+        for name in endpoint.list(list).map(|hint| hint.get("name")) {
+            name.unique(&mut names);
+            name.check(syntax);
+        }
+    }
+}
+
+pub(super) fn endpoint_slice_update(old: &Value, new: &Field) {
+    new.immutable(old, &["addressType"]);
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Kubernetes-compatible warnings for objects that are valid but suspicious.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
 use crate::{
-    kinds::Resource,
     meta::{items, text, value_at},
     quantity::Quantity,
+    resource::Resource,
 };
 
 /// Deprecated node labels as (label, deprecated since, replacement).
@@ -46,21 +46,21 @@ pub fn warnings(resource: &Resource, object: &Value) -> Vec<String> {
             container_warnings(container, &format!("{path}.{list}[{index}]"), &mut messages);
         }
     }
+    messages.truncate(super::ERRORS_MAX);
     messages
 }
 
 fn container_warnings(container: &Value, path: &str, messages: &mut Vec<String>) {
-    let mut names: Vec<&str> = Vec::new();
+    let mut names = BTreeSet::new();
     for (index, variable) in items(container, "env").enumerate() {
         let name = text(variable, "name");
         // A redefinition that references the earlier value is intentional.
         let is_self_reference = text(variable, "value").contains(&format!("$({name})"));
-        if names.contains(&name) && !is_self_reference {
+        if !names.insert(name) && !is_self_reference {
             messages.push(format!(
                 "{path}.env[{index}]: hides previous definition of {name:?}, which may be dropped when using apply"
             ));
         }
-        names.push(name);
     }
     let mut ports: BTreeMap<(i64, &str), usize> = BTreeMap::new();
     for (index, port) in items(container, "ports").enumerate() {

@@ -1,251 +1,286 @@
-//! Validation of workloads, autoscalers and disruption budgets.
+//! Validation of Deployments, ReplicaSets, StatefulSets, DaemonSets, ReplicationControllers,
+//! ControllerRevisions and PodDisruptionBudgets.
 
 use serde_json::{Value, json};
 
-use super::{Errors, NEGATIVE_ERROR, affinity, non_negative, pod::template};
-use crate::{
-    meta::{items, text},
-    selector::Selector,
-    status::FieldError,
+use super::{
+    field::{Field, Seen, same_except},
+    metadata::{self, label_selector},
+    pod, storage, volume,
 };
+use crate::{names::validate_dns_label, selector::Selector};
 
-/// Validates a Deployment, ReplicaSet, DaemonSet, StatefulSet or ReplicationController.
-pub(super) fn workload(kind: &str, object: &Value, errors: &mut Errors) {
-    let spec = &object["spec"];
-    let numbers =
-        ["replicas", "minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"];
-    non_negative(spec, "spec", &numbers, errors);
-    selector(kind, spec, errors);
-    template(&with_claims(spec), "spec.template", errors);
-    let policy = text(spec, "template.spec.restartPolicy");
-    if policy != "Always" && !policy.is_empty() {
-        let field = "spec.template.spec.restartPolicy";
-        errors.push(FieldError::unsupported(field, policy, &["Always"]));
+const MUTABLE_STATEFUL_SET_FIELDS: [&str; 7] = [
+    "replicas",
+    "ordinals",
+    "template",
+    "updateStrategy",
+    "revisionHistoryLimit",
+    "persistentVolumeClaimRetentionPolicy",
+    "minReadySeconds",
+];
+
+/// Checks that the pod template's labels match `selector`.
+pub(super) fn template_matches(spec: &Field, selector: Option<&Selector>) {
+    let labels = spec.get("template.metadata.labels");
+    if !selector.is_some_and(|selector| selector.matches_labels(labels.value)) {
+        labels.invalid("`selector` does not match template `labels`");
     }
-    if kind == "StatefulSet" {
-        stateful_set_policies(spec, errors);
+}
+
+/// Validates the selector of a workload against its template. Returns false if it is malformed.
+fn selector(spec: &Field, kind: &str) -> bool {
+    let selector = spec.get("selector");
+    if !label_selector(&selector) {
+        selector.invalid("invalid label selector");
+        return false;
     }
-    if kind == "DaemonSet" {
-        daemon_set_strategy(&spec["updateStrategy"], errors);
+    if !selector.is_set() && kind != "daemonset" {
+        selector.required("");
+    } else if selector.is_set()
+        && selector.count("matchLabels") + selector.count("matchExpressions") == 0
+    {
+        selector.invalid(&format!("empty selector is invalid for {kind}"));
     }
-    if kind == "Deployment" {
-        let strategy = &spec["strategy"];
-        match text(strategy, "type") {
-            "Recreate" if !strategy["rollingUpdate"].is_null() => {
-                let detail = "may not be specified when strategy `type` is 'Recreate'";
-                errors.push(FieldError::forbidden("spec.strategy.rollingUpdate", detail));
-            }
-            "Recreate" => {}
-            "RollingUpdate" => {
-                rolling_update(&strategy["rollingUpdate"], "spec.strategy.rollingUpdate", errors)
-            }
-            other => errors.push(FieldError::unsupported(
-                "spec.strategy.type",
-                other,
-                &["Recreate", "RollingUpdate"],
-            )),
+    template_matches(spec, Selector::from_label_selector(selector.value).as_ref());
+    true
+}
+
+/// Applies the rules for pods that run until they are deleted.
+fn long_running(spec: &Field) {
+    spec.get("template.spec.restartPolicy").one_of(&["Always"]);
+    if let Some(deadline) = spec.opt("template.spec.activeDeadlineSeconds") {
+        deadline.forbidden("activeDeadlineSeconds is not supported in this kind of workload");
+    }
+}
+
+pub(super) fn replica_set(object: &Field) {
+    let spec = object.get("spec");
+    spec.all_non_negative(&["replicas", "minReadySeconds"]);
+    if selector(&spec, "deployment") {
+        pod::template(&spec.get("template"));
+        long_running(&spec);
+    }
+}
+
+pub(super) fn replication_controller(object: &Field) {
+    let spec = object.get("spec");
+    spec.all_non_negative(&["replicas", "minReadySeconds"]);
+    spec.get("selector").require();
+    let Some(template) = spec.opt("template") else { return spec.get("template").required("") };
+    template_matches(&spec, Some(&Selector::from_labels(&spec.value["selector"])));
+    pod::template(&template);
+    long_running(&spec);
+}
+
+pub(super) fn deployment(object: &Field) {
+    replica_set(object);
+    let spec = object.get("spec");
+    let (strategy, rolling) = (spec.get("strategy"), spec.get("strategy.rollingUpdate"));
+    match strategy.text("type") {
+        "Recreate" if rolling.is_set() => {
+            rolling.forbidden("may not be specified when strategy `type` is 'Recreate'");
         }
-    }
-}
-
-/// Returns the pod template with a placeholder volume for each volume claim template.
-fn with_claims(spec: &Value) -> Value {
-    let mut template = spec["template"].clone();
-    let claims = items(spec, "volumeClaimTemplates").map(|claim| text(claim, "metadata.name"));
-    let claims: Vec<Value> = claims.map(|name| json!({ "name": name, "emptyDir": {} })).collect();
-    if !claims.is_empty() {
-        let declared = items(&template, "spec.volumes")
-            .filter(|volume| claims.iter().all(|claim| claim["name"] != volume["name"]));
-        let volumes: Vec<Value> = declared.cloned().chain(claims.iter().cloned()).collect();
-        template["spec"]["volumes"] = volumes.into();
-    }
-    template
-}
-
-/// Validates a StatefulSet's pod management policy and update strategy.
-fn stateful_set_policies(spec: &Value, errors: &mut Errors) {
-    let policy = text(spec, "podManagementPolicy");
-    if !["OrderedReady", "Parallel"].contains(&policy) {
-        let detail = "must be 'OrderedReady' or 'Parallel'";
-        errors.push(FieldError::invalid("spec.podManagementPolicy", policy, detail));
-    }
-    let strategy = &spec["updateStrategy"];
-    match text(strategy, "type") {
+        "Recreate" => {}
         "RollingUpdate" => {
-            let path = "spec.updateStrategy.rollingUpdate";
-            non_negative(&strategy["rollingUpdate"], path, &["partition"], errors);
+            let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+            if (at_most_all(&unavailable), int_or_percent(&surge)) == (0, 0) {
+                unavailable.invalid("may not be 0 when `maxSurge` is 0");
+            }
         }
-        "OnDelete" if strategy["rollingUpdate"].is_null() => {}
-        "OnDelete" => {
-            let detail = "only allowed for updateStrategy 'RollingUpdate'";
-            let value = strategy["rollingUpdate"].clone();
-            errors.push(FieldError::invalid("spec.updateStrategy.rollingUpdate", value, detail));
+        _ => strategy.unsupported(&["Recreate", "RollingUpdate"]),
+    }
+    spec.all_non_negative(&["revisionHistoryLimit", "progressDeadlineSeconds"]);
+    let deadline = spec.get("progressDeadlineSeconds");
+    if deadline.is_set() && deadline.int() <= spec.get("minReadySeconds").int() {
+        deadline.invalid("must be greater than minReadySeconds");
+    }
+}
+
+pub(super) fn daemon_set(object: &Field) {
+    let spec = object.get("spec");
+    let labels = spec.get("selector");
+    // Unlike the other workloads, a malformed selector is reported only at its own fields.
+    if label_selector(&labels) {
+        selector(&spec, "daemonset");
+    }
+    pod::template(&spec.get("template"));
+    long_running(&spec);
+    spec.all_non_negative(&["minReadySeconds", "revisionHistoryLimit"]);
+    let strategy = spec.get("updateStrategy");
+    match strategy.text("type") {
+        "OnDelete" => {}
+        "RollingUpdate" => {
+            let unavailable = strategy.get("rollingUpdate.maxUnavailable");
+            let surge = strategy.get("rollingUpdate.maxSurge");
+            match (at_most_all(&unavailable), at_most_all(&surge)) {
+                (0, 0) => unavailable.required("cannot be 0 when `maxSurge` is 0"),
+                (0, _) | (_, 0) => {}
+                _ => surge.invalid("may not be set when `maxUnavailable` is non-zero"),
+            }
+        }
+        _ => strategy.unsupported(&["RollingUpdate", "OnDelete"]),
+    }
+}
+
+pub(super) fn stateful_set(object: &Field) {
+    let spec = object.get("spec");
+    let policy = spec.get("podManagementPolicy");
+    if !matches!(policy.str(), "OrderedReady" | "Parallel") {
+        policy.invalid("must be 'OrderedReady' or 'Parallel'");
+    }
+    stateful_set_strategy(&spec.get("updateStrategy"));
+    for policy in
+        spec.get("persistentVolumeClaimRetentionPolicy").present(["whenDeleted", "whenScaled"])
+    {
+        policy.one_of(&["Retain", "Delete"]);
+    }
+    spec.get("serviceName").check_optional(validate_dns_label);
+    spec.all_non_negative(&["replicas", "minReadySeconds", "ordinals.start"]);
+    if selector(&spec, "statefulset") {
+        // Each claim template becomes a volume of the pod, and replaces one with the same name.
+        let claims: Seen =
+            spec.list("volumeClaimTemplates").map(|it| it.text("metadata.name")).collect();
+        let volume = |name| json!({ "name": name, "persistentVolumeClaim": { "claimName": name } });
+        let declared =
+            spec.list("template.spec.volumes").filter(|it| !claims.contains(it.text("name")));
+        let all: Value =
+            claims.iter().map(volume).chain(declared.map(|it| it.value.clone())).collect();
+        let volumes = volume::volumes(&spec.get("template.spec.volumes").with(&all), "");
+        pod::template_with_volumes(&spec.get("template"), volumes);
+    }
+    long_running(&spec);
+}
+
+pub(super) fn stateful_set_create(object: &Field) {
+    object
+        .list("spec.volumeClaimTemplates")
+        .for_each(|claim| storage::claim_spec(&claim.get("spec")));
+}
+
+fn stateful_set_strategy(strategy: &Field) {
+    let rolling = strategy.get("rollingUpdate");
+    match strategy.text("type") {
+        "RollingUpdate" => {
+            rolling.get("partition").non_negative();
+            if let Some(unavailable) = rolling.opt("maxUnavailable")
+                && at_most_all(&unavailable) == 0
+            {
+                unavailable.invalid("cannot be 0");
+            }
+        }
+        "OnDelete" if rolling.is_set() => {
+            rolling.invalid("only allowed for updateStrategy 'RollingUpdate'");
+        }
+        "OnDelete" => {}
+        _ => strategy.invalid("must be 'RollingUpdate' or 'OnDelete'"),
+    }
+}
+
+pub(super) fn selector_update(old: &Value, new: &Field) {
+    new.immutable(old, &["spec.selector"]);
+}
+
+pub(super) fn stateful_set_update(old: &Value, new: &Field) {
+    if !same_except(&old["spec"], &new.value["spec"], &MUTABLE_STATEFUL_SET_FIELDS) {
+        new.get("spec").forbidden(
+            "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
+             'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and \
+             'minReadySeconds' are forbidden",
+        );
+    }
+}
+
+/// Validates the status of any workload in this module, which consists of counters.
+pub(super) fn status(old: &Value, new: &Field) {
+    let status = new.get("status");
+    for (name, _) in status.entries().filter(|(_, value)| value.value.is_number()) {
+        status.get(name).non_negative();
+    }
+    for (part, whole) in [
+        ("updatedReplicas", "replicas"),
+        ("currentReplicas", "replicas"),
+        ("fullyLabeledReplicas", "replicas"),
+        ("readyReplicas", "replicas"),
+        ("availableReplicas", "replicas"),
+        ("availableReplicas", "readyReplicas"),
+    ] {
+        let is_counted = match part {
+            "updatedReplicas" => matches!(new.text("kind"), "Deployment" | "StatefulSet"),
+            "currentReplicas" => new.text("kind") == "StatefulSet",
+            "fullyLabeledReplicas" => new.text("kind").starts_with("Replica"),
+            _ => true,
+        };
+        if is_counted && status.get(part).int() > status.get(whole).int() {
+            status.get(part).invalid(&format!("cannot be greater than status.{whole}"));
+        }
+    }
+    if status.number("collisionCount") < old["status"]["collisionCount"].as_i64() {
+        status.get("collisionCount").invalid("cannot be decremented");
+    }
+}
+
+pub(super) fn controller_revision(revision: &Field) {
+    let data = revision.get("data");
+    if !data.value.is_object() {
+        data.required("data must be a valid JSON object");
+    }
+    revision.get("revision").non_negative();
+}
+
+pub(super) fn controller_revision_update(old: &Value, new: &Field) {
+    new.immutable(old, &["data"]);
+}
+
+/// Validates a non-negative integer or percentage, and returns its number. A malformed one is 0.
+fn int_or_percent(field: &Field) -> i64 {
+    let Some(text) = field.value.as_str() else {
+        field.non_negative();
+        return field.int();
+    };
+    match text.strip_suffix('%') {
+        Some(digits) if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
+            digits.parse().unwrap_or(i64::MAX)
         }
         _ => {
-            let detail = "must be 'RollingUpdate' or 'OnDelete'";
-            errors.push(FieldError::invalid("spec.updateStrategy", strategy.clone(), detail));
+            field.invalid(
+                "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or \
+                 '93%', regex used for validation is '[0-9]+%')",
+            );
+            text.parse().unwrap_or(0)
         }
-    }
-}
-
-/// Validates a HorizontalPodAutoscaler's `spec`.
-pub(super) fn autoscaler(spec: &Value, errors: &mut Errors) {
-    let (min, max) =
-        (spec["minReplicas"].as_i64().unwrap_or(1), spec["maxReplicas"].as_i64().unwrap_or(0));
-    if min < 1 {
-        errors.push(FieldError::invalid(
-            "spec.minReplicas",
-            min,
-            "must be greater than or equal to 1",
-        ));
-    }
-    if max < 1 {
-        errors.push(FieldError::invalid("spec.maxReplicas", max, "must be greater than 0"));
-    }
-    if max < min {
-        let detail = "must be greater than or equal to `minReplicas`";
-        errors.push(FieldError::invalid("spec.maxReplicas", max, detail));
-    }
-    for field in ["kind", "name"] {
-        if text(&spec["scaleTargetRef"], field).is_empty() {
-            errors.push(FieldError::required(format!("spec.scaleTargetRef.{field}"), ""));
-        }
-    }
-}
-
-fn selector(kind: &str, spec: &Value, errors: &mut Errors) {
-    let is_label_map = kind == "ReplicationController";
-    if !is_label_map {
-        affinity::selector(&spec["selector"], "spec.selector", errors);
-    }
-    let selector = if is_label_map {
-        Some(Selector::from_labels(&spec["selector"]))
-    } else if spec["selector"].is_null() {
-        errors.push(FieldError::required("spec.selector", ""));
-        selector_mismatch(spec, errors);
-        return;
-    } else {
-        let is_empty = |expression: &Value| {
-            ["In", "NotIn"].contains(&text(expression, "operator"))
-                && items(expression, "values").next().is_none()
-        };
-        let selector = &spec["selector"];
-        Selector::from_label_selector(selector)
-            .filter(|_| !items(selector, "matchExpressions").any(is_empty))
-    };
-    let Some(selector) = selector else {
-        errors.push(FieldError::invalid(
-            "spec.selector",
-            spec["selector"].clone(),
-            "invalid label selector",
-        ));
-        return;
-    };
-    if selector.is_empty() {
-        let detail = match kind {
-            "ReplicationController" => {
-                errors.push(FieldError::required("spec.selector", ""));
-                return;
-            }
-            "DaemonSet" => "empty selector is invalid for daemonset",
-            "StatefulSet" => "empty selector is invalid for statefulset",
-            _ => "empty selector is invalid for deployment",
-        };
-        errors.push(FieldError::invalid("spec.selector", spec["selector"].clone(), detail));
-        return;
-    }
-    if !selector.matches_labels(&spec["template"]["metadata"]["labels"]) {
-        selector_mismatch(spec, errors);
-    }
-}
-
-fn selector_mismatch(spec: &Value, errors: &mut Errors) {
-    let detail = "`selector` does not match template `labels`";
-    let value = spec["template"]["metadata"]["labels"].clone();
-    errors.push(FieldError::invalid("spec.template.metadata.labels", value, detail));
-}
-
-/// Validates a non-negative integer or percentage.
-fn int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
-    if value.as_i64().is_some_and(|number| number < 0) {
-        errors.push(FieldError::invalid(path, value.clone(), NEGATIVE_ERROR));
-    }
-    let Some(text) = value.as_str() else { return };
-    let digits = text.strip_suffix('%').filter(|digits| !digits.is_empty());
-    if !digits.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit())) {
-        let detail = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or \
-                   '93%', regex used for validation is '[0-9]+%')";
-        errors.push(FieldError::invalid(path, text, detail));
     }
 }
 
 /// Like [`int_or_percent`], but at most 100%.
-fn bounded_int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
-    int_or_percent(value, path, errors);
-    let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u32>().ok());
-    if percent.is_some_and(|percent| percent > 100) {
-        errors.push(FieldError::invalid(path, value.clone(), "must not be greater than 100%"));
+fn at_most_all(field: &Field) -> i64 {
+    let number = int_or_percent(field);
+    if field.str().ends_with('%') && number > 100 {
+        field.invalid("must not be greater than 100%");
     }
+    number
 }
 
-/// Validates a PodDisruptionBudget's `spec`.
-pub(super) fn disruption_budget(spec: &Value, errors: &mut Errors) {
-    if !spec["minAvailable"].is_null() && !spec["maxUnavailable"].is_null() {
-        let detail = "minAvailable and maxUnavailable cannot be both set";
-        errors.push(FieldError::invalid("spec", spec.clone(), detail));
+pub(super) fn disruption_budget(budget: &Field) {
+    let spec = budget.get("spec");
+    let bounds = spec.present(["minAvailable", "maxUnavailable"]);
+    if bounds.len() > 1 {
+        spec.invalid("minAvailable and maxUnavailable cannot be both set");
     }
-    bounded_int_or_percent(&spec["minAvailable"], "spec.minAvailable", errors);
-    bounded_int_or_percent(&spec["maxUnavailable"], "spec.maxUnavailable", errors);
-    affinity::selector(&spec["selector"], "spec.selector", errors);
-    let policies = ["AlwaysAllow", "IfHealthyBudget"];
-    super::one_of(spec, "spec", "unhealthyPodEvictionPolicy", &policies, errors);
+    bounds.iter().for_each(|bound| _ = at_most_all(bound));
+    label_selector(&spec.get("selector"));
+    spec.get("unhealthyPodEvictionPolicy").one_of(&["AlwaysAllow", "IfHealthyBudget"]);
 }
 
-/// Validates a DaemonSet's update strategy. Exactly one of `maxSurge` and `maxUnavailable` must be
-/// nonzero.
-fn daemon_set_strategy(strategy: &Value, errors: &mut Errors) {
-    match text(strategy, "type") {
-        "OnDelete" => return,
-        "RollingUpdate" => {}
-        other => {
-            let types = ["RollingUpdate", "OnDelete"];
-            errors.push(FieldError::unsupported("spec.updateStrategy.type", other, &types));
-            return;
-        }
-    }
-    let (rolling, path) = (&strategy["rollingUpdate"], "spec.updateStrategy.rollingUpdate");
-    surge_and_unavailable(rolling, path, errors);
-    let is_set = |field: &str| rolling[field] != 0 && rolling[field] != "0%";
-    match (is_set("maxUnavailable"), is_set("maxSurge")) {
-        (true, true) => {
-            let detail = "may not be set when `maxUnavailable` is non-zero";
-            let surge = rolling["maxSurge"].clone();
-            errors.push(FieldError::invalid(format!("{path}.maxSurge"), surge, detail));
-        }
-        (false, false) => {
-            let detail = "cannot be 0 when `maxSurge` is 0";
-            errors.push(FieldError::required(format!("{path}.maxUnavailable"), detail));
-        }
-        _ => {}
-    }
-}
-
-fn surge_and_unavailable(rolling: &Value, path: &str, errors: &mut Errors) {
-    bounded_int_or_percent(&rolling["maxUnavailable"], &format!("{path}.maxUnavailable"), errors);
-    int_or_percent(&rolling["maxSurge"], &format!("{path}.maxSurge"), errors);
-}
-
-fn rolling_update(rolling: &Value, path: &str, errors: &mut Errors) {
-    surge_and_unavailable(rolling, path, errors);
-    let is_zero = |field: &str| rolling[field] == 0 || rolling[field] == "0%";
-    if is_zero("maxUnavailable") && is_zero("maxSurge") {
-        let detail = "may not be 0 when `maxSurge` is 0";
-        errors.push(FieldError::invalid(
-            format!("{path}.maxUnavailable"),
-            rolling["maxUnavailable"].clone(),
-            detail,
-        ));
-    }
+pub(super) fn disruption_budget_status(_: &Value, new: &Field) {
+    let status = new.get("status");
+    metadata::conditions(&status.get("conditions"));
+    status.all_non_negative(&[
+        "disruptionsAllowed",
+        "currentHealthy",
+        "desiredHealthy",
+        "expectedPods",
+    ]);
 }
 
 #[cfg(test)]
@@ -328,7 +363,7 @@ mod tests {
             "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [
                 {"name": "a", "image": "x", "volumeMounts": [{"name": "data", "mountPath": "/d"}]},
             ]}},
-            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}],
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}],
         }});
         assert_eq!(validation_errors("apps/v1", "StatefulSet", set.clone()), [""; 0]);
         set["spec"]["updateStrategy"] = json!({"rollingUpdate": {"partition": -1}});

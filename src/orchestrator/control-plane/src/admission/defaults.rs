@@ -17,9 +17,9 @@ const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// How long pods tolerate a not-ready or unreachable node by default, in seconds.
 const DEFAULT_TOLERATION_S: i64 = 300;
 
-/// Lets a new pod stay on a not-ready or unreachable node for a while.
+/// Lets a pod stay on a not-ready or unreachable node for a while.
 pub(super) fn add_tolerations(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
-    if !attrs.creates(pods()) {
+    if !attrs.is(pods()) || !attrs.subresource.is_empty() {
         return Ok(());
     }
     let tolerations =

@@ -20,8 +20,15 @@ fn default_classes(attrs: &Attributes<'_>) -> impl Iterator<Item = Value> + use<
         .filter(|class| class["globalDefault"] == true)
 }
 
-/// Sets a new pod's priority and preemption policy.
+/// Sets a new pod's priority and preemption policy, and keeps them if an update omits them.
 pub(super) fn mutate(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
+    if let Some(old) = attrs.old.filter(|_| attrs.is(pods()) && attrs.subresource.is_empty()) {
+        for field in ["priority", "preemptionPolicy"] {
+            if let Some(value) = old["spec"].get(field) {
+                child_object_mut(pod, "spec").entry(field).or_insert_with(|| value.clone());
+            }
+        }
+    }
     if !attrs.creates(pods()) {
         return Ok(());
     }

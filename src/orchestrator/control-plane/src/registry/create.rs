@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     admission::{Attributes, Operation, webhook::Matches},
-    resources::{config_maps, namespaces, service_accounts, services},
+    resources::{config_maps, jobs, namespaces, service_accounts, services},
     settings::name_suffix,
     store::object_key,
     strategy,
@@ -67,13 +67,10 @@ impl Registry {
         };
         // Namespace errors take precedence over admission and validation errors.
         let mut namespace_revision = self.active_namespace_revision(&attrs, &object, false).await?;
-        let errors = validate::on_create(resource, &object);
-        if !errors.is_empty() {
-            return Err(Status::invalid(resource, &name, &errors));
-        }
         let webhooks = self.matching_webhooks(Operation::Create, resource, "");
         // All other steps are idempotent, so most creates need no copy for a retry.
-        let submitted = (!webhooks.is_empty() || resource.is(services())).then(|| object.clone());
+        let derives_fields = resource.is(services()) || resource.is(jobs());
+        let submitted = (!webhooks.is_empty() || derives_fields).then(|| object.clone());
         for attempt in 0..ATTEMPTS_MAX {
             let resource = &*self.current_resource(resource, attempt > 0).await?;
             let attrs = Attributes {
@@ -118,13 +115,18 @@ impl Registry {
         strategy::create(resource, object, &self.env.uid(), self.env.now());
         match resource.builtin_kind() {
             "Service" => Box::pin(service_allocator::allocate(self, object, None)).await?,
-            "Job" => strategy::generate_job_selector(object),
             // The name label follows the generated name.
             "Namespace" => defaults::apply_defaults(resource, object),
             _ => {}
         }
         normalize(resource, object)?;
-        let errors = validate::object(resource, object);
+        let mut errors = validate::object(resource, object);
+        let requested = self.caller.requested.as_ref().filter(|requested| requested.is(resource));
+        errors.extend(validate::request_version(
+            requested.unwrap_or(resource),
+            &Value::Null,
+            object,
+        ));
         if !errors.is_empty() {
             return Err(Status::invalid(resource, text(object, "metadata.name"), &errors));
         }

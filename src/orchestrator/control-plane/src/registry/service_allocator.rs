@@ -286,7 +286,9 @@ async fn allocate_cluster_ip(
             }
         };
         if let Some(reason) = reason {
-            return Err(invalid(service, "spec.clusterIPs", json!([cluster_ip]), &reason));
+            let is_address = cluster_ip.parse::<Ipv4Addr>().is_ok();
+            let field = if is_address { "spec.clusterIPs" } else { "spec.clusterIPs[0]" };
+            return Err(invalid(service, field, json!([cluster_ip]), &reason));
         }
     }
     let spec = child_object_mut(service, "spec");

@@ -144,6 +144,8 @@ impl Registry {
             defaults::apply_defaults(resource, &mut desired);
             // The strategy compares the spec to maintain the generation.
             normalize(resource, &mut desired)?;
+        } else if subresource == Subresource::Status {
+            defaults::apply_defaults(resource, &mut desired);
         }
         // Without validation, a webhook's changes could store an invalid object.
         if subresource != Subresource::All {
@@ -157,7 +159,7 @@ impl Registry {
             normalize(resource, &mut new)?;
         }
         managed_fields::keep_timestamps_if_unchanged(old, &mut new);
-        let errors = match subresource {
+        let mut errors = match subresource {
             Subresource::Main | Subresource::Scale | Subresource::Finalize => {
                 validate::on_update(resource, old, &new)
             }
@@ -166,6 +168,8 @@ impl Registry {
             Subresource::EphemeralContainers => validate::ephemeral_containers(old, &new),
             Subresource::All => Vec::new(),
         };
+        let requested = self.caller.requested.as_ref().filter(|requested| requested.is(resource));
+        errors.extend(validate::request_version(requested.unwrap_or(resource), old, &new));
         if !errors.is_empty() {
             return Err(Status::invalid(resource, attrs.name, &errors));
         }

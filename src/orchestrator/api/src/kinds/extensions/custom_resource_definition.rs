@@ -194,7 +194,7 @@ fn validate_enum(value: &str, field: &str, supported: &[&str], errors: &mut Erro
 }
 
 fn validate_label(value: &str, field: String, errors: &mut Errors) {
-    let problems = names::validate_object_name("Service", value);
+    let problems = names::validate_service_name(value);
     if !problems.is_empty() {
         errors.push(FieldError::invalid(field, value, &problems.join(",")));
     }
@@ -205,7 +205,7 @@ fn validate_names(all: &Value, path: &str, errors: &mut Errors) {
         validate_label(text(all, field), format!("{path}.{field}"), errors);
     }
     for field in ["kind", "listKind"].into_iter().filter(|field| !text(all, field).is_empty()) {
-        let problems = names::validate_object_name("Service", &text(all, field).to_lowercase());
+        let problems = names::validate_service_name(&text(all, field).to_lowercase());
         if !problems.is_empty() {
             let detail =
                 format!("may have mixed case, but should otherwise match: {}", problems.join(","));
@@ -406,9 +406,8 @@ fn validate_conversion(conversion: &Value, errors: &mut Errors) {
     if config.is_null() {
         errors
             .push(FieldError::required(CLIENT_CONFIG, "required when strategy is set to Webhook"));
-    } else if config["url"].is_null() == config["service"].is_null() {
-        errors
-            .push(FieldError::required(CLIENT_CONFIG, "exactly one of url or service is required"));
+    } else {
+        errors.extend(crate::validate::client_config(config, CLIENT_CONFIG));
     }
     let mut seen = BTreeSet::new();
     for (index, version) in versions.iter().enumerate() {

@@ -1,0 +1,198 @@
+//! Tests of the entry points, and helpers for the tests of each kind.
+
+use serde_json::json;
+
+use super::*;
+use crate::{
+    defaults,
+    kinds::{find, find_by_kind},
+};
+
+/// Applies defaults and returns the validation errors.
+pub(super) fn validation_errors(api_version: &str, kind: &str, mut value: Value) -> Vec<String> {
+    let resource = find_by_kind(api_version, kind).unwrap();
+    defaults::apply_defaults(resource, &mut value);
+    object(resource, &value).iter().map(ToString::to_string).collect()
+}
+
+/// Returns the validation errors of a pod spec, adding a valid container if it has none.
+pub(super) fn pod_errors(mut spec: Value) -> Vec<String> {
+    if spec["containers"].is_null() {
+        spec["containers"] = json!([{"name": "a", "image": "x"}]);
+    }
+    validation_errors("v1", "Pod", json!({"metadata": {"name": "p"}, "spec": spec}))
+}
+
+#[test]
+fn validates_priority_class_lease_and_node() {
+    let errors_for = |api_version: &str, kind: &str, mut object: Value| {
+        object["metadata"] = json!({"name": "system-a"});
+        validation_errors(api_version, kind, object)
+    };
+    assert_eq!(
+        errors_for("scheduling.k8s.io/v1", "PriorityClass", json!({"value": 1})),
+        [
+            "metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
+                 error: system-a is not a known system priority class",
+        ]
+    );
+    assert_eq!(
+        errors_for("coordination.k8s.io/v1", "Lease", json!({"spec": {"leaseDurationSeconds": 0}})),
+        ["spec.leaseDurationSeconds: Invalid value: 0: must be greater than 0"]
+    );
+    assert_eq!(
+        errors_for("v1", "Node", json!({"spec": {"taints": [{"key": "a"}]}})),
+        ["metadata.taints[0].effect: Required value"]
+    );
+}
+
+#[test]
+fn applies_create_only_rules() {
+    for (api_version, kind, object, want) in [
+        (
+            "batch/v1",
+            "CronJob",
+            json!({"metadata": {"name": "a".repeat(53)}}),
+            "must be no more than 52 characters",
+        ),
+        (
+            "batch/v1",
+            "Job",
+            json!({"spec": {"selector": {"matchLabels": {"a": "b"}}}}),
+            "spec.selector: Invalid value: {\"matchLabels\":{\"a\":\"b\"}}: `selector` not auto-generated",
+        ),
+        (
+            "v1",
+            "Pod",
+            json!({"spec": {"ephemeralContainers": [{}]}}),
+            "spec.ephemeralContainers: Forbidden: cannot be set on create",
+        ),
+    ] {
+        let errors = validation_errors(api_version, kind, object);
+        assert!(errors.iter().any(|error| error.ends_with(want)), "{errors:?}");
+    }
+}
+
+#[test]
+fn validates_names_labels_and_data() {
+    let map = |name: &str, key: &str| {
+        validation_errors(
+            "v1",
+            "ConfigMap",
+            json!({"metadata": {"name": name}, "data": {key: "v"}}),
+        )
+    };
+    assert_eq!(map("good", "a.txt"), [""; 0]);
+    assert!(
+        map("Bad_name", "a")[0]
+            .starts_with("metadata.name: Invalid value: \"Bad_name\": a lowercase RFC 1123")
+    );
+    assert!(map("a", "a b")[0].starts_with("data[a b]: Invalid value"));
+    let invalid = json!({"metadata": {"name": "a", "labels": {"k": "not ok"}}});
+    assert_eq!(validation_errors("v1", "ServiceAccount", invalid).len(), 1);
+}
+
+#[test]
+fn validates_role_binding() {
+    let invalid = json!({"metadata": {"name": "b"}, "roleRef": {"kind": "Role", "name": "r"},
+            "subjects": [{"kind": "ServiceAccount", "name": "s"}]});
+    assert_eq!(
+        validation_errors("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", invalid),
+        [
+            "roleRef.kind: Unsupported value: \"Role\": supported values: \"ClusterRole\"",
+            "subjects[0].namespace: Required value",
+        ]
+    );
+}
+
+#[test]
+fn pod_update_allows_only_mutable_fields() {
+    let pods = find("", "v1", "pods").unwrap();
+    let old = json!({"spec": {"nodeName": "a", "containers": [{"name": "c", "image": "x"}]}});
+    let mut new = old.clone();
+    new["spec"]["containers"][0]["image"] = "y".into();
+    new["spec"]["activeDeadlineSeconds"] = 5.into();
+    assert!(on_update(pods, &old, &new).is_empty());
+    new["spec"]["nodeName"] = "b".into();
+    assert!(
+        on_update(pods, &old, &new)[0]
+            .to_string()
+            .starts_with("spec: Forbidden: pod updates may not")
+    );
+}
+
+#[test]
+fn validates_job_and_claim_updates() {
+    let job = |mode: &str, count: i64| json!({"metadata": {"name": "j"}, "spec": {"completionMode": mode, "completions": count, "parallelism": 3}});
+    let claim = |size: &str| {
+        json!({"spec": {"resources": {"requests": {"storage": size}}},
+                "status": {"phase": "Bound", "capacity": {"storage": "2Gi"}}})
+    };
+    for (plural, group, old, new, want) in [
+        (
+            "jobs",
+            "batch",
+            job("NonIndexed", 2),
+            job("NonIndexed", 3),
+            "spec.completions: Invalid value: 3: field is immutable",
+        ),
+        (
+            "jobs",
+            "batch",
+            job("Indexed", 2),
+            job("Indexed", 4),
+            "spec.completions: Invalid value: 4: can only be modified in tandem with spec.parallelism",
+        ),
+        ("jobs", "batch", job("Indexed", 2), job("Indexed", 3), ""),
+        (
+            "persistentvolumeclaims",
+            "",
+            claim("2Gi"),
+            claim("1Gi"),
+            "spec.resources.requests.storage: Forbidden: field can not be less than status.capacity",
+        ),
+        ("persistentvolumeclaims", "", claim("2Gi"), claim("3Gi"), ""),
+    ] {
+        let errors = on_update(find(group, "v1", plural).unwrap(), &old, &new);
+        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        assert_eq!(errors.join("; "), want);
+    }
+}
+
+#[test]
+fn selector_is_immutable() {
+    let deployments = find("apps", "v1", "deployments").unwrap();
+    let object = |app: &str| json!({"spec": {"selector": {"matchLabels": {"app": app}}}});
+    let errors = on_update(deployments, &object("a"), &object("b"));
+    assert_eq!(
+        errors[0].to_string(),
+        "spec.selector: Invalid value: {\"matchLabels\":{\"app\":\"b\"}}: field is immutable"
+    );
+}
+
+#[test]
+fn ephemeral_containers_are_append_only() {
+    let pod = |added: Value| {
+        let containers = json!([{ "name": "a", "image": "i" }]);
+        json!({ "spec": { "containers": containers, "ephemeralContainers": added } })
+    };
+    let container = json!({ "name": "b", "image": "i" });
+    for (before, after, want) in [
+        (json!(null), json!([container]), ""),
+        (
+            json!([container]),
+            json!([container, { "name": "c", "image": "i", "targetContainerName": "a" }]),
+            "",
+        ),
+        (json!([container]), json!([]), "\"b\" may not be removed"),
+        (json!([container]), json!([{ "name": "b", "image": "j" }]), "\"b\" may not be changed"),
+        (json!(null), json!([{ "name": "a", "image": "i" }]), "Duplicate value: \"a\""),
+        (json!(null), json!([{ "name": "b" }]), "image: Required value"),
+        (json!(null), json!([{ "name": "b", "image": "i", "ports": [] }]), "Ephemeral Container"),
+    ] {
+        let errors = ephemeral_containers(&pod(before), &pod(after.clone()));
+        let messages = errors.iter().map(ToString::to_string).collect::<String>();
+        assert_eq!(messages.is_empty(), want.is_empty(), "{after}: {messages}");
+        assert!(messages.contains(want), "{after}: {messages}");
+    }
+}
