@@ -6,6 +6,7 @@ import json
 import ssl
 import subprocess
 import threading
+import zlib
 
 from .kube import assert_contains, config_map
 
@@ -22,7 +23,8 @@ def _version(name, storage=True, spec=None, **fields):
 
 
 def _definition(kube, kind, *versions, names=None, **spec):
-    group, plural = f"{kube.namespace}.example.com", kind.lower() + "s"
+    # Each check has its own group, which is short enough for a quota's `count/` name.
+    group, plural = f"check-{zlib.crc32(kube.namespace.encode())}.example.com", kind.lower() + "s"
     return {
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": f"{plural}.{group}"},
         "spec": {
