@@ -85,6 +85,14 @@ pub struct Owner {
     pub blocks_deletion: bool,
 }
 
+impl Owner {
+    /// Returns whether the owner is of this resource, and not of its namesake in another group.
+    #[must_use]
+    pub fn is(&self, resource: &Resource) -> bool {
+        *self.kind == *resource.kind && *self.group == *resource.group
+    }
+}
+
 /// An immutable version of an API object.
 #[derive(Clone, Debug)]
 pub struct Object {

@@ -34,7 +34,7 @@ use crate::{
     cache::{Change, snapshot::Snapshot},
     conditions::is_node_ready,
     object::{Key, Object, REGION_LABEL, ZONE_LABEL},
-    resources::{leases, namespaces, nodes, pods},
+    resources::{daemon_sets, leases, namespaces, nodes, pods},
     runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
     strategy::{DeleteOptions, Subresource},
 };
@@ -317,7 +317,7 @@ fn ensure_lease(node: &Object, snapshot: &Snapshot) -> Plan {
 
 /// Returns whether a pod can be rescheduled to another node.
 fn is_movable(pod: &Object) -> bool {
-    let is_daemon = pod.controller().is_some_and(|owner| &*owner.kind == "DaemonSet");
+    let is_daemon = pod.controller().is_some_and(|owner| owner.is(daemon_sets()));
     !pod.pod().phase.is_terminal() && !is_daemon
 }
 

@@ -97,7 +97,7 @@ impl Controller for DaemonSetController {
         }
         let mut keys = Vec::new();
         for pod in change.states() {
-            if let Some(owner) = pod.controller().filter(|owner| &*owner.kind == "DaemonSet")
+            if let Some(owner) = pod.controller().filter(|owner| owner.is(daemon_sets()))
                 && let key = Key::new(&pod.key.namespace, &owner.name)
                 && let Some(ledger) = self.ledgers.get_mut(&key)
             {

@@ -29,7 +29,7 @@ use super::workload::{
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::Key,
-    resources::replica_sets,
+    resources::{deployments, replica_sets},
     runtime::controller::{Controller, Index, Now, Plan, Typed, Watches, Write, label_selector},
 };
 
@@ -103,7 +103,7 @@ impl Controller for DeploymentController {
     fn observe(&mut self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
         let sets = self.tally.apply(change, "ReplicaSet").into_iter();
         let owners = sets.filter_map(|set| snapshot.get_by_uid(&set.uid)?.controller());
-        let owners = owners.filter(|owner| &*owner.kind == "Deployment");
+        let owners = owners.filter(|owner| owner.is(deployments()));
         owners.map(|owner| Key::new(&change.object().key.namespace, &owner.name)).collect()
     }
 

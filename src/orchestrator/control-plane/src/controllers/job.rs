@@ -61,7 +61,7 @@ static SELECTORS: Index =
 /// visiting them would make a long Job quadratic.
 static OPEN_PODS: Index = Index::new::<Pod>("job", |pod| {
     let is_open = pod.pod().phase != Phase::Succeeded || is_tracked(pod) || is_dismissed(pod);
-    let job = pod.controller().filter(|owner| is_open && &*owner.kind == "Job");
+    let job = pod.controller().filter(|owner| is_open && owner.is(jobs()));
     job.map(|job| job.uid.to_string()).into_iter().collect()
 });
 

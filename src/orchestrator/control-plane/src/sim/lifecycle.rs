@@ -12,6 +12,7 @@ use super::command::{Exit, predict_exit};
 use crate::{
     conditions::{pod_condition, set_pod_condition},
     registry::Event,
+    resources::jobs,
     runtime::controller::{Now, Typed, unix_seconds},
 };
 
@@ -109,7 +110,7 @@ impl Lifecycle<'_> {
     fn run_containers(&mut self, status: &mut PodStatus) -> &'static str {
         let mut init = self.run_init_containers(status.init_container_statuses.as_deref());
         let (spec, policy) = (self.spec, self.restart_policy().to_owned());
-        let is_job = self.pod.object().controller().is_some_and(|owner| &*owner.kind == "Job");
+        let is_job = self.pod.object().controller().is_some_and(|owner| owner.is(jobs()));
         let mut main = Vec::new();
         for container in &spec.containers {
             let has_command = container.command.is_some() || container.args.is_some();

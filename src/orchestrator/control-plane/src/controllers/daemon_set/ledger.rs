@@ -21,7 +21,7 @@ use crate::{
         ownership::is_selected, resolve_int_or_percent,
     },
     object::{Key, Object, Phase},
-    resources::{nodes, pods},
+    resources::{daemon_sets, nodes, pods},
     runtime::controller::{Index, Now},
     scheduler::filter::PodConstraints,
 };
@@ -31,7 +31,7 @@ const FAILURE_BACKOFF_MAX_S: i64 = 900;
 
 /// Daemon pods by `controller UID/node`.
 pub(super) static PODS_BY_NODE: Index = Index::new::<Pod>("daemon-node", |pod| {
-    let owner = pod.controller().filter(|owner| &*owner.kind == "DaemonSet");
+    let owner = pod.controller().filter(|owner| owner.is(daemon_sets()));
     owner.map(|owner| format!("{}/{}", owner.uid, target_node(pod))).into_iter().collect()
 });
 
