@@ -88,6 +88,7 @@ fn info(definition: &Definition, version: &Version) -> ResourceInfo {
             .collect(),
         has_generation: true,
         requires_resource_version: true,
+        returns_deleted_object: false,
         orphans_by_default: false,
         deprecation_warning: version.deprecated.then(|| deprecation_warning(definition, version)),
         scale_paths,

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     decode::{self, DEPTH_MAX, OBJECTS_MAX},
-    kinds::schema_name,
+    resource_info::schema_name,
     schema::{FieldType, Schema},
     time,
 };

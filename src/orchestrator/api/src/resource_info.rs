@@ -90,6 +90,8 @@ pub struct ResourceInfo {
     pub has_generation: bool,
     /// Whether a `PUT` without `metadata.resourceVersion` is rejected.
     pub requires_resource_version: bool,
+    /// Whether a delete responds with the removed object instead of a `Status`.
+    pub returns_deleted_object: bool,
     /// Whether a delete without a propagation policy orphans the dependents.
     pub orphans_by_default: bool,
     /// The warning for every request to a deprecated version.

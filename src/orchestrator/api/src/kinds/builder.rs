@@ -169,6 +169,11 @@ impl Kind {
         self
     }
 
+    pub(super) fn returns_deleted_object(mut self) -> Self {
+        self.info.returns_deleted_object = true;
+        self
+    }
+
     pub(super) fn orphans_by_default(mut self) -> Self {
         self.info.orphans_by_default = true;
         self

@@ -33,6 +33,7 @@ pub(super) fn kinds() -> Vec<Kind> {
         node(),
         pod(),
         namespaced("v1", "ResourceQuota", "resourcequotas")
+            .returns_deleted_object()
             .short_names(&["quota"])
             .status()
             .table("Name|Age|Request|Limit", table::others::quota),
@@ -40,6 +41,7 @@ pub(super) fn kinds() -> Vec<Kind> {
             .selectable_fields(&["type"])
             .table("Name|Type|Data|Age", secret_row),
         namespaced("v1", "ServiceAccount", "serviceaccounts")
+            .returns_deleted_object()
             .short_names(&["sa"])
             .subresource(Subresource::of_kind("token", token, &["create"]))
             .table("Name|Secrets|Age", service_account_row),
@@ -115,6 +117,7 @@ fn pod() -> Kind {
         |name, options| Subresource::of_kind(name, ("", "v1", options), &["create", "get"]);
     let columns = "Name|Ready|Status|Restarts|Age|IP+|Node+|Nominated Node+|Readiness Gates+";
     namespaced("v1", "Pod", "pods")
+        .returns_deleted_object()
         .short_names(&["po"])
         .category("all")
         .status()

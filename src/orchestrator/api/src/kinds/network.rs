@@ -25,6 +25,7 @@ pub(super) fn kinds() -> Vec<Kind> {
             )
             .table("Name|Endpoints|Age", table::core::endpoints),
         namespaced("v1", "Service", "services")
+            .returns_deleted_object()
             .key_prefix("services/specs")
             .short_names(&["svc"])
             .category("all")

@@ -18,6 +18,7 @@ pub(super) fn kinds() -> Vec<Kind> {
     let class = "Name|Provisioner|ReclaimPolicy|VolumeBindingMode|AllowVolumeExpansion|Age";
     let mut kinds = vec![
         namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+            .returns_deleted_object()
             .short_names(&["pvc"])
             .status()
             .on_create(|claim| {
@@ -27,6 +28,7 @@ pub(super) fn kinds() -> Vec<Kind> {
             .on_update(derived::claim)
             .table(claim, table::storage::claim),
         cluster_scoped("v1", "PersistentVolume", "persistentvolumes")
+            .returns_deleted_object()
             .short_names(&["pv"])
             .status()
             .on_create(|volume| {
@@ -36,6 +38,7 @@ pub(super) fn kinds() -> Vec<Kind> {
             })
             .table(volume, table::storage::volume),
         cluster_scoped(STORAGE, "StorageClass", "storageclasses")
+            .returns_deleted_object()
             .short_names(&["sc"])
             .no_effect("volumes are not provisioned dynamically")
             .table(class, table::storage::class),
@@ -46,7 +49,7 @@ pub(super) fn kinds() -> Vec<Kind> {
 
 fn csi() -> [Kind; 5] {
     [
-        cluster_scoped(STORAGE, "CSIDriver", "csidrivers").table(
+        cluster_scoped(STORAGE, "CSIDriver", "csidrivers").returns_deleted_object().table(
             "Name|AttachRequired|PodInfoOnMount|StorageCapacity|Modes|Age",
             |object, now| {
                 let paths = [
@@ -59,20 +62,22 @@ fn csi() -> [Kind; 5] {
             },
         ),
         cluster_scoped(STORAGE, "CSINode", "csinodes")
+            .returns_deleted_object()
             .table("Name|Drivers|Age", |object, now| table::length(object, "spec.drivers", now)),
         namespaced(STORAGE, "CSIStorageCapacity", "csistoragecapacities")
             .table("Name|StorageClassName|Capacity|Age", |object, now| {
                 table::fields(object, &["storageClassName", "capacity"], now)
             }),
-        cluster_scoped(STORAGE, "VolumeAttachment", "volumeattachments").status().table(
-            "Name|Attacher|PV|Node|Attached|Age",
-            |object, now| {
+        cluster_scoped(STORAGE, "VolumeAttachment", "volumeattachments")
+            .returns_deleted_object()
+            .status()
+            .table("Name|Attacher|PV|Node|Attached|Age", |object, now| {
                 let volume = "spec.source.persistentVolumeName";
                 let paths = ["spec.attacher", volume, "spec.nodeName", "status.attached"];
                 table::fields(object, &paths, now)
-            },
-        ),
+            }),
         cluster_scoped(STORAGE, "VolumeAttributesClass", "volumeattributesclasses")
+            .returns_deleted_object()
             .short_names(&["vac"])
             .table("Name|DriverName|Age", |object, now| {
                 table::fields(object, &["driverName"], now)

@@ -27,6 +27,7 @@ fn controllers() -> Vec<Kind> {
     let job = "Name|Status|Completions|Duration|Age|Containers+|Images+|Selector+";
     vec![
         namespaced("v1", "PodTemplate", "podtemplates")
+            .returns_deleted_object()
             .generation()
             .table("Name|Containers|Images|Pod Labels", pod_template_row),
         workload("v1", "ReplicationController", "replicationcontrollers")
@@ -108,7 +109,11 @@ fn devices() -> Vec<Kind> {
                 table::fields(object, &["spec.nodeName", "spec.driver", "spec.pool.name"], now)
             }),
     ];
-    kinds.map(|kind| kind.no_effect("dynamic resource allocation is not supported")).into()
+    kinds
+        .map(|kind| {
+            kind.returns_deleted_object().no_effect("dynamic resource allocation is not supported")
+        })
+        .into()
 }
 
 fn pod_template_row(object: &Value, _now: i64) -> Vec<Value> {

@@ -26,16 +26,6 @@ use crate::{
 
 /// Namespaces that cannot be deleted.
 const PROTECTED_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
-/// Kinds for which a delete returns the object instead of a `Status`.
-const RETURN_DELETED_OBJECT_KINDS: [&str; 7] = [
-    "PersistentVolume",
-    "PersistentVolumeClaim",
-    "Pod",
-    "PodTemplate",
-    "ResourceQuota",
-    "Service",
-    "ServiceAccount",
-];
 
 /// Content type of server-side apply.
 pub(super) const APPLY_CONTENT_TYPE: &str = "application/apply-patch+yaml";
@@ -226,9 +216,7 @@ impl ApiServer {
             )
             .await?;
         let reply = match outcome {
-            DeleteOutcome::Deleted(object)
-                if !RETURN_DELETED_OBJECT_KINDS.contains(&resource.builtin_kind()) =>
-            {
+            DeleteOutcome::Deleted(object) if !resource.returns_deleted_object => {
                 Reply::from(status::deleted(resource, &target.name, text(&object, "metadata.uid")))
             }
             DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object) => {
