@@ -203,6 +203,12 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
         return DeleteAction::Remove;
     }
     let meta = child_object_mut(&mut new, "metadata");
+    // Controllers that ignore changes within a generation must notice the deletion.
+    if let Some(generation) = meta.get("generation").and_then(Value::as_i64)
+        && !meta.contains_key("deletionTimestamp")
+    {
+        meta.insert("generation".to_owned(), generation.saturating_add(1).into());
+    }
     let existing = meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64);
     if !meta.contains_key("deletionTimestamp") || existing.is_some_and(|existing| grace < existing)
     {

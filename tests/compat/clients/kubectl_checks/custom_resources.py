@@ -107,6 +107,9 @@ def custom_objects_follow_their_definition(kube):
         _ok(api.create("b", spec={}))
         _fails(api.create("c", spec={"replicas": 10}), 422, "spec.replicas", "less than or equal to 9")
         _fails(api.create("c", spec={"replicas": -1}), 422, ".spec.replicas", "should be a non-negative integer")
+        _fails(kube.http("POST", api.path(), {"metadata": {"name": "c"}}), 400, "Object 'Kind' is missing")
+        _fails(kube.http("POST", api.path(), api.object("c", "v2")), 400, "does not match the expected API version")
+        _fails(kube.http("POST", api.path(), api.object("c", kind="Other")), 422, "must be Service")
         _fails(kube.http("PUT", api.path("/b"), api.object("b")), 422, "metadata.resourceVersion", "must be specified for an update")
         _fails(kube.http("PATCH", api.path("/b"), {}, "application/strategic-merge-patch+json"), 415, MERGE)
 
@@ -177,6 +180,7 @@ def custom_definition_deletion_removes_objects(kube):
         _ok(kube.http("DELETE", api.url))
         first = sorted((event["type"], event["object"]["metadata"]["name"]) for event in (next(events), next(events)))
         assert first == [("DELETED", "a"), ("MODIFIED", "b")], first
+        assert api.get("/b")["metadata"]["generation"] == 2
         _fails(api.create("c"), 403, "create not allowed while custom resource definition is terminating")
         kube.wait_until("the condition", lambda: api.conditions()["Terminating"] == "InstanceDeletionInProgress")
         _ok(api.patch("/b", {"metadata": {"finalizers": None}}))

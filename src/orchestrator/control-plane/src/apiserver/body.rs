@@ -244,6 +244,9 @@ pub(super) fn check_name_and_namespace(target: &Target, object: &Value) -> Resul
 
 /// Checks that the object's kind matches the URL.
 pub(super) fn check_kind(resource: &Resource, object: &Value) -> Result<(), Status> {
+    if resource.is_custom() {
+        return check_custom_kind(resource, object);
+    }
     let (version, kind) = (object["apiVersion"].as_str(), object["kind"].as_str());
     let matches = version.is_none_or(|version| version == resource.api_version())
         && kind.is_none_or(|kind| kind == resource.kind.as_str());
@@ -262,6 +265,32 @@ pub(super) fn check_kind(resource: &Resource, object: &Value) -> Result<(), Stat
         resource.group,
         resource.kind,
     )))
+}
+
+/// A custom object must state its type.
+fn check_custom_kind(resource: &Resource, object: &Value) -> Result<(), Status> {
+    let (version, kind) = (text(object, "apiVersion"), text(object, "kind"));
+    let (expected_version, expected_kind) = (resource.api_version(), &resource.kind);
+    if kind.is_empty() {
+        return Err(Status::bad_request(format!(
+            "the object provided is unrecognized (must be of type {expected_kind}): Object 'Kind' is missing"
+        )));
+    }
+    if version != expected_version {
+        return Err(Status::bad_request(format!(
+            "the API version in the data ({version}) does not match the expected API version ({expected_version})"
+        )));
+    }
+    if kind != expected_kind {
+        let error = FieldError::invalid("kind", kind, &format!("must be {expected_kind}"));
+        return Err(Status::invalid_kind(
+            &resource.group,
+            kind,
+            text(object, "metadata.name"),
+            &[error],
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::{
     meta::{child_object_mut, is_condition_true, is_terminating, items, text, value_at},
     names,
     status::FieldError,
-    structural, table,
+    structural, table, time,
 };
 
 type Errors = Vec<FieldError>;
@@ -98,6 +98,8 @@ fn begin_cleanup(object: &mut Value, now: i64) {
     finalizers.retain(|name| name != CLEANUP_FINALIZER);
     finalizers.push(CLEANUP_FINALIZER.into());
     object["metadata"]["finalizers"] = finalizers.into();
+    // Unlike other kinds, a definition gets no grace period and keeps its generation.
+    object["metadata"]["deletionTimestamp"] = time::format(now).into();
     let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
     set_definition_condition(
