@@ -89,6 +89,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn kinds_without_effect_warn() {
+        let warns = |resource: &&Resource| {
+            let warnings = crate::validate::warnings(resource, &serde_json::json!({}));
+            warnings.iter().any(|warning| warning.contains("are stored"))
+        };
+        let mut kinds: Vec<&str> =
+            builtin().iter().filter(warns).map(|found| &*found.kind).collect();
+        kinds.sort_unstable();
+        assert_eq!(
+            kinds.join(" "),
+            "CSIDriver CSINode CSIStorageCapacity DeviceClass FlowSchema IPAddress \
+             MutatingAdmissionPolicy MutatingAdmissionPolicyBinding NetworkPolicy \
+             PriorityLevelConfiguration ResourceClaim ResourceClaimTemplate ResourceSlice \
+             ServiceCIDR StorageClass ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding \
+             VolumeAttachment VolumeAttributesClass"
+        );
+    }
+
+    #[test]
     fn every_kind_has_a_schema_and_a_listed_group() {
         for resource in builtin() {
             assert!(resource.schema().is_some(), "{resource:?}");
