@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, status::Status};
+use tripod_storage::command::Range;
 
 use super::{Registry, custom::has_conversion_webhook, normalize};
 use crate::{
@@ -206,7 +207,10 @@ impl Registry {
 
     /// Waits until the cache has the current version of `key`. Returns whether the key exists.
     pub(super) async fn sync_cache(&self, key: &str) -> Result<bool, Status> {
-        let Some(kv) = self.read(key).await? else { return Ok(false) };
+        // The value may be a CustomResourceDefinition of a megabyte.
+        let range = Range { keys_only: true, ..super::read(key) };
+        let (_, found) = self.store.range(range, true).await?;
+        let Some(kv) = found.kvs.first() else { return Ok(false) };
         let synced = self.cache.wait_for_revision(kv.mod_revision);
         match tokio::time::timeout(CACHE_SYNC_TIMEOUT, synced).await {
             Ok(()) => Ok(true),
