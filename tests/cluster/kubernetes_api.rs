@@ -368,3 +368,17 @@ async fn agent_cannot_access_other_nodes() -> Result<()> {
     }
     cluster.close()
 }
+
+/// Each node port is a key in the Service's transaction, and `--max-txn-ops` is 128.
+#[tokio::test]
+async fn control_plane_transactions_may_exceed_max_txn_ops() -> Result<()> {
+    let (_cluster, port, kube) = start().await?;
+    let ports: Vec<Value> =
+        (1..=150).map(|number| json!({ "name": format!("p{number}"), "port": number })).collect();
+    let spec = json!({ "type": "NodePort", "ports": ports });
+    let service = json!({ "metadata": { "name": "wide" }, "spec": spec });
+    let created =
+        kube.call(port.number, "POST", "/api/v1/namespaces/default/services", &service).await?;
+    ensure!(created["spec"]["ports"][149]["nodePort"].is_u64(), "{created}");
+    Ok(())
+}
