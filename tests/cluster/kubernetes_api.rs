@@ -40,6 +40,7 @@ pub(super) async fn start() -> Result<(Cluster, Port, Kube)> {
     let port = Port::claim()?;
     let options = Options::candidate(1)?
         .flag("--sim-nodes=2")
+        .flag("--allow-anonymous-admin")
         .flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
     let cluster = Cluster::start(options).await?;
     let dir = cluster.members[0].data_dir.clone();

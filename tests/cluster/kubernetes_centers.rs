@@ -54,6 +54,8 @@ impl Deployment {
         deployment.tripod("center render manifest.yaml --out tripod-centers")?;
         for (name, ..) in CENTERS {
             let dir = deployment.member_dir(name);
+            let config = dir.join(deploy::CONFIG_FILE);
+            fs::write(&config, fs::read_to_string(&config)? + "allow-anonymous-admin: true\n")?;
             let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
             serve.args(["serve", "--config-file", deploy::CONFIG_FILE]).current_dir(&dir);
             deployment
