@@ -21,9 +21,7 @@ use tripod_storage::{KeyValue, Revision, command::Range};
 use super::{
     ApiServer, RequestContext,
     custom::convert_objects,
-    response::{
-        Accepts, Content, Format, Reply, build_table, partial_metadata, render, row, write_items,
-    },
+    response::{Accepts, Content, Format, Reply, partial_metadata, render, row},
     target::{Query, Target},
 };
 use crate::{
@@ -161,58 +159,36 @@ impl ApiServer {
             }
         }
         let resource = &target.resource;
-        let accepts = Accepts::from_headers(&ctx.headers);
-        Ok(match accepts.format {
+        let format = Accepts::from_headers(&ctx.headers).format;
+        let list = |kind: &str, api_version: &str| json!({ "kind": kind, "apiVersion": api_version, "metadata": metadata });
+        let (head, field) = match format {
             Format::Unsupported => return Err(Status::not_acceptable()),
-            Format::Full if convert::needs_conversion(resource) => {
-                let items: Vec<Value> = page
-                    .objects
-                    .iter()
-                    .map(|object| convert::from_storage(resource, object.value()))
-                    .collect();
-                json!({
-                    "kind": resource.list_kind, "apiVersion": resource.api_version(),
-                    "metadata": metadata, "items": items,
-                })
-                .into()
-            }
-            Format::Full => {
-                let size = page.objects.iter().map(|object| object.raw.len() + 32).sum::<usize>();
-                let mut bytes = Vec::with_capacity(size + 256);
-                let head = format!(
-                    "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
-                    resource.list_kind,
-                    resource.api_version()
-                );
-                bytes.extend_from_slice(head.as_bytes());
-                write_items(page.objects.iter().map(|object| &**object), &mut bytes);
-                bytes.extend_from_slice(b"]}");
-                Reply::new(Content::Bytes {
-                    content_type: "application/json",
-                    bytes: bytes.into(),
-                    is_gzipped: false,
-                })
-            }
-            Format::Metadata => {
-                let items: Vec<Value> =
-                    page.objects.iter().map(|object| partial_metadata(&object.value())).collect();
-                json!({
-                    "kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1",
-                    "metadata": metadata, "items": items,
-                })
-                .into()
-            }
+            Format::Full => (list(&resource.list_kind, &resource.api_version()), "items"),
+            Format::Metadata => (list("PartialObjectMetadataList", "meta.k8s.io/v1"), "items"),
             Format::Table => {
-                let (now, include_object) =
-                    (self.registry.env.now(), ctx.query.get("includeObject") == "Object");
-                let rows = page
-                    .objects
-                    .iter()
-                    .map(|object| row(resource, &object.value(), now, include_object))
-                    .collect();
-                build_table(metadata, table::columns(resource), rows).into()
+                let mut head = list("Table", "meta.k8s.io/v1");
+                head["columnDefinitions"] = table::columns(resource);
+                (head, "rows")
             }
-        })
+        };
+        let (now, with_object) =
+            (self.registry.env.now(), ctx.query.get("includeObject") == "Object");
+        let bytes = encode_list(&head, field, &page.objects, |object, out| {
+            let item = match format {
+                Format::Table => row(resource, &object.value(), now, with_object),
+                Format::Metadata => partial_metadata(&object.value()),
+                _ if convert::needs_conversion(resource) => {
+                    convert::from_storage(resource, object.value())
+                }
+                _ => return object.write_json(object.revision, out),
+            };
+            out.extend_from_slice(item.to_string().as_bytes());
+        });
+        Ok(Reply::new(Content::Bytes {
+            content_type: "application/json",
+            bytes,
+            is_gzipped: false,
+        }))
     }
 
     /// Reads one page of a list. Custom objects are in the version of the request.
@@ -396,6 +372,28 @@ impl ApiServer {
         }
         Object::decode(resource, &Key::new(namespace, name), kv, Duration::ZERO).map(Arc::new)
     }
+}
+
+/// Encodes the JSON object `head` with one more `field`, a list of `objects`. They are encoded one
+/// at a time, because a parsed object can be many times larger than its JSON.
+fn encode_list(
+    head: &Value,
+    field: &str,
+    objects: &[Arc<Object>],
+    encode: impl Fn(&Object, &mut Vec<u8>),
+) -> Bytes {
+    let mut bytes = head.to_string().into_bytes();
+    // Reopen the object.
+    bytes.pop();
+    bytes.extend_from_slice(format!(",\"{field}\":[").as_bytes());
+    for (position, object) in objects.iter().enumerate() {
+        if position > 0 {
+            bytes.push(b',');
+        }
+        encode(object, &mut bytes);
+    }
+    bytes.extend_from_slice(b"]}");
+    bytes.into()
 }
 
 /// Validates `resourceVersionMatch` and returns whether it is `Exact`.

@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 use tripod_kube_api::{kinds::Resource, status::Status, table};
 
 use super::{ApiResponse, Body};
-use crate::object::Object;
 
 /// Minimum size at which a response is gzipped if the client accepts it, as in Kubernetes.
 const GZIP_THRESHOLD_BYTES: usize = 128 << 10;
@@ -257,16 +256,6 @@ pub(super) fn build_table(metadata: Value, columns: Value, rows: Vec<Value>) -> 
 pub(super) fn row(resource: &Resource, object: &Value, now: i64, with_object: bool) -> Value {
     let embedded = if with_object { object.clone() } else { partial_metadata(object) };
     json!({ "cells": table::cells(resource, object, now), "object": embedded })
-}
-
-/// Writes comma-separated list items without parsing their JSON.
-pub(super) fn write_items<'a>(objects: impl Iterator<Item = &'a Object>, out: &mut Vec<u8>) {
-    for (index, object) in objects.enumerate() {
-        if index > 0 {
-            out.push(b',');
-        }
-        object.write_json(object.revision, out);
-    }
 }
 
 #[cfg(test)]
