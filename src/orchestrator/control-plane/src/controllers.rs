@@ -31,7 +31,6 @@ mod token_secret;
 mod volume_binder;
 mod volume_protection;
 mod workload;
-mod write_budget;
 
 pub use bootstrap::BootstrapController;
 pub use csr_signer::CsrSigner;

@@ -235,11 +235,6 @@ impl Snapshot {
         self.collection(resource).map_or(0, Indexer::len)
     }
 
-    /// Returns the objects of all resources, grouped by resource.
-    pub fn all_objects(&self) -> impl Iterator<Item = &Arc<Object>> {
-        self.visit(Some(self.collections.values().flat_map(|objects| objects.in_namespace(""))))
-    }
-
     /// Returns all objects of a resource.
     pub fn all<'a>(
         &'a self,
@@ -313,14 +308,6 @@ impl Snapshot {
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let collection = self.collection(resource);
         self.visit(collection.map(|objects| objects.with_term(Term::orphan(), namespace)))
-    }
-
-    /// Returns the pods in `namespace` that have no controller.
-    pub fn orphan_pods<'a>(
-        &'a self,
-        namespace: &str,
-    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        self.orphans(pods(), namespace)
     }
 
     /// Returns the pods bound to `node`.

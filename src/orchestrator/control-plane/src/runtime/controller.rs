@@ -9,7 +9,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, Time},
     jiff::Timestamp,
 };
-use tripod_kube_api::{kinds::Resource, selector::Selector, status::Status};
+use tripod_kube_api::{selector::Selector, status::Status};
 
 pub use super::{plan::Plan, watches::Watches, write::Write};
 pub use crate::{
@@ -74,9 +74,7 @@ pub trait Controller {
     fn name(&self) -> &'static str;
 
     /// Declares the controller's inputs. Called once.
-    fn watches(&self) -> Watches {
-        Watches::new().observes_all()
-    }
+    fn watches(&self) -> Watches;
 
     /// Computes the plan for `key`. All controllers share a thread, so split work that takes more
     /// than about 20 ms with [`Plan::enqueue`].
@@ -96,40 +94,15 @@ pub trait Controller {
 
     /// Updates the controller's own state and returns the keys to enqueue. Receives the changes
     /// declared with [`Watches::observes`] in order, each after it was applied to `snapshot`.
-    fn observe(&mut self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-        self.keys_to_reconcile(change, snapshot)
+    fn observe(&mut self, _change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        Vec::new()
     }
 
     /// Drops all state derived from changes. Every existing object is then delivered again as a
     /// creation, with the kinds in no particular order. Called when the controller starts, when it
     /// has missed changes, and after it has panicked.
     fn reset(&mut self) {}
-
-    /// Returns the keys affected by a change, for a controller that declares no watches.
-    fn keys_to_reconcile(&self, _change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
-        Vec::new()
-    }
 }
 
 /// Creates a new controller each time this member becomes leader.
 pub type ControllerFactory = Arc<dyn Fn() -> Box<dyn Controller> + Send + Sync>;
-
-/// Returns the key of the changed object if it is of type `resource`.
-#[must_use]
-pub fn key_if_kind(change: &Change, resource: &Resource) -> Option<Key> {
-    let object = change.object();
-    object.resource.is(resource).then(|| object.key.clone())
-}
-
-/// Returns the keys of the changed object's old and new controlling owners of type `resource`.
-#[must_use]
-pub fn owner_keys(change: &Change, resource: &Resource) -> Vec<Key> {
-    let mut keys = Vec::new();
-    for object in change.states() {
-        if let Some(owner) = object.controller().filter(|owner| *owner.kind == *resource.kind) {
-            keys.push(Key::new(&object.key.namespace, &owner.name));
-        }
-    }
-    keys.dedup();
-    keys
-}

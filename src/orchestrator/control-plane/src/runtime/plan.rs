@@ -30,8 +30,8 @@ pub struct Plan {
     pub(crate) requeue_delay: Option<Duration>,
     pub(crate) enqueued: Vec<Key>,
     /// Number and JSON size of the objects in `writes`.
-    pub(crate) objects: usize,
-    pub(crate) object_bytes: usize,
+    objects: usize,
+    object_bytes: usize,
 }
 
 impl Plan {
