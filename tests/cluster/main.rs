@@ -6,6 +6,7 @@ mod centers;
 mod chaos;
 mod concurrency;
 mod config;
+mod controller_api;
 mod corruption;
 mod ctl;
 mod defragment;

@@ -34,6 +34,10 @@ fn error(field: impl Into<String>, reason: &'static str, message: String) -> Fie
 }
 
 impl FieldError {
+    pub(crate) fn has_detail(&self, detail: &str) -> bool {
+        self.message.ends_with(detail)
+    }
+
     /// A required field is missing.
     pub fn required(field: impl Into<String>, detail: &str) -> Self {
         let mut message = "Required value".to_owned();

@@ -53,6 +53,7 @@ use crate::{
     status::FieldError,
 };
 
+pub use address::is_loopback_error;
 pub use warnings::warnings;
 
 /// A rule for one object.

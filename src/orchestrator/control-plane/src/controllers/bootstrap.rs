@@ -28,7 +28,7 @@ use crate::{
     object::Key,
     registry::{
         Registry,
-        members::{LEASE_DURATION_S, advertised_address},
+        members::{BOOTSTRAP_CONTROLLER, LEASE_DURATION_S, advertised_address},
     },
     resources::{endpoint_slices, endpoints, kind, leases, namespaces, priority_classes, services},
     runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
@@ -66,7 +66,7 @@ fn singleton_key() -> Key {
 
 impl Controller for BootstrapController {
     fn name(&self) -> &'static str {
-        "bootstrap-controller"
+        BOOTSTRAP_CONTROLLER
     }
 
     fn watches(&self) -> Watches {

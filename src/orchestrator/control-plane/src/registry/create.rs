@@ -127,6 +127,7 @@ impl Registry {
             &Value::Null,
             object,
         ));
+        self.allow_member_addresses(&mut errors);
         if !errors.is_empty() {
             return Err(Status::invalid(resource, text(object, "metadata.name"), &errors));
         }

@@ -5,7 +5,8 @@ use std::{net::SocketAddr, time::Duration};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     meta::{child_object_mut, text},
-    status::Status,
+    status::{FieldError, Status},
+    validate,
 };
 use tripod_storage::{Revision, command::Txn};
 
@@ -24,6 +25,8 @@ const LEADER_LEASE: &str = "kube-controller-manager";
 const PREFIX: &str = "apiserver-";
 /// Lease annotation with the API server's address.
 const ADDRESS_ANNOTATION: &str = "tripod.io/address";
+/// Name of the controller that publishes the members as endpoints of the `kubernetes` Service.
+pub(crate) const BOOTSTRAP_CONTROLLER: &str = "bootstrap-controller";
 /// A key that never exists, so deleting it is a no-op.
 const BARRIER_KEY: &str = "/registry/tripod.io/mark";
 /// Delay before retrying a failed store request.
@@ -40,6 +43,15 @@ pub fn advertised_address(lease: &Object) -> Option<SocketAddr> {
 }
 
 impl Registry {
+    /// Lets the bootstrap controller publish members that listen on loopback, as in a development
+    /// cluster. Agents on that host find the members this way. Nobody else may use such addresses.
+    pub(super) fn allow_member_addresses(&self, errors: &mut Vec<FieldError>) {
+        let account = self.caller.user.name.strip_prefix("system:serviceaccount:kube-system:");
+        if account == Some(BOOTSTRAP_CONTROLLER) {
+            errors.retain(|error| !validate::is_loopback_error(error));
+        }
+    }
+
     /// Records this member as the leader. Returns a revision that includes all writes of earlier
     /// leaders.
     ///

@@ -170,6 +170,7 @@ impl Registry {
         };
         let requested = self.caller.requested.as_ref().filter(|requested| requested.is(resource));
         errors.extend(validate::request_version(requested.unwrap_or(resource), old, &new));
+        self.allow_member_addresses(&mut errors);
         if !errors.is_empty() {
             return Err(Status::invalid(resource, attrs.name, &errors));
         }
