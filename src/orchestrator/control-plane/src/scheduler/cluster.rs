@@ -72,8 +72,9 @@ pub(super) struct Cluster {
     zones: Counts,
     pods: Slab<Placement>,
     pod_ids: HashMap<Key, PodId>,
-    /// Placed pods by namespace and label.
-    pod_index: HashMap<u64, BTreeSet<PodId>>,
+    /// Placed pods by namespace and label. One flat set, because tenants choose the labels, and a
+    /// set per label would take many times their size.
+    pod_index: BTreeSet<(u64, PodId)>,
     /// Number of placed pods by priority.
     priorities: BTreeMap<i64, i128>,
     /// By controller UID.
@@ -246,7 +247,11 @@ impl Cluster {
         self.nodes[*node].usage.add(pod.pod(), sign.into());
         add_to(&mut self.priorities, &pod.pod().priority, sign.into());
         for bucket in pod_buckets(pod) {
-            update_index(&mut self.pod_index, bucket, id, sign);
+            if sign > 0 {
+                self.pod_index.insert((bucket, id));
+            } else {
+                self.pod_index.remove(&(bucket, id));
+            }
         }
         self.count_in_domains(id, sign);
     }
@@ -311,14 +316,12 @@ impl Cluster {
 
     /// Counts from scratch, examining only the pods that have the query's rarest label.
     fn count_pods(&self, query: &Query) -> Counts {
-        let pods = |bucket: &u64| self.pod_index.get(bucket);
-        let size =
-            |cover: &Vec<u64>| cover.iter().filter_map(pods).map(BTreeSet::len).sum::<usize>();
-        let cover = query.matchers.iter().flat_map(PodMatcher::covers).min_by_key(size);
-        let cover = cover.unwrap_or_default();
-        self.charge(size(&cover) * query.size());
+        let in_bucket = |bucket| self.pod_index.range((bucket, 0)..=(bucket, PodId::MAX));
+        let covers = query.matchers.iter().flat_map(PodMatcher::covers);
+        let covers: Vec<_> = covers.map(|cover| cover.into_iter().flat_map(in_bucket)).collect();
         let mut counts = Counts::default();
-        for id in cover.iter().filter_map(pods).flatten() {
+        for (_, id) in shortest(covers).into_iter().flatten() {
+            self.charge(query.size());
             let Placement { pod, node, .. } = &self.pods[*id];
             if query.matches(pod, &self.namespaces)
                 && let Some(domain) = self.nodes[*node].spec.as_ref().and_then(|n| query.domain(n))
@@ -346,6 +349,17 @@ impl Cluster {
         nodes + pods + self.priorities.len() + self.siblings.len() == 0
             && self.anti_affinity.is_empty()
     }
+}
+
+/// Returns the iterator with the fewest items, without exhausting the others.
+fn shortest<I: Iterator + Clone>(iterators: Vec<I>) -> Option<I> {
+    let mut racers = iterators.clone();
+    while !racers.is_empty() {
+        if let Some(winner) = racers.iter_mut().position(|racer| racer.next().is_none()) {
+            return iterators.into_iter().nth(winner);
+        }
+    }
+    None
 }
 
 /// Returns whether two versions of a pod have the same effect on other pods.
