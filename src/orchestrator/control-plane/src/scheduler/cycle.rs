@@ -82,7 +82,10 @@ impl Scheduler {
         let pod = match self.decode(object) {
             Ok(pod) => pod,
             Err(Blocked::Gated) => return self.queue.set_state(key, State::Gated),
-            Err(Blocked::Invalid(message)) => return self.reject(key, Vec::new(), message, cycle),
+            Err(Blocked::Invalid(message)) => {
+                self.release(key);
+                return self.reject(key, Vec::new(), message, cycle);
+            }
         };
         if self.schedule_group(&pod, cycle) {
             return;
