@@ -229,7 +229,9 @@ fn check_token(node: &str, attrs: &Attributes<'_>, request: &Value) -> Verdict {
         [only] => only.as_str().unwrap_or_default(),
         _ => return Err("node may only request 0 or 1 audiences".to_owned()),
     };
-    let or_default = |audience| if audience == "" { ca::ISSUER } else { audience };
+    fn or_default(audience: &str) -> &str {
+        if audience.is_empty() { ca::ISSUER } else { audience }
+    }
     let is_projected = items(&pod, "spec.volumes")
         .flat_map(|volume| items(volume, "projected.sources"))
         .map(|source| &source["serviceAccountToken"])
