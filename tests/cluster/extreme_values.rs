@@ -1,6 +1,9 @@
 //! Extreme values in Kubernetes objects must not stop a member or its controllers, including after
 //! a restart with those objects in the store.
 
+mod every_field;
+mod fields;
+
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
