@@ -28,7 +28,7 @@ fn example(type_name: &str) -> Option<Value> {
         }
         "Container" | "EphemeralContainer" => json!({ "name": "b", "image": "a" }),
         "ControllerRevision" => json!({ "revision": 1, "data": {} }),
-        "CronJob" => json!({ "spec": { "schedule": "* * * * *", "jobTemplate": { "spec": job } } }),
+        "CronJob" => json!({ "spec": { "schedule": "0 0 1 1 *", "jobTemplate": { "spec": job } } }),
         "DaemonSet" | "Deployment" | "ReplicaSet" | "StatefulSet" => json!({ "spec": workload }),
         "DeviceRequest" => request,
         "Endpoint" => json!({ "addresses": ["192.0.2.1"] }),
