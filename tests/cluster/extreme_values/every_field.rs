@@ -1,7 +1,7 @@
 //! Writes extreme values into every numeric, quantity and list field of every namespaced kind that
 //! the server's discovery and OpenAPI documents describe, including a custom resource.
 
-use std::{cell::RefCell, collections::BTreeSet};
+use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -199,6 +199,8 @@ async fn assert_unharmed(fixture: &mut Fixture, namespace: &str) -> Result<()> {
     // Retries keep refilling the queues, so each only has to be empty once.
     let drained = RefCell::new(BTreeSet::new());
     wait::eventually("drained work queues", START_TIMEOUT * 8, || async {
+        // Scraping at the usual poll rate would take the CPU from the controllers.
+        tokio::time::sleep(Duration::from_millis(250)).await;
         let metrics = fixture.text("/metrics").await?;
         let depths = metrics.lines().filter(|line| line.starts_with("workqueue_depth"));
         let mut drained = drained.borrow_mut();
