@@ -1,6 +1,8 @@
 //! The HorizontalPodAutoscaler controller. Pod metrics are not available yet, so it only enforces
 //! `minReplicas` and `maxReplicas` and reports the missing metrics in a condition.
 
+use std::time::Duration;
+
 use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition,
     HorizontalPodAutoscalerStatus,
@@ -8,7 +10,7 @@ use k8s_openapi::api::autoscaling::v2::{
 
 use super::workload::{
     omit_zero,
-    scale::{desired_replicas, scale_to},
+    scale::{desired_replicas, scalable, scale_to},
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -17,6 +19,8 @@ use crate::{
 };
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
+/// Delay before a target is looked up again. Its kind may gain a `scale` subresource.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Autoscalers by the object that they scale.
 static BY_TARGET: Index = Index::new::<HorizontalPodAutoscaler>("target", |object| {
@@ -38,7 +42,7 @@ fn group(target: &CrossVersionObjectReference) -> &str {
 
 fn autoscalers_of(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
     let (resource, key) = (&change.object().resource, &change.object().key);
-    if !resource.is_custom() && resource.scale_paths().is_none() {
+    if scalable(change.object(), snapshot).is_none() {
         return Vec::new();
     }
     let entry = target_entry(&resource.group, &resource.kind, key);
@@ -95,6 +99,7 @@ impl Controller for HpaController {
                 plan.push(scale_to(target, desired, snapshot));
             }
         } else {
+            plan.requeue_after(RETRY_INTERVAL);
             let cause = if target.is_some() { "has no scale subresource" } else { "not found" };
             let message = format!(
                 "the HPA controller was unable to get the target's current scale: {} {:?} {cause}",

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
+    time::Duration,
 };
 
 use k8s_openapi::{
@@ -18,8 +19,11 @@ use k8s_openapi::{
 use tripod_kube_api::selector::Selector;
 
 use super::workload::{
-    is_active, ownership::is_selected, pod_state_changed, resolve_int_or_percent,
-    scale::desired_replicas, to_i32,
+    is_active,
+    ownership::is_selected,
+    pod_state_changed, resolve_int_or_percent,
+    scale::{desired_replicas, scalable},
+    to_i32,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -32,6 +36,8 @@ const COMPONENT: &str = "disruption-controller";
 const CONDITION: &str = "DisruptionAllowed";
 /// How long an approved eviction counts against the budget if the pod's deletion is not observed.
 const DELETION_TIMEOUT_S: i64 = 120;
+/// Delay before an expected count is computed again. A kind may gain a `scale` subresource.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 static SELECTORS: Index = Index::selector::<PodDisruptionBudget>("selector", |budget| {
     label_selector(budget.typed::<PodDisruptionBudget>()?.spec.as_ref()?.selector.as_ref())
@@ -100,7 +106,7 @@ impl PodCounts {
 /// its own. Pod changes do not reveal a resize while a quota blocks new pods.
 fn budgets_of_workload(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
     let workload = change.object();
-    if workload.resource.scale_paths().is_none() || !change.generation_changed() {
+    if !change.generation_changed() || scalable(workload, snapshot).is_none() {
         return Vec::new();
     }
     let is_deployment = workload.resource.builtin_kind() == "Deployment";
@@ -169,6 +175,7 @@ impl Controller for DisruptionController {
         let (expected, desired) = required_pods(spec, counts, snapshot).unwrap_or_else(|message| {
             // Without an expected count, no eviction is safe.
             failure = Some(message);
+            plan.requeue_after(RETRY_INTERVAL);
             (0, 0)
         });
         let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };

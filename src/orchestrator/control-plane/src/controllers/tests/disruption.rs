@@ -1,7 +1,11 @@
 //! Tests for PodDisruptionBudgets and HorizontalPodAutoscalers.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 use tripod_kube_api::{
+    catalog::Catalog,
+    kinds::Resource,
     meta::{condition, text},
     time,
 };
@@ -117,4 +121,51 @@ fn autoscaler_keeps_its_target_within_bounds() {
         assert_eq!(get(&cluster, deployments(), &target)["spec"]["replicas"], expected);
     }
     assert_eq!(reason(&cluster, "ScalingActive"), "ScalingDisabled");
+}
+
+/// Serves the kind `Widget` with the given subresources.
+fn define_widgets(cluster: &mut TestCluster, subresources: &Value) -> Resource {
+    let names = json!({ "plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList" });
+    let version =
+        json!({ "name": "v1", "served": true, "storage": true, "subresources": subresources });
+    let definition = json!({
+        "metadata": { "name": "widgets.example.com", "uid": "u", "generation": 1 },
+        "spec": { "group": "example.com", "scope": "Namespaced", "names": names, "versions": [version] },
+        "status": { "acceptedNames": names, "conditions": [{ "type": "Established", "status": "True" }] },
+    });
+    let mut catalog = Catalog::default();
+    catalog.insert_definition("widgets.example.com", definition.to_string().into(), 1).unwrap();
+    let resource = catalog.find_group_kind("example.com", "Widget").unwrap().clone();
+    cluster.snapshot.set_catalog(Arc::new(catalog));
+    resource
+}
+
+#[test]
+fn budgets_and_autoscalers_use_the_scale_of_custom_resources() {
+    let mut cluster = cluster();
+    let widgets = define_widgets(&mut cluster, &json!({}));
+    let widget = json!({ "metadata": { "name": "w" }, "spec": { "pool": { "size": 9 } } });
+    let widget = cluster.create(&widgets, "default", widget);
+    let reference = json!({ "apiVersion": "example.com/v1", "kind": "Widget", "name": "w" });
+    let mut owner = reference.clone();
+    owner["uid"] = get(&cluster, &widgets, &widget)["metadata"]["uid"].take();
+    owner["controller"] = true.into();
+    for name in ["a", "b", "c"] {
+        let mut pod = template(0);
+        pod["metadata"]["name"] = name.into();
+        pod["metadata"]["ownerReferences"] = json!([owner]);
+        cluster.create(pods(), "default", pod);
+    }
+    let key = budget(&mut cluster, json!({ "maxUnavailable": 2 }));
+    let spec = json!({ "scaleTargetRef": reference, "maxReplicas": 4 });
+    cluster.create(autoscalers(), "default", json!({ "metadata": { "name": "h" }, "spec": spec }));
+    converge(&mut cluster);
+    assert_eq!(counts(&mut cluster, &key), [0, 0, 3, 0], "there is no scale subresource yet");
+
+    let scale =
+        json!({ "specReplicasPath": ".spec.pool.size", "statusReplicasPath": ".status.size" });
+    let widgets = define_widgets(&mut cluster, &json!({ "scale": scale }));
+    wait(&mut cluster, 30);
+    assert_eq!(get(&cluster, &widgets, &widget)["spec"]["pool"]["size"], 4);
+    assert_eq!(counts(&mut cluster, &key), [4, 2, 3, 1]);
 }

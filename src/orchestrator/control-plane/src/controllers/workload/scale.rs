@@ -6,17 +6,19 @@ use k8s_openapi::api::{
     apps::v1::{Deployment, ReplicaSet, StatefulSet},
     core::v1::ReplicationController,
 };
-use serde_json::Value;
-use tripod_kube_api::meta::{object_mut, value_at};
+use serde_json::json;
+use tripod_kube_api::{kinds::Resource, meta::number};
 
 use super::to_i32;
-use crate::{cache::snapshot::Snapshot, object::Object, runtime::controller::Write};
+use crate::{
+    cache::snapshot::Snapshot, object::Object, runtime::controller::Write, scale,
+    strategy::Subresource,
+};
 
-/// Returns the dotted path of the desired replica count. A custom resource chooses its own, and
-/// may change it after the object was stored.
-fn replicas_path(object: &Object, snapshot: &Snapshot) -> Option<String> {
-    let resource = snapshot.catalog().get(object.resource.id)?;
-    Some(resource.scale_paths()?.spec_replicas.clone())
+/// Returns the object's resource if it has a `scale` subresource. Only the catalog knows, since a
+/// CustomResourceDefinition may change after its objects were stored.
+pub(crate) fn scalable<'a>(object: &Object, snapshot: &'a Snapshot) -> Option<&'a Resource> {
+    snapshot.catalog().get(object.resource.id).filter(|resource| resource.scale_paths().is_some())
 }
 
 /// Returns the desired replica count, or `None` if the object cannot be scaled.
@@ -27,19 +29,17 @@ pub(crate) fn desired_replicas(object: &Arc<Object>, snapshot: &Snapshot) -> Opt
         "StatefulSet" => object.typed::<StatefulSet>()?.spec.as_ref()?.replicas,
         "ReplicationController" => object.typed::<ReplicationController>()?.spec.as_ref()?.replicas,
         _ => {
-            let path = replicas_path(object, snapshot)?;
-            value_at(&object.value(), &path).as_i64().map(|count| to_i32(count.max(0)))
+            let path = &scalable(object, snapshot)?.scale_paths()?.spec_replicas;
+            number(&object.value(), path).map(|count| to_i32(count.max(0)))
         }
     };
     Some(replicas.unwrap_or(0))
 }
 
-/// Returns the write that sets the desired replica count.
+/// Returns the write that sets the desired replica count. Admission sees it as a write to `scale`.
 pub(crate) fn scale_to(object: &Object, replicas: i32, snapshot: &Snapshot) -> Option<Write> {
-    let mut value = object.value();
-    let field = replicas_path(object, snapshot)?
-        .split('.')
-        .fold(&mut value, |parent, name| object_mut(parent).entry(name).or_insert(Value::Null));
-    *field = replicas.into();
-    Some(Write::update(object, value))
+    let resource = scalable(object, snapshot)?.clone();
+    let desired = json!({ "spec": { "replicas": replicas } });
+    let object = scale::apply_to_parent(&resource, object.value(), &desired);
+    Some(Write::Update { resource, subresource: Subresource::Scale, object })
 }
