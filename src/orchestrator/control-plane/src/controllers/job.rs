@@ -355,8 +355,10 @@ impl<'a> JobState<'a> {
             return;
         }
         self.set_condition(status, [terminal, "True", reason, message]);
+        // The API requires a start time, and an earlier leader's clock may have been ahead.
+        let started_at = status.start_time.get_or_insert(self.now.time()).clone();
         if *is_success {
-            status.completion_time = Some(self.now.time());
+            status.completion_time = Some(started_at.max(self.now.time()));
             plan.event(self.job.normal_event(COMPONENT, "Completed", "Job completed".to_owned()));
         } else {
             let reasons = [

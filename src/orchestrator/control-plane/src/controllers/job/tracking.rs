@@ -161,6 +161,11 @@ impl<'a> PodCounts<'a> {
                 counter.unlisted.push(pod.object);
             }
         }
+        // The API rejects a lower count, which deleting a legacy Job's pods would cause.
+        let stored = status.map_or([None; 2], |status| [status.succeeded, status.failed]);
+        for (counter, count) in counters.iter_mut().zip(stored) {
+            counter.counted = counter.counted.max(to_usize(count.unwrap_or(0)));
+        }
         let is_untracked = |pod: &JobPod<'_>| !is_tracked(pod.object) && !has_stopped(pod.object);
         Self { counters, listed, is_legacy: is_legacy(status) && pods.iter().any(is_untracked) }
     }
@@ -176,13 +181,11 @@ impl<'a> PodCounts<'a> {
     /// Writes the counts to the status, leaving the pods for which `is_held` is true unlisted.
     /// Returns whether all finished pods have been added to the counters.
     pub(super) fn record(&self, status: &mut JobStatus, is_held: impl Fn(&Object) -> bool) -> bool {
-        if self.is_legacy {
-            (status.succeeded, status.failed) =
-                (omit_zero(self.succeeded()), omit_zero(self.failed()));
-            return false;
-        }
         [status.succeeded, status.failed] =
             self.counters.each_ref().map(|counter| omit_zero(counter.counted));
+        if self.is_legacy {
+            return false;
+        }
         let [succeeded, failed] = self.counters.each_ref().map(|counter| {
             let new = counter.unlisted.iter().filter(|pod| !is_held(pod)).map(|pod| &*pod.uid);
             let new = new.take(UNCOUNTED_MAX.saturating_sub(counter.listed.len()));

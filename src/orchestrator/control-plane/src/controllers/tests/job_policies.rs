@@ -131,6 +131,16 @@ fn shrinking_an_indexed_job_removes_the_highest_indexes() {
     );
 }
 
+#[test]
+fn job_never_completes_before_it_started() {
+    let (mut cluster, key) = start(json!({}));
+    // The next leader's clock is behind.
+    cluster.now.seconds -= 5;
+    finish_one(&mut cluster, "Succeeded");
+    let status = get(&cluster, jobs(), &key)["status"].take();
+    assert_eq!(status["completionTime"], status["startTime"]);
+}
+
 fn start_cron_job(now: &str, mut spec: Value) -> (TestCluster, Key) {
     let mut cluster = TestCluster::new(vec![Box::new(CronJobController)]);
     cluster.now.seconds = time::parse(now).unwrap();
