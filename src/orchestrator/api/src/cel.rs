@@ -37,6 +37,9 @@ pub enum Error {
     /// The evaluation was stopped.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
+    /// A library function panicked. That is slow and is logged, so the evaluation ends with it.
+    #[error("operation cancelled: invalid function arguments")]
+    Aborted,
     /// An operator or function was applied to the wrong types.
     #[error("no such overload")]
     NoSuchOverload,

@@ -30,6 +30,8 @@ use crate::{
 const ERRORS_MAX: usize = 100;
 /// The field of an error that concerns the whole object.
 const NO_FIELD: &str = "<nil>";
+const RULES_NOT_CHECKED: &str = "some validation rules were not checked because the object was \
+                                 invalid; correct the existing errors to complete validation";
 
 impl Schema {
     /// Validates a pruned and defaulted custom resource, apart from its `metadata`. Returns at most
@@ -72,9 +74,7 @@ fn validate(
         !["FieldValueInvalid", "FieldValueDuplicate"].contains(&error.reason())
     };
     if node.has_rules && errors.iter().any(is_blocking) {
-        let detail = "some validation rules were not checked because the object was invalid; \
-                      correct the existing errors to complete validation";
-        errors.push(FieldError::invalid(NO_FIELD, Value::Null, detail));
+        errors.push(FieldError::invalid(NO_FIELD, Value::Null, RULES_NOT_CHECKED));
     } else {
         errors.extend(rules::validate(new, old, node, path, &mut budget.rules));
     }

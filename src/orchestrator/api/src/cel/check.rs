@@ -73,7 +73,11 @@ impl<'a> Checker<'a> {
                 if yes == no { yes } else { Type::Dyn }
             }
             Expr::Call(call) => {
-                call.args.iter().try_for_each(|arg| self.infer(arg).map(drop))?;
+                let args = call.args.iter().map(|arg| Ok(self.infer(arg)?.0));
+                let args: Vec<Type> = args.collect::<Result<_, String>>()?;
+                if !functions::accepts(call.name, args.first().copied()) {
+                    return Err(no_overload(call.name, &args));
+                }
                 functions::find(call.name).map_or(Type::Dyn, |(_, result)| result)
             }
         };

@@ -37,7 +37,7 @@ impl Junction {
     fn is_decided_by(&mut self, operand: Result<Value<'_>, Error>) -> Result<bool, Error> {
         match operand.and_then(|value| value.to_bool()) {
             Ok(value) => return Ok(value == self.deciding),
-            Err(Error::CostLimit) => return Err(Error::CostLimit),
+            Err(error @ (Error::CostLimit | Error::Aborted)) => return Err(error),
             Err(error) => self.error.get_or_insert(error),
         };
         Ok(false)

@@ -18,14 +18,12 @@ use super::{
     syntax::Call,
     value::{Meter, Value},
 };
-use crate::{pattern, time};
+use crate::{pattern, quantity::Quantity, time};
 
 /// The cost of calling into the library, apart from copying arguments.
 const CALL_COST: usize = 10;
 /// Maximum length of a URL or version. Comparing and copying these is charged as a constant.
 const OPAQUE_BYTES_MAX: usize = 8 << 10;
-/// Maximum length of a quantity.
-const QUANTITY_BYTES_MAX: usize = 64;
 
 /// The functions of Kubernetes' environment, by result type.
 const FUNCTIONS: [(Type, &str); 8] = [
@@ -71,6 +69,19 @@ pub(super) fn find(name: &str) -> Option<(&'static str, Type)> {
     })
 }
 
+/// Returns whether a function may take a first argument of this type. Checks only the common ones.
+pub(super) fn accepts(name: &str, first: Option<Type>) -> bool {
+    let Some(first) = first else { return name.contains('.') };
+    let allowed: &[Type] = match name {
+        operators::LOGICAL_NOT => &[Type::Bool],
+        "hasValue" | "or" | "orValue" | "value" => &[],
+        "size" => &[Type::String, Type::Bytes, Type::List, Type::Map],
+        "contains" | "endsWith" | "matches" | "split" | "startsWith" => &[Type::String],
+        _ => return true,
+    };
+    first == Type::Dyn || allowed.contains(&first)
+}
+
 fn failure(message: impl std::fmt::Display) -> Error {
     Error::Evaluation(format!("{:.200}", message.to_string()))
 }
@@ -84,10 +95,7 @@ pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, ExecutionError>) -> Re
         Ok(Err(ExecutionError::RemainderByZero(_))) => Err(failure("modulus by zero")),
         Ok(Err(ExecutionError::Overflow(..))) => Err(failure("integer overflow")),
         Ok(Err(_)) => Err(Error::NoSuchOverload),
-        Err(_) => {
-            // A panic is slow and is logged, so it must not be repeated in a loop.
-            Err(Error::CostLimit)
-        }
+        Err(_) => Err(Error::Aborted),
     }
 }
 
@@ -212,6 +220,11 @@ fn convert<'a>(
         ("string", [Plain(Scalar::Timestamp(time))]) => {
             time.to_rfc3339().replace("+00:00", "Z").into()
         }
+        ("quantity", [text]) => Plain(quantity(text.to_str()?, meter)?),
+        ("isQuantity", [text]) => {
+            meter.charge(CALL_COST + text.byte_count() / 10)?;
+            Quantity::parse(text.to_str()?).is_some().into()
+        }
         ("duration", [text]) => Plain(duration(text.to_str()?, false, meter)?),
         ("timestamp", [Plain(Scalar::Int(unix_s))]) => {
             Plain(timestamp(&time::format(*unix_s), meter)?)
@@ -266,17 +279,18 @@ fn extra_cost(name: &str, args: &[Value<'_>], size: usize) -> Result<usize, Erro
         ("url" | "semver", _) if text(0).len() > OPAQUE_BYTES_MAX => {
             return Err(failure(format!("{name} is longer than {OPAQUE_BYTES_MAX} bytes")));
         }
-        // The library's arithmetic overflows beyond 38 digits.
-        ("quantity", _) if !is_small_quantity(text(0)) => {
-            return Err(failure("quantity is out of range"));
-        }
         _ => 0,
     })
 }
 
-fn is_small_quantity(text: &str) -> bool {
-    let exponent = text.split_once(['e', 'E']).and_then(|(_, power)| power.parse::<i64>().ok());
-    text.len() <= QUANTITY_BYTES_MAX && exponent.is_none_or(|power| power.unsigned_abs() <= 18)
+/// Parses a quantity. The library's arithmetic would overflow beyond Kubernetes' range and precision.
+fn quantity(text: &str, meter: &mut Meter) -> Result<Scalar, Error> {
+    meter.charge(2 * CALL_COST + text.len() / 10)?;
+    let range = Quantity::from_units(i64::MIN)..=Quantity::from_units(i64::MAX);
+    let parsed = Quantity::parse(text).ok_or_else(|| failure(Quantity::parse_error(text)))?;
+    let canonical = Quantity::canonical(text).filter(|_| range.contains(&parsed));
+    let canonical = canonical.ok_or_else(|| failure("quantity is out of range"))?;
+    call_library("quantity", false, vec![canonical.into()])
 }
 
 /// Evaluates `matches`, `find` or `findAll`.

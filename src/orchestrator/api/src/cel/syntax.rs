@@ -109,9 +109,9 @@ const BINARY_OPERATORS: [&str; 16] = [
 
 /// Returns the tree, and whether it refers to each variable.
 pub(super) fn parse(source: &str, variables: &[&str]) -> Result<(Expr, Vec<bool>), String> {
-    check_size(source)?;
+    let source = prepare(source)?;
     let work = || {
-        let parsed = Parser::new().enable_optional_syntax(true).parse(source);
+        let parsed = Parser::new().enable_optional_syntax(true).parse(&source);
         let parsed = parsed.map_err(|parsed| match parsed.errors.first() {
             Some(error) => {
                 format!("ERROR: <input>:{}:{}: {:.200}", error.pos.0, error.pos.1, error.msg)
@@ -126,7 +126,7 @@ pub(super) fn parse(source: &str, variables: &[&str]) -> Result<(Expr, Vec<bool>
         };
         Ok((lowering.lower(&parsed)?, lowering.used))
     };
-    // The generated parser needs much stack, and panics on some syntax errors.
+    // The generated parser needs more stack than the caller may have.
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("cel-parser".to_owned());
         let thread = builder.stack_size(PARSER_STACK_BYTES).spawn_scoped(scope, work);
@@ -135,13 +135,15 @@ pub(super) fn parse(source: &str, variables: &[&str]) -> Result<(Expr, Vec<bool>
     })
 }
 
-/// Bounds the parser's recursion. Skips string literals and comments.
-fn check_size(source: &str) -> Result<(), String> {
+/// Bounds the parser's recursion, and removes double negations, which it would parse as single
+/// ones. Skips string literals and comments.
+fn prepare(source: &str) -> Result<String, String> {
     if source.len() > SOURCE_BYTES_MAX {
         return Err(format!("expression is longer than {SOURCE_BYTES_MAX} bytes"));
     }
     let bytes = source.as_bytes();
     let (mut index, mut punctuation, mut brackets) = (0, 0, 0_usize);
+    let (mut prepared, mut expects_operand, mut negation) = (bytes.to_vec(), true, None::<usize>);
     while let Some(&byte) = bytes.get(index) {
         let rest = &bytes[index..];
         let mut length = 1;
@@ -160,6 +162,17 @@ fn check_size(source: &str) -> Result<(), String> {
             }
             _ => {}
         }
+        if !byte.is_ascii_whitespace() && !rest.starts_with(b"//") {
+            let is_negation = expects_operand && b"!-".contains(&byte);
+            negation = match negation.filter(|first| bytes[*first] == byte) {
+                Some(first) => {
+                    (prepared[first], prepared[index]) = (b' ', b' ');
+                    None
+                }
+                None => is_negation.then_some(index),
+            };
+            expects_operand = b"([{,:?+-*/%<>=!&|".contains(&byte);
+        }
         // Conservatively, `in` also counts inside an identifier.
         punctuation += usize::from(b"([{.?+-*/%<>=!&|".contains(&byte) || rest.starts_with(b"in"));
         if brackets > BRACKETS_MAX || punctuation > PUNCTUATION_MAX {
@@ -167,7 +180,7 @@ fn check_size(source: &str) -> Result<(), String> {
         }
         index += length;
     }
-    if brackets > 0 { Err("unbalanced brackets".to_owned()) } else { Ok(()) }
+    String::from_utf8(prepared).map_err(|error| error.to_string())
 }
 
 /// Returns the length of the string literal at the start of `text`, with its quotes.

@@ -16,6 +16,8 @@ fn evaluates_the_kubernetes_dialect() {
         "has(object.labels.a) && !has(object.labels.b) && 'a' in object.labels",
         "object.?missing.?inner.orValue(7) == 7 && object.labels[?'a'].hasValue()",
         "object.?name.optMap(n, n + '!').value() == 'web-1!' && [?object.?none, 1] == [1]",
+        "!!true && ! ! !false && --object.ratio == 0.5 && 1--1 == 2 && size('!!') == 2",
+        "quantity('8E').isGreaterThan(quantity('1n')) && quantity('1.5Ki').asInteger() == 1536",
         "object.missing || true",
         "!(object.missing && false)",
         "[0, 1].exists(n, 1 / n == 1) && ![0, 1].all(n, 1 / n == 2)",

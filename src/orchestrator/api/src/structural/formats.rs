@@ -14,7 +14,7 @@ pub(super) fn is_valid(format: &str, text: &str) -> bool {
         "cidr" => text.parse::<ipnet::IpNet>().is_ok(),
         "creditcard" => is_card_number(text),
         "date" => text.len() == 10 && time::parse(&format!("{text}T00:00:00Z")).is_some(),
-        "datetime" => time::parse(text).is_some(),
+        "datetime" => time::parse(text).is_some() && text.get(17..19) != Some("60"),
         "duration" => time::parse_duration(text, true).is_some(),
         "email" => is_email(text),
         "hexcolor" => {

@@ -124,7 +124,10 @@ impl Validator<'_> {
                 "'{error}': call arguments did not match a supported operator, function or macro \
                  signature for rule: {name}"
             )),
-            Err(error) => invalid(&format!("{error} evaluating rule: {name}")),
+            Err(error) => {
+                self.is_stopped = error == cel::Error::Aborted;
+                invalid(&format!("{error} evaluating rule: {name}"))
+            }
         };
         self.errors.push(error);
     }

@@ -70,6 +70,9 @@ fn validates_keywords() {
         [{"type": "integer"}, 1, 1.5, "spec: Invalid value: \"number\": spec in body must be of type integer: \"number\""],
         [{"x-kubernetes-int-or-string": true}, "1%", true, "must be of type integer,string"],
         [{"type": "string", "enum": ["a"]}, "a", "b", "spec: Unsupported value: \"b\": supported values: \"a\""],
+        [{"type": "string", "nullable": true, "enum": ["a"]}, "a", null, "Unsupported value: null"],
+        [{"type": "string", "nullable": true, "minLength": 1}, null, "", "at least 1 chars"],
+        [{"type": "integer", "format": "int32"}, 1, 1_i64 << 40, "with format int32"],
         [{"type": "string", "maxLength": 1}, "é", "ab", "spec: Too long: may not be more than 1 byte"],
         [{"type": "string", "minLength": 1}, "a", "", "should be at least 1 chars long"],
         [{"type": "string", "pattern": "^a"}, "ab", "b", "spec in body should match '^a'"],
@@ -208,6 +211,7 @@ fn rejects_invalid_definitions() {
         ),
         (ruled(json!({"rule": "self.b > 1"})), format!("{rule}.rule: Invalid")),
         (ruled(json!({"rule": "self.a == 'x'"})), format!("{rule}.rule: Invalid")),
+        (ruled(json!({"rule": "self.a.hasValue()"})), format!("{rule}.rule: Invalid")),
         (ruled(json!({"rule": "self.a"})), format!("{rule}.rule: Invalid")),
         (
             ruled(json!({"rule": "true", "messageExpression": "self.a"})),

@@ -91,11 +91,12 @@ impl Validator {
     }
 
     fn value(&mut self, value: &Value, old: Option<&Value>, node: &Node, path: &Path<'_>) {
-        if !self.charge(1) || old == Some(value) || value.is_null() && node.is_nullable {
+        if !self.charge(1) || old == Some(value) {
             return;
         }
         let found = type_name(value);
         match node.json_type {
+            _ if value.is_null() && node.is_nullable => {}
             _ if node.is_int_or_string => {
                 if !["integer", "string"].contains(&found) {
                     self.wrong_type(path, "integer,string", found);
@@ -132,6 +133,16 @@ impl Validator {
             for (index, (item, old)) in items.iter().zip(correlate(items, old, node)).enumerate() {
                 self.value(item, old, item_node, &path.index(index));
             }
+        }
+        if matches!(node.list_type, ListType::Map(_))
+            && let Some(index) = items.iter().position(|item| !item.is_object() && !item.is_null())
+        {
+            let detail = "must be an object for an array of list-type map";
+            return self.report(FieldError::invalid(
+                path.index(index),
+                quote(&items[index]),
+                detail,
+            ));
         }
         let old_items = old.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
         let found = duplicates(items, &node.list_type);
