@@ -13,12 +13,22 @@ use crate::schema::Path;
 /// # Errors
 /// [`DecodeError::Syntax`].
 pub fn json(body: &[u8]) -> Result<(Value, FieldWarnings), DecodeError> {
-    let mut state = State::default();
     let mut reader = serde_json::Deserializer::from_slice(body);
-    let seed = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 };
     let syntax_error = |error: serde_json::Error| DecodeError::Syntax(error.to_string());
-    let value = seed.deserialize(&mut reader).map_err(syntax_error)?;
+    let parsed = deserialize(&mut reader).map_err(syntax_error)?;
     reader.end().map_err(syntax_error)?;
+    Ok(parsed)
+}
+
+/// Like [`json`], for any self-describing format.
+///
+/// # Errors
+/// The reader's error if the input is malformed, too deep or has too many objects.
+pub fn deserialize<'de, D: Deserializer<'de>>(
+    reader: D,
+) -> Result<(Value, FieldWarnings), D::Error> {
+    let mut state = State::default();
+    let value = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 }.deserialize(reader)?;
     Ok((value, state.duplicates))
 }
 

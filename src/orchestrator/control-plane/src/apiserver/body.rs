@@ -200,13 +200,24 @@ pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<Stri
         YAML => {
             let text =
                 std::str::from_utf8(bytes).map_err(|error| parse_error(error.to_string()))?;
-            let object =
-                serde_saphyr::from_str(text).map_err(|error| parse_error(error.to_string()))?;
-            Ok((object, Vec::new()))
+            parse_yaml(text).map_err(|error| parse_error(error.to_string()))
         }
         PROTOBUF => Err(Status::bad_request(protobuf::DecodeError::BadMagic.to_string())),
         _ => Err(Status::unsupported_media(&format!("{JSON}, {YAML}, {PROTOBUF}"))),
     }
+}
+
+/// Parses YAML 1.1, in which `0644` is octal. The limits count an alias as the text it stands for.
+fn parse_yaml(text: &str) -> Result<(Value, Vec<String>), serde_saphyr::Error> {
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! { max_total_scalar_bytes: BODY_BYTES_MAX },
+        duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
+        legacy_octal_numbers: true,
+        with_snippet: false,
+    };
+    serde_saphyr::with_deserializer_from_str_with_options(text, options, |reader| {
+        decode::deserialize(reader)
+    })
 }
 
 /// Parses an apply configuration, which is YAML or JSON.
@@ -315,5 +326,25 @@ mod tests {
     fn formats_patch_like_go() {
         let patch = json!({"spec": {"replicas": "three", "a": [1, null]}});
         assert_eq!(format_as_go(&patch), "map[spec:map[a:[1 <nil>] replicas:three]]");
+    }
+
+    #[test]
+    fn parses_yaml_as_kubernetes_does() {
+        let (object, duplicates) = parse(YAML, b"mode: 0644\n1: &a [x]\nb: 1\nb: *a\n").unwrap();
+        assert_eq!(object, json!({"mode": 420, "1": ["x"], "b": ["x"]}));
+        assert_eq!(duplicates, ["duplicate field \"b\""]);
+    }
+
+    #[test]
+    fn rejects_yaml_bombs() {
+        let levels =
+            (1..10).map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{}, ", n - 1).repeat(9)));
+        for bomb in [
+            format!("a0: &a0 x\n{}", levels.collect::<String>()),
+            format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a, ".repeat(50)),
+            format!("{}x", "- ".repeat(10_000)),
+        ] {
+            assert_eq!(parse(YAML, bomb.as_bytes()).unwrap_err().code, 400, "{bomb:.20}");
+        }
     }
 }
