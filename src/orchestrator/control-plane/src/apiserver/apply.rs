@@ -25,8 +25,6 @@ use crate::{authz::Action, strategy::Subresource};
 const ATTEMPTS_MAX: usize = 5;
 /// Maximum length of a field manager name in characters, as in Kubernetes.
 const MANAGER_NAME_MAX: usize = 128;
-/// Kinds without `managedFields`: they change constantly and are not applied.
-const UNTRACKED_KINDS: [&str; 2] = ["Event", "Lease"];
 
 impl ApiServer {
     /// Returns the field manager of a request.
@@ -55,15 +53,19 @@ impl ApiServer {
         manager: &FieldManager,
     ) -> Value {
         let (mut new, stored) = (convert::to_storage(resource, new), resource.internal_version());
-        if let Some(schema) =
-            stored.schema().filter(|_| !UNTRACKED_KINDS.contains(&resource.builtin_kind()))
-        {
-            // The manager also owns defaulted fields.
-            defaults::apply_defaults(stored, &mut new);
-            // Field paths refer to the storage version.
-            let manager = FieldManager { api_version: stored.api_version(), ..manager.clone() };
-            managed_fields::track_update(old, &mut new, schema, &manager);
+        let Some(schema) = resource.schema() else { return new };
+        // The manager also owns defaulted fields.
+        defaults::apply_defaults(stored, &mut new);
+        if stored.api_version() == manager.api_version {
+            managed_fields::track_update(old, &mut new, schema, manager);
+            return new;
         }
+        // Field paths refer to the version of the request.
+        let old =
+            if old.is_null() { Value::Null } else { convert::from_storage(resource, old.clone()) };
+        let mut requested = convert::from_storage(resource, new.clone());
+        managed_fields::track_update(&old, &mut requested, schema, manager);
+        new["metadata"]["managedFields"] = requested["metadata"]["managedFields"].take();
         new
     }
 

@@ -84,13 +84,13 @@ impl ApiServer {
             child_object_mut(&mut object, "metadata")
                 .insert("namespace".to_owned(), target.namespace.clone().into());
         }
-        let object = Self::fill_server_fields(resource, object, &ctx.user);
         let object = Self::track_managed_fields(
             resource,
             &Value::Null,
             object,
             &self.field_manager(target, &ctx),
         );
+        let object = Self::fill_server_fields(resource, object, &ctx.user);
         let dry_run = ctx.is_dry_run()?;
         let created = self
             .writer(target, &ctx)
