@@ -417,3 +417,19 @@ async fn status_writes_change_annotations_but_not_the_spec() {
     assert_eq!(updated["metadata"]["annotations"]["a"], "b");
     assert!(updated["metadata"]["labels"]["c"].is_null() && updated["spec"]["replicas"] == 1);
 }
+
+#[tokio::test]
+async fn autoscaled_replicas_stay_when_the_applier_drops_them() {
+    use tripod_kube_api::managed_fields::{FieldManager, apply};
+    let (fixture, schema) =
+        (Fixture::new(Settings::default()).await, deployments().schema().unwrap());
+    let manager = FieldManager { api_version: "apps/v1".to_owned(), ..FieldManager::default() };
+    let mut config = deployment("d");
+    config["spec"]["replicas"] = 2.into();
+    let applied = apply(&Value::Null, &config, schema, &manager, false).unwrap();
+    fixture.create(deployments(), applied).await.unwrap();
+    let scale = json!({ "spec": { "replicas": 5 } });
+    let scaled = fixture.patch(deployments(), "d", Subresource::Scale, scale).await.unwrap();
+    let reapplied = apply(&scaled, &deployment("d"), schema, &manager, false).unwrap();
+    assert_eq!(reapplied["spec"]["replicas"], 5);
+}

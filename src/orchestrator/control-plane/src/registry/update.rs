@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
 use tripod_kube_api::{
-    defaults, kinds::Resource, managed_fields, meta::text, status::Status, validate,
+    defaults, kinds::Resource, managed_fields, meta::text, status::Status, time, validate,
 };
 
 use super::{
@@ -147,6 +147,9 @@ impl Registry {
         } else if subresource == Subresource::Status {
             defaults::apply_defaults(resource, &mut desired);
         }
+        if subresource == Subresource::Scale && self.caller.requested.is_none() {
+            self.track_controller_scale(resource, old, &mut desired);
+        }
         // Without validation, a webhook's changes could store an invalid object.
         if subresource != Subresource::All {
             self.admit_mutating(attrs, webhooks, &mut desired).await?;
@@ -176,6 +179,18 @@ impl Registry {
         }
         self.admit_validating(attrs, webhooks, &new).await?;
         Ok(new)
+    }
+
+    /// Makes the autoscaler own the replica count, so that it stays when an applier drops the field.
+    fn track_controller_scale(&self, resource: &Resource, old: &Value, desired: &mut Value) {
+        let Some(schema) = resource.schema() else { return };
+        let manager = managed_fields::FieldManager {
+            name: "kube-controller-manager".to_owned(),
+            api_version: resource.api_version(),
+            subresource: Subresource::Scale.name().to_owned(),
+            time: time::format(self.env.now()),
+        };
+        managed_fields::track_update(old, desired, schema, &manager);
     }
 }
 
