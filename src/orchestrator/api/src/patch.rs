@@ -25,6 +25,9 @@ pub enum PatchError {
     /// The patch is malformed.
     #[error("{0}")]
     Malformed(String),
+    /// A list item of a strategic merge patch lacks its merge key. Kubernetes responds with 500.
+    #[error("{0}")]
+    MissingMergeKey(String),
     /// The patch has too many operations.
     #[error("{0}")]
     TooLarge(String),
@@ -125,7 +128,7 @@ pub fn merge(object: &mut Value, patch: &Value) {
 /// Applies a strategic merge patch, merging lists by the keys in the schema.
 ///
 /// # Errors
-/// [`PatchError::Malformed`] for an invalid directive.
+/// [`PatchError`] for an invalid directive or list item.
 pub fn strategic(object: &mut Value, patch: &Value, schema: &Schema) -> Result<(), PatchError> {
     let (Value::Object(fields), Value::Object(patch)) = (object, patch) else {
         return Err(PatchError::Malformed("cannot restore slice from map".to_owned()));

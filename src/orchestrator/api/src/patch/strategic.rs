@@ -164,7 +164,7 @@ fn merge_list(
         };
         if id.is_null() {
             let message = format!("map: {change} does not contain declared merge key: {merge_key}");
-            return Err(PatchError::Malformed(message));
+            return Err(PatchError::MissingMergeKey(message));
         }
         let count = merges.entry(id).or_insert(0);
         *count += 1;

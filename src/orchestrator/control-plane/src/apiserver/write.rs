@@ -285,6 +285,9 @@ pub(super) fn parse_patch(
          application/strategic-merge-patch+json";
     let to_status = |error: patch::PatchError| match error {
         patch::PatchError::Malformed(reason) => Status::bad_request(reason),
+        patch::PatchError::MissingMergeKey(message) => {
+            Status { code: 500, reason: "", message, details: Value::Null }
+        }
         patch::PatchError::TooLarge(reason) => Status::entity_too_large(&reason),
         patch::PatchError::NotApplicable(_) => Status::failed_patch(),
     };
