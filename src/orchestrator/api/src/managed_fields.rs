@@ -70,6 +70,7 @@ fn remove_unwritable(fields: &mut FieldSet, schema: &Schema, subresource: &str) 
         ("certificates.v1.CertificateSigningRequest", "status") => {
             &[&["f:spec"], &["f:status", "f:conditions"]]
         }
+        ("certificates.v1.CertificateSigningRequest", "") => &[&["f:spec"], &["f:status"]],
         (_, "status") => &[&["f:spec"]],
         (_, "approval") => &[&["f:spec"], &["f:status", "f:certificate"]],
         (_, "ephemeralcontainers" | "resize") => &[&["f:metadata"], &["f:status"]],

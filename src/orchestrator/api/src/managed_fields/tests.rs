@@ -242,3 +242,16 @@ fn applies_long_lists() {
     let pod = apply_container(&pod, reversed.clone(), "one");
     assert_eq!(pod["spec"]["containers"][0]["env"], reversed["env"]);
 }
+
+#[test]
+fn claim_reference_is_granular_and_signing_request_is_unowned() {
+    let owned = |name: &str, spec: Value| {
+        let object = json!({"spec": spec});
+        let applied = apply(&Value::Null, &object, find_schema(name), &manager("one"), false);
+        applied.unwrap()["metadata"]["managedFields"][0]["fieldsV1"].clone()
+    };
+    let volume = owned("core.v1.PersistentVolume", json!({"claimRef": {"name": "a"}}));
+    assert_eq!(volume, json!({"f:spec": {"f:claimRef": {"f:name": {}}}}));
+    let request = owned("certificates.v1.CertificateSigningRequest", json!({"signerName": "a/b"}));
+    assert_eq!(request, Value::Null);
+}

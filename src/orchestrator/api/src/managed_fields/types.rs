@@ -49,6 +49,10 @@ impl<'a> Type<'a> {
         match self {
             Self::Struct(schema) => {
                 let field = schema.field(name)?;
+                // The one granular field of an atomic type, so that binding can add the UID.
+                if (schema.name, name) == ("core.v1.PersistentVolumeSpec", "claimRef") {
+                    return Some((Self::BuiltIn(field.field_type, Some(field)), true));
+                }
                 Some((Self::built_in(field.field_type, Some(field)), true))
             }
             Self::BuiltIn(FieldType::Object(index), _) => {
@@ -84,7 +88,9 @@ impl<'a> Type<'a> {
     pub(super) fn is_granular_map(self) -> bool {
         match self {
             Self::Struct(schema) => !schema.is_atomic,
-            Self::BuiltIn(FieldType::Map(_), field) => !field.is_some_and(|field| field.is_atomic),
+            Self::BuiltIn(FieldType::Map(_) | FieldType::Object(_), field) => {
+                !field.is_some_and(|field| field.is_atomic)
+            }
             Self::BuiltIn(..) => false,
             Self::Custom(node) => {
                 !node.is_atomic_map && matches!(node.json_type, None | Some(JsonType::Object))
