@@ -211,7 +211,6 @@ pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<Stri
 fn parse_yaml(text: &str) -> Result<(Value, Vec<String>), serde_saphyr::Error> {
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_total_scalar_bytes: BODY_BYTES_MAX },
-        duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
         legacy_octal_numbers: true,
         with_snippet: false,
     };
@@ -329,10 +328,10 @@ mod tests {
     }
 
     #[test]
-    fn parses_yaml_as_kubernetes_does() {
-        let (object, duplicates) = parse(YAML, b"mode: 0644\n1: &a [x]\nb: 1\nb: *a\n").unwrap();
+    fn parses_octal_numbers_and_aliases() {
+        let (object, _) = parse(YAML, b"mode: 0644\n1: &a [x]\nb: *a\n").unwrap();
         assert_eq!(object, json!({"mode": 420, "1": ["x"], "b": ["x"]}));
-        assert_eq!(duplicates, ["duplicate field \"b\""]);
+        assert!(parse(YAML, b"a: 1\na: 2\n").is_err(), "a duplicate key is not ignored");
     }
 
     #[test]
