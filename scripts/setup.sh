@@ -105,6 +105,22 @@ log "kubectl 1.32, for version skew tests"
 # Upstream publishes binaries only as direct downloads.
 [ -x $tools/kubectl-older/bin/kubectl ] || retry scripts/conda.sh 'kubernetes-client 1.32.*' $tools/kubectl-older
 
+log "Helm 4"
+[ -x $tools/helm/bin/helm ] || retry scripts/conda.sh 'kubernetes-helm 4.2.*' $tools/helm
+
+log "kube-apiserver 1.34, the reference"
+[ -x $tools/kube-apiserver/bin/kube-apiserver ] || retry scripts/conda.sh 'kubernetes-server 1.34.*' $tools/kube-apiserver
+
+log "Kubernetes Python clients"
+for version in 36.0.3 37.0.3; do
+  venv=$tools/kubernetes-${version%%.*}
+  if [ ! -d "$(echo "$venv"/lib/*/site-packages/kubernetes-$version.dist-info)" ]; then
+    rm -rf "$venv"
+    python3 -m venv "$venv"
+    retry "$venv"/bin/python -m pip --quiet --disable-pip-version-check install "kubernetes==$version"
+  fi
+done
+
 log "Node client"
 if [ ! -d $tools/node/node_modules/etcd3 ]; then
   mkdir -p $tools/node

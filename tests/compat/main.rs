@@ -1,4 +1,4 @@
-//! Compatibility with etcd, etcdctl, kubectl, client libraries and Chromium.
+//! Compatibility with etcd, etcdctl, kube-apiserver, kubectl, Helm, client libraries and Chromium.
 //!
 //! Run `scripts/setup.sh`, then `cargo test --test compat`.
 
@@ -12,6 +12,7 @@ mod edge_cases;
 mod etcd_e2e;
 mod kopf;
 mod kubectl;
+mod kubernetes_clients;
 mod quick_start;
 mod shell_suites;
 mod snapshots;

@@ -16,6 +16,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs a command to completion and returns its stdout. Errors include stdout and stderr.
 pub fn run(command: &mut Command) -> Result<String> {
+    run_with_timeout(command, COMMAND_TIMEOUT)
+}
+
+/// Like [`run`], for a command that may take longer.
+pub fn run_with_timeout(command: &mut Command, timeout: Duration) -> Result<String> {
     let name = format!("{command:?}");
     let out = tempfile::NamedTempFile::new()?;
     let err = tempfile::NamedTempFile::new()?;
@@ -25,9 +30,8 @@ pub fn run(command: &mut Command) -> Result<String> {
         .stderr(err.reopen()?)
         .spawn()
         .with_context(|| format!("cannot run {name}: run scripts/setup.sh"))?;
-    let status = wait::eventually_blocking(&name, COMMAND_TIMEOUT, || {
-        child.try_wait()?.context("still running")
-    });
+    let status =
+        wait::eventually_blocking(&name, timeout, || child.try_wait()?.context("still running"));
     if status.is_err() {
         child.kill()?;
         child.wait()?;

@@ -1,0 +1,4 @@
+initContainers: [backup, migrate]
+env: [A, B, C]
+probe: true
+settings: true
