@@ -108,6 +108,8 @@ pub(crate) fn hpa_to_v1(object: &mut Value) {
     let status = child_object_mut(object, "status");
     status.remove("conditions");
     status.remove("currentMetrics");
+    // Optional in v2, and required in v1.
+    status.entry("currentReplicas").or_insert(0.into());
     for (name, value) in [
         (METRICS_ANNOTATION, (!others.is_empty()).then(|| json!(others))),
         (BEHAVIOR_ANNOTATION, behavior),

@@ -1,8 +1,8 @@
 //! Kubernetes API defaulting. Applying defaults is idempotent.
 
 pub(crate) mod derived;
-mod extensions;
-mod pod;
+pub(crate) mod extensions;
+pub(crate) mod pod;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
@@ -62,49 +62,10 @@ pub fn apply_defaults(resource: &Resource, object: &mut Value) {
         let mut seen = std::collections::BTreeSet::new();
         owners.retain(|owner| seen.insert(owner.to_string()));
     }
-    match resource.builtin_kind() {
-        "APIService" => extensions::api_service(object),
-        "CSIDriver" => extensions::csi_driver(object),
-        "CronJob" => cron_job(object),
-        "DaemonSet" => daemon_set(object),
-        "Deployment" => deployment(object),
-        "EndpointSlice" => endpoint_slice(object),
-        "Endpoints" => endpoints(object),
-        "FlowSchema" => extensions::flow_schema(object),
-        "HorizontalPodAutoscaler" => autoscaler(object),
-        "IngressClass" => ingress_class(object),
-        "Job" => job(object),
-        "LimitRange" => limit_range(object),
-        "MutatingAdmissionPolicy" | "ValidatingAdmissionPolicy" => {
-            extensions::admission_policy(object)
-        }
-        "MutatingAdmissionPolicyBinding" | "ValidatingAdmissionPolicyBinding" => {
-            extensions::admission_policy_binding(object)
-        }
-        "MutatingWebhookConfiguration" => extensions::mutating_webhooks(object),
-        "Namespace" => namespace(object),
-        "NetworkPolicy" => network_policy(object),
-        "Node" => node(object),
-        "PersistentVolume" => volume(object),
-        "PersistentVolumeClaim" => claim(object),
-        "Pod" => pod::pod(object),
-        "PodTemplate" => pod_template(object),
-        "PriorityClass" => priority_class(object),
-        "PriorityLevelConfiguration" => extensions::priority_level(object),
-        "ReplicaSet" => replica_set(object),
-        "ReplicationController" => replication_controller(object),
-        "ResourceClaim" | "ResourceClaimTemplate" => extensions::resource_claim(object),
-        "RoleBinding" | "ClusterRoleBinding" => binding(object),
-        "Secret" => secret(object),
-        "Service" => service(object),
-        "StatefulSet" => stateful_set(object),
-        "StorageClass" => storage_class(object),
-        "ValidatingWebhookConfiguration" => extensions::validating_webhooks(object),
-        _ => resource.strategy().apply_defaults(object),
-    }
+    resource.strategy().apply_defaults(object);
 }
 
-fn secret(secret: &mut Value) {
+pub(crate) fn secret(secret: &mut Value) {
     merge_string_data(secret);
     set_default(object_mut(secret), "type", "Opaque");
 }
@@ -118,7 +79,7 @@ pub fn merge_string_data(secret: &mut Value) {
     }
 }
 
-fn pod_template(object: &mut Value) {
+pub(crate) fn pod_template(object: &mut Value) {
     template(object_mut(object));
 }
 
@@ -128,7 +89,7 @@ fn template(owner: &mut Map<String, Value>) {
     pod::spec(child(template, "spec"));
 }
 
-fn replica_set(object: &mut Value) {
+pub(crate) fn replica_set(object: &mut Value) {
     let spec = child_object_mut(object, "spec");
     set_default(spec, "replicas", 1);
     template(spec);
@@ -144,7 +105,7 @@ fn rolling_update(strategy: &mut Map<String, Value>, unavailable: Value, surge: 
     }
 }
 
-fn deployment(object: &mut Value) {
+pub(crate) fn deployment(object: &mut Value) {
     replica_set(object);
     let spec = child_object_mut(object, "spec");
     set_default(spec, "revisionHistoryLimit", 10);
@@ -161,7 +122,7 @@ fn inherit_labels(object: &mut Value) {
     }
 }
 
-fn replication_controller(object: &mut Value) {
+pub(crate) fn replication_controller(object: &mut Value) {
     inherit_labels(object);
     let spec = child_object_mut(object, "spec");
     set_default(spec, "replicas", 1);
@@ -173,14 +134,16 @@ fn replication_controller(object: &mut Value) {
     }
 }
 
-fn daemon_set(object: &mut Value) {
+pub(crate) fn daemon_set(object: &mut Value) {
+    let annotations = child(child_object_mut(object, "metadata"), "annotations");
+    set_default(annotations, derived::TEMPLATE_GENERATION, "0");
     let spec = child_object_mut(object, "spec");
     template(spec);
     set_default(spec, "revisionHistoryLimit", 10);
     rolling_update(child(spec, "updateStrategy"), 1.into(), 0.into());
 }
 
-fn stateful_set(object: &mut Value) {
+pub(crate) fn stateful_set(object: &mut Value) {
     replica_set(object);
     let spec = child_object_mut(object, "spec");
     set_default(spec, "revisionHistoryLimit", 10);
@@ -206,7 +169,7 @@ fn stateful_set(object: &mut Value) {
     }
 }
 
-fn autoscaler(object: &mut Value) {
+pub(crate) fn autoscaler(object: &mut Value) {
     let spec = child_object_mut(object, "spec");
     set_default(spec, "minReplicas", 1);
     let target = json!({ "type": "Utilization", "averageUtilization": 80 });
@@ -223,7 +186,7 @@ fn autoscaler(object: &mut Value) {
     set_default(down, "policies", json!([policy("Percent", 100)]));
 }
 
-fn job(object: &mut Value) {
+pub(crate) fn job(object: &mut Value) {
     inherit_labels(object);
     let spec = child_object_mut(object, "spec");
     job_template(spec);
@@ -251,7 +214,7 @@ fn job_template(spec: &mut Map<String, Value>) {
     }
 }
 
-fn cron_job(object: &mut Value) {
+pub(crate) fn cron_job(object: &mut Value) {
     let spec = child_object_mut(object, "spec");
     set_default(spec, "concurrencyPolicy", "Allow");
     set_default(spec, "suspend", false);
@@ -270,7 +233,7 @@ pub(crate) fn is_externally_accessible(spec: &Value) -> bool {
     }
 }
 
-fn service(object: &mut Value) {
+pub(crate) fn service(object: &mut Value) {
     set_default(child_object_mut(object, "spec"), "type", "ClusterIP");
     let is_external = is_externally_accessible(&object["spec"]);
     let spec = child_object_mut(object, "spec");
@@ -303,7 +266,7 @@ fn service(object: &mut Value) {
     }
 }
 
-fn node(node: &mut Value) {
+pub(crate) fn node(node: &mut Value) {
     // Older clients know only `podCIDR`, so it wins over the list.
     let spec = child_object_mut(node, "spec");
     let first = spec.get("podCIDRs").and_then(|list| list.get(0)).cloned();
@@ -319,41 +282,41 @@ fn node(node: &mut Value) {
     }
 }
 
-fn claim(claim: &mut Value) {
+pub(crate) fn claim(claim: &mut Value) {
     set_default(child_object_mut(claim, "spec"), "volumeMode", "Filesystem");
     set_default(child_object_mut(claim, "status"), "phase", "Pending");
 }
 
-fn volume(volume: &mut Value) {
+pub(crate) fn volume(volume: &mut Value) {
     claim(volume);
     let spec = child_object_mut(volume, "spec");
     set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
     pod::shared_sources(spec);
 }
 
-fn storage_class(class: &mut Value) {
+pub(crate) fn storage_class(class: &mut Value) {
     set_default(object_mut(class), "reclaimPolicy", "Delete");
     set_default(object_mut(class), "volumeBindingMode", "Immediate");
 }
 
-fn priority_class(class: &mut Value) {
+pub(crate) fn priority_class(class: &mut Value) {
     set_default(object_mut(class), "preemptionPolicy", "PreemptLowerPriority");
 }
 
-fn ingress_class(class: &mut Value) {
+pub(crate) fn ingress_class(class: &mut Value) {
     if let Some(parameters) = nested(object_mut(class), "spec.parameters") {
         set_default(parameters, "scope", "Cluster");
     }
 }
 
-fn endpoint_slice(slice: &mut Value) {
+pub(crate) fn endpoint_slice(slice: &mut Value) {
     for port in objects_mut(object_mut(slice), "ports") {
         set_default(port, "name", "");
         set_default(port, "protocol", "TCP");
     }
 }
 
-fn limit_range(range: &mut Value) {
+pub(crate) fn limit_range(range: &mut Value) {
     objects_mut(child_object_mut(range, "spec"), "limits").for_each(limits);
 }
 
@@ -370,13 +333,13 @@ fn limits(limit: &mut Map<String, Value>) {
     }
 }
 
-fn endpoints(object: &mut Value) {
+pub(crate) fn endpoints(object: &mut Value) {
     for subset in objects_mut(object_mut(object), "subsets") {
         objects_mut(subset, "ports").for_each(|port| set_default(port, "protocol", "TCP"));
     }
 }
 
-fn namespace(object: &mut Value) {
+pub(crate) fn namespace(object: &mut Value) {
     let meta = child_object_mut(object, "metadata");
     if let Some(name) = meta.get("name").cloned() {
         child(meta, "labels").insert("kubernetes.io/metadata.name".to_owned(), name);
@@ -384,7 +347,7 @@ fn namespace(object: &mut Value) {
     set_default(child_object_mut(object, "status"), "phase", "Active");
 }
 
-fn network_policy(policy: &mut Value) {
+pub(crate) fn network_policy(policy: &mut Value) {
     let spec = child_object_mut(policy, "spec");
     let mut types = vec!["Ingress"];
     if spec.get("egress").and_then(Value::as_array).is_some_and(|rules| !rules.is_empty()) {
@@ -398,7 +361,7 @@ fn network_policy(policy: &mut Value) {
     }
 }
 
-fn binding(object: &mut Value) {
+pub(crate) fn binding(object: &mut Value) {
     const GROUP: &str = "rbac.authorization.k8s.io";
     replace_zero(child_object_mut(object, "roleRef"), "apiGroup", GROUP);
     for subject in objects_mut(object_mut(object), "subjects") {

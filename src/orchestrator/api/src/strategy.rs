@@ -22,6 +22,9 @@ pub trait Strategy: Send + Sync {
     /// Moves what a `status` update may change from `submitted` to the stored `object`.
     fn prepare_for_status_update(&self, submitted: Value, object: &mut Value);
 
+    /// Fills in what a `status` or `approval` update left out. `now` is in Unix seconds.
+    fn complete_status(&self, _old: &Value, _new: &mut Value, _now: i64) {}
+
     /// Adjusts an object that is about to be deleted, such as by adding a finalizer. `now` is in
     /// Unix seconds.
     fn prepare_for_delete(&self, _object: &mut Value, _now: i64) {}

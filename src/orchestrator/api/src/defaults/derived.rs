@@ -1,16 +1,20 @@
 //! Fields that the server derives from others when an object is created or updated. Unlike
 //! defaults, they are set after admission, and no field manager owns them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
 use super::{child, nested, objects_mut, set_default};
-use crate::meta::{object_mut, text, value_at};
+use crate::{
+    meta::{items, object_mut, text, value_at},
+    time,
+};
 
 /// Maximum number of selector requirements that a pod gains from its label keys. Each copies a label
 /// value, so without a limit a small pod could grow many times its size.
 const LABEL_KEYS_MAX: usize = 1000;
+pub(super) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 /// Derives the fields of a new pod.
 pub(crate) fn pod(pod: &mut Value) {
@@ -131,13 +135,14 @@ pub(crate) fn job(job: &mut Value) {
 
 /// Counts the changes of a DaemonSet's pod template in an annotation. `old` is null on create.
 pub(crate) fn daemon_set(old: &Value, new: &mut Value) {
-    const KEY: &str = "deprecated.daemonset.template.generation";
     let source = if old.is_null() { &*new } else { old };
-    let previous = source["metadata"]["annotations"][KEY].as_str().and_then(|it| it.parse().ok());
+    let previous = source["metadata"]["annotations"][TEMPLATE_GENERATION]
+        .as_str()
+        .and_then(|it| it.parse().ok());
     let has_changed = !old.is_null() && old["spec"]["template"] != new["spec"]["template"];
     let generation = previous.unwrap_or(1_i64).max(1).saturating_add(has_changed.into());
     let annotations = child(child(object_mut(new), "metadata"), "annotations");
-    annotations.insert(KEY.to_owned(), generation.to_string().into());
+    annotations.insert(TEMPLATE_GENERATION.to_owned(), generation.to_string().into());
 }
 
 /// Keeps a claim's `dataSource` and `dataSourceRef` equal. `old` is null on create.
@@ -159,5 +164,52 @@ pub(crate) fn claim(old: &Value, claim: &mut Value) {
         }
         (None, Some(source)) => set_default(spec, "dataSource", source),
         _ => {}
+    }
+}
+
+/// Keeps the fields of a pod's status that older clients do not know and therefore drop.
+pub(crate) fn pod_status(old: &Value, new: &mut Value, _now: i64) {
+    let status = child(object_mut(new), "status");
+    for name in ["qosClass", "observedGeneration"] {
+        if let Some(value) = old["status"].get(name) {
+            set_default(status, name, value.clone());
+        }
+    }
+    let generations: BTreeMap<&str, &Value> = items(old, "status.conditions")
+        .filter_map(|it| Some((text(it, "type"), it.get("observedGeneration")?)))
+        .collect();
+    for condition in objects_mut(status, "conditions") {
+        let name = condition.get("type").and_then(Value::as_str).unwrap_or_default();
+        if let Some(generation) = generations.get(name) {
+            set_default(condition, "observedGeneration", (*generation).clone());
+        }
+    }
+}
+
+/// Records when the phase of a PersistentVolume changed, unless the client did.
+pub(crate) fn volume_status(old: &Value, new: &mut Value, now: i64) {
+    const FIELD: &str = "lastPhaseTransitionTime";
+    let (before, status) = (&old["status"], &mut new["status"]);
+    if status["phase"] != before["phase"]
+        && (status[FIELD].is_null() || status[FIELD] == before[FIELD])
+    {
+        status[FIELD] = time::format(now).into();
+    } else if status[FIELD].is_null() {
+        status[FIELD] = before[FIELD].clone();
+    }
+}
+
+/// Dates the conditions of a CertificateSigningRequest that the client did not.
+pub(crate) fn signing_request_status(old: &Value, new: &mut Value, now: i64) {
+    let previous: BTreeMap<&str, &Value> =
+        items(old, "status.conditions").map(|it| (text(it, "type"), it)).collect();
+    for condition in objects_mut(child(object_mut(new), "status"), "conditions") {
+        let name = condition.get("type").and_then(Value::as_str).unwrap_or_default();
+        let unchanged = previous.get(name).filter(|it| it.get("status") == condition.get("status"));
+        if let Some(unchanged) = unchanged {
+            set_default(condition, "lastTransitionTime", unchanged["lastTransitionTime"].clone());
+        }
+        set_default(condition, "lastTransitionTime", time::format(now));
+        set_default(condition, "lastUpdateTime", time::format(now));
     }
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::{child, nested, objects_mut, replace_zero, set_default};
 use crate::meta::object_mut;
 
-pub(super) fn validating_webhooks(configuration: &mut Value) {
+pub(crate) fn validating_webhooks(configuration: &mut Value) {
     for webhook in objects_mut(object_mut(configuration), "webhooks") {
         set_default(webhook, "failurePolicy", "Fail");
         set_default(webhook, "timeoutSeconds", 10);
@@ -16,7 +16,7 @@ pub(super) fn validating_webhooks(configuration: &mut Value) {
     }
 }
 
-pub(super) fn mutating_webhooks(configuration: &mut Value) {
+pub(crate) fn mutating_webhooks(configuration: &mut Value) {
     validating_webhooks(configuration);
     for webhook in objects_mut(object_mut(configuration), "webhooks") {
         set_default(webhook, "reinvocationPolicy", "Never");
@@ -33,23 +33,23 @@ fn matching(owner: &mut Map<String, Value>) {
     }
 }
 
-pub(super) fn admission_policy(policy: &mut Value) {
+pub(crate) fn admission_policy(policy: &mut Value) {
     let spec = child(object_mut(policy), "spec");
     set_default(spec, "failurePolicy", "Fail");
     nested(spec, "matchConstraints").into_iter().for_each(matching);
 }
 
-pub(super) fn admission_policy_binding(binding: &mut Value) {
+pub(crate) fn admission_policy_binding(binding: &mut Value) {
     nested(object_mut(binding), "spec.matchResources").into_iter().for_each(matching);
 }
 
-pub(super) fn api_service(object: &mut Value) {
+pub(crate) fn api_service(object: &mut Value) {
     if let Some(service) = nested(object_mut(object), "spec.service") {
         set_default(service, "port", 443);
     }
 }
 
-pub(super) fn csi_driver(driver: &mut Value) {
+pub(crate) fn csi_driver(driver: &mut Value) {
     let spec = child(object_mut(driver), "spec");
     set_default(spec, "attachRequired", true);
     set_default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
@@ -59,11 +59,11 @@ pub(super) fn csi_driver(driver: &mut Value) {
     }
 }
 
-pub(super) fn flow_schema(schema: &mut Value) {
+pub(crate) fn flow_schema(schema: &mut Value) {
     replace_zero(child(object_mut(schema), "spec"), "matchingPrecedence", 1000);
 }
 
-pub(super) fn priority_level(level: &mut Value) {
+pub(crate) fn priority_level(level: &mut Value) {
     let spec = child(object_mut(level), "spec");
     for (name, shares) in [("exempt", 0), ("limited", 30)] {
         if let Some(limits) = nested(spec, name) {
@@ -79,7 +79,7 @@ pub(super) fn priority_level(level: &mut Value) {
 }
 
 /// Defaults a ResourceClaim or a ResourceClaimTemplate.
-pub(super) fn resource_claim(object: &mut Value) {
+pub(crate) fn resource_claim(object: &mut Value) {
     let count = |request: &mut Map<String, Value>| {
         replace_zero(request, "allocationMode", "ExactCount");
         if request["allocationMode"] == "ExactCount" {

@@ -16,7 +16,7 @@ const FILE_MODE: i64 = 420;
 const REPOSITORY_BYTES_MAX: usize = 255;
 
 /// Applies the pod spec defaults, plus those that do not apply to templates.
-pub(super) fn pod(object: &mut Value) {
+pub(crate) fn pod(object: &mut Value) {
     let pod = child_object_mut(object, "spec");
     spec(pod);
     set_default(pod, "enableServiceLinks", true);

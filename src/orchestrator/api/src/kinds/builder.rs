@@ -9,6 +9,7 @@ use crate::{
     status::FieldError,
     strategy::Strategy,
     table,
+    validate::Rules,
 };
 
 type Mutate = fn(&mut Value);
@@ -30,9 +31,12 @@ struct Builtin {
     update: fn(&Value, &mut Value),
     /// Fields of `metadata` that a status update may change.
     status_metadata: &'static [&'static str],
+    status: fn(&Value, &mut Value, i64),
     delete: fn(&mut Value, i64),
     grace_period: fn(&Value, Option<i64>) -> i64,
     has_own_finalizers: fn(&Value) -> bool,
+    rules: Rules,
+    /// Checks in addition to `rules`.
     validate: Validate,
     validate_update: ValidateUpdate,
     validate_status: ValidateUpdate,
@@ -70,9 +74,11 @@ pub(super) fn namespaced(api_version: &str, kind: &'static str, plural: &str) ->
         create: |_| {},
         update: |_, _| {},
         status_metadata: &["annotations", "labels"],
+        status: |_, _, _| {},
         delete: |_, _| {},
         grace_period: |_, _| 0,
         has_own_finalizers: |_| false,
+        rules: Rules::METADATA,
         validate: |_, _| {},
         validate_update: |_, _, _| {},
         validate_status: |_, _, _| {},
@@ -221,6 +227,18 @@ impl Kind {
         self
     }
 
+    /// Sets [`Strategy::complete_status`].
+    pub(super) fn on_status(mut self, status: fn(&Value, &mut Value, i64)) -> Self {
+        self.strategy.status = status;
+        self
+    }
+
+    /// Sets the validation rules. Without them, only `metadata` is validated.
+    pub(super) fn rules(mut self, rules: Rules) -> Self {
+        self.strategy.rules = rules;
+        self
+    }
+
     /// Sets the rules for every stored version of an object.
     pub(super) fn validate(mut self, validate: Validate) -> Self {
         self.strategy.validate = validate;
@@ -293,6 +311,10 @@ impl Strategy for Builtin {
         }
     }
 
+    fn complete_status(&self, old: &Value, new: &mut Value, now: i64) {
+        (self.status)(old, new, now);
+    }
+
     fn prepare_for_delete(&self, object: &mut Value, now: i64) {
         (self.delete)(object, now);
     }
@@ -306,15 +328,18 @@ impl Strategy for Builtin {
     }
 
     fn validate(&self, object: &Value, errors: &mut Vec<FieldError>) {
+        errors.extend(self.rules.validate(object));
         (self.validate)(object, errors);
     }
 
     fn validate_update(&self, old: &Value, new: &Value, errors: &mut Vec<FieldError>) {
+        errors.extend(self.rules.validate_update(old, new));
         (self.validate)(new, errors);
         (self.validate_update)(old, new, errors);
     }
 
     fn validate_status(&self, old: &Value, new: &Value, errors: &mut Vec<FieldError>) {
+        errors.extend(self.rules.validate_status(old, new));
         (self.validate_status)(old, new, errors);
     }
 

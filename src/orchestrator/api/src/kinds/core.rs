@@ -5,11 +5,12 @@ use serde_json::{Value, json};
 use super::builder::{Kind, cluster_scoped, namespaced};
 use crate::{
     convert,
-    defaults::derived,
+    defaults::{self, derived},
     meta::{child_object_mut, items, object_mut, text},
     quantity::Quantity,
     resource_info::Subresource,
     table::{self, age, name},
+    validate,
 };
 
 pub(super) fn kinds() -> Vec<Kind> {
@@ -22,11 +23,14 @@ pub(super) fn kinds() -> Vec<Kind> {
             .verbs(&["get", "list"])
             .table("Name|Status|Message|Error", component_status_row),
         namespaced("v1", "ConfigMap", "configmaps")
+            .rules(validate::data::CONFIG_MAP)
             .short_names(&["cm"])
             .table("Name|Data|Age", table::core::config_map),
         event("v1"),
         event("events.k8s.io/v1").conversion(convert::event_to_core, convert::event_from_core),
         namespaced("v1", "LimitRange", "limitranges")
+            .defaults(defaults::limit_range)
+            .rules(validate::quota::LIMIT_RANGE)
             .short_names(&["limits"])
             .table("Name|Created At", table::created_at),
         namespace(),
@@ -34,10 +38,13 @@ pub(super) fn kinds() -> Vec<Kind> {
         pod(),
         namespaced("v1", "ResourceQuota", "resourcequotas")
             .returns_deleted_object()
+            .rules(validate::quota::RESOURCE_QUOTA)
             .short_names(&["quota"])
             .status()
             .table("Name|Age|Request|Limit", table::others::quota),
         namespaced("v1", "Secret", "secrets")
+            .defaults(defaults::secret)
+            .rules(validate::data::SECRET)
             .selectable_fields(&["type"])
             .table("Name|Type|Data|Age", secret_row),
         namespaced("v1", "ServiceAccount", "serviceaccounts")
@@ -45,7 +52,9 @@ pub(super) fn kinds() -> Vec<Kind> {
             .short_names(&["sa"])
             .subresource(Subresource::of_kind("token", token, &["create"]))
             .table("Name|Secrets|Age", service_account_row),
-        namespaced("coordination.k8s.io/v1", "Lease", "leases").table("Name|Holder|Age", lease_row),
+        namespaced("coordination.k8s.io/v1", "Lease", "leases")
+            .rules(validate::cluster::LEASE)
+            .table("Name|Holder|Age", lease_row),
     ]
 }
 
@@ -59,6 +68,7 @@ fn event(api_version: &str) -> Kind {
     let columns =
         "Last Seen|Type|Reason|Object|Subobject+|Source+|Message|First Seen+|Count+|Name+";
     namespaced(api_version, "Event", "events")
+        .rules(validate::cluster::EVENT)
         .short_names(&["ev"])
         .selectable_fields(&[
             "involvedObject.apiVersion",
@@ -78,6 +88,8 @@ fn event(api_version: &str) -> Kind {
 
 fn namespace() -> Kind {
     cluster_scoped("v1", "Namespace", "namespaces")
+        .defaults(defaults::namespace)
+        .rules(validate::cluster::NAMESPACE)
         .short_names(&["ns"])
         // A single request must not be able to delete all namespaces.
         .verbs(&["create", "delete", "get", "list", "patch", "update", "watch"])
@@ -103,6 +115,8 @@ fn node() -> Kind {
     let columns = "Name|Status|Roles|Age|Version|Internal-IP+|External-IP+|OS-Image+|\
                    Kernel-Version+|Container-Runtime+";
     cluster_scoped("v1", "Node", "nodes")
+        .defaults(defaults::node)
+        .rules(validate::cluster::NODE)
         .key_prefix("minions")
         .short_names(&["no"])
         // A node registers together with its status.
@@ -118,6 +132,8 @@ fn pod() -> Kind {
     let columns = "Name|Ready|Status|Restarts|Age|IP+|Node+|Nominated Node+|Readiness Gates+";
     namespaced("v1", "Pod", "pods")
         .returns_deleted_object()
+        .defaults(defaults::pod::pod)
+        .rules(validate::pod::POD)
         .short_names(&["po"])
         .category("all")
         .status()
@@ -144,6 +160,7 @@ fn pod() -> Kind {
             derived::pod(pod);
             initial_pod_status(pod);
         })
+        .on_status(derived::pod_status)
         .grace_period(pod_grace_period)
         .table(columns, table::core::pod)
 }

@@ -6,8 +6,10 @@ use serde_json::Value;
 
 use super::builder::{Kind, cluster_scoped};
 use crate::{
+    defaults,
     meta::{condition, text},
     table::{self, age, name},
+    validate,
 };
 
 pub(super) fn kinds() -> Vec<Kind> {
@@ -30,20 +32,34 @@ pub(super) fn kinds() -> Vec<Kind> {
     };
     vec![
         policy("MutatingAdmissionPolicy", "mutatingadmissionpolicies")
+            .defaults(defaults::extensions::admission_policy)
+            .rules(validate::admission::MUTATING_ADMISSION_POLICY)
             .table("Name|Mutations|Age", |object, now| {
                 table::length(object, "spec.mutations", now)
             }),
-        binding("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings"),
-        webhooks("MutatingWebhookConfiguration", "mutatingwebhookconfigurations"),
+        binding("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings")
+            .defaults(defaults::extensions::admission_policy_binding)
+            .rules(validate::admission::MUTATING_ADMISSION_POLICY_BINDING),
+        webhooks("MutatingWebhookConfiguration", "mutatingwebhookconfigurations")
+            .defaults(defaults::extensions::mutating_webhooks)
+            .rules(validate::admission::WEBHOOK_CONFIGURATION),
         policy("ValidatingAdmissionPolicy", "validatingadmissionpolicies")
+            .defaults(defaults::extensions::admission_policy)
+            .rules(validate::admission::VALIDATING_ADMISSION_POLICY)
             .status()
             .table("Name|Validations|Age", |object, now| {
                 table::length(object, "spec.validations", now)
             }),
-        binding("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
-        webhooks("ValidatingWebhookConfiguration", "validatingwebhookconfigurations"),
+        binding("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings")
+            .defaults(defaults::extensions::admission_policy_binding)
+            .rules(validate::admission::VALIDATING_ADMISSION_POLICY_BINDING),
+        webhooks("ValidatingWebhookConfiguration", "validatingwebhookconfigurations")
+            .defaults(defaults::extensions::validating_webhooks)
+            .rules(validate::admission::WEBHOOK_CONFIGURATION),
         custom_resource_definition::kind(),
         cluster_scoped("apiregistration.k8s.io/v1", "APIService", "apiservices")
+            .defaults(defaults::extensions::api_service)
+            .rules(validate::admission::API_SERVICE)
             .status_metadata(&[])
             .key_prefix("apiregistration.k8s.io/apiservices")
             .category("api-extensions")

@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 
 use super::builder::{Kind, cluster_scoped, namespaced};
-use crate::{defaults::derived, table};
+use crate::{
+    defaults::{self, derived},
+    table, validate,
+};
 
 const STORAGE: &str = "storage.k8s.io/v1";
 
@@ -19,6 +22,8 @@ pub(super) fn kinds() -> Vec<Kind> {
     let mut kinds = vec![
         namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
             .returns_deleted_object()
+            .defaults(defaults::claim)
+            .rules(validate::storage::PERSISTENT_VOLUME_CLAIM)
             .short_names(&["pvc"])
             .status()
             .on_create(|claim| {
@@ -29,6 +34,8 @@ pub(super) fn kinds() -> Vec<Kind> {
             .table(claim, table::storage::claim),
         cluster_scoped("v1", "PersistentVolume", "persistentvolumes")
             .returns_deleted_object()
+            .defaults(defaults::volume)
+            .rules(validate::storage::PERSISTENT_VOLUME)
             .short_names(&["pv"])
             .status()
             .on_create(|volume| {
@@ -36,9 +43,12 @@ pub(super) fn kinds() -> Vec<Kind> {
                 let now = volume["metadata"]["creationTimestamp"].clone();
                 volume["status"]["lastPhaseTransitionTime"] = now;
             })
+            .on_status(derived::volume_status)
             .table(volume, table::storage::volume),
         cluster_scoped(STORAGE, "StorageClass", "storageclasses")
             .returns_deleted_object()
+            .defaults(defaults::storage_class)
+            .rules(validate::storage::STORAGE_CLASS)
             .short_names(&["sc"])
             .no_effect("volumes are not provisioned dynamically")
             .table(class, table::storage::class),
@@ -49,27 +59,34 @@ pub(super) fn kinds() -> Vec<Kind> {
 
 fn csi() -> [Kind; 5] {
     [
-        cluster_scoped(STORAGE, "CSIDriver", "csidrivers").returns_deleted_object().table(
-            "Name|AttachRequired|PodInfoOnMount|StorageCapacity|Modes|Age",
-            |object, now| {
-                let paths = [
-                    "spec.attachRequired",
-                    "spec.podInfoOnMount",
-                    "spec.storageCapacity",
-                    "spec.volumeLifecycleModes",
-                ];
-                table::fields(object, &paths, now)
-            },
-        ),
+        cluster_scoped(STORAGE, "CSIDriver", "csidrivers")
+            .returns_deleted_object()
+            .defaults(defaults::extensions::csi_driver)
+            .rules(validate::csi::CSI_DRIVER)
+            .table(
+                "Name|AttachRequired|PodInfoOnMount|StorageCapacity|Modes|Age",
+                |object, now| {
+                    let paths = [
+                        "spec.attachRequired",
+                        "spec.podInfoOnMount",
+                        "spec.storageCapacity",
+                        "spec.volumeLifecycleModes",
+                    ];
+                    table::fields(object, &paths, now)
+                },
+            ),
         cluster_scoped(STORAGE, "CSINode", "csinodes")
             .returns_deleted_object()
+            .rules(validate::csi::CSI_NODE)
             .table("Name|Drivers|Age", |object, now| table::length(object, "spec.drivers", now)),
         namespaced(STORAGE, "CSIStorageCapacity", "csistoragecapacities")
+            .rules(validate::csi::CSI_STORAGE_CAPACITY)
             .table("Name|StorageClassName|Capacity|Age", |object, now| {
                 table::fields(object, &["storageClassName", "capacity"], now)
             }),
         cluster_scoped(STORAGE, "VolumeAttachment", "volumeattachments")
             .returns_deleted_object()
+            .rules(validate::csi::VOLUME_ATTACHMENT)
             .status()
             .table("Name|Attacher|PV|Node|Attached|Age", |object, now| {
                 let volume = "spec.source.persistentVolumeName";
@@ -78,6 +95,7 @@ fn csi() -> [Kind; 5] {
             }),
         cluster_scoped(STORAGE, "VolumeAttributesClass", "volumeattributesclasses")
             .returns_deleted_object()
+            .rules(validate::csi::VOLUME_ATTRIBUTES_CLASS)
             .short_names(&["vac"])
             .table("Name|DriverName|Age", |object, now| {
                 table::fields(object, &["driverName"], now)

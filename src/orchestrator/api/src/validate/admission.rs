@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    address,
+    Rules, address,
     field::{Field, Seen},
     metadata::{group_version, label_selector},
 };
@@ -16,6 +16,18 @@ use crate::{
     },
 };
 
+pub(crate) const API_SERVICE: Rules = Rules::new(api_service)
+    .name(crate::names::validate_path_segment)
+    .any_finalizer()
+    .status(api_service_status);
+pub(crate) const MUTATING_ADMISSION_POLICY: Rules = Rules::new(mutating_policy).any_finalizer();
+pub(crate) const MUTATING_ADMISSION_POLICY_BINDING: Rules =
+    Rules::new(policy_binding).any_finalizer();
+pub(crate) const WEBHOOK_CONFIGURATION: Rules = Rules::new(webhook_configuration).any_finalizer();
+pub(crate) const VALIDATING_ADMISSION_POLICY: Rules = Rules::new(validating_policy).any_finalizer();
+pub(crate) const VALIDATING_ADMISSION_POLICY_BINDING: Rules =
+    Rules::new(validating_policy_binding).any_finalizer();
+
 const FAILURE_POLICIES: [&str; 2] = ["Fail", "Ignore"];
 const MATCH_POLICIES: [&str; 2] = ["Equivalent", "Exact"];
 const REINVOCATION_POLICIES: [&str; 2] = ["IfNeeded", "Never"];
@@ -25,7 +37,7 @@ const MATCH_CONDITIONS_MAX: usize = 64;
 const TIMEOUT_MAX_S: i64 = 30;
 
 /// Validates a mutating or validating webhook configuration.
-pub(super) fn webhook_configuration(configuration: &Field) {
+fn webhook_configuration(configuration: &Field) {
     let mut names = Seen::new();
     for webhook in configuration.list("webhooks") {
         let name = webhook.get("name");
@@ -217,7 +229,7 @@ pub(super) fn policy(policy: &Field) {
     }
 }
 
-pub(super) fn validating_policy(object: &Field) {
+fn validating_policy(object: &Field) {
     policy(object);
     let spec = object.get("spec");
     if spec.count("validations") + spec.count("auditAnnotations") == 0 {
@@ -251,7 +263,7 @@ pub(super) fn validating_policy(object: &Field) {
     }
 }
 
-pub(super) fn mutating_policy(object: &Field) {
+fn mutating_policy(object: &Field) {
     policy(object);
     let spec = object.get("spec");
     spec.get("reinvocationPolicy").required_one_of(&REINVOCATION_POLICIES);
@@ -284,7 +296,7 @@ fn match_resources(resources: &Field) {
 }
 
 /// Validates the binding of a validating or mutating admission policy.
-pub(super) fn policy_binding(binding: &Field) {
+fn policy_binding(binding: &Field) {
     let spec = binding.get("spec");
     spec.get("policyName").check_required(validate_subdomain);
     if let Some(reference) = spec.opt("paramRef") {
@@ -302,7 +314,7 @@ pub(super) fn policy_binding(binding: &Field) {
     spec.opt("matchResources").iter().for_each(match_resources);
 }
 
-pub(super) fn validating_policy_binding(binding: &Field) {
+fn validating_policy_binding(binding: &Field) {
     policy_binding(binding);
     let (actions, mut seen) = (binding.get("spec.validationActions"), BTreeSet::new());
     actions.require();
@@ -315,7 +327,7 @@ pub(super) fn validating_policy_binding(binding: &Field) {
     }
 }
 
-pub(super) fn api_service(object: &Field) {
+fn api_service(object: &Field) {
     let spec = object.get("spec");
     let (group, version) = (spec.get("group"), spec.get("version"));
     let name = format!("{}.{}", version.str(), group.str());
@@ -352,7 +364,7 @@ pub(super) fn api_service(object: &Field) {
     }
 }
 
-pub(super) fn api_service_status(_: &Value, new: &Field) {
+fn api_service_status(_: &Value, new: &Field) {
     for condition in new.list("status.conditions") {
         condition.get("status").required_one_of(&["True", "False", "Unknown"]);
     }

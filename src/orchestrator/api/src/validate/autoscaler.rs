@@ -2,8 +2,10 @@
 
 use serde_json::Value;
 
-use super::{field::Field, metadata::group_version};
+use super::{Rules, field::Field, metadata::group_version};
 use crate::{names::validate_path_segment, quantity::Quantity};
+
+pub(crate) const HORIZONTAL_POD_AUTOSCALER: Rules = Rules::new(autoscaler).status(status);
 
 /// Metric types and the fields that hold their sources, in the order of Kubernetes' checks.
 const SOURCES: [(&str, &str); 5] = [
@@ -16,7 +18,7 @@ const SOURCES: [(&str, &str); 5] = [
 const STABILIZATION_WINDOW_MAX_S: i64 = 3600;
 const PERIOD_MAX_S: i64 = 1800;
 
-pub(super) fn autoscaler(object: &Field) {
+fn autoscaler(object: &Field) {
     let spec = object.get("spec");
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     if min.is_set() && min.int() < 1 {
@@ -127,6 +129,6 @@ fn scaling_rules(rules: &Field) {
     rules.get("tolerance").non_negative();
 }
 
-pub(super) fn status(_: &Value, new: &Field) {
+fn status(_: &Value, new: &Field) {
     new.all_non_negative(&["status.currentReplicas", "status.desiredReplicas"]);
 }

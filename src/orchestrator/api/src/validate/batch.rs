@@ -6,6 +6,7 @@ use jiff::tz::TimeZoneDatabase;
 use serde_json::Value;
 
 use super::{
+    Rules,
     field::{Field, Seen, same_except},
     metadata::label_selector,
     pod,
@@ -17,6 +18,10 @@ use crate::{
     selector::Selector,
 };
 
+pub(crate) const CRON_JOB: Rules = Rules::new(cron_job).create(cron_job_create);
+pub(crate) const JOB: Rules =
+    Rules::new(job).update(job_update).status(super::job_status::job_status);
+
 /// Maximum parallelism of an Indexed Job, and maximum number of failed indexes that it can track.
 const INDEXES_MAX: i64 = 100_000;
 /// The same limit for a Job with more than [`INDEXES_MAX`] completions and a per-index backoff.
@@ -27,7 +32,7 @@ const RULES_MAX: usize = 20;
 const CRON_JOB_NAME_MAX: usize = 52;
 
 /// Validates a Job whose selector has been generated.
-pub(super) fn job(job: &Field) {
+fn job(job: &Field) {
     let spec = job.get("spec");
     job_spec(&spec);
     let selector = spec.get("selector");
@@ -241,7 +246,7 @@ fn exit_codes(codes: &Field, containers: &Seen) {
     }
 }
 
-pub(super) fn job_update(old: &Value, new: &Field) {
+fn job_update(old: &Value, new: &Field) {
     let (before, spec) = (&old["spec"], new.get("spec"));
     for completions in spec.changed(before, &["completions"]) {
         if !is_indexed(&spec) {
@@ -275,7 +280,7 @@ pub(super) fn job_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn cron_job(object: &Field) {
+fn cron_job(object: &Field) {
     let spec = object.get("spec");
     let schedule = spec.get("schedule");
     if schedule.str().contains("TZ") {
@@ -310,7 +315,7 @@ pub(super) fn cron_job(object: &Field) {
     }
 }
 
-pub(super) fn cron_job_create(object: &Field) {
+fn cron_job_create(object: &Field) {
     let name = object.get("metadata.name");
     if name.len() > CRON_JOB_NAME_MAX {
         name.invalid(&format!("must be no more than {CRON_JOB_NAME_MAX} characters"));

@@ -3,11 +3,17 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
-use super::field::{Field, Seen};
+use super::{
+    Rules,
+    field::{Field, Seen, same_except},
+};
 use crate::{
     meta::{condition, items},
     names::{validate_fqdn, validate_subdomain},
 };
+
+pub(crate) const CERTIFICATE_SIGNING_REQUEST: Rules =
+    Rules::new(signing_request).name(crate::names::validate_path_segment).status(status);
 
 const USAGES: [&str; 22] = [
     "any",
@@ -37,7 +43,7 @@ const EXPIRATION_MIN_S: i64 = 600;
 /// A domain, a slash, a namespace, a dot and a name.
 const SIGNER_BYTES_MAX: usize = 253 + 1 + 63 + 1 + 253;
 
-pub(super) fn signing_request(object: &Field) {
+fn signing_request(object: &Field) {
     let spec = object.get("spec");
     let request = spec.get("request");
     if pem_labels(request.str()).first().is_none_or(|label| label != "CERTIFICATE REQUEST") {
@@ -82,11 +88,15 @@ fn pem_labels(encoded: &str) -> Vec<String> {
 }
 
 /// Validates a write to `/status`, which may issue the certificate but not approve or deny.
-pub(super) fn status(old: &Value, new: &Field) {
+fn status(old: &Value, new: &Field) {
     conditions(old, new);
     for name in ["Approved", "Denied"] {
         let (before, after) = (condition(old, name), condition(new.value, name));
-        if after.is_some() && before != after {
+        // Only the content counts, since the server fills in missing times.
+        let times = ["lastUpdateTime", "lastTransitionTime"];
+        if after
+            .is_some_and(|after| !before.is_some_and(|before| same_except(before, after, &times)))
+        {
             let verb = if before.is_none() { "add" } else { "modify" };
             let detail = format!("updates may not {verb} a condition of type \"{name}\"");
             new.get("status.conditions").forbidden(&detail);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    address, affinity,
+    Rules, address, affinity,
     field::Field,
     metadata,
     pod::PREEMPTION_POLICIES,
@@ -16,13 +16,23 @@ use crate::{
     names::{validate_dns_label, validate_qualified_name},
 };
 
+pub(crate) const EVENT: Rules =
+    Rules::new(event).name(crate::names::validate_path_segment).any_finalizer();
+pub(crate) const LEASE: Rules = Rules::new(lease).any_finalizer();
+pub(crate) const NAMESPACE: Rules =
+    Rules::new(namespace).name(crate::names::validate_dns_label).status(namespace_status);
+pub(crate) const NODE: Rules = Rules::new(node).update(node_update).status(node_status);
+pub(crate) const PRIORITY_CLASS: Rules = Rules::new(priority_class).update(priority_class_update);
+pub(crate) const RUNTIME_CLASS: Rules =
+    Rules::new(runtime_class).any_finalizer().update(runtime_class_update);
+
 /// The built-in priority classes.
 const SYSTEM_CLASSES: [(&str, i64); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 /// Maximum user-defined priority.
 const PRIORITY_MAX: i64 = 1_000_000_000;
 
-pub(super) fn node(node: &Field) {
+fn node(node: &Field) {
     let spec = node.get("spec");
     // Kubernetes reports taint errors under `metadata`.
     affinity::taints(&node.get("metadata.taints").with(&spec.value["taints"]));
@@ -40,7 +50,7 @@ fn node_resources(node: &Field) {
     }
 }
 
-pub(super) fn node_update(old: &Value, new: &Field) {
+fn node_update(old: &Value, new: &Field) {
     for (path, name) in [("spec.podCIDRs", "podCIDR"), ("spec.providerID", "providerID")] {
         if new.with(old).count(path) > 0 && !new.changed(old, &[path]).is_empty() {
             let detail = format!("node updates may not change {name} except from \"\" to valid");
@@ -49,7 +59,7 @@ pub(super) fn node_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn node_status(_: &Value, new: &Field) {
+fn node_status(_: &Value, new: &Field) {
     node_resources(new);
     let mut seen = BTreeSet::new();
     for entry in new.list("status.addresses") {
@@ -59,7 +69,7 @@ pub(super) fn node_status(_: &Value, new: &Field) {
     }
 }
 
-pub(super) fn namespace(namespace: &Field) {
+fn namespace(namespace: &Field) {
     let finalizers = namespace.get("spec.finalizers");
     for finalizer in finalizers.items().map(|item| finalizers.with(item.value)) {
         finalizer.check(validate_qualified_name);
@@ -67,7 +77,7 @@ pub(super) fn namespace(namespace: &Field) {
     }
 }
 
-pub(super) fn namespace_status(_: &Value, new: &Field) {
+fn namespace_status(_: &Value, new: &Field) {
     let (phase, condition) =
         if is_terminating(new.value) { ("Terminating", "not ") } else { ("Active", "") };
     if new.text("status.phase") != phase {
@@ -77,14 +87,14 @@ pub(super) fn namespace_status(_: &Value, new: &Field) {
     }
 }
 
-pub(super) fn lease(lease: &Field) {
+fn lease(lease: &Field) {
     let spec = lease.get("spec");
     spec.get("leaseDurationSeconds").at_least(1);
     spec.get("leaseTransitions").non_negative();
 }
 
 /// Validates an Event in its core form.
-pub(super) fn event(event: &Field) {
+fn event(event: &Field) {
     let (namespace, involved) =
         (event.text("metadata.namespace"), event.get("involvedObject.namespace"));
     let has_time = event.count("eventTime") > 0;
@@ -158,7 +168,7 @@ fn events_api_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn priority_class(class: &Field) {
+fn priority_class(class: &Field) {
     let (name, value) = (class.text("metadata.name"), class.get("value").int());
     if name.starts_with("system-") {
         let cause = match SYSTEM_CLASSES.iter().find(|(known, _)| *known == name) {
@@ -181,14 +191,14 @@ pub(super) fn priority_class(class: &Field) {
     class.get("preemptionPolicy").one_of(&PREEMPTION_POLICIES);
 }
 
-pub(super) fn priority_class_update(old: &Value, new: &Field) {
+fn priority_class_update(old: &Value, new: &Field) {
     for value in new.changed(old, &["value"]) {
         value.forbidden("may not be changed in an update.");
     }
     new.immutable(old, &["preemptionPolicy"]);
 }
 
-pub(super) fn runtime_class(class: &Field) {
+fn runtime_class(class: &Field) {
     class.get("handler").check(validate_dns_label);
     if let Some(overhead) = class.opt("overhead") {
         resources::overhead(&overhead.with(&overhead.value["podFixed"]));
@@ -205,6 +215,6 @@ pub(super) fn runtime_class(class: &Field) {
     }
 }
 
-pub(super) fn runtime_class_update(old: &Value, new: &Field) {
+fn runtime_class_update(old: &Value, new: &Field) {
     new.immutable(old, &["handler"]);
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
+    Rules,
     field::{Field, Seen, same_except},
     metadata::label_selector,
     storage::{self, PARAMETER_BYTES_MAX},
@@ -12,9 +13,18 @@ use super::{
 };
 use crate::names::{validate_qualified_name, validate_subdomain};
 
+pub(crate) const CSI_DRIVER: Rules = Rules::new(driver).update(driver_update);
+pub(crate) const CSI_NODE: Rules = Rules::new(node).update(node_update);
+pub(crate) const CSI_STORAGE_CAPACITY: Rules =
+    Rules::new(storage_capacity).update(storage_capacity_update);
+pub(crate) const VOLUME_ATTACHMENT: Rules =
+    Rules::new(attachment).update(super::rules::immutable_spec).status(attachment_status);
+pub(crate) const VOLUME_ATTRIBUTES_CLASS: Rules =
+    Rules::new(attributes_class).update(super::storage::class_update);
+
 const NODE_ID_BYTES_MAX: usize = 256;
 
-pub(super) fn driver(driver: &Field) {
+fn driver(driver: &Field) {
     let spec = driver.get("spec");
     spec.get("fsGroupPolicy").one_of(&["File", "None", "ReadWriteOnceWithFSType"]);
     spec.get("nodeAllocatableUpdatePeriodSeconds").at_least(10);
@@ -28,7 +38,7 @@ pub(super) fn driver(driver: &Field) {
     modes.items().for_each(|mode| _ = modes.with(mode.value).one_of(&["Persistent", "Ephemeral"]));
 }
 
-pub(super) fn driver_update(old: &Value, new: &Field) {
+fn driver_update(old: &Value, new: &Field) {
     // Kubernetes misspells this path.
     for field in new.changed(old, &["spec.attachRequired"]) {
         new.get("spec.attachedRequired").with(field.value).invalid("field is immutable");
@@ -36,7 +46,7 @@ pub(super) fn driver_update(old: &Value, new: &Field) {
     new.immutable(old, &["spec.volumeLifecycleModes"]);
 }
 
-pub(super) fn node(node: &Field) {
+fn node(node: &Field) {
     let mut names = Seen::new();
     for driver in node.list("spec.drivers") {
         csi_driver_name(&driver.get("name"));
@@ -53,7 +63,7 @@ pub(super) fn node(node: &Field) {
 }
 
 /// A driver's entry may be added or removed, but only its volume limit may change.
-pub(super) fn node_update(old: &Value, new: &Field) {
+fn node_update(old: &Value, new: &Field) {
     let before: BTreeMap<&str, &Value> = new
         .with(old)
         .list("spec.drivers")
@@ -67,17 +77,17 @@ pub(super) fn node_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn storage_capacity(object: &Field) {
+fn storage_capacity(object: &Field) {
     label_selector(&object.get("nodeTopology"));
     object.get("storageClassName").check(validate_subdomain);
     object.get("capacity").non_negative();
 }
 
-pub(super) fn storage_capacity_update(old: &Value, new: &Field) {
+fn storage_capacity_update(old: &Value, new: &Field) {
     new.immutable(old, &["nodeTopology", "storageClassName"]);
 }
 
-pub(super) fn attachment(attachment: &Field) {
+fn attachment(attachment: &Field) {
     let spec = attachment.get("spec");
     csi_driver_name(&spec.get("attacher"));
     let source = spec.get("source");
@@ -94,7 +104,7 @@ pub(super) fn attachment(attachment: &Field) {
     spec.get("nodeName").check(validate_subdomain);
 }
 
-pub(super) fn attachment_status(_: &Value, new: &Field) {
+fn attachment_status(_: &Value, new: &Field) {
     let status = new.get("status");
     let metadata = status.get("attachmentMetadata");
     if metadata.entries().map(|(key, value)| key.len() + value.len()).sum::<usize>()
@@ -108,7 +118,7 @@ pub(super) fn attachment_status(_: &Value, new: &Field) {
     }
 }
 
-pub(super) fn attributes_class(class: &Field) {
+fn attributes_class(class: &Field) {
     storage::provisioner(&class.get("driverName"));
     class.get("parameters").require();
     storage::parameters(&class.get("parameters"));

@@ -3,8 +3,11 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
 
-use super::field::Field;
+use super::{Rules, field::Field};
 use crate::names::validate_config_key;
+
+pub(crate) const CONFIG_MAP: Rules = Rules::new(config_map).update(update);
+pub(crate) const SECRET: Rules = Rules::new(secret).update(update);
 
 /// Maximum data size of a ConfigMap or Secret.
 const BYTES_MAX: usize = 1 << 20;
@@ -19,7 +22,7 @@ fn entries(data: &Field, is_base64: bool) -> usize {
     data.entries().map(size).sum()
 }
 
-pub(super) fn config_map(map: &Field) {
+fn config_map(map: &Field) {
     let (data, binary) = (map.get("data"), map.get("binaryData"));
     if entries(&data, false) + entries(&binary, true) > BYTES_MAX {
         map.key("").too_long(BYTES_MAX);
@@ -29,7 +32,7 @@ pub(super) fn config_map(map: &Field) {
     }
 }
 
-pub(super) fn secret(secret: &Field) {
+fn secret(secret: &Field) {
     let data = secret.get("data");
     if entries(&data, true) > BYTES_MAX {
         data.too_long(BYTES_MAX);
@@ -65,7 +68,7 @@ pub(super) fn secret(secret: &Field) {
 }
 
 /// Validates an update of a ConfigMap or Secret.
-pub(super) fn update(old: &Value, new: &Field) {
+fn update(old: &Value, new: &Field) {
     new.immutable(old, &["type"]);
     if old["immutable"] == true {
         for field in new.changed(old, &["immutable", "data", "binaryData"]) {

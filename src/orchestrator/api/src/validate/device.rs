@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
+    Rules,
     admission::{required_expression, unevaluated_expression},
     affinity,
     field::{Field, Seen},
@@ -12,6 +13,12 @@ use super::{
     volume_source::csi_driver_name,
 };
 use crate::names::{validate_dns_label, validate_subdomain};
+
+pub(crate) const DEVICE_CLASS: Rules = Rules::new(class);
+pub(crate) const RESOURCE_CLAIM: Rules = Rules::new(claim).update(super::rules::immutable_spec);
+pub(crate) const RESOURCE_CLAIM_TEMPLATE: Rules =
+    Rules::new(claim_template).update(super::rules::immutable_spec);
+pub(crate) const RESOURCE_SLICE: Rules = Rules::new(slice).update(slice_update);
 
 /// Maximum length of most lists and maps of this API group.
 const ITEMS_MAX: usize = 32;
@@ -57,17 +64,17 @@ fn opaque_config(config: &Field) {
     }
 }
 
-pub(super) fn class(class: &Field) {
+fn class(class: &Field) {
     let spec = class.get("spec");
     selectors(&spec, |source| unevaluated_expression(source, &["device"]));
     bounded(&spec.get("config"), ITEMS_MAX).for_each(|config| opaque_config(&config));
 }
 
-pub(super) fn claim(claim: &Field) {
+fn claim(claim: &Field) {
     devices(&claim.get("spec.devices"));
 }
 
-pub(super) fn claim_template(template: &Field) {
+fn claim_template(template: &Field) {
     metadata::labels_and_annotations(&template.get("spec.metadata"));
     devices(&template.get("spec.spec.devices"));
 }
@@ -151,7 +158,7 @@ fn attribute_name(name: &str, field: &Field) -> bool {
     is_valid
 }
 
-pub(super) fn slice(slice: &Field) {
+fn slice(slice: &Field) {
     let spec = slice.get("spec");
     csi_driver_name(&spec.get("driver"));
     let (name, count) = (spec.get("pool.name"), spec.get("pool.resourceSliceCount"));
@@ -188,6 +195,6 @@ pub(super) fn slice(slice: &Field) {
     }
 }
 
-pub(super) fn slice_update(old: &Value, new: &Field) {
+fn slice_update(old: &Value, new: &Field) {
     new.immutable(old, &["spec.pool.name", "spec.driver", "spec.nodeName"]);
 }

@@ -1,7 +1,10 @@
 //! Validation of FlowSchemas and PriorityLevelConfigurations.
 
-use super::{admission::wildcard_list, field::Field};
+use super::{Rules, admission::wildcard_list, field::Field};
 use crate::names::{validate_dns_label, validate_subdomain};
+
+pub(crate) const FLOW_SCHEMA: Rules = Rules::new(flow_schema);
+pub(crate) const PRIORITY_LEVEL_CONFIGURATION: Rules = Rules::new(priority_level);
 
 const VERBS: [&str; 9] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
@@ -9,7 +12,7 @@ const QUEUES_MAX: i64 = 10_000_000;
 /// Bits of a flow's hash that are available for choosing its queues.
 const HASH_BITS_MAX: f64 = 60.0;
 
-pub(super) fn flow_schema(schema: &Field) {
+fn flow_schema(schema: &Field) {
     let spec = schema.get("spec");
     // Only the `exempt` schema may come first.
     let min = if schema.text("metadata.name") == "exempt" { 1 } else { 2 };
@@ -82,7 +85,7 @@ fn resource_rule(rule: &Field) {
     }
 }
 
-pub(super) fn priority_level(level: &Field) {
+fn priority_level(level: &Field) {
     let spec = level.get("spec");
     let (level_type, limited) = (spec.get("type"), spec.get("limited"));
     level_type.required_one_of(&["Exempt", "Limited"]);

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::{
+    Rules,
     address::{self, PROTOCOLS},
     field::Field,
     metadata::label_selector,
@@ -13,10 +14,17 @@ use crate::names::{
     validate_service_name, validate_subdomain,
 };
 
+pub(crate) const IP_ADDRESS: Rules =
+    Rules::new(ip_address).name(crate::names::validate_ip_name).update(ip_address_update);
+pub(crate) const INGRESS: Rules = Rules::new(ingress).create(ingress_create).status(ingress_status);
+pub(crate) const INGRESS_CLASS: Rules = Rules::new(ingress_class).update(ingress_class_update);
+pub(crate) const NETWORK_POLICY: Rules = Rules::new(policy);
+pub(crate) const SERVICE_CIDR: Rules = Rules::new(service_cidr).update(service_cidr_update);
+
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const CONTROLLER_BYTES_MAX: usize = 250;
 
-pub(super) fn ingress(ingress: &Field) {
+fn ingress(ingress: &Field) {
     let spec = ingress.get("spec");
     if !spec.has("defaultBackend") && spec.count("rules") == 0 {
         spec.with(&Value::Null).invalid("either `defaultBackend` or `rules` must be specified");
@@ -37,7 +45,7 @@ pub(super) fn ingress(ingress: &Field) {
     spec.opt("ingressClassName").iter().for_each(|name| _ = name.check(validate_subdomain));
 }
 
-pub(super) fn ingress_create(ingress: &Field) {
+fn ingress_create(ingress: &Field) {
     let annotation = &ingress.value["metadata"]["annotations"][CLASS_ANNOTATION];
     let class = ingress.get("spec.ingressClassName");
     if !annotation.is_null() && class.is_set() && annotation != class.value {
@@ -46,7 +54,7 @@ pub(super) fn ingress_create(ingress: &Field) {
     }
 }
 
-pub(super) fn ingress_status(_: &Value, new: &Field) {
+fn ingress_status(_: &Value, new: &Field) {
     load_balancer_addresses(&new.get("status.loadBalancer.ingress"));
 }
 
@@ -99,7 +107,7 @@ fn typed_reference(reference: &Field) {
     }
 }
 
-pub(super) fn ingress_class(class: &Field) {
+fn ingress_class(class: &Field) {
     let controller = class.get("spec.controller");
     controller.max_len(CONTROLLER_BYTES_MAX);
     controller.check_required(validate_domain_prefixed_path);
@@ -116,11 +124,11 @@ pub(super) fn ingress_class(class: &Field) {
     }
 }
 
-pub(super) fn ingress_class_update(old: &Value, new: &Field) {
+fn ingress_class_update(old: &Value, new: &Field) {
     new.immutable(old, &["spec.controller"]);
 }
 
-pub(super) fn policy(policy: &Field) {
+fn policy(policy: &Field) {
     let spec = policy.get("spec");
     label_selector(&spec.get("podSelector"));
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
@@ -173,7 +181,7 @@ fn peer(peer: &Field) {
     }
 }
 
-pub(super) fn service_cidr(object: &Field) {
+fn service_cidr(object: &Field) {
     let cidrs = object.get("spec.cidrs");
     if !cidrs.require() || !cidrs.max_len(2) {
         return;
@@ -192,7 +200,7 @@ pub(super) fn service_cidr(object: &Field) {
 }
 
 /// A second IP family may be added. Nothing else may change.
-pub(super) fn service_cidr_update(old: &Value, new: &Field) {
+fn service_cidr_update(old: &Value, new: &Field) {
     let cidrs = new.get("spec.cidrs");
     let before = cidrs.with(&old["spec"]["cidrs"]);
     if cidrs.len() < before.len() {
@@ -204,7 +212,7 @@ pub(super) fn service_cidr_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn ip_address(object: &Field) {
+fn ip_address(object: &Field) {
     let Some(parent) = object.opt("spec.parentRef") else {
         return object.get("spec.parentRef").required("");
     };
@@ -215,7 +223,7 @@ pub(super) fn ip_address(object: &Field) {
     }
 }
 
-pub(super) fn ip_address_update(old: &Value, new: &Field) {
+fn ip_address_update(old: &Value, new: &Field) {
     new.immutable(old, &["spec.parentRef"]);
 }
 

@@ -1,13 +1,19 @@
 //! Validation of pods and pod templates.
 
 use super::{
-    address, affinity, container,
+    Rules, address, affinity, container,
     field::{Field, Seen},
     metadata, resources, security, volume,
 };
 use crate::names::{
     validate_dns_label, validate_qualified_name, validate_search_domain, validate_subdomain,
 };
+
+pub(crate) const POD: Rules = Rules::new(pod)
+    .create(pod_create)
+    .update(super::pod_update::pod_update)
+    .status(super::pod_update::pod_status);
+pub(crate) const POD_TEMPLATE: Rules = Rules::new(pod_template);
 
 /// Limits of the libc resolver.
 const NAME_SERVERS_MAX: usize = 3;
@@ -33,7 +39,7 @@ pub(super) fn pod(pod: &Field) {
 }
 
 /// Validates a PodTemplate.
-pub(super) fn pod_template(object: &Field) {
+fn pod_template(object: &Field) {
     template(&object.get("template"));
 }
 
@@ -178,7 +184,7 @@ fn dns_config(spec: &Field) {
 }
 
 /// Applies the rules that hold only when a Pod is created.
-pub(super) fn pod_create(pod: &Field) {
+fn pod_create(pod: &Field) {
     let spec = pod.get("spec");
     if spec.count("ephemeralContainers") > 0 {
         spec.get("ephemeralContainers").forbidden("cannot be set on create");

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::{
+    Rules,
     field::{Field, Seen},
     metadata::set_operator,
     resources::{
@@ -11,6 +12,10 @@ use super::{
     },
 };
 use crate::{names::validate_qualified_name, quantity::Quantity};
+
+pub(crate) const LIMIT_RANGE: Rules = Rules::new(limit_range);
+pub(crate) const RESOURCE_QUOTA: Rules =
+    Rules::new(quota).update(quota_update).status(quota_status);
 
 const POD_RESOURCES: [&str; 7] =
     ["pods", "cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
@@ -41,7 +46,7 @@ fn quota_resources(resources: &Field) {
 }
 
 /// Validates a ResourceQuota.
-pub(super) fn quota(quota: &Field) {
+fn quota(quota: &Field) {
     let (hard, list) = (quota.get("spec.hard"), quota.get("spec.scopes"));
     quota_resources(&hard);
     scopes(&list.items().map(|scope| scope.str()).collect(), &hard, &list, &list);
@@ -79,7 +84,7 @@ fn scopes(scopes: &Seen, hard: &Field, list: &Field, name_field: &Field) {
     }
 }
 
-pub(super) fn quota_update(old: &Value, new: &Field) {
+fn quota_update(old: &Value, new: &Field) {
     let scopes = new.get("spec.scopes");
     let names = |list: &Field<'_>| -> Vec<String> {
         let names: Seen = list.items().map(|scope| scope.str()).collect();
@@ -90,12 +95,12 @@ pub(super) fn quota_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn quota_status(_: &Value, new: &Field) {
+fn quota_status(_: &Value, new: &Field) {
     new.present(["status.hard", "status.used"]).iter().for_each(quota_resources);
 }
 
 /// Validates a LimitRange.
-pub(super) fn limit_range(range: &Field) {
+fn limit_range(range: &Field) {
     let mut types = Seen::new();
     for limit in range.list("spec.limits") {
         let limit_type = limit.get("type");

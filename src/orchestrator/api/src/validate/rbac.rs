@@ -2,16 +2,25 @@
 
 use serde_json::Value;
 
-use super::{field::Field, metadata::label_selector};
+use super::{Rules, field::Field, metadata::label_selector};
 use crate::names::{validate_path_segment, validate_subdomain};
+
+pub(crate) const CLUSTER_ROLE: Rules =
+    Rules::new(cluster_role).name(crate::names::validate_path_segment);
+pub(crate) const CLUSTER_ROLE_BINDING: Rules = Rules::new(cluster_role_binding)
+    .name(crate::names::validate_path_segment)
+    .update(binding_update);
+pub(crate) const ROLE: Rules = Rules::new(role).name(crate::names::validate_path_segment);
+pub(crate) const ROLE_BINDING: Rules =
+    Rules::new(role_binding).name(crate::names::validate_path_segment).update(binding_update);
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-pub(super) fn role(role: &Field) {
+fn role(role: &Field) {
     rules(role, true);
 }
 
-pub(super) fn cluster_role(role: &Field) {
+fn cluster_role(role: &Field) {
     rules(role, false);
     let Some(aggregation) = role.opt("aggregationRule") else { return };
     let selectors = aggregation.get("clusterRoleSelectors");
@@ -47,11 +56,11 @@ fn rules(role: &Field, is_namespaced: bool) {
     }
 }
 
-pub(super) fn role_binding(object: &Field) {
+fn role_binding(object: &Field) {
     binding(object, &["Role", "ClusterRole"]);
 }
 
-pub(super) fn cluster_role_binding(object: &Field) {
+fn cluster_role_binding(object: &Field) {
     binding(object, &["ClusterRole"]);
     // In a RoleBinding, a service account without a namespace is in that of the binding.
     for subject in object.list("subjects").filter(|it| it.text("kind") == "ServiceAccount") {
@@ -77,7 +86,7 @@ fn binding(binding: &Field, role_kinds: &[&str]) {
     }
 }
 
-pub(super) fn binding_update(old: &Value, new: &Field) {
+fn binding_update(old: &Value, new: &Field) {
     for role in new.changed(old, &["roleRef"]) {
         role.invalid("cannot change roleRef");
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{
+    Rules,
     address::{self, PROTOCOLS},
     field::{Field, Seen},
     metadata,
@@ -14,6 +15,13 @@ use crate::{
     names::{validate_dns_label, validate_fqdn, validate_qualified_name, validate_subdomain},
 };
 
+pub(crate) const ENDPOINT_SLICE: Rules = Rules::new(endpoint_slice).update(endpoint_slice_update);
+pub(crate) const ENDPOINTS: Rules = Rules::new(endpoints);
+pub(crate) const SERVICE: Rules = Rules::new(service)
+    .name(crate::names::validate_service_name)
+    .update(service_update)
+    .status(service_status);
+
 const AFFINITY_TIMEOUT_MAX_S: i64 = 86_400;
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const SLICE_ENDPOINTS_MAX: usize = 1000;
@@ -21,7 +29,7 @@ const SLICE_PORTS_MAX: usize = 20_000;
 const ENDPOINT_ADDRESSES_MAX: usize = 100;
 const ENDPOINT_HINTS_MAX: usize = 8;
 
-pub(super) fn service(service: &Field) {
+fn service(service: &Field) {
     let spec = service.get("spec");
     let service_type = spec.text("type");
     let is_headless = spec.text("clusterIP") == "None";
@@ -178,7 +186,7 @@ fn traffic_policies(spec: &Field) {
     spec.get("trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"]);
 }
 
-pub(super) fn service_update(old: &Value, new: &Field) {
+fn service_update(old: &Value, new: &Field) {
     let (before, spec) = (&old["spec"], new.get("spec"));
     let types = [text(before, "type"), spec.text("type")];
     let had_address = !text(before, "clusterIP").is_empty() && !types.contains(&"ExternalName");
@@ -203,7 +211,7 @@ pub(super) fn service_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn service_status(_: &Value, new: &Field) {
+fn service_status(_: &Value, new: &Field) {
     let list = new.get("status.loadBalancer.ingress");
     if !list.is_empty() && new.text("spec.type") != "LoadBalancer" {
         return list.forbidden("may only be used when `spec.type` is 'LoadBalancer'");
@@ -228,7 +236,7 @@ pub(super) fn load_balancer_addresses(list: &Field) {
     }
 }
 
-pub(super) fn endpoints(endpoints: &Field) {
+fn endpoints(endpoints: &Field) {
     for subset in endpoints.list("subsets") {
         if subset.count("addresses") + subset.count("notReadyAddresses") == 0 {
             subset.required("must specify `addresses` or `notReadyAddresses`");
@@ -249,7 +257,7 @@ pub(super) fn endpoints(endpoints: &Field) {
     }
 }
 
-pub(super) fn endpoint_slice(slice: &Field) {
+fn endpoint_slice(slice: &Field) {
     let address_type = slice.get("addressType");
     address_type.required_one_of(&["FQDN", "IPv4", "IPv6"]);
     let (endpoints, ports) = (slice.get("endpoints"), slice.get("ports"));
@@ -275,7 +283,8 @@ fn slice_endpoint(endpoint: &Field, address_type: &str) {
             "IPv4" | "IPv6" => {
                 let ip = address::endpoint_ip(&entry);
                 if ip.is_some_and(|ip| ip.is_ipv4() != (address_type == "IPv4")) {
-                    entry.invalid(&format!("must be a valid {address_type} address"));
+                    addresses
+                        .invalid_text(entry.str(), &format!("must be an {address_type} address"));
                 }
             }
             _ => {}
@@ -296,7 +305,7 @@ fn slice_endpoint(endpoint: &Field, address_type: &str) {
     }
 }
 
-pub(super) fn endpoint_slice_update(old: &Value, new: &Field) {
+fn endpoint_slice_update(old: &Value, new: &Field) {
     new.immutable(old, &["addressType"]);
 }
 

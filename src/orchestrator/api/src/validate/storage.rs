@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{
-    affinity,
+    Rules, affinity,
     field::{Field, Seen, same_except},
     metadata::label_selector,
     resources, volume_source,
@@ -15,6 +15,11 @@ use crate::{
     names::{validate_dns_label, validate_qualified_name, validate_subdomain},
     quantity::Quantity,
 };
+
+pub(crate) const PERSISTENT_VOLUME: Rules = Rules::new(volume).update(volume_update);
+pub(crate) const PERSISTENT_VOLUME_CLAIM: Rules =
+    Rules::new(claim).update(claim_update).status(claim_status);
+pub(crate) const STORAGE_CLASS: Rules = Rules::new(class).update(class_update);
 
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
@@ -64,7 +69,7 @@ fn class_and_mode(spec: &Field) {
     spec.get("volumeMode").one_of(&["Block", "Filesystem"]);
 }
 
-pub(super) fn volume(volume: &Field) {
+fn volume(volume: &Field) {
     let spec = volume.get("spec");
     access_modes(&spec.get("accessModes"), "");
     let capacity = spec.get("capacity");
@@ -119,7 +124,7 @@ fn volume_source(spec: &Field) {
     }
 }
 
-pub(super) fn volume_update(old: &Value, new: &Field) {
+fn volume_update(old: &Value, new: &Field) {
     let (before, spec) = (&old["spec"], new.get("spec"));
     let mut ignored = NON_SOURCE_FIELDS.to_vec();
     // The secret for expansion may be added later.
@@ -147,7 +152,7 @@ pub(super) fn volume_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn claim(claim: &Field) {
+fn claim(claim: &Field) {
     claim_spec(&claim.get("spec"));
 }
 
@@ -178,7 +183,7 @@ pub(super) fn claim_spec(spec: &Field) {
     }
 }
 
-pub(super) fn claim_update(old: &Value, new: &Field) {
+fn claim_update(old: &Value, new: &Field) {
     let (before, spec) = (new.with(&old["spec"]), new.get("spec"));
     let annotations = [&old["metadata"]["annotations"], &new.value["metadata"]["annotations"]];
     let [old_class, class] = annotations.map(|annotations| &annotations[CLASS_ANNOTATION]);
@@ -229,7 +234,7 @@ pub(super) fn claim_update(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn claim_status(_: &Value, new: &Field) {
+fn claim_status(_: &Value, new: &Field) {
     let status = new.get("status");
     status.get("capacity").entries().for_each(|(_, size)| size.non_negative());
     let resource = |list: &Field, name: &str| {
@@ -269,7 +274,7 @@ pub(super) fn provisioner(name: &Field) {
     name.check_required(|name| validate_qualified_name(&name.to_lowercase()));
 }
 
-pub(super) fn class(class: &Field) {
+fn class(class: &Field) {
     provisioner(&class.get("provisioner"));
     parameters(&class.get("parameters"));
     let policy = class.get("reclaimPolicy");

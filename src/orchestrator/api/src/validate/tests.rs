@@ -196,3 +196,57 @@ fn ephemeral_containers_are_append_only() {
         assert!(messages.contains(want), "{after}: {messages}");
     }
 }
+
+#[test]
+fn errors_are_bounded_in_number_and_size() {
+    let long = "!".repeat(100_000);
+    let errors = pod_errors(
+        json!({"containers": vec![json!({"name": long}); 20], "volumes": vec![json!({}); 5000]}),
+    );
+    assert_eq!(errors.len(), field::ERRORS_MAX);
+    let errors = pod_errors(
+        json!({"nodeSelector": {&long: long}, "dnsConfig": {"nameservers": vec![&long; 9]}}),
+    );
+    assert!(!errors.is_empty() && errors.iter().all(|error| error.len() < 4096));
+}
+
+#[test]
+fn update_is_not_blamed_for_existing_errors() {
+    let maps = find("", "v1", "configmaps").unwrap();
+    let map = |data: Value| json!({"metadata": {"name": "m"}, "data": data});
+    let old = map(json!({"a b": ""}));
+    assert_eq!(on_update(maps, &old, &map(json!({"a b": "", "c": ""}))), []);
+    assert_eq!(on_update(maps, &old, &map(json!({"a b": "", "c d": ""})))[0].field, "data[c d]");
+}
+
+#[test]
+fn only_the_approval_subresource_approves_and_never_after_a_denial() {
+    let requests = find("certificates.k8s.io", "v1", "certificatesigningrequests").unwrap();
+    let request = |types: &[&str]| {
+        let conditions: Value =
+            types.iter().map(|it| json!({"type": it, "status": "True"})).collect();
+        json!({"metadata": {"name": "r"}, "status": {"conditions": conditions}})
+    };
+    let (pending, approved, denied) = (request(&[]), request(&["Approved"]), request(&["Denied"]));
+    assert_eq!(validate_approval(&pending, &approved), []);
+    assert_eq!(validate_status(requests, &approved, &request(&["Approved", "Failed"])), []);
+    let mut issued = approved.clone();
+    issued["status"]["certificate"] = "YQ==".into();
+    for (errors, want) in [
+        (validate_status(requests, &pending, &approved), "may not add a condition"),
+        (validate_status(requests, &approved, &issued), "only CERTIFICATE PEM blocks"),
+        (validate_approval(&approved, &issued), "may not set certificate"),
+        (validate_approval(&denied, &approved), "may not remove a condition"),
+        (validate_approval(&denied, &request(&["Denied", "Approved"])), "mutually exclusive"),
+    ] {
+        assert!(errors.iter().any(|error| error.to_string().contains(want)), "{want}: {errors:?}");
+    }
+}
+
+/// Kubernetes accepts these, so the comparison with it cannot cover them.
+#[test]
+fn dns_options_have_no_line_breaks() {
+    let options = json!([{"name": "ndots", "value": "1\nnameserver 192.0.2.1"}]);
+    let errors = pod_errors(json!({"dnsConfig": {"options": options}}));
+    assert!(errors[0].starts_with("spec.dnsConfig.options[0].value: Invalid value"), "{errors:?}");
+}

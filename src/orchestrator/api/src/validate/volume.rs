@@ -100,7 +100,9 @@ fn source(volume: &Field) {
         "csi" => {
             volume_source::csi_driver_name(&source.get("driver"));
             if let Some(secret) = source.opt("nodePublishSecretRef") {
-                source.with(secret.value).get("name").check_required(validate_subdomain);
+                if secret.get("name").require() {
+                    source.get("name").check_text(secret.text("name"), validate_subdomain);
+                }
             }
         }
         "image" => _ = source.get("pullPolicy").one_of(&PULL_POLICIES),

@@ -46,7 +46,7 @@ pub fn warnings(resource: &Resource, object: &Value) -> Vec<String> {
             container_warnings(container, &format!("{path}.{list}[{index}]"), &mut messages);
         }
     }
-    messages.truncate(super::ERRORS_MAX);
+    messages.truncate(super::field::ERRORS_MAX);
     messages
 }
 

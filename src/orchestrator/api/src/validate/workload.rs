@@ -4,11 +4,29 @@
 use serde_json::{Value, json};
 
 use super::{
+    Rules,
     field::{Field, Seen, same_except},
     metadata::{self, label_selector},
     pod, storage, volume,
 };
 use crate::{names::validate_dns_label, selector::Selector};
+
+pub(crate) const CONTROLLER_REVISION: Rules =
+    Rules::new(controller_revision).update(controller_revision_update);
+pub(crate) const DAEMON_SET: Rules = Rules::new(daemon_set).update(selector_update).status(status);
+pub(crate) const DEPLOYMENT: Rules = Rules::new(deployment).update(selector_update).status(status);
+pub(crate) const POD_DISRUPTION_BUDGET: Rules = Rules::new(disruption_budget)
+    .name(crate::names::validate_path_segment)
+    .any_finalizer()
+    .status(disruption_budget_status);
+pub(crate) const REPLICA_SET: Rules =
+    Rules::new(replica_set).update(selector_update).status(status);
+pub(crate) const REPLICATION_CONTROLLER: Rules = Rules::new(replication_controller).status(status);
+pub(crate) const STATEFUL_SET: Rules = Rules::new(stateful_set)
+    .name(crate::names::validate_dns_label)
+    .create(stateful_set_create)
+    .update(stateful_set_update)
+    .status(status);
 
 const MUTABLE_STATEFUL_SET_FIELDS: [&str; 7] = [
     "replicas",
@@ -54,7 +72,7 @@ fn long_running(spec: &Field) {
     }
 }
 
-pub(super) fn replica_set(object: &Field) {
+fn replica_set(object: &Field) {
     let spec = object.get("spec");
     spec.all_non_negative(&["replicas", "minReadySeconds"]);
     if selector(&spec, "deployment") {
@@ -63,7 +81,7 @@ pub(super) fn replica_set(object: &Field) {
     }
 }
 
-pub(super) fn replication_controller(object: &Field) {
+fn replication_controller(object: &Field) {
     let spec = object.get("spec");
     spec.all_non_negative(&["replicas", "minReadySeconds"]);
     spec.get("selector").require();
@@ -73,7 +91,7 @@ pub(super) fn replication_controller(object: &Field) {
     long_running(&spec);
 }
 
-pub(super) fn deployment(object: &Field) {
+fn deployment(object: &Field) {
     replica_set(object);
     let spec = object.get("spec");
     let (strategy, rolling) = (spec.get("strategy"), spec.get("strategy.rollingUpdate"));
@@ -97,7 +115,7 @@ pub(super) fn deployment(object: &Field) {
     }
 }
 
-pub(super) fn daemon_set(object: &Field) {
+fn daemon_set(object: &Field) {
     let spec = object.get("spec");
     let labels = spec.get("selector");
     // Unlike the other workloads, a malformed selector is reported only at its own fields.
@@ -123,7 +141,7 @@ pub(super) fn daemon_set(object: &Field) {
     }
 }
 
-pub(super) fn stateful_set(object: &Field) {
+fn stateful_set(object: &Field) {
     let spec = object.get("spec");
     let policy = spec.get("podManagementPolicy");
     if !matches!(policy.str(), "OrderedReady" | "Parallel") {
@@ -152,7 +170,7 @@ pub(super) fn stateful_set(object: &Field) {
     long_running(&spec);
 }
 
-pub(super) fn stateful_set_create(object: &Field) {
+fn stateful_set_create(object: &Field) {
     object
         .list("spec.volumeClaimTemplates")
         .for_each(|claim| storage::claim_spec(&claim.get("spec")));
@@ -177,11 +195,11 @@ fn stateful_set_strategy(strategy: &Field) {
     }
 }
 
-pub(super) fn selector_update(old: &Value, new: &Field) {
+fn selector_update(old: &Value, new: &Field) {
     new.immutable(old, &["spec.selector"]);
 }
 
-pub(super) fn stateful_set_update(old: &Value, new: &Field) {
+fn stateful_set_update(old: &Value, new: &Field) {
     if !same_except(&old["spec"], &new.value["spec"], &MUTABLE_STATEFUL_SET_FIELDS) {
         new.get("spec").forbidden(
             "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
@@ -192,7 +210,7 @@ pub(super) fn stateful_set_update(old: &Value, new: &Field) {
 }
 
 /// Validates the status of any workload in this module, which consists of counters.
-pub(super) fn status(old: &Value, new: &Field) {
+fn status(old: &Value, new: &Field) {
     let status = new.get("status");
     for (name, _) in status.entries().filter(|(_, value)| value.value.is_number()) {
         status.get(name).non_negative();
@@ -220,7 +238,7 @@ pub(super) fn status(old: &Value, new: &Field) {
     }
 }
 
-pub(super) fn controller_revision(revision: &Field) {
+fn controller_revision(revision: &Field) {
     let data = revision.get("data");
     if !data.value.is_object() {
         data.required("data must be a valid JSON object");
@@ -228,7 +246,7 @@ pub(super) fn controller_revision(revision: &Field) {
     revision.get("revision").non_negative();
 }
 
-pub(super) fn controller_revision_update(old: &Value, new: &Field) {
+fn controller_revision_update(old: &Value, new: &Field) {
     new.immutable(old, &["data"]);
 }
 
@@ -261,7 +279,7 @@ fn at_most_all(field: &Field) -> i64 {
     number
 }
 
-pub(super) fn disruption_budget(budget: &Field) {
+fn disruption_budget(budget: &Field) {
     let spec = budget.get("spec");
     let bounds = spec.present(["minAvailable", "maxUnavailable"]);
     if bounds.len() > 1 {
@@ -272,7 +290,7 @@ pub(super) fn disruption_budget(budget: &Field) {
     spec.get("unhealthyPodEvictionPolicy").one_of(&["AlwaysAllow", "IfHealthyBudget"]);
 }
 
-pub(super) fn disruption_budget_status(_: &Value, new: &Field) {
+fn disruption_budget_status(_: &Value, new: &Field) {
     let status = new.get("status");
     metadata::conditions(&status.get("conditions"));
     status.all_non_negative(&[

@@ -155,6 +155,9 @@ impl Registry {
             self.admit_mutating(attrs, webhooks, &mut desired).await?;
         }
         let mut new = strategy::update(resource, old, desired, subresource);
+        if matches!(subresource, Subresource::Status | Subresource::Approval) {
+            resource.strategy().complete_status(old, &mut new, self.env.now());
+        }
         if changes_spec && resource.is(services()) {
             Box::pin(service_allocator::allocate(self, &mut new, Some(old))).await?;
         }

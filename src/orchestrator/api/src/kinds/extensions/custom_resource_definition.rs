@@ -49,6 +49,7 @@ pub(super) fn kind() -> Kind {
     })
     .on_update(|_, new| record_storage_version(new))
     .on_delete(begin_cleanup)
+    .rules(crate::validate::Rules::METADATA.any_finalizer())
     .validate(validate_definition)
     .validate_update(validate_immutable)
     .validate_status(|_, new, errors| {
