@@ -13,6 +13,7 @@ mod etcd_e2e;
 mod kopf;
 mod kubectl;
 mod kubernetes_clients;
+mod kubernetes_diff;
 mod quick_start;
 mod shell_suites;
 mod snapshots;

@@ -1,0 +1,67 @@
+#!/bin/bash
+# Starts kube-apiserver and Tripod on loopback, runs COMMAND, and stops the servers.
+#
+#   pair.sh ETCD KUBE_APISERVER TRIPOD COMMAND...
+#
+# COMMAND gets kubeconfig files in $A (kube-apiserver), $B (Tripod) and $SAFE (Tripod in safe mode, without controllers).
+# With the word `real` for TRIPOD, the last two are a second kube-apiserver. The servers use nine ports from BASE_PORT.
+set -euo pipefail
+[ $# -ge 4 ] || { sed -n '2,7p' "$0" >&2; exit 2; }
+etcd=$1 apiserver=$2 tripod=$3 port=${BASE_PORT:-12790}
+shift 3
+dir=$(mktemp -d) pids=()
+trap 'kill -9 "${pids[@]}" 2>/dev/null || true; rm -rf "$dir" || true' EXIT
+export A=$dir/a.kubeconfig B=$dir/b.kubeconfig SAFE=$dir/safe.kubeconfig
+# Off by default in Kubernetes 1.34, and on in 1.36, which Tripod implements.
+gates=ContainerRestartRules=true,EnvFiles=true,HostnameOverride=true,HPAConfigurableTolerance=true,ImageVolume=true
+gates+=,MutableCSINodeAllocatableCount=true
+
+url() { echo "http://127.0.0.1:$((port + $1))"; }
+start() { "${@:2}" >"$dir/$1.log" 2>&1 & pids+=($!); disown; }
+wait_until_ready() {
+  for _ in $(seq 600); do curl -fk --noproxy '*' "https://127.0.0.1:$1/readyz" >/dev/null 2>&1 && return; sleep 0.5; done
+  echo "the server on port $1 did not become ready" >&2
+  tail -n 10 "$dir"/*.log >&2
+  exit 2
+}
+# The watch cache is off, because it lags on etcd 3.5.1.
+start_apiserver() { # NAME PORT
+  start "$1" "$apiserver" --etcd-servers="$(url 0)" --etcd-prefix="/$1" --secure-port="$2" \
+    --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir="$dir/$1" \
+    --service-account-issuer=here --service-account-key-file="$dir/key" --service-account-signing-key-file="$dir/key" \
+    --token-auth-file="$dir/tokens" --authorization-mode=RBAC --allow-privileged --watch-cache=false \
+    --service-cluster-ip-range=10.96.0.0/16 --feature-gates="$gates"
+  wait_until_ready "$2"
+  cat >"$dir/$1.kubeconfig" <<END
+apiVersion: v1
+kind: Config
+current-context: it
+contexts: [{name: it, context: {cluster: it, user: it}}]
+users: [{name: it, user: {token: secret}}]
+clusters: [{name: it, cluster: {server: "https://127.0.0.1:$2", certificate-authority-data: $(base64 -w0 "$dir/$1/apiserver.crt")}}]
+END
+}
+
+start_tripod() { # NAME PORT_OFFSET FLAGS...
+  local client peer
+  client=$(url $(($2 + 1))) peer=$(url $(($2 + 2)))
+  start "$1" "$tripod" serve --data-dir "$dir/$1" --orchestrator-listen 127.0.0.1:$((port + $2)) \
+    --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
+    --initial-advertise-peer-urls "$peer" --initial-cluster "default=$peer" "${@:3}"
+  wait_until_ready $((port + $2))
+  "$tripod" kubeconfig --data-dir "$dir/$1" >"$dir/$1.kubeconfig"
+}
+
+openssl genrsa -out "$dir/key" 2048 2>/dev/null
+echo 'secret,admin,1,system:masters' >"$dir/tokens"
+start etcd "$etcd" --data-dir "$dir/etcd" --listen-peer-urls "$(url 1)" --listen-client-urls "$(url 0)" \
+  --advertise-client-urls "$(url 0)" --unsafe-no-fsync
+start_apiserver a $((port + 2))
+if [ "$tripod" = real ]; then
+  start_apiserver b $((port + 3))
+  SAFE=$B
+else
+  start_tripod b 3
+  start_tripod safe 6 --safe-mode
+fi
+"$@"
