@@ -122,6 +122,9 @@ pub(crate) fn hpa_to_v1(object: &mut Value) {
 }
 
 pub(crate) fn hpa_to_v2(object: &mut Value) {
+    if object["status"]["currentReplicas"] == 0 {
+        child_object_mut(object, "status").remove("currentReplicas");
+    }
     let mut take_annotation = |name: &str| {
         let annotations =
             child_object_mut(object, "metadata").get_mut("annotations")?.as_object_mut()?;
