@@ -282,7 +282,7 @@ pub fn keep_timestamps_if_unchanged(old: &Value, new: &mut Value) {
     let [sorted_old, sorted_new] = [old_entries, new_entries].map(|entries| {
         let mut entries: Vec<&Value> = entries.iter().collect();
         let key = ["manager", "operation", "apiVersion", "subresource"];
-        entries.sort_by_key(|entry| key.map(|field| text(*entry, field)));
+        entries.sort_by_key(|entry| key.map(|field| text(entry, field)));
         entries
     });
     if sorted_old.into_iter().zip(sorted_new).all(|(a, b)| is_same(a, b, &["time"])) {

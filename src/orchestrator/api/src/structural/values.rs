@@ -97,11 +97,8 @@ impl Validator {
         let found = type_name(value);
         match node.json_type {
             _ if value.is_null() && node.is_nullable => {}
-            _ if node.is_int_or_string => {
-                if !["integer", "string"].contains(&found) {
-                    self.wrong_type(path, "integer,string", found);
-                }
-            }
+            _ if node.is_int_or_string && ["integer", "string"].contains(&found) => {}
+            _ if node.is_int_or_string => self.wrong_type(path, "integer,string", found),
             Some(JsonType::Number) if value.is_number() => {}
             Some(expected) if expected.name() != found => {
                 self.wrong_type(path, expected.name(), found);
@@ -112,15 +109,18 @@ impl Validator {
             self.constraints(value, constraints, path);
         }
         match value {
-            Value::String(text) if !node.format.is_empty() => {
-                if self.charge(text.len() / 10) && !formats::is_valid(&node.format, text) {
-                    self.wrong_type(path, &node.format, text);
-                }
+            Value::String(text)
+                if !node.format.is_empty()
+                    && self.charge(text.len() / 10)
+                    && !formats::is_valid(&node.format, text) =>
+            {
+                self.wrong_type(path, &node.format, text);
             }
-            Value::Number(number) if &*node.format == "int32" => {
-                if number.as_i64().is_some_and(|number| i32::try_from(number).is_err()) {
-                    self.invalid(path, value.clone(), "be of type integer with format int32");
-                }
+            Value::Number(number)
+                if &*node.format == "int32"
+                    && number.as_i64().is_some_and(|number| i32::try_from(number).is_err()) =>
+            {
+                self.invalid(path, value.clone(), "be of type integer with format int32");
             }
             Value::Array(items) => self.list(items, old, node, path),
             Value::Object(fields) => self.object(fields, old, node, path),

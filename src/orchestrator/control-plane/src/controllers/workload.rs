@@ -137,7 +137,7 @@ pub(super) fn pods_to_delete<'a>(
         return pods;
     }
     let mut per_node = HashMap::<&str, usize>::new();
-    for pod in pods.iter().copied() {
+    for pod in pods.iter() {
         *per_node.entry(&*pod.pod().node).or_default() += 1;
     }
     let usefulness = |pod: &Object| {
