@@ -8,7 +8,7 @@ use std::{
 use serde_json::Value;
 use tripod_kube_api::meta::{is_terminating, items, text};
 
-use super::latest_by_name;
+use super::{latest_by_name, status::final_status};
 
 /// Minimum and maximum restart backoff, matching the kubelet.
 const BACKOFF_MIN_S: i64 = 10;
@@ -314,8 +314,11 @@ pub(crate) fn next(
             Err(None) => {}
         }
     }
-    // Ephemeral containers run only once.
-    let is_new = |container: &&Value| !by_name.contains_key(text(container, "name"));
+    // Ephemeral containers run only once, even if they were removed with an earlier sandbox.
+    let is_new = |container: &&Value| {
+        !by_name.contains_key(text(container, "name"))
+            && final_status(pod, EPHEMERAL_CONTAINERS, container).is_none()
+    };
     for container in items(pod, EPHEMERAL_CONTAINERS).filter(is_new) {
         match try_start(
             pod,
@@ -428,6 +431,19 @@ mod tests {
             attempt,
             list: if is_init { INIT_CONTAINERS } else { CONTAINERS },
         }
+    }
+
+    #[test]
+    fn finished_ephemeral_container_does_not_run_in_a_new_sandbox() {
+        let mut pod = json!({ "spec": {
+            "restartPolicy": "Always", "containers": [{ "name": "a" }],
+            "ephemeralContainers": [{ "name": "debug" }],
+        } });
+        let (running, state) = (observed(vec![instance("a", 1, None)]), WorkerState::default());
+        assert!(matches!(next(Some(&pod), &running, &state, 200), Step::Start { .. }));
+        let exited = json!({ "name": "debug", "state": { "terminated": { "exitCode": 255 } } });
+        pod["status"] = json!({ "ephemeralContainerStatuses": [exited] });
+        assert_eq!(next(Some(&pod), &running, &state, 200), Step::Wait(None));
     }
 
     #[test]

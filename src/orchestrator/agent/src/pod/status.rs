@@ -235,7 +235,35 @@ fn statuses(
             "lastState": last.map_or(json!({}), |last| json!({ "terminated": last })),
         })
     };
-    items(pod, list).map(container_status).collect()
+    // Containers are removed with their sandbox, but the API server rejects a status in which one
+    // that has finished is no longer terminated.
+    let reported_status = |container: &Value| {
+        let status = container_status(container);
+        match final_status(pod, list, container) {
+            Some(stored) if !status["state"]["terminated"].is_object() => stored.clone(),
+            _ => status,
+        }
+    };
+    items(pod, list).map(reported_status).collect()
+}
+
+/// Returns the stored status of a container of `list` if it has terminated and its restart policy
+/// does not restart it.
+pub(super) fn final_status<'a>(pod: &'a Value, list: &str, container: &Value) -> Option<&'a Value> {
+    let (path, pod_policy) = match list {
+        EPHEMERAL_CONTAINERS => ("status.ephemeralContainerStatuses", "Never"),
+        INIT_CONTAINERS => ("status.initContainerStatuses", text(pod, "spec.restartPolicy")),
+        _ => ("status.containerStatuses", text(pod, "spec.restartPolicy")),
+    };
+    let stored = items(pod, path).find(|status| status["name"] == container["name"])?;
+    let exit = &stored["state"]["terminated"];
+    let is_final = match container["restartPolicy"].as_str().unwrap_or(pod_policy) {
+        "Never" => true,
+        "OnFailure" => exit["exitCode"] == 0,
+        _ => false,
+    };
+    let has_rules = items(container, "restartPolicyRules").next().is_some();
+    (exit.is_object() && is_final && !has_rules).then_some(stored)
 }
 
 fn waiting(reason: &str, message: &str) -> Value {
@@ -311,6 +339,31 @@ mod tests {
         assert_eq!(phase("Never", vec![instance(0, Some(1))]), "Failed");
         assert_eq!(phase("OnFailure", vec![instance(0, Some(1))]), "Running");
         assert_eq!(phase("Always", vec![instance(0, Some(0))]), "Running");
+    }
+
+    #[test]
+    fn finished_containers_stay_terminated_in_a_new_sandbox() {
+        let exited = |name: &str, code: i32| {
+            let state = json!({ "terminated": { "exitCode": code } });
+            json!({ "name": name, "state": state })
+        };
+        let pod = json!({
+            "spec": {
+                "restartPolicy": "OnFailure", "containers": [{ "name": "a" }, { "name": "b" }],
+                "ephemeralContainers": [{ "name": "debug" }],
+            },
+            "status": {
+                "containerStatuses": [exited("a", 255), exited("b", 0)],
+                "ephemeralContainerStatuses": [exited("debug", 255)],
+            },
+        });
+        let sandbox = Sandbox { id: "new".into(), is_ready: true, ..Sandbox::default() };
+        let observed =
+            ObservedPod { sandboxes: vec![sandbox], containers: vec![instance(1, None)] };
+        let status = build(&pod, &observed, &WorkerState::default(), Ipv4Addr::LOCALHOST, 1000);
+        assert!(status["containerStatuses"][0]["state"]["running"].is_object());
+        assert_eq!(status["containerStatuses"][1], exited("b", 0));
+        assert_eq!(status["ephemeralContainerStatuses"][0], exited("debug", 255));
     }
 
     #[test]
