@@ -100,7 +100,11 @@ impl Snapshot {
     /// Returns the resource of a kind that is served, or whose objects this snapshot saw being
     /// deleted before their CustomResourceDefinition was.
     pub(crate) fn known_resource(&self, group: &str, kind: &str) -> Option<&Resource> {
-        let removed = || self.custom_resources.get(&(group.to_owned(), kind.to_owned()));
+        let removed = || {
+            let resource = self.custom_resources.get(&(group.to_owned(), kind.to_owned()))?;
+            // A definition that is no longer established hides its objects without deleting them.
+            self.catalog.definition(&resource.qualified_name()).is_none().then_some(resource)
+        };
         self.catalog.find_group_kind(group, kind).or_else(removed)
     }
 

@@ -84,3 +84,19 @@ async fn objects_return_with_their_definition() {
         current = recreated;
     }
 }
+
+#[tokio::test]
+async fn owners_are_unknown_while_their_definition_is_not_established() {
+    let fixture = Fixture::new(Settings::default()).await;
+    let (cache, widgets) = (&fixture.store.cache, fixture.define_widgets().await);
+    fixture.create(&widgets, named("a")).await.unwrap();
+    let (mut snapshot, subscription) = cache.subscribe();
+    let conditions = json!([{ "type": "Established", "status": "False" }]);
+    let status = json!({ "status": { "conditions": conditions } });
+    fixture.patch(definitions(), NAME, Subresource::Status, status).await.unwrap();
+    let deltas = cache.deltas(&subscription).unwrap();
+    snapshot.set_catalog(deltas.catalog);
+    deltas.changes.iter().for_each(|change| snapshot.apply(change));
+    assert_eq!(snapshot.count(&widgets), 0);
+    assert!(snapshot.known_resource("a.example", "Widget").is_none());
+}
