@@ -1,7 +1,7 @@
 //! The built-in controllers, one per module.
 //!
-//! Each is a pure function, `reconcile(key, snapshot) -> writes`. The scheduler and the simulated
-//! nodes implement the same trait.
+//! Each computes writes from a snapshot, without I/O or a clock of its own. The scheduler and the
+//! simulated nodes implement the same trait.
 
 mod autoscaler;
 mod bootstrap;

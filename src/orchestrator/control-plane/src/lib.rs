@@ -13,7 +13,9 @@
 //! | `registry`, `strategy`, `admission` | object reads and writes; per-verb rules; admission |
 //! | `apiserver`, `authn`, `authz`, `ca` | API server, authentication, authorization, CA |
 //! | `runtime` | runs controllers against a consistent snapshot |
-//! | `controllers`, `scheduler` | reconcile logic, as pure functions of that snapshot |
+//! | `controllers`, `scheduler` | reconcile logic: from that snapshot to writes, without I/O |
+//! | `conversion`, `scale` | custom resource versions; the `scale` subresource |
+//! | `resources`, `settings` | built-in resource types; cluster settings |
 //! | `conditions` | typed access to pod and node conditions |
 //! | `sim` | simulated nodes |
 //! | `aggregation` | availability of aggregated API servers |
