@@ -20,7 +20,8 @@ const BASE_BYTES: u64 = 128 << 20;
 const BYTES_PER_NODE: u64 = 512 << 10;
 /// Events have a separate limit, and existing objects may grow beyond theirs, by this fraction.
 const EXTRA_DIVISOR: u64 = 4;
-/// An object with at most this many finalizers can lose them even while writes are throttled.
+/// An object with at most this many finalizers can lose them even while writes are throttled,
+/// provided that it does not grow.
 const FINALIZERS_MAX: usize = 8;
 const RETRY_AFTER_S: u64 = 10;
 
@@ -34,10 +35,11 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
         return Ok(());
     }
     let finalizers = |object| items(object, "metadata.finalizers").count();
-    if attrs
-        .old
-        .is_some_and(|old| (finalizers(object) + 1..=FINALIZERS_MAX).contains(&finalizers(old)))
-    {
+    let cost = |object: &Value| estimate_cost(attrs.resource, object.to_string().as_bytes());
+    if attrs.old.is_some_and(|old| {
+        (finalizers(object) + 1..=FINALIZERS_MAX).contains(&finalizers(old))
+            && cost(object) <= cost(old)
+    }) {
         return Ok(());
     }
     let usage = attrs.cache.namespace_usage(namespace);
@@ -47,7 +49,6 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
         true => ("Events", usage.events, limit / EXTRA_DIVISOR),
         false => ("objects", usage.objects, limit),
     };
-    let cost = |object: &Value| estimate_cost(attrs.resource, object.to_string().as_bytes());
     let is_over = match attrs.old {
         None => used >= limit,
         Some(old) => {

@@ -332,3 +332,15 @@ fn full_namespace_can_only_shrink() {
     request.user.groups = vec![MASTERS_GROUP.to_owned()];
     assert!(request.validate(config_maps(), &sized(20_001)).is_ok());
 }
+
+#[test]
+fn removing_a_finalizer_is_exempt_only_without_growth() {
+    let mut request = Request::new();
+    request.settings.namespace_storage_bytes = Some(10_000);
+    let sized = |bytes: usize| json!({ "metadata": {}, "data": { "a": "a".repeat(bytes) } });
+    request.store(config_maps(), "ns", "large", sized(20_000));
+    request.cache.set_store_size(99_000, 100_000);
+    request.old = Some(json!({ "metadata": { "finalizers": ["a/b"] }, "data": { "a": "a" } }));
+    assert!(request.validate(config_maps(), &sized(1)).is_ok());
+    request.assert_rejects(config_maps(), &sized(1000), "exceeded the storage limit");
+}
