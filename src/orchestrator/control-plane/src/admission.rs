@@ -13,7 +13,7 @@ mod priority;
 pub(crate) mod quota;
 mod runtime_class;
 pub(crate) mod service_account;
-mod storage_limit;
+pub(crate) mod storage_limit;
 #[cfg(test)]
 mod tests;
 pub(crate) mod webhook;

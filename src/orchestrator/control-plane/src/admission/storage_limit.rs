@@ -2,10 +2,14 @@
 //!
 //! Unlike a ResourceQuota, the limits apply by default and count bytes. They also apply to what
 //! controllers create. Usage comes from the watch cache, so concurrent writes can exceed a limit
-//! by their own size. Deletes are always allowed.
+//! by their own size. A delete is refused only if it rewrites an object that is already
+//! terminating.
 
 use serde_json::Value;
-use tripod_kube_api::{meta::items, status::Status};
+use tripod_kube_api::{
+    meta::{is_terminating, items},
+    status::Status,
+};
 
 use super::{Attributes, Operation};
 use crate::{
@@ -25,13 +29,15 @@ const EXTRA_DIVISOR: u64 = 4;
 const FINALIZERS_MAX: usize = 8;
 const RETRY_AFTER_S: u64 = 10;
 
+fn is_exempt(attrs: &Attributes<'_>) -> bool {
+    ["", "kube-system", LEASE_NAMESPACE].contains(&attrs.namespace)
+        || attrs.user.is_in_group(MASTERS_GROUP)
+}
+
 /// Rejects a write that takes a namespace over its limits.
 pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
     let namespace = attrs.namespace;
-    if !attrs.creates(attrs.resource) && attrs.operation != Operation::Update
-        || ["", "kube-system", LEASE_NAMESPACE].contains(&namespace)
-        || attrs.user.is_in_group(MASTERS_GROUP)
-    {
+    if !attrs.creates(attrs.resource) && attrs.operation != Operation::Update || is_exempt(attrs) {
         return Ok(());
     }
     let finalizers = |object| items(object, "metadata.finalizers").count();
@@ -62,6 +68,21 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
         );
         return Err(attrs.forbidden(object, &reason));
     }
+    check_history(attrs)
+}
+
+/// Throttles a delete that stores `new` in place of a terminating object. Changing the propagation
+/// policy or shortening the grace period can be repeated without end.
+pub(crate) fn validate_delete(attrs: &Attributes<'_>, new: &Value) -> Result<(), Status> {
+    let Some(old) = attrs.old.filter(|old| is_terminating(old)) else { return Ok(()) };
+    let has_grace = |object: &Value| object["metadata"]["deletionGracePeriodSeconds"] != 0;
+    let ends_grace = has_grace(old) && !has_grace(new);
+    if ends_grace || is_exempt(attrs) { Ok(()) } else { check_history(attrs) }
+}
+
+fn check_history(attrs: &Attributes<'_>) -> Result<(), Status> {
+    let namespace = attrs.namespace;
+    let usage = attrs.cache.namespace_usage(namespace);
     // A namespace may take only as much as it leaves free, so space remains for all others
     // however many namespaces try.
     let (store_used, free) = attrs.cache.store_space();

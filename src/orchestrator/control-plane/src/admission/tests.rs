@@ -344,3 +344,25 @@ fn removing_a_finalizer_is_exempt_only_without_growth() {
     assert!(request.validate(config_maps(), &sized(1)).is_ok());
     request.assert_rejects(config_maps(), &sized(1000), "exceeded the storage limit");
 }
+
+#[test]
+fn repeated_deletes_are_throttled_like_updates() {
+    let mut request = Request::new();
+    request.store(config_maps(), "ns", "large", json!({ "data": { "a": "a".repeat(20_000) } }));
+    request.cache.set_store_size(99_000, 100_000);
+    let terminating = |grace_s: i64| {
+        let at = "2026-01-01T00:00:00Z";
+        json!({ "metadata": { "deletionTimestamp": at, "deletionGracePeriodSeconds": grace_s } })
+    };
+    for (old, grace_s, is_allowed) in [
+        (json!({ "metadata": {} }), 30, true),
+        (terminating(30), 29, false),
+        (terminating(30), 0, true),
+        (terminating(0), 0, false),
+    ] {
+        request.old = Some(old);
+        let new = terminating(grace_s);
+        let outcome = request.run(pods(), "p", |attrs| storage_limit::validate_delete(attrs, &new));
+        assert_eq!(outcome.is_ok(), is_allowed, "{:?} to {grace_s}", request.old);
+    }
+}

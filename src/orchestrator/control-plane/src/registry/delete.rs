@@ -8,7 +8,7 @@ use super::{
     ATTEMPTS_MAX, DeleteOutcome, Preconditions, Registry, set_revision, transaction::Transaction,
 };
 use crate::{
-    admission::{Attributes, Operation},
+    admission::{Attributes, Operation, storage_limit},
     store::object_key,
     strategy,
     strategy::{DeleteAction, DeleteOptions},
@@ -66,7 +66,11 @@ impl Registry {
                 check_preconditions(resource, name, &old, loaded.revision, preconditions)?;
                 self.admit_mutating(&attrs, &webhooks, &mut Value::Null).await?;
                 self.admit_validating(&attrs, &webhooks, &Value::Null).await?;
-                Ok::<_, Status>(strategy::delete(resource, &old, options, self.env.now()))
+                let action = strategy::delete(resource, &old, options, self.env.now());
+                if let DeleteAction::MarkTerminating(new) = &action {
+                    storage_limit::validate_delete(&attrs, new)?;
+                }
+                Ok::<_, Status>(action)
             };
             let new = match admitted.await {
                 Ok(DeleteAction::Remove) => None,
