@@ -18,7 +18,7 @@ use tripod_kube_api::{protobuf, status::Status};
 use super::{
     ApiRequest, ApiResponse, ApiServer, Body, RequestContext, UpgradeHandler, body,
     flow_control::{Charge, Flow, Rejection, flow_name},
-    response::{self, Accepts},
+    response::{self, Accepts, Content},
     streams::AGENT_PATH_PREFIX,
     target::{Query, Target},
 };
@@ -115,6 +115,10 @@ impl RequestInfo {
 
     fn is_read(&self) -> bool {
         ["GET", "LIST", "WATCH"].contains(&self.verb)
+    }
+
+    fn is_bulk_read(&self) -> bool {
+        ["LIST", "WATCH"].contains(&self.verb)
     }
 
     /// Returns whether this server decodes the request and builds the response, unlike a proxy.
@@ -227,8 +231,7 @@ impl ApiServer {
             return None;
         }
         let is_heartbeat = info.target.as_ref().is_some_and(|target| {
-            (target.resource.is(leases()) || target.resource.is(nodes()))
-                && !["LIST", "WATCH"].contains(&info.verb)
+            (target.resource.is(leases()) || target.resource.is(nodes())) && !info.is_bulk_read()
         });
         flow_name(user, is_heartbeat).map(|name| self.shared.flow_control.flow(name))
     }
@@ -281,7 +284,7 @@ impl ApiServer {
         };
         let kind = if info.is_read() { "readOnly" } else { "mutating" };
         let _in_flight = Counted::new(self.registry.metrics.gauge(&IN_FLIGHT, [kind]));
-        let is_bulk_read = ["LIST", "WATCH"].contains(&info.verb);
+        let is_bulk_read = info.is_bulk_read();
         // Boxed, because the handlers' futures are large and would be copied by each wrapper.
         let run = Box::pin(self.run(path, info, flow.as_deref(), ctx));
         let run = contain(flow.as_deref(), is_bulk_read, run);
@@ -344,15 +347,23 @@ impl ApiServer {
             }
         }
         let (accepts, warnings) = (Accepts::from_headers(&ctx.headers), ctx.warnings.clone());
-        let mut response = match self.route(path, ctx).await {
+        let outcome = self.route(path, ctx).await;
+        let is_forwarded =
+            outcome.as_ref().is_ok_and(|reply| matches!(reply.content, Content::Forwarded(_)));
+        let mut response = match outcome {
             Ok(reply) => reply.into_response(&accepts),
             Err(status) => response::error(&status),
         };
         response::add_warnings(response.response.headers_mut(), &warnings.take());
         let body = response.response.body_mut();
-        if info.is_local() && body.size_hint().exact() >= Some(LARGE_RESPONSE_BYTES) {
+        if !is_forwarded && body.size_hint().exact() >= Some(LARGE_RESPONSE_BYTES) {
             let bytes = std::mem::take(body).collect().await.map_err(Status::internal)?.to_bytes();
-            *body = response::full_body(charged(flow, bytes));
+            let mut bytes = charged(flow, bytes);
+            if let Some(flow) = flow.filter(|_| !info.is_bulk_read()) {
+                let charge = flow.charge_unpaced(bytes.len());
+                bytes = Bytes::from_owner(ChargedBytes { bytes, _charge: charge });
+            }
+            *body = response::full_body(bytes);
         }
         Ok(response)
     }

@@ -44,7 +44,8 @@ const HEAVY_REQUEST: Duration = Duration::from_millis(10);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Estimated memory of the decoded request bodies of a flow, in KiB.
 const DECODED_KIB_MAX: u32 = 64 << 10;
-/// Unsent response bytes of a flow above which its lists and watches pause.
+/// Unsent response bytes of a flow above which its lists and watches pause. If other responses
+/// alone exceed it, new requests are rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Number of flows above which idle ones are dropped.
 const SWEEP_FLOWS_MIN: usize = 256;
@@ -134,6 +135,8 @@ pub(super) struct Flow {
     long_running: Arc<AtomicUsize>,
     decoded_kib: Arc<Semaphore>,
     response_bytes: Arc<AtomicUsize>,
+    /// The part of `response_bytes` from requests that do not pause.
+    unpaced_bytes: Arc<AtomicUsize>,
     /// For each thread, the time until which the flow has used up its share.
     paid_until: Mutex<HashMap<ThreadId, Instant>>,
 }
@@ -146,6 +149,7 @@ impl Flow {
             long_running: Arc::default(),
             decoded_kib: Arc::new(Semaphore::new(DECODED_KIB_MAX as usize)),
             response_bytes: Arc::default(),
+            unpaced_bytes: Arc::default(),
             paid_until: Mutex::default(),
         }
     }
@@ -172,6 +176,9 @@ impl Flow {
         let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, seats.acquire_owned()).await else {
             return Err(Rejection::TimeOut);
         };
+        if self.unpaced_bytes.load(Relaxed) > RESPONSE_BYTES_MAX {
+            return Err(Rejection::ConcurrencyLimit);
+        }
         Ok(Seat { _permit: permit, _charges: [request, Charge::new(&self.executing, 1).0] })
     }
 
@@ -191,6 +198,11 @@ impl Flow {
     /// Counts response bytes that the client has not received yet.
     pub(super) fn charge_response(&self, bytes: usize) -> Charge {
         Charge::new(&self.response_bytes, bytes).0
+    }
+
+    /// Marks unsent response bytes as those of a request other than a list or watch.
+    pub(super) fn charge_unpaced(&self, bytes: usize) -> Charge {
+        Charge::new(&self.unpaced_bytes, bytes).0
     }
 
     /// Runs `work`, pausing it between polls while the flow is over its CPU share. With
@@ -288,6 +300,16 @@ mod tests {
             (0..SEATS_TOTAL).map(|index| seat(index / SEATS).unwrap()).collect();
         let outcomes = [1000; 3].map(seat);
         assert_eq!(outcomes.each_ref().map(Result::is_ok), [true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn unread_objects_block_new_requests_but_unread_lists_do_not() {
+        let flow = FlowControl::default().flow("a".to_owned());
+        let _list = flow.charge_response(RESPONSE_BYTES_MAX + 1);
+        let objects = flow.charge_unpaced(RESPONSE_BYTES_MAX + 1);
+        assert_eq!(try_seat(&flow, "").unwrap().err(), Some(Rejection::ConcurrencyLimit));
+        drop(objects);
+        assert!(try_seat(&flow, "").unwrap().is_ok());
     }
 
     #[test]
