@@ -117,9 +117,18 @@ pub(super) async fn relay(
     let (mut to_client, mut from_client) = open(io).await.split();
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
-            if let Some(chunk) = decode(message, is_base64) {
-                // The receiver may be dropped while output is still pending.
-                let _ = inbound.send(chunk).await;
+            // The receiver may be dropped while output is still pending.
+            match decode(message, is_base64) {
+                Some((channel, Some(content))) if !content.is_empty() => {
+                    // Queues count chunks, and a slice would keep the whole message in memory.
+                    for part in content.chunks(CHUNK_BYTES) {
+                        let _ = inbound.send((channel, Some(Bytes::copy_from_slice(part)))).await;
+                    }
+                }
+                Some((channel, content)) => {
+                    let _ = inbound.send((channel, content.map(|_| Bytes::new()))).await;
+                }
+                None => {}
             }
         }
     };
@@ -257,6 +266,23 @@ mod tests {
         }
         assert_eq!(decode(Message::binary(vec![255]), false), None);
     }
+
+    #[tokio::test]
+    async fn splits_large_messages() {
+        let (local, remote) = tokio::io::duplex(1024);
+        let (inbound, mut from_client) = mpsc::channel::<Chunk>(4);
+        let (_to_client, outbound) = mpsc::channel(4);
+        let client_task = async {
+            let mut client = WebSocketStream::from_raw_socket(local, Role::Client, None).await;
+            client.send(Message::binary(vec![0_u8; CHUNK_BYTES + 2])).await.unwrap();
+            for length in [CHUNK_BYTES, 1] {
+                let (channel, content) = from_client.recv().await.unwrap();
+                assert_eq!((channel, content.unwrap().len()), (0, length));
+            }
+        };
+        tokio::join!(client_task, relay(Box::new(remote), "v5.channel.k8s.io", inbound, outbound));
+    }
+
     #[tokio::test]
     async fn sends_pending_output_before_close() {
         let (local, remote) = tokio::io::duplex(1024);
