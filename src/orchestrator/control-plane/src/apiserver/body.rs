@@ -13,7 +13,7 @@ use tripod_kube_api::{
     status::{FieldError, Status},
 };
 
-use super::{Body, RequestContext, target::Target};
+use super::{Body, RequestContext, target::Target, write::APPLY_CONTENT_TYPE};
 
 /// Maximum request body size, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -219,10 +219,18 @@ fn parse_yaml(text: &str) -> Result<(Value, Vec<String>), serde_saphyr::Error> {
     })
 }
 
+fn is_json_object(bytes: &[u8]) -> bool {
+    bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{')
+}
+
+/// Returns whether a body is parsed as YAML.
+pub(super) fn is_yaml(content_type: &str, bytes: &[u8]) -> bool {
+    content_type == YAML || content_type == APPLY_CONTENT_TYPE && !is_json_object(bytes)
+}
+
 /// Parses an apply configuration, which is YAML or JSON.
 pub(super) fn parse_applied(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
-    let is_json = bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
-    let (applied, duplicates) = parse(if is_json { JSON } else { YAML }, bytes)?;
+    let (applied, duplicates) = parse(if is_json_object(bytes) { JSON } else { YAML }, bytes)?;
     let parsed = applied.is_object().then_some((applied, duplicates));
     parsed.ok_or_else(|| Status::bad_request("error decoding YAML: the body is not an object"))
 }

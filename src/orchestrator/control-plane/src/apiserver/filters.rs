@@ -339,7 +339,10 @@ impl ApiServer {
             check_selectors(&ctx.query)?;
             if let Some(body) = ctx.body.take_if(|_| !info.is_read()) {
                 let bytes = body::read(body).await?;
-                let size = decoded_size(&bytes)?;
+                let mut size = decoded_size(&bytes)?;
+                if body::is_yaml(ctx.content_type(), &bytes) {
+                    size = size.max(decoded_yaml_size(&bytes));
+                }
                 if let Some(flow) = flow {
                     _reservation = flow.reserve_decoded(size).await;
                 }
@@ -424,9 +427,32 @@ fn decoded_size(body: &[u8]) -> Result<usize, Status> {
     Ok(body.len() + collections * COLLECTION_BYTES + values * VALUE_BYTES)
 }
 
+/// Estimates the memory of a decoded YAML body. Its strings cannot be skipped without parsing it,
+/// so every indicator counts. With an alias, a short body can reach the parser's limits.
+fn decoded_yaml_size(body: &[u8]) -> usize {
+    let may_be_alias = |window: &[u8]| {
+        b" \t\r\n[{,:?".contains(&window[0])
+            && window[1] == b'*'
+            && !window[2].is_ascii_whitespace()
+    };
+    if body.contains(&b'&') && body.windows(3).any(may_be_alias) {
+        return usize::MAX;
+    }
+    let count = |set: &[u8]| body.iter().filter(|byte| set.contains(*byte)).count();
+    body.len() + count(b"{[:?-") * COLLECTION_BYTES + count(b",") * VALUE_BYTES
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn counts_yaml_blocks_and_aliases() {
+        let blocks = format!("# \"\n{}", "- a: b\n".repeat(1000));
+        assert!(decoded_yaml_size(blocks.as_bytes()) > 1000 * COLLECTION_BYTES);
+        assert_eq!(decoded_yaml_size(b"a: &a [x]\nb: [*a,*a]\n"), usize::MAX);
+        assert!(decoded_yaml_size(b"a: 'b && ls * x'\n") < 1000);
+    }
 
     #[test]
     fn counts_collections_outside_of_strings() {
