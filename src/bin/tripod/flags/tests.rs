@@ -530,6 +530,8 @@ fn rejects_negative_numbers_and_durations() {
                 let parsed = parse_with(&[&format!("--{name}={text}")], &[]);
                 if *name == "quota-backend-bytes" {
                     assert_eq!(parsed.unwrap().0.quota_bytes(), None, "{text}");
+                } else if *name == "namespace-storage-bytes" {
+                    assert!(parsed.unwrap().0.orchestrator.namespace_storage_bytes < 0, "{text}");
                 } else if !(is_ignored && flag.kind == Kind::Int) {
                     parsed.expect_err(&format!("--{name}={text}"));
                 }
