@@ -167,7 +167,10 @@ async fn attack_group(fixture: &Fixture, prefix: &str, tally: &mut Tally) -> Res
             .flat_map(|all| all.keys())
             .find(|name| name.ends_with(&suffix));
         let schema = Type::named(schemas, name.with_context(|| format!("no schema for {plural}"))?);
-        let kind = Kind { prefix, plural, schema, seed: schema.placeholder() };
+        let mut seed = schema.placeholder();
+        seed["apiVersion"] = prefix.split_once('/').map(|(_, api_version)| api_version).into();
+        seed["kind"] = resource["kind"].clone();
+        let kind = Kind { prefix, plural, schema, seed };
         attack_kind(fixture, kind, tally).await.with_context(|| format!("{prefix}/{plural}"))?;
     }
     Ok(())
