@@ -297,3 +297,19 @@ async fn check_websocket_log(fixture: &Fixture) -> Result<()> {
     let browser = [("origin", "https://example.com"), ("user-agent", "Mozilla/5.0")];
     expect(403, fixture.send(&browser, "GET", &log, &Value::Null).await?).map(drop)
 }
+
+#[tokio::test]
+async fn deletecollection_lists_a_bounded_part_of_what_it_deletes() -> Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    fixture.add_tenant("a", "admin").await?;
+    for name in ["x", "y", "z"] {
+        let metadata = json!({ "name": name, "labels": { "large": "yes" } });
+        let object = json!({ "metadata": metadata, "data": { "a": "a".repeat(600_000) } });
+        fixture.call("POST", CONFIG_MAPS, object).await?;
+    }
+    let large = format!("{CONFIG_MAPS}?labelSelector=large");
+    let deleted = expect(200, fixture.as_tenant("a", "DELETE", &large, &Value::Null).await?)?;
+    ensure!(deleted.json()?["items"].as_array().map(Vec::len) == Some(2));
+    ensure!(fixture.call("GET", &large, Value::Null).await?["items"] == json!([]));
+    fixture.cluster.close()
+}

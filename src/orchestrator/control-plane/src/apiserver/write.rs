@@ -27,6 +27,10 @@ use crate::{
 /// Namespaces that cannot be deleted.
 const PROTECTED_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
 
+/// Stored size of the objects that a `deletecollection` response lists. They are held decoded, which
+/// takes many times as much memory.
+const DELETED_BYTES_MAX: usize = 1 << 20;
+
 /// Content type of server-side apply.
 pub(super) const APPLY_CONTENT_TYPE: &str = "application/apply-patch+yaml";
 
@@ -240,10 +244,10 @@ impl ApiServer {
         let filter = Filter::from_request(target, &ctx.query)?;
         let page = self.read_page(target, &ctx.query, &filter).await?;
         let (options, _, dry_run) = parse_delete_options(&mut ctx).await?;
-        let mut deleted = Vec::new();
-        for object in &page.objects {
-            let (namespace, name) = (&object.key.namespace, &object.key.name);
-            let preconditions = Preconditions { uid: Some(object.uid.to_string()), revision: None };
+        let (mut deleted, mut deleted_bytes, mut omitted) = (Vec::new(), 0, 0);
+        for stored in &page.objects {
+            let (namespace, name) = (&stored.key.namespace, &stored.key.name);
+            let preconditions = Preconditions { uid: Some(stored.uid.to_string()), revision: None };
             match self
                 .writer(target, &ctx)
                 .delete(
@@ -257,7 +261,12 @@ impl ApiServer {
                 .await
             {
                 Ok(DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object)) => {
-                    deleted.push(object)
+                    if deleted_bytes < DELETED_BYTES_MAX {
+                        deleted_bytes += stored.raw.len();
+                        deleted.push(object);
+                    } else {
+                        omitted += 1;
+                    }
                 }
                 // Deleted concurrently.
                 Err(error) if error.is_not_found() || error.is_conflict() => {}
@@ -265,11 +274,13 @@ impl ApiServer {
             }
         }
         let resource = &target.resource;
-        Ok(json!({
+        let list = json!({
             "kind": resource.list_kind, "apiVersion": resource.api_version(),
             "metadata": { "resourceVersion": page.revision.to_string() }, "items": deleted,
-        })
-        .into())
+        });
+        let warning =
+            (omitted > 0).then(|| format!("the response omits {omitted} of the deleted objects"));
+        Ok(Reply::from(list).with_warnings(warning.into_iter().collect()))
     }
 }
 
