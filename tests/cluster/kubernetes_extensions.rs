@@ -237,6 +237,7 @@ async fn aggregated_api_is_probed_discovered_and_told_the_user() -> Result<()> {
         Ok(())
     })
     .await?;
+    ensure!(api.get(&format!("{AGGREGATED}/widgets?redirect=1"), &[]).await?.status == 502);
     check_identity(&api).await?;
     check_streaming(&api, &format!("{AGGREGATED}/widgets")).await
 }

@@ -176,6 +176,10 @@ async fn respond(
             stream::iter([Ok(Frame::data(Bytes::from("first event")))]).chain(stream::pending());
         return Ok(Response::new(StreamBody::new(events).boxed_unsync()));
     }
+    if request.uri().query() == Some("redirect=1") {
+        let redirect = Response::builder().status(302).header("location", "https://192.0.2.1/");
+        return Ok(redirect.body(full(String::new()))?);
+    }
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     let reply = match head.uri.path() {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use hyper::header::HeaderValue;
+use hyper::header::{HeaderValue, LOCATION};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -99,7 +99,15 @@ impl ApiServer {
         let destination =
             Destination::from_api_service(&api.spec).map_err(|error| unavailable(&error))?;
         let response = self.registry.outbound.forward(&destination, request).await;
-        let response = ctx.relay(response.map_err(|error| unavailable(&error))?)?;
+        let response = response.map_err(|error| unavailable(&error))?;
+        // A client would follow the redirect with its credentials (CVE-2022-3172).
+        if response.status().is_redirection() && response.headers().contains_key(LOCATION) {
+            return Err(Status {
+                code: 502,
+                ..unavailable(&"the server responded with a redirect")
+            });
+        }
+        let response = ctx.relay(response)?;
         Ok(Reply::new(Content::Forwarded(Box::new(response))))
     }
 
