@@ -126,7 +126,10 @@ impl Forwarder {
             let mut running = FuturesUnordered::new();
             loop {
                 tokio::select! {
-                    Some(connection) = connections.recv() => running.push(self.run(connection, chunks.clone())),
+                    // A stream that the client has reset may still be connecting.
+                    Some(connection) = connections.recv(), if running.len() < CONNECTIONS_MAX => {
+                        running.push(self.run(connection, chunks.clone()));
+                    }
                     Some(()) = running.next() => {}
                     else => return,
                 }

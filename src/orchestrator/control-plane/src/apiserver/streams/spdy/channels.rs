@@ -50,6 +50,8 @@ pub(in crate::apiserver::streams) async fn relay(
         let (mut channels, mut all_open) = (BTreeMap::new(), Some(all_open));
         while let Ok((stream, event)) = reader.next().await {
             let chunk = match event {
+                // Each stream costs memory, so those beyond the expected number are ignored.
+                Event::Opened(_) if channels.len() >= expected => continue,
                 Event::Opened(headers) => {
                     channels.extend(channel_of(&headers).map(|channel| (stream, channel)));
                     if channels.len() == expected
