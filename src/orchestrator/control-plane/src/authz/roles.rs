@@ -113,6 +113,12 @@ pub fn labels_and_aggregation(role: &str) -> (Value, Value) {
     (labels, aggregated.map_or(Value::Null, aggregation_rule))
 }
 
+/// Returns the names of the default roles that the aggregated default `role` takes its rules from.
+pub(crate) fn aggregation_sources(role: &str) -> impl Iterator<Item = String> {
+    let nested = AGGREGATED_ROLES.iter().filter(move |(_, parent)| *parent == role);
+    nested.map(|(name, _)| (*name).to_owned()).chain([format!("system:aggregate-to-{role}")])
+}
+
 fn rule(group: &str, resources: &[&str], verbs: &[&str]) -> Value {
     json!({ "apiGroups": [group], "resources": resources, "verbs": verbs })
 }

@@ -23,7 +23,9 @@ use tripod_storage::Revision;
 
 use super::endpoint_slices::SERVICE_NAME_LABEL;
 use crate::{
-    authz::roles::{cluster_role_bindings, cluster_roles, labels_and_aggregation},
+    authz::roles::{
+        aggregation_sources, cluster_role_bindings, cluster_roles, labels_and_aggregation,
+    },
     cache::{Change, snapshot::Snapshot},
     object::Key,
     registry::{
@@ -142,8 +144,12 @@ impl Controller for BootstrapController {
                 role["aggregationRule"] = aggregation_rule;
                 // In older clusters the role is not aggregated. Migrate it only after its rules
                 // were copied to the source role.
-                let source_role = Key::new("", &format!("system:aggregate-to-{name}"));
-                let source_exists = snapshot.get(roles, &source_role).is_some();
+                let sources_exist = aggregation_sources(name)
+                    .all(|source| snapshot.get(roles, &Key::new("", &source)).is_some());
+                // Aggregation would also remove the rules of a source that is not created yet.
+                if !sources_exist {
+                    continue;
+                }
                 let existing = snapshot
                     .get(roles, &Key::new("", name))
                     .map(|existing| (existing, existing.value()));
@@ -155,7 +161,7 @@ impl Controller for BootstrapController {
                     if let Value::Object(labels) = role["metadata"]["labels"].take() {
                         child_object_mut(&mut value["metadata"], "labels").extend(labels);
                     }
-                    migrations.extend(source_exists.then(|| Write::update(existing, value)));
+                    migrations.push(Write::update(existing, value));
                     continue;
                 }
             }
@@ -372,6 +378,10 @@ mod tests {
         let view = written(&[&old, &source], "view").unwrap();
         assert_eq!(view["metadata"]["labels"]["mine"], "1");
         assert!(view["aggregationRule"].is_object());
+
+        let edit_source = written(&[], "system:aggregate-to-edit").unwrap();
+        assert_eq!(written(&[&edit_source], "edit"), None, "it would lose the rules of view");
+        assert!(written(&[&edit_source, &view], "edit").is_some());
     }
 
     #[test]
