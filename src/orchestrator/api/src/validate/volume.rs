@@ -99,10 +99,10 @@ fn source(volume: &Field) {
         },
         "csi" => {
             volume_source::csi_driver_name(&source.get("driver"));
-            if let Some(secret) = source.opt("nodePublishSecretRef") {
-                if secret.get("name").require() {
-                    source.get("name").check_text(secret.text("name"), validate_subdomain);
-                }
+            if let Some(secret) = source.opt("nodePublishSecretRef")
+                && secret.get("name").require()
+            {
+                source.get("name").check_text(secret.text("name"), validate_subdomain);
             }
         }
         "image" => _ = source.get("pullPolicy").one_of(&PULL_POLICIES),
