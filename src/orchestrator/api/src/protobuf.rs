@@ -28,7 +28,7 @@ pub enum DecodeError {
     /// A message is truncated or a field has the wrong wire type.
     #[error("malformed protobuf message")]
     Corrupt,
-    /// The body has too many messages.
+    /// The body has too many messages and embedded JSON objects.
     #[error("exceeded max of {OBJECTS_MAX} nested objects")]
     TooLarge,
     /// The kind is not served.
@@ -268,9 +268,11 @@ fn decode_value(
         },
         (FieldType::Any | FieldType::FieldsV1, WireValue::Bytes(bytes)) => {
             match find_field(bytes, 1)? {
-                Some(WireValue::Bytes(raw)) => {
-                    decode::json(raw).map_err(|_| DecodeError::Corrupt)?.0
-                }
+                Some(WireValue::Bytes(raw)) => match decode::embedded_json(raw, messages) {
+                    Ok((value, _)) => value,
+                    Err(_) if *messages > OBJECTS_MAX => return Err(DecodeError::TooLarge),
+                    Err(_) => return Err(DecodeError::Corrupt),
+                },
                 _ => return Ok(None),
             }
         }
@@ -340,6 +342,16 @@ mod tests {
         let subsets = field(2, b"").repeat(OBJECTS_MAX);
         let schema = Schema::by_name("core.v1.Endpoints").unwrap();
         assert_eq!(decode_message(&subsets, schema, 0, 0, &mut 0), Err(DecodeError::TooLarge));
+    }
+
+    #[test]
+    fn embedded_json_counts_toward_the_limit() {
+        let raw = field(1, br#"{"f:a":{}}"#);
+        let mut messages = OBJECTS_MAX - 1;
+        for expected in [Ok(Some(json!({"f:a": {}}))), Err(DecodeError::TooLarge)] {
+            let wire = WireValue::Bytes(&raw);
+            assert_eq!(decode_value(wire, FieldType::FieldsV1, 0, &mut messages), expected);
+        }
     }
 
     #[test]

@@ -13,9 +13,17 @@ use crate::schema::Path;
 /// # Errors
 /// [`DecodeError::Syntax`].
 pub fn json(body: &[u8]) -> Result<(Value, FieldWarnings), DecodeError> {
+    embedded_json(body, &mut 0)
+}
+
+/// Like [`json`], for a part of a body. `objects` counts the objects of the whole body.
+pub(crate) fn embedded_json(
+    body: &[u8],
+    objects: &mut usize,
+) -> Result<(Value, FieldWarnings), DecodeError> {
     let mut reader = serde_json::Deserializer::from_slice(body);
     let syntax_error = |error: serde_json::Error| DecodeError::Syntax(error.to_string());
-    let parsed = deserialize(&mut reader).map_err(syntax_error)?;
+    let parsed = parse(&mut reader, objects).map_err(syntax_error)?;
     reader.end().map_err(syntax_error)?;
     Ok(parsed)
 }
@@ -27,12 +35,19 @@ pub fn json(body: &[u8]) -> Result<(Value, FieldWarnings), DecodeError> {
 pub fn deserialize<'de, D: Deserializer<'de>>(
     reader: D,
 ) -> Result<(Value, FieldWarnings), D::Error> {
-    let mut state = State::default();
-    let value = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 }.deserialize(reader)?;
-    Ok((value, state.duplicates))
+    parse(reader, &mut 0)
 }
 
-#[derive(Default)]
+fn parse<'de, D: Deserializer<'de>>(
+    reader: D,
+    objects: &mut usize,
+) -> Result<(Value, FieldWarnings), D::Error> {
+    let mut state = State { duplicates: FieldWarnings::new(), objects: *objects };
+    let value = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 }.deserialize(reader);
+    *objects = state.objects;
+    Ok((value?, state.duplicates))
+}
+
 struct State {
     duplicates: FieldWarnings,
     objects: usize,
