@@ -6,10 +6,11 @@ use std::{
     time::Duration,
 };
 
-use k8s_openapi::api::core::v1::{Event, Node, Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
 use super::node_lifecycle::is_out_of_service;
 use crate::{
+    conditions::set_pod_condition,
     object::Object,
     resources::{events, nodes, pods},
     runtime::controller::{
@@ -100,24 +101,13 @@ impl Controller for PodGcController {
 }
 
 fn mark_failed(pod: &mut Pod, cause: OrphanCause, now: Now) {
-    const DISRUPTION_TARGET: &str = "DisruptionTarget";
-    let status = pod.status.get_or_insert_default();
-    status.phase = Some("Failed".to_owned());
+    pod.status.get_or_insert_default().phase = Some("Failed".to_owned());
     let message = match cause {
         OrphanCause::NodeDeleted => "PodGC: node no longer exists",
         OrphanCause::NodeOutOfService => "PodGC: node is out of service",
         OrphanCause::NeverScheduled => return,
     };
-    let conditions = status.conditions.get_or_insert_default();
-    conditions.retain(|condition| condition.type_ != DISRUPTION_TARGET);
-    conditions.push(PodCondition {
-        type_: DISRUPTION_TARGET.to_owned(),
-        status: "True".to_owned(),
-        reason: Some("DeletionByPodGC".to_owned()),
-        message: Some(message.to_owned()),
-        last_transition_time: Some(now.time()),
-        ..PodCondition::default()
-    });
+    set_pod_condition(pod, "DisruptionTarget", true, ("DeletionByPodGC", message), &now.time());
 }
 
 /// Deletes expired Events. Keyed by namespace, with an empty name.
