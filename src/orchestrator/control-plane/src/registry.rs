@@ -26,7 +26,7 @@ mod quota_ledger;
 mod recorder;
 mod service_allocator;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transaction;
 mod update;
 

@@ -58,14 +58,28 @@ impl State {
 
 /// A store that applies a transaction at once and responds after other tasks have run.
 #[derive(Debug, Default)]
-struct MemoryStore {
+pub(crate) struct MemoryStore {
     state: Mutex<State>,
-    cache: Arc<WatchCache>,
+    pub(crate) cache: Arc<WatchCache>,
     txns: AtomicUsize,
     keys_read: AtomicUsize,
+    /// Additional turns that other tasks get before each response.
+    extra_yields: usize,
+    /// Transactions on keys with this prefix never complete.
+    pub(crate) stalled_prefix: Mutex<Option<&'static str>>,
+    pub(crate) stalled: AtomicUsize,
+    /// Cloned by each unanswered transaction.
+    pending: Arc<()>,
+    /// Highest number of unanswered transactions.
+    pub(crate) pending_peak: AtomicUsize,
 }
 
 impl MemoryStore {
+    /// Returns a store that responds only after a controller manager has started all it may.
+    pub(crate) fn slow() -> Self {
+        Self { extra_yields: 99, ..Self::default() }
+    }
+
     fn lag(&self) {
         self.state.lock().withheld = Some(Vec::new());
     }
@@ -105,6 +119,13 @@ impl Store for MemoryStore {
         _: Option<u64>,
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>> {
         self.txns.fetch_add(1, Relaxed);
+        let is_stalled = |prefix: &str| {
+            txn.compare.iter().any(|compare| compare.key.starts_with(prefix.as_bytes()))
+        };
+        if self.stalled_prefix.lock().is_some_and(is_stalled) {
+            self.stalled.fetch_add(1, Relaxed);
+            return Box::pin(std::future::pending());
+        }
         let mut state = self.state.lock();
         let succeeded = txn.compare.iter().all(|compare| {
             let kv = state.pairs.get(&compare.key[..]);
@@ -139,9 +160,14 @@ impl Store for MemoryStore {
             Some(withheld) => withheld.extend(events),
             None => self.cache.apply(WatchEvent::Events(events), Duration::ZERO),
         }
-        let revision = state.revision;
+        self.pending_peak.fetch_max(Arc::strong_count(&self.pending), Relaxed);
+        let (revision, extra_yields) = (state.revision, self.extra_yields);
+        let pending = Arc::clone(&self.pending);
         Box::pin(async move {
-            tokio::task::yield_now().await;
+            for _ in 0..=extra_yields {
+                tokio::task::yield_now().await;
+            }
+            drop(pending);
             Ok((revision, TxnResponse { succeeded, responses }))
         })
     }

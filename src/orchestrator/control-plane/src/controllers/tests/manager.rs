@@ -12,12 +12,9 @@ use serde_json::json;
 use tokio::time::Instant;
 use tripod_kube_api::{meta::text, status::Status};
 
-use super::{
-    template,
-    with_manager::{MapStore, wait_until},
-};
+use super::{template, with_manager::wait_until};
 use crate::{
-    registry::Registry,
+    registry::{Registry, tests::MemoryStore},
     resources::{config_maps, events, namespaces, pods, secrets},
     runtime::{
         controller::{Change, Controller, Key, Now, Plan, Snapshot, Watches, Write},
@@ -64,7 +61,7 @@ fn copy(key: &Key, snapshot: &Snapshot) -> Plan {
 }
 
 struct Harness {
-    store: Arc<MapStore>,
+    store: Arc<MemoryStore>,
     registry: Registry,
     health: ControllerHealth,
 }
@@ -72,11 +69,11 @@ struct Harness {
 impl Harness {
     /// Returns a cluster with the namespaces `noisy` and `quiet`.
     async fn new() -> Self {
-        let store = Arc::new(MapStore::default());
+        let store = Arc::new(MemoryStore::slow());
         let (env, settings) = (Arc::new(FakeEnvironment::default()), Arc::new(Settings::default()));
         let cache = Arc::clone(&store.cache);
         let registry =
-            Registry::new(cache, Arc::<MapStore>::clone(&store), env, settings, "".into());
+            Registry::new(cache, Arc::<MemoryStore>::clone(&store), env, settings, "".into());
         for name in ["noisy", "quiet"] {
             let namespace = json!({ "metadata": { "name": name } });
             registry.create(namespaces(), "", namespace, false).await.unwrap();
