@@ -203,6 +203,11 @@ impl Controller for Scheduler {
     }
 
     fn on_write_rejected(&mut self, key: &Key, _: &Snapshot, now: Now, error: &Status) -> Plan {
+        // A binding that timed out may have committed. It keeps its resources until the next
+        // reconcile of its key, which sees the outcome.
+        if error.reason == "Timeout" {
+            return Plan::default();
+        }
         let end = |number| self.end_binding(number, Some(&error.message), now);
         binding_number(key).map(end).unwrap_or_default()
     }

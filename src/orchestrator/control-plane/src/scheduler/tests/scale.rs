@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tripod_kube_api::status::Status;
 
 use super::{
     REQUIRED,
@@ -12,8 +13,8 @@ use crate::{
     metrics::Metrics,
     object::{Key, ZONE_LABEL},
     resources::{nodes, pods},
-    runtime::controller::Write,
-    scheduler::{Scheduler, queue::Queue},
+    runtime::controller::{Controller as _, Write},
+    scheduler::{Scheduler, queue::Queue, writes::binding_key},
     testing::TestCluster,
 };
 
@@ -161,6 +162,20 @@ fn a_lost_binding_frees_its_node_and_is_retried() {
     fixture.cluster.run_until_idle();
     assert_eq!(fixture.nodes_of(&keys), ["n0"]);
     assert_eq!(fixture.scheduler.borrow().metrics.errors.get(), 1);
+}
+
+#[test]
+fn a_binding_that_timed_out_keeps_its_resources() {
+    for (error, is_kept) in [(Status::timeout("slow"), true), (Status::bad_request("no"), false)] {
+        let mut fixture = Fixture::new(1);
+        fixture.add_pods("default", 1, &app_pod("a", "1"));
+        while fixture.cluster.reconcile_next(0).unwrap().1.writes.is_empty() {}
+        let (cluster, mut scheduler) = (&fixture.cluster, fixture.scheduler.borrow_mut());
+        let key = binding_key("default", 1);
+        scheduler.on_write_rejected(&key, &cluster.snapshot, cluster.now, &error);
+        let pod = cluster.snapshot.all(pods()).next().unwrap();
+        assert_eq!(scheduler.cluster.is_placed_on(pod, "n0"), is_kept, "{error}");
+    }
 }
 
 #[test]
