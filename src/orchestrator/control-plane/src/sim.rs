@@ -243,12 +243,7 @@ impl NodeSimulator {
             } else if !pod.is_blocked_by_finalizers() {
                 let options =
                     DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
-                plan.push(Write::Delete {
-                    resource: pods().clone(),
-                    key: key.clone(),
-                    uid: pod.uid.to_string(),
-                    options,
-                });
+                plan.push(Write::delete_with(pod, options));
             }
             return plan;
         }
