@@ -21,6 +21,8 @@ const SECRETS: &str = "/registry/secrets/";
 pub(super) const ROOT: &str = "/registry/";
 /// Key that holds the cluster CA and the token signing key.
 const CA_KEY: &str = "/registry/tripod.io/authority";
+/// Key that holds the front-proxy CA, whose certificates may speak for any user.
+const FRONT_PROXY_CA_KEY: &str = "/registry/tripod.io/front-proxy-authority";
 
 /// Returns whether the caller is authenticated. Authorization is checked separately.
 pub(super) fn is_authenticated(caller: &Caller) -> bool {
@@ -91,7 +93,9 @@ pub(crate) fn is_secret_key(key: &[u8]) -> bool {
 }
 
 fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
-    overlaps(key, range_end, SECRETS.as_bytes()) || overlaps(key, range_end, CA_KEY.as_bytes())
+    [SECRETS, CA_KEY, FRONT_PROXY_CA_KEY]
+        .iter()
+        .any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
 }
 
 /// Returns whether the etcd-style range contains any key that starts with `prefix`.
@@ -132,6 +136,7 @@ mod tests {
             ("\0", "\0", true),
             ("/registry/secrets/x", "\0", true),
             ("/registry/tripod.io/authority", "", true),
+            ("/registry/tripod.io/front-proxy-authority", "", true),
             ("/registry/tripod.io/", "/registry/tripod.io0", true),
             ("/registry/pods/", "/registry/pods0", false),
             ("/registry/pods/default/a", "", false),
@@ -225,5 +230,6 @@ mod tests {
     fn reserved_keys_match_the_control_plane() {
         assert_eq!(ROOT, tripod_control_plane::store::ROOT);
         assert_eq!(CA_KEY, tripod_control_plane::ca::STORAGE_KEY);
+        assert_eq!(FRONT_PROXY_CA_KEY, tripod_control_plane::ca::FRONT_PROXY_STORAGE_KEY);
     }
 }
