@@ -89,6 +89,12 @@ impl ListWatcher {
         }
     }
 
+    /// Returns whether the list is complete. Until then, canceling `next` restarts it.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn is_watching(&self) -> bool {
+        self.watcher.is_some()
+    }
+
     /// Asks for an [`Update::Progress`]. While relisting, the listing takes its place.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn request_progress(&mut self) {

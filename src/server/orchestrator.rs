@@ -369,7 +369,8 @@ fn feed_cache(
                     Some(event) => cache.apply(event, started.elapsed()),
                     None => return,
                 },
-                () = cache.progress_requested() => source.request_progress(),
+                // A steady stream of requests would otherwise restart a list forever.
+                () = cache.progress_requested(), if source.is_watching() => source.request_progress(),
             }
             if let Some(quota) = quota {
                 cache.set_store_size(client.node().state().read().size_in_use_bytes(), quota);

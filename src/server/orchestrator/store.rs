@@ -108,6 +108,10 @@ impl WatchSource {
     pub(super) fn new(client: &Client) -> Self {
         Self(client.list_watch(ROOT))
     }
+
+    pub(super) fn is_watching(&self) -> bool {
+        self.0.is_watching()
+    }
 }
 
 impl Source for WatchSource {
