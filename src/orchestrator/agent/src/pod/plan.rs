@@ -305,7 +305,10 @@ pub(crate) fn next(
     for container in items(pod, "spec.containers") {
         let name = text(container, "name");
         let previous = by_name.get(name).copied();
-        if previous.is_some_and(|instance| instance.is_running) {
+        // A container that finished in an earlier sandbox is known only from the pod's status.
+        if previous.is_some_and(|instance| instance.is_running)
+            || final_status(pod, CONTAINERS, container).is_some()
+        {
             continue;
         }
         match try_start(pod, name, policy, previous, observed, worker_state, now, CONTAINERS) {
@@ -430,6 +433,21 @@ mod tests {
             name: name.into(),
             attempt,
             list: if is_init { INIT_CONTAINERS } else { CONTAINERS },
+        }
+    }
+
+    #[test]
+    fn only_failed_containers_run_again_in_a_new_sandbox() {
+        let (running, state) = (observed(vec![instance("a", 1, None)]), WorkerState::default());
+        for (code, is_started) in [(0, false), (1, true)] {
+            let exited = json!({ "name": "b", "state": { "terminated": { "exitCode": code } } });
+            let containers = json!([{ "name": "a" }, { "name": "b" }]);
+            let pod = json!({
+                "spec": { "restartPolicy": "OnFailure", "containers": containers },
+                "status": { "containerStatuses": [exited] },
+            });
+            let step = next(Some(&pod), &running, &state, 200);
+            assert_eq!(matches!(step, Step::Start { .. }), is_started, "exit code {code}");
         }
     }
 
