@@ -44,7 +44,7 @@ fn query_for(
     Some(if plural == "pods" && number + 1 == count { DRY_RUN } else { "" })
 }
 
-/// A keep-alive connection of a user who may do anything in one namespace.
+/// A keep-alive connection of a user bound to `cluster-admin` in one namespace.
 struct Tenant {
     stream: BufReader<TlsStream<TcpStream>>,
     namespace: String,
