@@ -126,8 +126,8 @@ pub(crate) fn without_revision(mut object: Value) -> Value {
     object
 }
 
-/// Brings an object into its canonical form, so that equal objects compare and serialize equally
-/// whoever built them.
+/// Normalizes an object against its schema, so that equivalent objects from different clients
+/// compare equal and serialize identically.
 fn normalize(resource: &Resource, object: &mut Value) -> Result<(), Status> {
     let Some(schema) = resource.schema() else { return Ok(()) };
     decode::normalize(object, schema).map(drop).map_err(|error| {

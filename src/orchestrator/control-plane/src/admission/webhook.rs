@@ -1,8 +1,8 @@
 //! Mutating and validating admission webhooks.
 //!
 //! Mutating webhooks run one after another, in the order of their configurations' names.
-//! Validating webhooks run concurrently. A request that no rule matches pays for one comparison of
-//! revisions, and never waits for a webhook.
+//! Validating webhooks run concurrently. A request that no rule matches costs one pass over the
+//! rules, and never waits for a webhook.
 //!
 //! Source: <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>.
 

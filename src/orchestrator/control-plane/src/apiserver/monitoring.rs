@@ -66,7 +66,7 @@ impl ApiServer {
     }
 
     pub(super) fn metrics(&self) -> Reply {
-        // Collected anew, so that the series of a deleted CustomResourceDefinition disappears.
+        // Rebuilt on every scrape, so that a deleted CustomResourceDefinition leaves no series.
         let (cache, current) = (&self.registry.cache, Metrics::default());
         for resource in cache.catalog().stored() {
             let count = i64::try_from(cache.count(resource)).unwrap_or(i64::MAX);

@@ -46,7 +46,7 @@ impl Registry {
         let key = object_key(resource, namespace, name);
         let resource = &*self.current_resource(resource, false).await?;
         let webhooks = self.matching_webhooks(Operation::Delete, resource, "");
-        let _guard = self.lock_unless_called(resource, &key, &webhooks).await;
+        let _guard = self.lock_unless_webhook(resource, &key, &webhooks).await;
         let delete_options = (!webhooks.is_empty()).then(|| {
             json!({ "gracePeriodSeconds": options.grace_s, "propagationPolicy": options.propagation })
         });

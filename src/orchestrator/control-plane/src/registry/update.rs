@@ -53,7 +53,7 @@ impl Registry {
         let key = object_key(resource, namespace, name);
         let resource = &*self.current_resource(resource, false).await?;
         let webhooks = self.matching_webhooks(Operation::Update, resource, subresource.name());
-        let _guard = self.lock_unless_called(resource, &key, &webhooks).await;
+        let _guard = self.lock_unless_webhook(resource, &key, &webhooks).await;
         for attempt in 0..ATTEMPTS_MAX {
             let resource = &*self.current_resource(resource, attempt > 0).await?;
             // A store read is much cheaper than calling a webhook twice.
@@ -105,7 +105,7 @@ impl Registry {
 
     /// Serializes this thread's writes to `key`, so that they do not conflict with each other. A
     /// write that may call a webhook takes no lock, so that a slow webhook delays no other write.
-    pub(super) async fn lock_unless_called(
+    pub(super) async fn lock_unless_webhook(
         &self,
         resource: &Resource,
         key: &str,
