@@ -116,6 +116,13 @@ pub(crate) struct Caller {
     pub(crate) warnings: Option<Warnings>,
 }
 
+impl Caller {
+    /// Returns `resource` in the version of the request, or unchanged if another one was requested.
+    pub(crate) fn requested_version<'a>(&'a self, resource: &'a Resource) -> &'a Resource {
+        self.requested.as_ref().filter(|requested| requested.is(resource)).unwrap_or(resource)
+    }
+}
+
 /// Everything about a request except its object.
 pub(crate) struct Attributes<'a> {
     pub(crate) user: &'a User,

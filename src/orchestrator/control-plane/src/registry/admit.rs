@@ -108,9 +108,9 @@ impl Registry {
         if self.skips_admission {
             return Matches::default();
         }
-        let requested = self.caller.requested.as_ref().filter(|requested| requested.is(resource));
+        let requested = self.caller.requested_version(resource);
         let webhooks = self.webhooks.current(&self.cache);
-        webhooks.matching(&self.cache, Some(operation), requested.unwrap_or(resource), subresource)
+        webhooks.matching(&self.cache, Some(operation), requested, subresource)
     }
 
     /// Admits a request that stores no object of its own: a binding, eviction, token or connection.

@@ -121,12 +121,8 @@ impl Registry {
         }
         normalize(resource, object)?;
         let mut errors = validate::object(resource, object);
-        let requested = self.caller.requested.as_ref().filter(|requested| requested.is(resource));
-        errors.extend(validate::request_version(
-            requested.unwrap_or(resource),
-            &Value::Null,
-            object,
-        ));
+        let requested = self.caller.requested_version(resource);
+        errors.extend(validate::request_version(requested, &Value::Null, object));
         self.allow_member_addresses(&mut errors);
         if !errors.is_empty() {
             return Err(Status::invalid(resource, text(object, "metadata.name"), &errors));

@@ -174,8 +174,8 @@ impl Registry {
             Subresource::EphemeralContainers => validate::ephemeral_containers(old, &new),
             Subresource::All => Vec::new(),
         };
-        let requested = self.caller.requested.as_ref().filter(|requested| requested.is(resource));
-        errors.extend(validate::request_version(requested.unwrap_or(resource), old, &new));
+        let requested = self.caller.requested_version(resource);
+        errors.extend(validate::request_version(requested, old, &new));
         self.allow_member_addresses(&mut errors);
         if !errors.is_empty() {
             return Err(Status::invalid(resource, attrs.name, &errors));

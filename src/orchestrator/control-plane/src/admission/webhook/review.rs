@@ -99,8 +99,7 @@ fn options(attrs: &Attributes<'_>) -> Value {
 
 fn admission_request(attrs: &Attributes<'_>, resource: &Resource) -> Value {
     let (user, subresource) = (attrs.user, attrs.subresource);
-    let requested = attrs.caller.requested.as_ref().filter(|requested| attrs.is(requested));
-    let requested = requested.unwrap_or(attrs.resource);
+    let requested = attrs.caller.requested_version(attrs.resource);
     let mut request = json!({
         "uid": attrs.env.uid(),
         "kind": group_version_kind(resource, subresource),
