@@ -32,6 +32,7 @@ const RETRY_AFTER_S: u64 = 10;
 fn is_exempt(attrs: &Attributes<'_>) -> bool {
     ["", "kube-system", LEASE_NAMESPACE].contains(&attrs.namespace)
         || attrs.user.is_in_group(MASTERS_GROUP)
+        || !attrs.resource.is_stored()
 }
 
 /// Rejects a write that takes a namespace over its limits.

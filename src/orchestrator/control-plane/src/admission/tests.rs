@@ -326,6 +326,8 @@ fn full_namespace_can_only_shrink() {
     request.store(config_maps(), "ns", "large", sized(20_000));
     request.assert_rejects(config_maps(), &sized(1), "exceeded the storage limit of namespace ns");
     assert!(request.validate(events(), &json!({})).is_ok(), "Events have their own limit");
+    let reviews = crate::resources::kind("authorization.k8s.io/v1", "LocalSubjectAccessReview");
+    assert!(request.validate(reviews, &json!({})).is_ok(), "a review is not stored");
     request.old = Some(sized(20_000));
     request.assert_rejects(config_maps(), &sized(20_001), "exceeded the storage limit");
     assert!(request.validate(config_maps(), &sized(19_000)).is_ok());
