@@ -15,13 +15,14 @@ use crate::{
 pub(crate) const CERTIFICATE_SIGNING_REQUEST: Rules =
     Rules::new(signing_request).name(crate::names::validate_path_segment).status(status);
 
-const USAGES: [&str; 22] = [
+const USAGES: [&str; 23] = [
     "any",
     "cert sign",
     "client auth",
     "code signing",
     "content commitment",
     "crl sign",
+    "data encipherment",
     "decipher only",
     "digital signature",
     "email protection",

@@ -250,3 +250,15 @@ fn dns_options_have_no_line_breaks() {
     let errors = pod_errors(json!({"dnsConfig": {"options": options}}));
     assert!(errors[0].starts_with("spec.dnsConfig.options[0].value: Invalid value"), "{errors:?}");
 }
+
+#[test]
+fn signing_request_may_ask_for_data_encipherment() {
+    let is_supported = |usage: &str| {
+        let request = json!({"metadata": {"name": "r"}, "spec": {"usages": [usage]}});
+        let errors =
+            validation_errors("certificates.k8s.io/v1", "CertificateSigningRequest", request);
+        !errors.iter().any(|error| error.starts_with("spec.usages"))
+    };
+    assert!(is_supported("data encipherment"));
+    assert!(!is_supported("data decipherment"));
+}
