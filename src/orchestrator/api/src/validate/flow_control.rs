@@ -32,7 +32,8 @@ fn flow_schema(schema: &Field) {
             verbs(&item.get("verbs"));
             let urls = item.get("nonResourceURLs");
             wildcard_list(&urls);
-            for url in urls.items().filter(|_| !urls.contains("*")) {
+            let has_wildcard = urls.contains("*");
+            for url in urls.items().filter(|_| !has_wildcard) {
                 let path =
                     url.str().strip_suffix("/*").map_or(url.str(), |_| &url.str()[..url.len() - 1]);
                 if !path.starts_with('/') || path.contains([' ', '*']) || path.contains("//") {

@@ -152,7 +152,8 @@ fn load_balancer(service: &Field) {
         ranges.items().for_each(|range| _ = address::cidr(&range.with(&range.str().trim().into())));
     } else if annotation.is_set() {
         only_for_load_balancer(&annotation);
-        for range in annotation.str().split(',').filter(|_| !annotation.str().trim().is_empty()) {
+        let list = annotation.str().trim();
+        for range in list.split(',').filter(|_| !list.is_empty()) {
             address::cidr(&annotation.with(&range.trim().into()));
         }
     }

@@ -262,3 +262,17 @@ fn signing_request_may_ask_for_data_encipherment() {
     assert!(is_supported("data encipherment"));
     assert!(!is_supported("data decipherment"));
 }
+
+/// With a quadratic cost, each of these takes minutes.
+#[test]
+fn long_lists_are_validated_in_linear_time() {
+    let ranges = " ".repeat(500_000) + &",".repeat(500_000);
+    let annotations = json!({"service.beta.kubernetes.io/load-balancer-source-ranges": ranges});
+    let service = json!({"metadata": {"name": "s", "annotations": annotations}});
+    assert_eq!(validation_errors("v1", "Service", service).len(), field::ERRORS_MAX);
+
+    let rule = json!({"verbs": ["get"], "nonResourceURLs": vec!["/a"; 300_000]});
+    let schema = json!({"spec": {"rules": [{"nonResourceRules": [rule]}]}});
+    let errors = validation_errors("flowcontrol.apiserver.k8s.io/v1", "FlowSchema", schema);
+    assert!(!errors.iter().any(|error| error.contains("nonResourceURLs")), "{errors:?}");
+}
