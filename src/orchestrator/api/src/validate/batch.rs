@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use jiff::tz::TimeZoneDatabase;
 use serde_json::Value;
 
 use super::{
@@ -13,7 +12,7 @@ use super::{
     workload::template_matches,
 };
 use crate::{
-    cron::Schedule,
+    cron::{Schedule, time_zone},
     names::{is_dns_label, validate_domain_prefixed_path, validate_qualified_name},
     selector::Selector,
 };
@@ -295,7 +294,7 @@ fn cron_job(object: &Field) {
         "successfulJobsHistoryLimit",
         "failedJobsHistoryLimit",
     ]);
-    if let Some(zone) = spec.opt("timeZone").filter(|zone| !is_time_zone(zone.str())) {
+    if let Some(zone) = spec.opt("timeZone").filter(|zone| time_zone(zone.str()).is_none()) {
         match zone.str() {
             "" => zone.invalid("timeZone must be nil or non-empty string"),
             name if name.eq_ignore_ascii_case("local") => zone.invalid(
@@ -320,13 +319,6 @@ fn cron_job_create(object: &Field) {
     if name.len() > CRON_JOB_NAME_MAX {
         name.invalid(&format!("must be no more than {CRON_JOB_NAME_MAX} characters"));
     }
-}
-
-/// Returns whether `name` is an IANA time zone. Names are case-sensitive, as in Kubernetes.
-///
-/// Uses the bundled database, so that the result does not depend on the host's tzdata.
-fn is_time_zone(name: &str) -> bool {
-    TimeZoneDatabase::bundled().get(name).is_ok_and(|zone| zone.iana_name() == Some(name))
 }
 
 #[cfg(test)]
@@ -420,10 +412,10 @@ mod tests {
     #[test]
     fn time_zones_are_exact_iana_names() {
         for name in ["UTC", "Etc/UTC", "Asia/Shanghai", "US/Pacific", "Etc/GMT+8"] {
-            assert!(super::is_time_zone(name), "{name}");
+            assert!(super::time_zone(name).is_some(), "{name}");
         }
         for name in ["", "Local", "utc", "asia/shanghai", "Etc/Unknown", "Mars/Olympus"] {
-            assert!(!super::is_time_zone(name), "{name}");
+            assert!(super::time_zone(name).is_none(), "{name}");
         }
     }
 }
