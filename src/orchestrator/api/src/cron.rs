@@ -90,25 +90,8 @@ fn parse_field(text: &str, first: u32, last: u32, names: &[&str]) -> Result<u64,
 
 /// Parses a duration such as `1h30m` into whole seconds.
 fn parse_duration(text: &str) -> Option<i64> {
-    let (mut rest, mut seconds) = (text, 0.0);
-    while !rest.is_empty() {
-        let end = rest.find(|ch: char| !ch.is_ascii_digit() && ch != '.')?;
-        let (number, unit) = rest.split_at(end);
-        let end = unit.find(|ch: char| ch.is_ascii_digit()).unwrap_or(unit.len());
-        let factor = match &unit[..end] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            "us" | "ns" => 0.0,
-            _ => return None,
-        };
-        seconds += number.parse::<f64>().ok()? * factor;
-        rest = &unit[end..];
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
-    let truncated = seconds as i64;
-    (!text.is_empty()).then_some(truncated.clamp(1, EVERY_MAX_S))
+    let nanos = crate::time::parse_duration(text, false)?;
+    Some((nanos / 1_000_000_000).clamp(1, EVERY_MAX_S))
 }
 
 impl Schedule {
