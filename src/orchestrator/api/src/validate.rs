@@ -6,6 +6,8 @@
 //! - an update is not blamed for errors that the stored object already had, so they block neither
 //!   unrelated changes nor a controller releasing the object.
 //!
+//! The checks specific to CustomResourceDefinitions bypass the last two invariants.
+//!
 //! Each kind has one `Rules` constant, which its declaration in `kinds` refers to.
 //! Reference: kube-apiserver, through `tests/compat/kubernetes-diff`.
 
