@@ -113,9 +113,19 @@ fn promotes_restarted_members_and_fails_back() -> Result<()> {
     sites.wait_healthy()
 }
 
+/// Waits until leadership has moved to the preferred center, and returns the leader's name.
+fn wait_for_production_leader(sites: &Sites) -> Result<&'static str> {
+    eventually_blocking("a leader in production", TIMEOUT, || {
+        let leads = |name: &&str| sites.report(name).is_ok_and(|report| report.is_leader());
+        ["p1", "p2"].into_iter().find(leads).context("it is elsewhere")
+    })
+}
+
 #[test]
 fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
     let mut sites = Sites::up(&json!({ "kubernetes": true }))?;
+    // As the leader, d1 would replicate its log to the remote members when they restart.
+    wait_for_production_leader(&sites)?;
     sites.kill(&WEST)?;
     sites.ctl("d1", "put only-in-east kept")?;
     sites.kill(&["p1", "p2", "d2"])?;
@@ -150,10 +160,7 @@ fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
 #[test]
 fn leader_without_a_quorum_does_not_prevent_promotion() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
-    let leader = eventually_blocking("a leader in production", TIMEOUT, || {
-        let leads = |name: &&str| sites.report(name).is_ok_and(|report| report.is_leader());
-        ["p1", "p2"].into_iter().find(leads).context("it is elsewhere")
-    })?;
+    let leader = wait_for_production_leader(&sites)?;
     let others: Vec<&str> = EAST.into_iter().filter(|name| *name != leader).collect();
     sites.kill(&others)?;
     sites.wait_leaderless(&WEST)?;
