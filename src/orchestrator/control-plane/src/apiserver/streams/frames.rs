@@ -16,7 +16,7 @@ pub(super) const RESIZE: u32 = 4;
 /// Closes the channel named in the payload.
 pub(super) const CLOSE: u8 = 255;
 /// Maximum frame size. Agents enforce the same limit.
-pub(super) const FRAME_BYTES_MAX: usize = 8 << 20;
+const FRAME_BYTES_MAX: usize = 8 << 20;
 
 pub(super) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Chunk> {
     let channel = reader.read_u8().await?;
