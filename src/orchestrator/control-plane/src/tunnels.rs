@@ -4,14 +4,20 @@
 //! JSON line with an ID. The agent then opens a new connection with that ID, sends a one-line
 //! response, and uses the connection as a raw byte stream.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::{
     io::{
         AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
-        BufReader, DuplexStream, copy_bidirectional_with_sizes, duplex,
+        BufReader, DuplexStream, ReadBuf, copy_bidirectional_with_sizes, duplex,
     },
     sync::{mpsc, oneshot, watch},
     time::timeout,
@@ -32,9 +38,43 @@ const REQUESTS_MAX: usize = 64;
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// Buffer size for each direction of a stream.
 const BUFFER_BYTES: usize = 64 << 10;
+/// How long buffered data may take to reach the agent after its stream was dropped.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A byte stream to an agent that accepted the request.
-pub type TunnelStream = BufReader<DuplexStream>;
+/// A byte stream to an agent that accepted the request. Dropping it closes the agent's connection.
+#[derive(Debug)]
+pub struct TunnelStream {
+    io: BufReader<DuplexStream>,
+    _open: oneshot::Sender<()>,
+}
+
+impl AsyncRead for TunnelStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for TunnelStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(context)
+    }
+}
 
 /// A failure to open a stream to a container.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +92,7 @@ struct State {
     /// Each node's tunnel and its generation.
     nodes: BTreeMap<String, (u64, mpsc::Sender<String>)>,
     /// Streams waiting for the agent to dial back, by ID, with the expected node.
-    pending: BTreeMap<String, (String, oneshot::Sender<DuplexStream>)>,
+    pending: BTreeMap<String, (String, oneshot::Sender<TunnelStream>)>,
 }
 
 /// The agent tunnels connected to this member.
@@ -130,7 +170,7 @@ impl Tunnels {
     }
 
     /// Connects an agent's dial-back connection to the pending stream `id`. Returns when both sides
-    /// are closed.
+    /// are closed, or soon after the stream is dropped.
     pub async fn deliver(&self, node: &str, id: &str, mut io: impl AsyncRead + AsyncWrite + Unpin) {
         let pending = {
             let mut state = self.state.lock();
@@ -141,10 +181,18 @@ impl Tunnels {
         let Some((_, pending)) = pending else { return };
         // The waiter may be on another thread, and `io` is not `Send`.
         let (mut local, remote) = duplex(BUFFER_BYTES);
-        if pending.send(remote).is_ok() {
-            // Both ends are closed afterward, whatever the result.
-            let _ = copy_bidirectional_with_sizes(&mut local, &mut io, BUFFER_BYTES, BUFFER_BYTES)
-                .await;
+        let (open, dropped) = oneshot::channel();
+        if pending.send(TunnelStream { io: BufReader::new(remote), _open: open }).is_err() {
+            return;
+        }
+        // A pod that neither reads nor closes must not keep buffers that no flow accounts for.
+        let abandoned = async {
+            let _ = dropped.await;
+            tokio::time::sleep(LINGER_TIMEOUT).await;
+        };
+        tokio::select! {
+            _ = copy_bidirectional_with_sizes(&mut local, &mut io, BUFFER_BYTES, BUFFER_BYTES) => {}
+            () = abandoned => {}
         }
     }
 
@@ -168,9 +216,9 @@ impl Tunnels {
             async { while self.wait_for_tunnel(node).await.send(line.clone()).await.is_err() {} };
         timeout(TUNNEL_TIMEOUT, send_request).await.map_err(|_| unreachable())?;
         let read_response = async {
-            let mut stream = BufReader::new(receiver.await.ok()?);
+            let mut stream = receiver.await.ok()?;
             let mut handshake = String::new();
-            (&mut stream).take(LINE_BYTES_MAX).read_line(&mut handshake).await.ok()?;
+            (&mut stream.io).take(LINE_BYTES_MAX).read_line(&mut handshake).await.ok()?;
             let response: Value = serde_json::from_str(&handshake).ok()?;
             Some((response, stream))
         };
@@ -210,6 +258,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// A fake agent that responds to each request with `handshake` and then echoes the stream.
+    /// What follows the first line of `handshake` is sent once the stream has data.
     async fn agent(
         tunnels: Arc<Tunnels>,
         node: &'static str,
@@ -223,8 +272,13 @@ pub(crate) mod tests {
             let (server, id) = (Arc::clone(&tunnels), text(&request, "id").to_owned());
             tokio::spawn(async move { server.deliver(node, &id, remote).await });
             let (mut reader, mut writer) = tokio::io::split(local);
-            writer.write_all(handshake.as_bytes()).await.unwrap();
+            let (line, reply) = handshake.split_at(handshake.find('\n').unwrap() + 1);
+            writer.write_all(line.as_bytes()).await.unwrap();
             tokio::spawn(async move {
+                if !reply.is_empty() {
+                    reader.read_u8().await.unwrap();
+                    writer.write_all(reply.as_bytes()).await.unwrap();
+                }
                 let _ = tokio::io::copy(&mut reader, &mut writer).await;
                 let _ = writer.shutdown().await;
             });
@@ -276,6 +330,17 @@ pub(crate) mod tests {
             timeout(Duration::from_millis(1), tunnels.open("other", "3", json!({}))).await.is_err()
         );
         assert!(tunnels.state.lock().pending.is_empty());
+    }
+
+    #[tokio::test]
+    async fn dropped_stream_releases_a_connection_that_the_agent_keeps_open() {
+        let tunnels = Tunnels::default();
+        let (sender, receiver) = oneshot::channel();
+        tunnels.state.lock().pending.insert("1".to_owned(), ("n".to_owned(), sender));
+        let (_agent_io, remote) = duplex(64);
+        let delivery = timeout(Duration::from_secs(60), tunnels.deliver("n", "1", remote));
+        let (ended, ()) = tokio::join!(delivery, async { drop(receiver.await.unwrap()) });
+        assert!(ended.is_ok());
     }
 
     #[tokio::test]

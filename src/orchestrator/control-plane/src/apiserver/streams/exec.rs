@@ -2,14 +2,17 @@
 
 use bytes::Bytes;
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::mpsc,
+};
 use tripod_kube_api::{meta::text, status::Status};
 
 use super::{
     Chunk, frames,
     frames::{STATUS, STDERR, STDOUT},
 };
-use crate::{apiserver::target::Query, tunnels::TunnelStream};
+use crate::apiserver::target::Query;
 
 /// The channels requested by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +63,7 @@ impl StreamOptions {
 /// Proxies until the command exits or the client disconnects, in which case the agent stops the
 /// command.
 pub(super) async fn proxy(
-    tunnel: TunnelStream,
+    tunnel: impl AsyncRead + AsyncWrite,
     options: StreamOptions,
     mut from_client: mpsc::Receiver<Chunk>,
     to_client: mpsc::Sender<Chunk>,
@@ -105,7 +108,7 @@ fn failure_message(status: &[u8]) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncWriteExt as _, BufReader, duplex};
+    use tokio::io::{AsyncWriteExt as _, duplex};
 
     use super::*;
     use crate::apiserver::streams::frames::STDIN;
@@ -128,7 +131,7 @@ mod tests {
         let (tunnel, mut agent) = duplex(1024);
         let (inbound, from_client) = mpsc::channel(4);
         let (to_client, mut outbound) = mpsc::channel(4);
-        let task = tokio::spawn(proxy(BufReader::new(tunnel), ALL, from_client, to_client));
+        let task = tokio::spawn(proxy(tunnel, ALL, from_client, to_client));
         inbound.send((STDIN, Some("in".into()))).await.unwrap();
         inbound.send((STDIN, None)).await.unwrap();
         assert_eq!(frames::read(&mut agent).await.unwrap(), (STDIN, Some("in".into())));
