@@ -9,7 +9,7 @@
 //! | `monitoring` | health checks and `/metrics` |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
-//! | `custom` | lookup of custom resources; their conversion for lists and watches |
+//! | `custom` | conversion of custom resources for lists and watches |
 //! | `write` | create, update, patch, delete |
 //! | `durability` | which requests wait for the remote site |
 //! | `apply` | server-side apply |
@@ -39,6 +39,8 @@ mod reviews;
 mod streams;
 mod subresources;
 mod target;
+#[cfg(test)]
+mod tests;
 mod watch;
 mod write;
 
@@ -46,6 +48,7 @@ use std::{rc::Rc, sync::Arc};
 
 pub use aggregated::RemoteDiscovery;
 use bytes::Bytes;
+use flow_control::Flow;
 pub use flow_control::FlowControl;
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -58,6 +61,7 @@ use tripod_kube_api::status::Status;
 
 use crate::{
     admission::Warnings,
+    aggregation::RemoteApi,
     authn::{Authenticator, Certificate, User},
     authz::{Action, Authorizer},
     ca,
@@ -131,10 +135,22 @@ struct RequestContext {
     query: Query,
     headers: hyper::HeaderMap,
     user: User,
+    /// `None` if the request is exempt from flow control.
+    flow: Option<Arc<Flow>>,
     body: Option<Body>,
     upgrade: Option<Box<dyn FnOnce(UpgradeHandler)>>,
     /// Warnings from admission, which also accompany an error.
     warnings: Warnings,
+}
+
+/// What handles a request. Limits, authorization and dispatch all use one resolution of the path,
+/// because the catalog can change between two.
+enum Route {
+    Agent,
+    Remote(Box<RemoteApi>),
+    Resource(Box<Target>),
+    NonResource,
+    Invalid(Status),
 }
 
 impl ApiServer {
@@ -145,18 +161,39 @@ impl ApiServer {
         Rc::new(Self { registry: registry.with_durability(WriteDurability::Quorum), shared })
     }
 
-    async fn route(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
+    fn resolve(&self, path: &str) -> Route {
         if path.starts_with(streams::AGENT_PATH_PREFIX) {
-            return self.handle_agent(path, ctx);
+            return Route::Agent;
         }
         if let Some(api) = self.remote_api(path) {
-            return Box::pin(self.forward_to_remote_api(&api, path, ctx)).await;
+            return Route::Remote(Box::new(api));
         }
-        let Some(target) = self.find_target(path).await? else {
-            return self.handle_non_resource(path, &ctx).await;
+        match Target::parse(&self.registry.cache.catalog(), path) {
+            Some(Ok(target)) => Route::Resource(Box::new(target)),
+            Some(Err(status)) => Route::Invalid(status),
+            None => Route::NonResource,
+        }
+    }
+
+    /// Authorizes and handles a request. Its body is not read before it is authorized.
+    async fn route(
+        &self,
+        path: &str,
+        route: &Route,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        let target = match route {
+            Route::Agent => return self.handle_agent(path, ctx),
+            Route::Remote(api) => {
+                return Box::pin(self.forward_to_remote_api(api, path, ctx)).await;
+            }
+            Route::NonResource => return self.handle_non_resource(path, &ctx).await,
+            Route::Invalid(status) => return Err(status.clone()),
+            Route::Resource(target) => Target::clone(target),
         };
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &action, &target)?;
+        let _reservation = filters::admit_size(&target, &mut ctx).await?;
         let deprecation_warning = target.resource.deprecation_warning.clone();
         let required = self.required_durability(&target, &ctx)?;
         let is_definition = target.resource.is(custom_resource_definitions());

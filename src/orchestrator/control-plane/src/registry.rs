@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 pub use bind::{BIND_GROUP_MAX, PodBinding};
 use bytes::Bytes;
+pub(crate) use key_locks::LockHolder;
 pub use recorder::Event;
 use serde_json::Value;
 use tripod_kube_api::{decode, kinds::Resource, meta::child_object_mut, status::Status};

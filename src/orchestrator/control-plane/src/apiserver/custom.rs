@@ -1,5 +1,4 @@
-//! Serves custom resources: finds them in the catalog, and presents cached objects in the version
-//! of a list or watch.
+//! Presents cached custom objects in the version of a list or watch.
 //!
 //! The cache holds objects as they are stored. One that was written under the current `spec` of
 //! its definition, and is read in the storage version, is served as is. All others are converted,
@@ -11,29 +10,11 @@ use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, status::Status};
 use tripod_storage::KeyValue;
 
-use super::{ApiServer, read::Filter, target::Target};
+use super::read::Filter;
 use crate::{cache::Change, object::Object, registry::Registry};
 
 /// JSON size at which a batch is sent to the conversion webhook, whose reply is limited in size.
 const BATCH_BYTES: usize = 1 << 20;
-
-impl ApiServer {
-    /// Parses a resource path. Returns `None` for other paths.
-    pub(super) async fn find_target(&self, path: &str) -> Result<Option<Target>, Status> {
-        let parse = || Target::parse(&self.registry.cache.catalog(), path).transpose();
-        let group = path.strip_prefix("/apis/").and_then(|rest| rest.split('/').next());
-        match parse() {
-            // The client may have seen the definition established on another member.
-            Err(error)
-                if error.is_not_found() && group.is_some_and(|group| group.contains('.')) =>
-            {
-                self.sync_cache().await?;
-                parse()
-            }
-            target => target,
-        }
-    }
-}
 
 /// Replaces stored objects by their form in the version of `resource`.
 pub(super) async fn convert_objects(

@@ -1,7 +1,7 @@
 //! The steps that every request passes before and after routing, and the limits that they enforce.
 //!
 //! ```text
-//! authentication -> impersonation -> seat -> timeout -> size limits -> route -> metrics
+//! authentication -> impersonation -> seat -> timeout -> authorization -> size limits -> handler
 //! ```
 //!
 //! A panic in a handler fails only its own request.
@@ -12,14 +12,16 @@ use bytes::Bytes;
 use futures::{FutureExt as _, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{Method, body::Body as _};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, timeout},
+};
 use tripod_kube_api::{protobuf, status::Status};
 
 use super::{
-    ApiRequest, ApiResponse, ApiServer, Body, RequestContext, UpgradeHandler, body,
-    flow_control::{Charge, Flow, Rejection, flow_name},
+    ApiRequest, ApiResponse, ApiServer, Body, RequestContext, Route, UpgradeHandler, body,
+    flow_control::{Charge, Flow, Rejection, Seat, flow_name},
     response::{self, Accepts, Content},
-    streams::AGENT_PATH_PREFIX,
     target::{Query, Target},
 };
 use crate::{
@@ -30,8 +32,6 @@ use crate::{
     resources::{leases, nodes},
 };
 
-/// Time to read a request and start its response, as in Kubernetes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of objects and arrays in a request body.
 const COLLECTIONS_MAX: usize = 200_000;
 /// Approximate memory of a decoded object or array.
@@ -45,6 +45,12 @@ const SELECTOR_TERMS_MAX: usize = 100;
 /// Maximum number of watches and streams of a flow, plus an allowance per node for DaemonSets.
 const LONG_RUNNING_MAX: usize = 1000;
 const LONG_RUNNING_PER_NODE: usize = 10;
+/// Buffers of a log stream, which flows in one direction.
+const LOG_BUFFER_BYTES: usize = 256 << 10;
+/// Buffers of an exec or attach session, or of a request that is forwarded to another server.
+const SESSION_BUFFER_BYTES: usize = 1 << 20;
+/// Buffers and stream tables of a port-forward session, without those of its connections.
+const PORT_FORWARD_BUFFER_BYTES: usize = 2 << 20;
 /// Size from which a response counts against its flow until it is sent.
 const LARGE_RESPONSE_BYTES: u64 = 64 << 10;
 const STREAMING_SUBRESOURCES: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
@@ -87,17 +93,18 @@ const REJECTED: Family<1> = Family::new(
 
 /// What the filters know about a request before it is routed.
 struct RequestInfo {
-    /// `None` unless the path names a resource that this server handles itself.
-    target: Option<Target>,
+    route: Route,
     /// The verb as metrics name it.
     verb: &'static str,
     is_dry_run: bool,
 }
 
 impl RequestInfo {
-    fn new(target: Option<Target>, ctx: &RequestContext) -> Self {
-        let subresource = target.as_ref().map_or("", |target| &target.subresource);
-        let is_collection = target.as_ref().is_some_and(|target| target.name.is_empty());
+    fn new(route: Route, ctx: &RequestContext) -> Self {
+        let (subresource, is_collection) = match &route {
+            Route::Resource(target) => (target.subresource.as_str(), target.name.is_empty()),
+            _ => ("", false),
+        };
         let verb = match ctx.method {
             _ if STREAMING_SUBRESOURCES.contains(&subresource) => "CONNECT",
             Method::GET | Method::HEAD if ctx.query.is_true("watch") => "WATCH",
@@ -110,7 +117,7 @@ impl RequestInfo {
             Method::DELETE => "DELETE",
             _ => "other",
         };
-        Self { target, verb, is_dry_run: !ctx.query.get("dryRun").is_empty() }
+        Self { route, verb, is_dry_run: !ctx.query.get("dryRun").is_empty() }
     }
 
     fn is_read(&self) -> bool {
@@ -121,14 +128,27 @@ impl RequestInfo {
         ["LIST", "WATCH"].contains(&self.verb)
     }
 
-    /// Returns whether this server decodes the request and builds the response, unlike a proxy.
-    fn is_local(&self) -> bool {
-        self.target.is_some() && self.verb != "CONNECT"
+    /// Returns the target, if the path names a resource that this server handles itself.
+    fn target(&self) -> Option<&Target> {
+        if let Route::Resource(target) = &self.route { Some(target) } else { None }
+    }
+
+    /// Returns the memory that relaying the request to a node or another server can take.
+    fn buffer_bytes(&self) -> usize {
+        match &self.route {
+            Route::Remote(_) => SESSION_BUFFER_BYTES,
+            Route::Resource(target) if self.verb == "CONNECT" => match &*target.subresource {
+                "log" => LOG_BUFFER_BYTES,
+                "portforward" => PORT_FORWARD_BUFFER_BYTES,
+                _ => SESSION_BUFFER_BYTES,
+            },
+            _ => 0,
+        }
     }
 
     /// Returns the labels `group`, `resource`, `scope`, `subresource` and `version`.
     fn labels(&self) -> [&str; 5] {
-        let Some(target) = &self.target else { return [""; 5] };
+        let Some(target) = self.target() else { return [""; 5] };
         let scope = match (target.name.is_empty(), target.namespace.is_empty()) {
             (true, true) if self.verb != "POST" => "cluster",
             (true, false) if self.verb != "POST" => "namespace",
@@ -156,7 +176,7 @@ impl Drop for Counted {
 }
 
 /// Accounts for a watch or a stream for as long as it is open.
-type StreamGuard = Arc<(Counted, Option<Charge>)>;
+type StreamGuard = Arc<(Counted, Option<[Charge; 2]>)>;
 
 /// Response bytes that count against a flow until the transport drops them.
 struct ChargedBytes {
@@ -201,15 +221,15 @@ impl ApiServer {
             method: head.method,
             headers: head.headers,
             user: User::default(),
+            flow: None,
             body: Some(body),
             upgrade: api_request.upgrade,
             warnings: Warnings::default(),
         };
         let path = head.uri.path();
-        let target = Target::parse(&self.registry.cache.catalog(), path).and_then(Result::ok);
-        let info = RequestInfo::new(target, &ctx);
+        let mut info = RequestInfo::new(self.resolve(path), &ctx);
         let outcome = match user {
-            Ok(user) => self.admit_and_run(path, &info, user, ctx).await,
+            Ok(user) => self.admit_and_run(path, &mut info, user, ctx).await,
             Err(status) => Err(status),
         };
         let response = outcome.unwrap_or_else(|status| response::error(&status));
@@ -226,25 +246,25 @@ impl ApiServer {
 
     fn flow_of(&self, path: &str, info: &RequestInfo, user: &User) -> Option<Arc<Flow>> {
         // Health checks are cheap, and an agent opens streams only on behalf of other flows.
-        if is_public_path(path) || path.starts_with(AGENT_PATH_PREFIX) && node_name(user).is_some()
-        {
+        if is_public_path(path) || matches!(info.route, Route::Agent) && node_name(user).is_some() {
             return None;
         }
-        let is_heartbeat = info.target.as_ref().is_some_and(|target| {
+        let is_heartbeat = info.target().is_some_and(|target| {
             (target.resource.is(leases()) || target.resource.is(nodes())) && !info.is_bulk_read()
         });
         flow_name(user, is_heartbeat).map(|name| self.shared.flow_control.flow(name))
     }
 
     /// Returns the lane of a request. It is empty unless the request depends on another server.
-    fn lane(&self, path: &str, info: &RequestInfo) -> String {
-        match &info.target {
-            None => self.remote_api(path).map(|api| api.group).unwrap_or_default(),
-            Some(target) if info.verb == "CONNECT" => target.subresource.clone(),
-            Some(Target { resource, subresource, .. })
-                if !info.is_read() && self.registry.may_call_webhook(resource, subresource) =>
+    fn lane(&self, info: &RequestInfo) -> String {
+        match &info.route {
+            Route::Remote(api) => api.group.clone(),
+            Route::Resource(target) if info.verb == "CONNECT" => target.subresource.clone(),
+            Route::Resource(target)
+                if !info.is_read()
+                    && self.registry.may_call_webhook(&target.resource, &target.subresource) =>
             {
-                format!("{}/{subresource}", resource.qualified_name())
+                format!("{}/{}", target.resource.qualified_name(), target.subresource)
             }
             _ => String::new(),
         }
@@ -260,10 +280,15 @@ impl ApiServer {
         status
     }
 
+    async fn seat(&self, flow: Option<&Flow>, lane: String) -> Result<Option<Seat>, Status> {
+        let Some(flow) = flow else { return Ok(None) };
+        flow.seat(lane).await.map(Some).map_err(|rejection| self.too_many_requests(rejection))
+    }
+
     async fn admit_and_run(
         &self,
         path: &str,
-        info: &RequestInfo,
+        info: &mut RequestInfo,
         user: User,
         mut ctx: RequestContext,
     ) -> Result<ApiResponse, Status> {
@@ -274,54 +299,58 @@ impl ApiServer {
             user
         };
         let flow = self.flow_of(path, info, &ctx.user);
-        let guard = self.open_stream(info, flow.as_deref(), &mut ctx)?;
-        let _seat = match &flow {
-            Some(flow) => {
-                let seat = flow.seat(self.lane(path, info)).await;
-                Some(seat.map_err(|rejection| self.too_many_requests(rejection))?)
-            }
-            None => None,
-        };
-        let kind = if info.is_read() { "readOnly" } else { "mutating" };
-        let _in_flight = Counted::new(self.registry.metrics.gauge(&IN_FLIGHT, [kind]));
-        let is_bulk_read = info.is_bulk_read();
-        // Boxed, because the handlers' futures are large and would be copied by each wrapper.
-        let run = Box::pin(self.run(path, info, flow.as_deref(), ctx));
-        let run = contain(flow.as_deref(), is_bulk_read, run);
-        let is_proxy = info.target.as_ref().is_some_and(|target| target.subresource == "proxy");
-        let limit = if is_proxy { Duration::MAX } else { REQUEST_TIMEOUT };
+        let mut limit = self.shared.flow_control.request_timeout;
         let timed_out =
             |_| Status::timeout("Timeout: request did not complete within the allotted timeout");
-        let mut response = timeout(limit, run).await.map_err(timed_out)???;
-        if response.is_long_running && !response.response.status().is_informational() {
-            let body = std::mem::take(response.response.body_mut());
-            *response.response.body_mut() = contain_stream(body, flow, is_bulk_read, guard);
+        if may_be_new_resource(path, &info.route) {
+            let _seat = self.seat(flow.as_deref(), String::new()).await?;
+            timeout(limit, Box::pin(self.sync_cache())).await.map_err(timed_out)??;
+            *info = RequestInfo::new(self.resolve(path), &ctx);
         }
-        Ok(response)
+        let _seat = self.seat(flow.as_deref(), self.lane(info)).await?;
+        ctx.flow.clone_from(&flow);
+        let guard = self.open_stream(info, &mut ctx)?;
+        let kind = if info.is_read() { "readOnly" } else { "mutating" };
+        let _in_flight = Counted::new(self.registry.metrics.gauge(&IN_FLIGHT, [kind]));
+        if info.target().is_some_and(|target| target.subresource == "proxy") {
+            limit = Duration::MAX;
+        }
+        // Boxed, because the handlers' futures are large and would be copied by each wrapper.
+        let run = Box::pin(self.run(path, info, guard, ctx));
+        let run = contain(flow.as_deref(), info.is_bulk_read(), run);
+        timeout(limit, run).await.map_err(timed_out)??
     }
 
     /// Counts a watch or a stream against its flow. Returns `None` for other requests.
     fn open_stream(
         &self,
         info: &RequestInfo,
-        flow: Option<&Flow>,
         ctx: &mut RequestContext,
     ) -> Result<Option<StreamGuard>, Status> {
-        if !["CONNECT", "WATCH"].contains(&info.verb) && ctx.upgrade.is_none() {
+        let buffer_bytes = info.buffer_bytes();
+        if buffer_bytes == 0 && info.verb != "WATCH" && ctx.upgrade.is_none() {
             return Ok(None);
         }
         let count_max =
             LONG_RUNNING_MAX + LONG_RUNNING_PER_NODE * self.registry.cache.count(nodes());
-        let charge = flow.map(|flow| flow.open_long_running(count_max)).transpose();
-        let charge = charge.map_err(|rejection| self.too_many_requests(rejection))?;
+        let charge = ctx.flow.as_deref().map(|flow| -> Result<_, Rejection> {
+            Ok([flow.open_long_running(count_max)?, flow.reserve_buffers(buffer_bytes)?])
+        });
+        let charge = charge.transpose().map_err(|rejection| self.too_many_requests(rejection))?;
         let [group, resource, scope, part, version] = info.labels();
         let labels = ["apiserver", group, resource, scope, part, info.verb, version];
         let guard =
             Arc::new((Counted::new(self.registry.metrics.gauge(&LONG_RUNNING, labels)), charge));
         if let Some(upgrade) = ctx.upgrade.take() {
-            let guard = Arc::clone(&guard);
+            let (guard, flow) = (Arc::clone(&guard), ctx.flow.clone());
             ctx.upgrade = Some(Box::new(move |handler: UpgradeHandler| {
-                upgrade(Box::new(move |io| Box::pin(handler(io).map(move |()| drop(guard)))));
+                upgrade(Box::new(move |io| {
+                    Box::pin(async move {
+                        // After a panic there is no response left to send, so the session just ends.
+                        let _ = contain(flow.as_deref(), false, handler(io)).await;
+                        drop(guard);
+                    })
+                }));
             }));
         }
         Ok(Some(guard))
@@ -331,26 +360,12 @@ impl ApiServer {
         &self,
         path: &str,
         info: &RequestInfo,
-        flow: Option<&Flow>,
-        mut ctx: RequestContext,
+        guard: Option<StreamGuard>,
+        ctx: RequestContext,
     ) -> Result<ApiResponse, Status> {
-        let mut _reservation = None;
-        if info.is_local() {
-            check_selectors(&ctx.query)?;
-            if let Some(body) = ctx.body.take_if(|_| !info.is_read()) {
-                let bytes = body::read(body).await?;
-                let mut size = decoded_size(&bytes)?;
-                if body::is_yaml(ctx.content_type(), &bytes) {
-                    size = size.max(decoded_yaml_size(&bytes));
-                }
-                if let Some(flow) = flow {
-                    _reservation = flow.reserve_decoded(size).await;
-                }
-                ctx.body = Some(response::full_body(bytes));
-            }
-        }
         let (accepts, warnings) = (Accepts::from_headers(&ctx.headers), ctx.warnings.clone());
-        let outcome = self.route(path, ctx).await;
+        let flow = ctx.flow.clone();
+        let outcome = self.route(path, &info.route, ctx).await;
         let is_forwarded =
             outcome.as_ref().is_ok_and(|reply| matches!(reply.content, Content::Forwarded(_)));
         let mut response = match outcome {
@@ -359,9 +374,15 @@ impl ApiServer {
         };
         response::add_warnings(response.response.headers_mut(), &warnings.take());
         let body = response.response.body_mut();
-        if !is_forwarded && body.size_hint().exact() >= Some(LARGE_RESPONSE_BYTES) {
+        if is_forwarded || response.is_long_running {
+            // A relayed body has buffers until it ends, even if its length is known.
+            if !body.is_end_stream() {
+                let may_pause = info.is_bulk_read() || info.buffer_bytes() > 0;
+                *body = contain_stream(std::mem::take(body), flow, may_pause, guard);
+            }
+        } else if body.size_hint().exact() >= Some(LARGE_RESPONSE_BYTES) {
             let bytes = std::mem::take(body).collect().await.map_err(Status::internal)?.to_bytes();
-            let mut bytes = charged(flow, bytes);
+            let mut bytes = charged(flow.as_deref(), bytes);
             if let Some(flow) = flow.filter(|_| !info.is_bulk_read()) {
                 let charge = flow.charge_unpaced(bytes.len());
                 bytes = Bytes::from_owner(ChargedBytes { bytes, _charge: charge });
@@ -372,15 +393,46 @@ impl ApiServer {
     }
 }
 
+/// Returns whether `path` may name a custom resource that the client has seen established on another
+/// member.
+fn may_be_new_resource(path: &str, route: &Route) -> bool {
+    let group = path.strip_prefix("/apis/").and_then(|rest| rest.split('/').next());
+    matches!(route, Route::Invalid(status) if status.is_not_found())
+        && group.is_some_and(|group| group.contains('.'))
+}
+
+/// Applies the size limits to an authorized request, and reads its body unless that is relayed.
+/// Returns the flow's reservation for the decoded body.
+pub(super) async fn admit_size(
+    target: &Target,
+    ctx: &mut RequestContext,
+) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    if STREAMING_SUBRESOURCES.contains(&target.subresource.as_str()) {
+        return Ok(None);
+    }
+    check_selectors(&ctx.query)?;
+    // Without a body, no handler can decode one outside of these limits.
+    let body = ctx.body.take().filter(|_| ![Method::GET, Method::HEAD].contains(&ctx.method));
+    let Some(body) = body else { return Ok(None) };
+    let bytes = body::read(body).await?;
+    let mut size = decoded_size(&bytes)?;
+    if body::is_yaml(ctx.content_type(), &bytes) {
+        size = size.max(decoded_yaml_size(&bytes));
+    }
+    ctx.body = Some(response::full_body(bytes));
+    let Some(flow) = &ctx.flow else { return Ok(None) };
+    Ok(flow.reserve_decoded(size).await)
+}
+
 /// Applies the limits of `flow` to a streaming response, and keeps `guard` until it ends.
 fn contain_stream(
     body: Body,
     flow: Option<Arc<Flow>>,
-    is_bulk_read: bool,
+    may_pause: bool,
     guard: Option<StreamGuard>,
 ) -> Body {
     let frames = stream::unfold((body, flow, guard), move |(mut body, flow, guard)| async move {
-        let frame = contain(flow.as_deref(), is_bulk_read, body.frame()).await.ok()??;
+        let frame = contain(flow.as_deref(), may_pause, body.frame()).await.ok()??;
         let frame = frame.map(|frame| frame.map_data(|bytes| charged(flow.as_deref(), bytes)));
         Some((frame, (body, flow, guard)))
     });

@@ -23,8 +23,10 @@ use tokio::{
     time::{Instant, Sleep, sleep_until, timeout},
 };
 
-use crate::{authn::User, authz::node::node_name, ca::MASTERS_GROUP};
+use crate::{authn::User, authz::node::node_name, ca::MASTERS_GROUP, registry::LockHolder};
 
+/// Time to read a request and start its response, as in Kubernetes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of requests that one lane of a flow executes at a time.
 const SEATS: usize = 32;
 /// Maximum number of requests that wait for a seat in one lane.
@@ -47,6 +49,8 @@ const DECODED_KIB_MAX: u32 = 64 << 10;
 /// Unsent response bytes of a flow above which its lists and watches pause. If other responses
 /// alone exceed it, new requests are rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Memory that the streams of a flow may reserve for their buffers.
+pub(super) const BUFFER_BYTES_MAX: usize = 256 << 20;
 /// Number of flows above which idle ones are dropped.
 const SWEEP_FLOWS_MIN: usize = 256;
 
@@ -105,11 +109,22 @@ pub(super) fn flow_name(user: &User, is_heartbeat: bool) -> Option<String> {
 }
 
 /// The flows of a member.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct FlowControl {
     /// The flows by name, and their number after the last sweep.
     flows: Mutex<(HashMap<String, Arc<Flow>>, usize)>,
     executing: Arc<AtomicUsize>,
+    pub(super) request_timeout: Duration,
+}
+
+impl Default for FlowControl {
+    fn default() -> Self {
+        Self {
+            flows: Mutex::default(),
+            executing: Arc::default(),
+            request_timeout: REQUEST_TIMEOUT,
+        }
+    }
 }
 
 impl FlowControl {
@@ -133,6 +148,7 @@ pub(super) struct Flow {
     /// Executing requests of all flows.
     executing: Arc<AtomicUsize>,
     long_running: Arc<AtomicUsize>,
+    buffer_bytes: Arc<AtomicUsize>,
     decoded_kib: Arc<Semaphore>,
     response_bytes: Arc<AtomicUsize>,
     /// The part of `response_bytes` from requests that do not pause.
@@ -147,6 +163,7 @@ impl Flow {
             lanes: Mutex::default(),
             executing: Arc::clone(executing),
             long_running: Arc::default(),
+            buffer_bytes: Arc::default(),
             decoded_kib: Arc::new(Semaphore::new(DECODED_KIB_MAX as usize)),
             response_bytes: Arc::default(),
             unpaced_bytes: Arc::default(),
@@ -188,6 +205,13 @@ impl Flow {
         if open < count_max { Ok(charge) } else { Err(Rejection::ConcurrencyLimit) }
     }
 
+    /// Reserves the memory that the buffers of a stream take when they are full.
+    pub(super) fn reserve_buffers(&self, bytes: usize) -> Result<Charge, Rejection> {
+        let (charge, reserved) = Charge::new(&self.buffer_bytes, bytes);
+        let fits = bytes == 0 || reserved + bytes <= BUFFER_BYTES_MAX;
+        if fits { Ok(charge) } else { Err(Rejection::ConcurrencyLimit) }
+    }
+
     /// Waits until the flow may decode a body into `bytes` of memory. A larger body than the
     /// whole budget waits until it is alone.
     pub(super) async fn reserve_decoded(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
@@ -205,13 +229,22 @@ impl Flow {
         Charge::new(&self.unpaced_bytes, bytes).0
     }
 
+    /// Makes the flow use up its CPU share on this thread for an hour.
+    #[cfg(test)]
+    pub(super) fn exhaust_cpu_share(&self) {
+        let until = Instant::now() + Duration::from_secs(3600);
+        self.paid_until.lock().insert(thread::current().id(), until);
+    }
+
     /// Runs `work`, pausing it between polls while the flow is over its CPU share. With
     /// `is_bulk_read`, it also pauses while the flow has too many unsent response bytes.
     ///
     /// Limiting concurrency is not enough: requests share a thread, so a single busy one at a
-    /// time would delay all others.
+    /// time would delay all others. A pause is put off while `work` holds an object's lock, which
+    /// other flows may wait for.
     pub(super) async fn pace<F: Future>(&self, is_bulk_read: bool, work: F) -> F::Output {
-        let (thread, mut work) = (thread::current().id(), pin!(work));
+        let holder = LockHolder::new(std::ptr::from_ref(self).addr());
+        let (thread, mut work) = (thread::current().id(), pin!(holder.scope(work)));
         let (mut pause, mut used) = (None::<Pin<Box<Sleep>>>, Duration::ZERO);
         poll_fn(|context| {
             let started = loop {
@@ -222,7 +255,7 @@ impl Flow {
                 let paid_until = self.paid_until.lock().get(&thread).copied().unwrap_or(now);
                 let is_full =
                     is_bulk_read && self.response_bytes.load(Relaxed) > RESPONSE_BYTES_MAX;
-                if paid_until <= now && !is_full {
+                if paid_until <= now && !is_full || holder.defer_pause() {
                     pause = None;
                     break now;
                 }
@@ -333,8 +366,7 @@ mod tests {
         assert_eq!(flow.pace(false, async {}).now_or_never(), Some(()));
         drop(unsent);
         list.await;
-        let in_debt = Instant::now() + Duration::from_secs(3600);
-        flow.paid_until.lock().insert(thread::current().id(), in_debt);
+        flow.exhaust_cpu_share();
         assert_eq!(flow.pace(false, async {}).now_or_never(), None);
     }
 

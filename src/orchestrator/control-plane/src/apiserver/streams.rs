@@ -50,8 +50,8 @@ type Headers = Vec<(&'static str, String)>;
 
 /// Read buffer size.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Maximum number of chunks queued for writing.
-const QUEUED_CHUNKS_MAX: usize = 16;
+/// Maximum number of chunks in a queue. The buffers that a flow reserves depend on it.
+const QUEUED_CHUNKS_MAX: usize = 4;
 /// Path prefix of the endpoints that agents connect to.
 pub(super) const AGENT_PATH_PREFIX: &str = "/tripod.io/nodes/";
 /// Subprotocols for exec and attach, in order of preference.
@@ -356,6 +356,7 @@ impl ApiServer {
         let forwarder = Forwarder {
             tunnels: Arc::clone(&self.shared.tunnels),
             env: Arc::clone(&self.registry.env),
+            flow: ctx.flow.clone(),
             node: text(pod, "spec.nodeName").to_owned(),
             pod: text(pod, "metadata.name").to_owned(),
             uid: text(pod, "metadata.uid").to_owned(),

@@ -80,11 +80,11 @@ impl MemoryStore {
         Self { extra_yields: 99, ..Self::default() }
     }
 
-    fn lag(&self) {
+    pub(crate) fn lag(&self) {
         self.state.lock().withheld = Some(Vec::new());
     }
 
-    fn catch_up(&self) {
+    pub(crate) fn catch_up(&self) {
         let events = self.state.lock().withheld.take().unwrap();
         self.cache.apply(WatchEvent::Events(events), Duration::ZERO);
     }
@@ -180,7 +180,7 @@ struct Fixture {
 }
 
 /// Returns another member's registry on the same store.
-fn member(store: &Arc<MemoryStore>, settings: Settings) -> Registry {
+pub(crate) fn member(store: &Arc<MemoryStore>, settings: Settings) -> Registry {
     let env = Arc::new(FakeEnvironment::default());
     Registry::new(
         Arc::clone(&store.cache),

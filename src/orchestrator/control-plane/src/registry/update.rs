@@ -1,14 +1,13 @@
 //! Updates objects and their subresources.
 
 use serde_json::Value;
-use tokio::sync::OwnedMutexGuard;
 use tripod_kube_api::{
     defaults, kinds::Resource, managed_fields, meta::text, status::Status, time, validate,
 };
 
 use super::{
-    ATTEMPTS_MAX, Registry, custom::has_conversion_webhook, normalize, service_allocator,
-    set_revision, transaction::Transaction, without_revision,
+    ATTEMPTS_MAX, Registry, custom::has_conversion_webhook, key_locks::KeyGuard, normalize,
+    service_allocator, set_revision, transaction::Transaction, without_revision,
 };
 use crate::{
     admission::{Attributes, Operation, webhook::Matches},
@@ -110,7 +109,7 @@ impl Registry {
         resource: &Resource,
         key: &str,
         webhooks: &Matches,
-    ) -> Option<OwnedMutexGuard<()>> {
+    ) -> Option<KeyGuard> {
         let may_call = !webhooks.is_empty() || has_conversion_webhook(resource);
         if may_call { None } else { Some(self.key_locks.lock(key).await) }
     }

@@ -20,13 +20,17 @@ use super::{
     websocket,
 };
 use crate::{
-    apiserver::{Duplex, target::Query},
+    apiserver::{Duplex, flow_control::Flow, target::Query},
     settings::Environment,
-    tunnels::Tunnels,
+    tunnels::{Error, Tunnels},
 };
 
 /// Maximum number of concurrent connections per session.
 const CONNECTIONS_MAX: usize = 1024;
+/// Buffers of one connection: its queue, the chunks in transit and its tunnel stream.
+const CONNECTION_BUFFER_BYTES: usize = 512 << 10;
+/// Maximum length of the ID that pairs the streams of a connection. Clients send a counter.
+const REQUEST_ID_BYTES_MAX: usize = 64;
 
 /// Parses the ports in a query, given as comma-separated or repeated parameters.
 pub(super) fn parse_ports(query: &Query) -> Result<Vec<u16>, Status> {
@@ -57,6 +61,7 @@ struct Connection {
 pub(super) struct Forwarder {
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) env: Arc<dyn Environment>,
+    pub(super) flow: Option<Arc<Flow>>,
     pub(super) node: String,
     pub(super) pod: String,
     pub(super) uid: String,
@@ -85,7 +90,11 @@ impl Forwarder {
         data: u32,
         mut input: mpsc::Receiver<Bytes>,
         to_client: &mpsc::Sender<Chunk>,
-    ) -> Result<(), crate::tunnels::Error> {
+    ) -> Result<(), Error> {
+        let buffers = self.flow.as_ref().map(|flow| flow.reserve_buffers(CONNECTION_BUFFER_BYTES));
+        let _buffers = buffers.transpose().map_err(|_| {
+            Error::Rejected("too many open streams; close some and try again".to_owned())
+        })?;
         let request = json!({ "kind": "portforward", "uid": self.uid, "port": port });
         let tunnel = self.tunnels.open(&self.node, &self.env.uid(), request).await?;
         let (mut from_pod, mut to_pod) = tokio::io::split(tunnel);
@@ -218,6 +227,10 @@ async fn dispatch(
                     );
                     return;
                 }
+                if header("requestid").len() > REQUEST_ID_BYTES_MAX {
+                    tracing::warn!("closing port-forward session: a request ID is too long");
+                    return;
+                }
                 if header("streamtype") == "error" {
                     error_streams.insert(header("requestid").to_owned(), stream);
                 } else if let Some(error) = error_streams.remove(header("requestid"))
@@ -258,7 +271,11 @@ mod tests {
     };
 
     use super::*;
-    use crate::{settings::tests::FakeEnvironment, tunnels::tests::connect};
+    use crate::{
+        apiserver::{FlowControl, flow_control::BUFFER_BYTES_MAX},
+        settings::tests::FakeEnvironment,
+        tunnels::tests::connect,
+    };
 
     /// Returns a forwarder to a pod that echoes data or rejects connections, depending on
     /// `handshake`.
@@ -266,7 +283,7 @@ mod tests {
         let tunnels = Arc::<Tunnels>::default();
         connect(&tunnels, "n", handshake);
         let [node, pod, uid] = ["n", "web", "u"].map(str::to_owned);
-        Forwarder { tunnels, env: Arc::new(FakeEnvironment::default()), node, pod, uid }
+        Forwarder { tunnels, env: Arc::new(FakeEnvironment::default()), flow: None, node, pod, uid }
     }
 
     #[test]
@@ -305,6 +322,45 @@ mod tests {
             assert!(String::from_utf8_lossy(&bytes[&stream]).ends_with(expected), "{bytes:?}");
             assert_eq!(ended, [3, 1]);
         }
+    }
+
+    /// Returns whether `dispatch` reads all of `frames`, rather than closing the session.
+    async fn accepts(frames: Vec<u8>) -> bool {
+        let (replies, _reply_rx) = mpsc::channel(2 * CONNECTIONS_MAX);
+        let (connection_tx, _connections) = mpsc::channel(CONNECTIONS_MAX);
+        let sent = [frames, vec![0; 8]].concat();
+        let mut unread = &sent[..];
+        dispatch(spdy::Reader::new(&mut unread, replies).unwrap(), connection_tx).await;
+        unread.is_empty()
+    }
+
+    #[tokio::test]
+    async fn spdy_session_is_bounded_in_streams_and_request_ids() {
+        let open = |ids: Vec<String>| {
+            let headers =
+                ids.iter().map(|id| vec![("streamtype", "error"), ("requestid", id.as_str())]);
+            accepts(spdy::tests::open_streams(headers))
+        };
+        let numbers = |count: usize| (0..count).map(|id| id.to_string()).collect();
+        assert!(open(numbers(CONNECTIONS_MAX)).await);
+        assert!(!open(numbers(CONNECTIONS_MAX + 1)).await);
+        assert!(open(vec!["1".repeat(REQUEST_ID_BYTES_MAX)]).await);
+        assert!(!open(vec!["1".repeat(REQUEST_ID_BYTES_MAX + 1)]).await);
+    }
+
+    #[tokio::test]
+    async fn connections_share_the_buffers_of_their_flow() {
+        let flow = FlowControl::default().flow("a".to_owned());
+        let _others = flow.reserve_buffers(BUFFER_BYTES_MAX - CONNECTION_BUFFER_BYTES).unwrap();
+        let forwarder = Forwarder { flow: Some(flow), ..forwarder("{}\n") };
+        let (to_client, _outbound) = mpsc::channel(1);
+        let closed = || forwarder.proxy(80, 3, mpsc::channel(1).1, &to_client);
+        let (_sender, input) = mpsc::channel(1);
+        let mut open = Box::pin(forwarder.proxy(80, 1, input, &to_client));
+        assert!(futures::FutureExt::now_or_never(&mut open).is_none());
+        assert!(closed().await.unwrap_err().to_string().starts_with("too many open streams"));
+        drop(open);
+        assert_eq!(closed().await, Ok(()));
     }
 
     #[tokio::test]

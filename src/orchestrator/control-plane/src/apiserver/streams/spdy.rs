@@ -115,19 +115,20 @@ impl HeaderDecoder {
         }
         let mut decompressed = Vec::with_capacity(1024);
         loop {
-            let before = self.inflate.total_in();
+            let (before, length) = (self.inflate.total_in(), decompressed.len());
             self.inflate.decompress_vec(block, &mut decompressed, FlushDecompress::Sync)?;
             let consumed =
                 usize::try_from(self.inflate.total_in() - before).map_err(io::Error::other)?;
             block = &block[consumed..];
-            if decompressed.len() < decompressed.capacity() {
+            // A call can return early with room to spare, so only a lack of progress is the end.
+            if consumed == 0 && decompressed.len() == length {
                 return parse_headers(&decompressed)
                     .ok_or_else(|| io::ErrorKind::InvalidData.into());
             }
             if decompressed.len() > HEADERS_BYTES_MAX {
                 return Err(io::Error::other("header block exceeds the size limit"));
             }
-            decompressed.reserve(decompressed.len());
+            decompressed.reserve(1);
         }
     }
 }
@@ -302,6 +303,10 @@ pub(super) async fn write(
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::io::Write as _;
+
+    use flate2::{Compression, write::DeflateEncoder};
+
     use super::*;
 
     /// Two zlib-generated header blocks of one session, each with `streamtype`, `port` and
@@ -338,6 +343,59 @@ pub(super) mod tests {
             sent.extend(block);
         }
         sent
+    }
+
+    /// Returns the frames that open streams 1, 3, 5 and so on with these headers.
+    pub(in crate::apiserver::streams) fn open_streams<'a>(
+        streams: impl Iterator<Item = Vec<(&'a str, &'a str)>>,
+    ) -> Vec<u8> {
+        let number = |number: usize| u32::try_from(number).unwrap().to_be_bytes();
+        // The zlib header and the dictionary checksum precede the first block.
+        let mut deflate = DeflateEncoder::new(vec![0; 6], Compression::default());
+        let mut sent = Vec::new();
+        for (index, headers) in streams.enumerate() {
+            deflate.write_all(&number(headers.len())).unwrap();
+            for text in headers.into_iter().flat_map(|(name, value)| [name, value]) {
+                deflate.write_all(&[&number(text.len())[..], text.as_bytes()].concat()).unwrap();
+            }
+            deflate.flush().unwrap();
+            let block = std::mem::take(deflate.get_mut());
+            sent.extend([CONTROL, VERSION, 0, SYN_STREAM]);
+            sent.extend([number(block.len() + 10), number(2 * index + 1)].concat());
+            sent.extend([0; 6]);
+            sent.extend(block);
+        }
+        sent
+    }
+
+    async fn first_event(sent: &[u8]) -> io::Result<Event> {
+        let (replies, _reply_rx) = mpsc::channel(1);
+        Ok(Reader::new(sent, replies)?.next().await?.1)
+    }
+
+    #[tokio::test]
+    async fn frames_and_headers_are_bounded() {
+        let header = |bytes| open_streams([vec![("a", &*"a".repeat(bytes))]].into_iter());
+        assert!(first_event(&header(HEADERS_BYTES_MAX / 2)).await.is_ok());
+        let error = first_event(&header(4 * HEADERS_BYTES_MAX)).await.unwrap_err();
+        assert_eq!(error.to_string(), "header block exceeds the size limit");
+        let error = first_event(&[CONTROL, VERSION, 0, PING, 0, 1, 0, 1]).await.unwrap_err();
+        assert_eq!(error.to_string(), "control frame exceeds the size limit");
+        let data = [vec![0, 0, 0, 1, 0, 255, 255, 255], vec![0; 2 * CHUNK_BYTES]].concat();
+        assert_eq!(first_event(&data).await.unwrap(), Event::Data(vec![0; CHUNK_BYTES].into()));
+    }
+
+    #[tokio::test]
+    async fn exec_ignores_streams_beyond_those_requested() {
+        let types = ["error", "stdin", "resize"];
+        let mut sent = open_streams(types.into_iter().map(|name| vec![("streamtype", name)]));
+        sent.extend([0, 0, 0, 5, 0, 0, 0, 1, b'r', 0, 0, 0, 3, 0, 0, 0, 1, b'i']);
+        let io = tokio::io::join(io::Cursor::new(sent), tokio::io::sink());
+        let (inbound, mut from_client) = mpsc::channel(4);
+        let (_to_client, outbound) = mpsc::channel(4);
+        relay(Box::new(io), 2, inbound, outbound).await;
+        assert_eq!(from_client.recv().await, Some((0, Some("i".into()))));
+        assert_eq!(from_client.recv().await, None);
     }
 
     #[tokio::test]
