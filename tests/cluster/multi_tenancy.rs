@@ -253,6 +253,67 @@ async fn tenant_stays_within_its_namespace() -> Result<()> {
     fixture.cluster.close()
 }
 
+#[tokio::test]
+async fn unsafe_pods_are_rejected_or_audited() -> Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    fixture.add_tenant("a", "admin").await?;
+    let labels =
+        json!({ "metadata": { "labels": { "pod-security.kubernetes.io/audit": "baseline" } } });
+    fixture.call("PATCH", "/api/v1/namespaces/a", labels).await?;
+    // A list waits for the watch cache, from which admission reads the labels.
+    fixture.text(PODS).await?;
+    let pod = |name: &str, mut volume: Value| {
+        let mut pod = sleep_template("infinity");
+        (pod["metadata"]["name"], volume["name"]) = (name.into(), "v".into());
+        pod["spec"]["volumes"] = json!([volume]);
+        pod
+    };
+    let mut plain = pod("plain", json!({ "emptyDir": {} }));
+    for pod in [&plain, &pod("host", json!({ "hostPath": { "path": "/" } }))] {
+        ensure!(
+            expect(201, fixture.as_tenant("a", "POST", PODS, pod).await?)?
+                .header("warning")
+                .is_none()
+        );
+    }
+    let lines = wait::eventually("an audit line", START_TIMEOUT, || async {
+        let log = fixture.cluster.members[0].log();
+        let lines: Vec<String> =
+            log.lines().filter(|line| line.contains("audit: ")).map(Into::into).collect();
+        ensure!(!lines.is_empty());
+        Ok(lines)
+    })
+    .await?;
+    let parts = ["hostPath volumes", "baseline:latest", "system:serviceaccount:a:default"];
+    ensure!(lines.len() == 1 && parts.iter().all(|part| lines[0].contains(part)), "{lines:?}");
+
+    let source = json!({ "secret": { "name": "a", "items": [{ "key": "a", "path": "../x" }] } });
+    let claim = json!({ "metadata": { "creationTimestamp": "yesterday" }, "spec": {} });
+    let mut cases = vec![
+        (pod("b", json!({ "hostPath": { "path": "/a/../b" } })), 422, "hostPath.path"),
+        (pod("b", json!({ "projected": { "sources": [source] } })), 422, "items[0].path"),
+        (pod("b", json!({ "ephemeral": { "volumeClaimTemplate": claim } })), 400, "yesterday"),
+    ];
+    plain["metadata"]["name"] = "b".into();
+    let mount = json!({ "name": "v", "mountPath": "/v", "mountPropagation": "Bidirectional" });
+    let profile = json!({ "type": "Localhost", "localhostProfile": "../x" });
+    for (field, value, culprit) in [
+        ("volumeMounts", json!([mount]), "mountPropagation"),
+        ("securityContext", json!({ "seccompProfile": profile }), "localhostProfile"),
+    ] {
+        let mut pod = plain.clone();
+        pod["spec"]["containers"][0][field] = value;
+        cases.push((pod, 422, culprit));
+    }
+    for (pod, status, culprit) in cases {
+        let message = expect(status, fixture.as_tenant("a", "POST", PODS, &pod).await?)?.text();
+        ensure!(message.contains(culprit), "{message}");
+    }
+    let status = json!({ "status": { "podIP": "x y" } });
+    expect(422, fixture.send(&[], "PATCH", &format!("{PODS}/plain/status"), &status).await?)?;
+    fixture.cluster.close()
+}
+
 /// The token appears only after the response, and verifies against the published key.
 async fn check_token_secret(fixture: &Fixture) -> Result<()> {
     let secrets = "/api/v1/namespaces/a/secrets";
