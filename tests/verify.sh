@@ -1,7 +1,8 @@
 #!/bin/bash
 # Installs the test dependencies and runs every check and test tier. CI runs this script.
 #
-# TRIPOD_TEST_SEED reproduces a randomized test, and TRIPOD_LIMITS=full runs the scale tier at full size.
+# TRIPOD_TEST_SEED reproduces a randomized test, and TRIPOD_LIMITS=full runs the scale tier and the
+# extreme-value test at full size.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PWD/target/tools/deny/bin:$PWD/target/tools/nextest/bin:$PATH"

@@ -1,5 +1,8 @@
-//! Writes extreme values into every numeric, quantity and list field of every namespaced kind that
-//! the server's discovery and OpenAPI documents describe, including a custom resource.
+//! Writes extreme values into every numeric, quantity and list field of every kind that the server's
+//! discovery and OpenAPI documents describe, including a custom resource.
+//!
+//! With `TRIPOD_LIMITS=full`, every value is sent for storage. That takes many minutes in a debug
+//! build, so by default the fields that kinds share are sampled; see [`query_for`].
 
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
@@ -10,23 +13,34 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::client::TlsStream;
-use tripod_test_support::{cluster::START_TIMEOUT, wait};
+use tripod_test_support::{cluster::START_TIMEOUT, target::size, wait};
 
 use super::{
     Fixture,
     fields::{Field, Type},
 };
+use crate::multi_tenancy::expect;
 
-/// Pods that the workloads of one kind may have. It keeps the test short.
-const PODS_MAX: &str = "25";
-/// One in this many fields of a pod template is stored in each kind of workload.
-const TEMPLATE_STRIDE: usize = 40;
+/// Pods that the extreme replica counts of one kind may add.
+const PODS_MAX: usize = 25;
+/// In the sample, one in this many shared fields is stored in each kind.
+const SAMPLE_STRIDE: usize = 20;
+/// The annotation by which a pod names the workload that it came from.
+const SOURCE: &str = "source";
+/// The namespace of the tenant to whom cluster-scoped kinds are forbidden.
+const TENANT: &str = "tenant";
+/// The namespace whose service accounts may write cluster-scoped kinds.
+const OPERATOR: &str = "operator";
+
+fn is_full() -> bool {
+    size(0, 1) == 1
+}
 
 /// Returns the query with which to send value `number` of `count`, or `None` to skip it.
 ///
-/// Every field of every kind is sent. Storing all values of the fields that kinds share would take
-/// minutes in a debug build, so those of pod specs are stored in pods, those of metadata in
-/// ConfigMaps, and other kinds dry-run one value. `turn` rotates that choice.
+/// In the sample, all values of a pod spec's fields are stored in pods, and those of metadata in
+/// ConfigMaps. Other kinds get one value of each such field, mostly as a dry run. `turn` rotates
+/// that choice.
 fn query_for(
     plural: &str,
     field: &str,
@@ -34,9 +48,11 @@ fn query_for(
     turn: usize,
 ) -> Option<&'static str> {
     const DRY_RUN: &str = "?dryRun=All";
-    let is_template = field.contains(".template.");
-    if is_template || field.starts_with(".metadata") && plural != "configmaps" {
-        let is_stored = is_template && turn.is_multiple_of(TEMPLATE_STRIDE);
+    if is_full() {
+        return Some("");
+    }
+    if field.contains(".template.") || field.starts_with(".metadata") && plural != "configmaps" {
+        let is_stored = turn.is_multiple_of(SAMPLE_STRIDE);
         let sampled = if is_stored { 0 } else { turn % count };
         return (number == sampled).then_some(if is_stored { "" } else { DRY_RUN });
     }
@@ -44,14 +60,20 @@ fn query_for(
     Some(if plural == "pods" && number + 1 == count { DRY_RUN } else { "" })
 }
 
-/// A keep-alive connection of a user bound to `cluster-admin` in one namespace.
+/// A keep-alive connection of the service account of `namespace`.
 struct Tenant {
     stream: BufReader<TlsStream<TcpStream>>,
     namespace: String,
 }
 
 impl Tenant {
-    /// Returns the status and body of the response. Fails on a server error.
+    async fn connect(fixture: &Fixture, namespace: &str) -> Result<Self> {
+        let stream = BufReader::new(fixture.kube.connect(fixture.port.number, &[]).await?);
+        Ok(Self { stream, namespace: namespace.to_owned() })
+    }
+
+    /// Returns the status and body of the response. Fails on a server error, and on a limit that
+    /// would keep the remaining values from being tried.
     async fn send(&mut self, method: &str, path: &str, body: &Value) -> Result<(u16, String)> {
         let (body, namespace) = (body.to_string(), &self.namespace);
         let content_type = if method == "PATCH" { "merge-patch+json" } else { "json" };
@@ -70,18 +92,25 @@ impl Tenant {
         let mut body = vec![0; length.context("no content-length")?.parse()?];
         self.stream.read_exact(&mut body).await?;
         let (status, body) = (head[9..12].parse()?, String::from_utf8(body)?);
-        ensure!(status < 500, "{body}");
+        ensure!(
+            status < 500 && status != 429 && !body.contains("--namespace-storage-bytes"),
+            "{body}"
+        );
         Ok((status, body))
     }
 }
 
-/// How many fields were tried, and how many values were accepted and rejected.
+/// What was tried, and with which outcome.
 #[derive(Debug, Default)]
 struct Tally {
     kinds: Vec<String>,
     fields: usize,
-    accepted: usize,
+    stored: usize,
+    /// Dry runs and reviews.
+    accepted_only: usize,
     rejected: usize,
+    /// Workloads with an extreme pod template whose pod reached the scheduler.
+    templates_run: usize,
 }
 
 /// A served kind.
@@ -89,72 +118,260 @@ struct Kind<'a> {
     /// Such as `apis/apps/v1`.
     prefix: &'a str,
     plural: &'a str,
+    is_namespaced: bool,
+    is_stored: bool,
     schema: Type<'a>,
     seed: Value,
 }
 
-async fn attack_kind(fixture: &Fixture, kind: Kind<'_>, tally: &mut Tally) -> Result<()> {
-    let Kind { prefix, plural, schema, mut seed } = kind;
-    let namespace = format!("{plural}-{}", tally.kinds.len());
-    fixture.add_tenant(&namespace, "cluster-admin").await?;
-    if !["pods", "resourcequotas"].contains(&plural) {
-        let quota =
-            json!({ "metadata": { "name": "q" }, "spec": { "hard": { "pods": PODS_MAX } } });
-        let quotas = format!("/api/v1/namespaces/{namespace}/resourcequotas");
-        fixture.call("POST", &quotas, quota).await?;
-        fixture.wait_for(&quotas, "/items/0/status/used/pods", json!("0")).await?;
+impl Kind<'_> {
+    /// Gives `object` a valid name that is unique for `serial`, and returns it.
+    fn name(&self, object: &mut Value, serial: usize) -> String {
+        let mut grouped = |prefix: &str| {
+            object["spec"]["group"] = format!("{prefix}{serial}.example.com").into();
+            format!("{prefix}.{prefix}{serial}.example.com")
+        };
+        let name = match self.plural {
+            "apiservices" => grouped("v1"),
+            "customresourcedefinitions" => grouped("things"),
+            "ipaddresses" => format!("2001:db8::1:{serial:x}"),
+            "bindings" => "seed".to_owned(),
+            _ if !self.is_stored => return String::new(),
+            _ if serial == 0 => "seed".to_owned(),
+            _ => format!("f{serial}"),
+        };
+        object["metadata"]["name"] = name.as_str().into();
+        if let Some(template) = self.template(object) {
+            template["metadata"]["annotations"][SOURCE] = name.as_str().into();
+        }
+        name
     }
-    let path = format!("/{prefix}/namespaces/{namespace}/{plural}");
-    if plural == "events" {
-        seed = json!({ "involvedObject": { "namespace": namespace }, "regarding": { "namespace": namespace },
-            "eventTime": "2020-01-01T00:00:00.000000Z", "type": "Normal", "reason": "A", "action": "A",
-            "reportingComponent": "a", "reportingController": "a", "reportingInstance": "a" });
+
+    /// Returns the template from which a controller creates pods.
+    fn template<'a>(&self, object: &'a mut Value) -> Option<&'a mut Value> {
+        let pointer = match self.plural {
+            "cronjobs" => "/spec/jobTemplate/spec/template",
+            _ => "/spec/template",
+        };
+        object.pointer_mut(pointer)
     }
-    let stream = BufReader::new(fixture.kube.connect(fixture.port.number, &[]).await?);
-    let mut tenant = Tenant { stream, namespace };
-    seed["metadata"]["name"] = "seed".into();
-    let (status, response) = tenant.send("POST", &path, &seed).await?;
-    ensure!(status == 201, "add a valid example of this kind to `fields::example`: {response}");
-    let mut fields = schema.fields(&seed, "");
-    // Counts come late, since they use up the quota of pods.
-    let is_count = |path: &str| ["replicas", "parallelism"].iter().any(|end| path.ends_with(end));
-    fields.sort_by_key(|field| is_count(&field.path));
-    for (index, Field { path: field, objects }) in fields.into_iter().enumerate() {
-        tally.fields += 1;
-        let (count, turn) = (objects.len(), index + tally.kinds.len());
-        for (number, mut object) in objects.into_iter().enumerate() {
-            let Some(query) = query_for(plural, &field, (number, count), turn) else { continue };
-            object["metadata"]["name"] = format!("f{index}-{number}").into();
-            let sent = if field.starts_with(".status") {
-                let patch = json!({ "status": object["status"] });
-                tenant.send("PATCH", &format!("{path}/seed/status"), &patch).await
-            } else {
-                tenant.send("POST", &format!("{path}{query}"), &object).await
-            };
-            match sent.with_context(|| format!("{field}, value {number}"))? {
-                (200 | 201, _) => tally.accepted += 1,
-                _ => tally.rejected += 1,
+}
+
+/// The attack on one kind.
+struct Attack<'a> {
+    fixture: &'a Fixture,
+    kind: Kind<'a>,
+    tenant: Tenant,
+    /// The collection's path.
+    path: String,
+    seed_name: String,
+    serial: usize,
+    /// Workloads whose template is a valid pod.
+    expected_sources: BTreeSet<String>,
+}
+
+impl<'a> Attack<'a> {
+    /// Creates a tenant and a valid object.
+    async fn start(fixture: &'a Fixture, mut kind: Kind<'a>, namespace: &str) -> Result<Self> {
+        let Kind { prefix, plural, .. } = kind;
+        let (mut path, mut user) = (format!("/{prefix}/{plural}"), namespace);
+        if kind.is_namespaced {
+            // Unlike `admin`, this role may also write status, quotas and custom resources.
+            fixture.add_tenant(namespace, "cluster-admin").await?;
+            path = format!("/{prefix}/namespaces/{namespace}/{plural}");
+        } else {
+            let status = if plural.starts_with("selfsubject") { 201 } else { 403 };
+            expect(status, fixture.as_tenant(TENANT, "POST", &path, &kind.seed).await?)?;
+            user = OPERATOR;
+        }
+        let mut seed = kind.seed.take();
+        match plural {
+            "bindings" => {
+                let mut pod = super::sleep_template("infinity");
+                (pod["metadata"]["name"], pod["spec"]["schedulerName"]) =
+                    ("seed".into(), "a".into());
+                fixture.call("POST", &format!("/api/v1/namespaces/{namespace}/pods"), pod).await?;
+                seed["target"] = json!({ "name": "simulated-0001" });
+            }
+            "events" => {
+                seed = json!({ "involvedObject": { "namespace": namespace }, "regarding": { "namespace": namespace },
+                    "eventTime": "2020-01-01T00:00:00.000000Z", "type": "Normal", "reason": "A", "action": "A",
+                    "reportingComponent": "a", "reportingController": "a", "reportingInstance": "a" });
+            }
+            "localsubjectaccessreviews" => {
+                seed["spec"]["resourceAttributes"]["namespace"] = namespace.into()
+            }
+            _ => {}
+        }
+        let seed_name = kind.name(&mut seed, 0);
+        let mut tenant = Tenant::connect(fixture, user).await?;
+        let (status, response) = tenant.send("POST", &path, &seed).await?;
+        ensure!(status == 201, "add a valid example of this kind to `fields::example`: {response}");
+        kind.seed = seed;
+        Ok(Self {
+            fixture,
+            kind,
+            tenant,
+            path,
+            seed_name,
+            serial: 0,
+            expected_sources: BTreeSet::new(),
+        })
+    }
+
+    async fn send_fields(&mut self, fields: Vec<Field>, tally: &mut Tally) -> Result<()> {
+        for Field { path: field, objects } in fields {
+            tally.fields += 1;
+            let count = objects.len();
+            for (number, object) in objects.into_iter().enumerate() {
+                let query = query_for(self.kind.plural, &field, (number, count), tally.fields);
+                let Some(query) = query else { continue };
+                let sent = self.send_value(&field, object, query).await;
+                match sent.with_context(|| format!("{field}, value {number}"))? {
+                    true if query.is_empty() && self.kind.is_stored => tally.stored += 1,
+                    true => tally.accepted_only += 1,
+                    false => tally.rejected += 1,
+                }
             }
         }
+        Ok(())
     }
-    // Tables compute with the stored values too.
-    let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
-    let response = fixture.send(&table, "GET", &path, &Value::Null).await?;
-    ensure!(response.status == 200, "{}", response.text());
-    tally.kinds.push(plural.to_owned());
+
+    /// Returns whether the object was accepted.
+    async fn send_value(&mut self, field: &str, mut object: Value, query: &str) -> Result<bool> {
+        let path = &self.path;
+        if field.starts_with(".status") && self.kind.is_stored {
+            let (path, patch) = (
+                format!("{path}/{}/status", self.seed_name),
+                json!({ "status": object["status"] }),
+            );
+            return Ok(self.tenant.send("PATCH", &path, &patch).await?.0 == 200);
+        }
+        self.serial += 1;
+        let name = self.kind.name(&mut object, self.serial);
+        let is_accepted =
+            self.tenant.send("POST", &format!("{path}{query}"), &object).await?.0 == 201;
+        let template = self.kind.template(&mut object).filter(|_| is_accepted && query.is_empty());
+        let Some(template) = template else { return Ok(is_accepted) };
+        if self.kind.plural == "cronjobs" {
+            // A missed run starts at once. The garbage collector may have deleted the CronJob.
+            let missed = json!({ "status": { "lastScheduleTime": "2020-01-01T00:00:00Z" } });
+            self.tenant.send("PATCH", &format!("{path}/{name}/status"), &missed).await?;
+        }
+        // A DaemonSet has no pod for a node that its affinity excludes.
+        let is_excluded =
+            self.kind.plural == "daemonsets" && field.contains(".nodeAffinity.required");
+        if field.contains(".template.") && !is_excluded {
+            template["metadata"]["name"] = name.as_str().into();
+            let pods = format!("/api/v1/namespaces/{}/pods?dryRun=All", self.tenant.namespace);
+            if self.tenant.send("POST", &pods, template).await?.0 == 201 {
+                self.expected_sources.insert(name);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Waits until each expected workload has a pod that the scheduler has bound or turned down.
+    /// Then lets the namespace have only a few more pods.
+    async fn await_and_limit_pods(&self) -> Result<()> {
+        let namespace = format!("/api/v1/namespaces/{}", self.tenant.namespace);
+        ensure!(!self.expected_sources.is_empty(), "no pod template was stored");
+        let count = wait::eventually("a pod of each workload", patience(), || async {
+            tokio::time::sleep(Duration::from_millis(size(100, 2000) as u64)).await;
+            let list = self.fixture.call("GET", &format!("{namespace}/pods"), Value::Null).await?;
+            let pods = list["items"].as_array().context("no items")?;
+            let mut missing = self.expected_sources.clone();
+            for pod in pods.iter().filter(|pod| pod["status"]["conditions"][0].is_object()) {
+                missing.remove(pod["metadata"]["annotations"][SOURCE].as_str().unwrap_or_default());
+            }
+            ensure!(missing.is_empty(), "{missing:?}");
+            Ok(pods.len())
+        })
+        .await?;
+        let hard = json!({ "pods": (count + PODS_MAX).to_string() });
+        let quota = json!({ "metadata": { "name": "q" }, "spec": { "hard": hard } });
+        let quotas = format!("{namespace}/resourcequotas");
+        let quota = self.fixture.call("POST", &quotas, quota).await?;
+        self.fixture
+            .wait_for(&quotas, "/items/0/status/hard", quota["spec"]["hard"].clone())
+            .await
+            .map(drop)
+    }
+
+    /// Sends the numbers of subresources whose kinds the OpenAPI document does not describe.
+    async fn send_subresources(&mut self) -> Result<()> {
+        for number in [i64::MAX, i64::MIN, 0, i32::MIN.into(), i32::MAX.into()] {
+            let (method, subresource, body) = match self.kind.plural {
+                "deployments"
+                | "replicasets"
+                | "replicationcontrollers"
+                | "statefulsets"
+                | "widgets" => ("PATCH", "scale", json!({ "spec": { "replicas": number } })),
+                "pods" => {
+                    let options = json!({ "gracePeriodSeconds": number });
+                    (
+                        "POST",
+                        "eviction",
+                        json!({ "metadata": { "name": "seed" }, "deleteOptions": options }),
+                    )
+                }
+                "serviceaccounts" => {
+                    ("POST", "token", json!({ "spec": { "expirationSeconds": number } }))
+                }
+                _ => return Ok(()),
+            };
+            let path = format!("{}/seed/{subresource}", self.path);
+            self.tenant
+                .send(method, &path, &body)
+                .await
+                .with_context(|| format!("{subresource}: {number}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns how long the controllers may take to work through the stored objects.
+fn patience() -> Duration {
+    START_TIMEOUT * if is_full() { 30 } else { 8 }
+}
+
+async fn attack_kind(
+    fixture: &Fixture,
+    kind: Kind<'_>,
+    namespace: &str,
+    tally: &mut Tally,
+) -> Result<()> {
+    let mut attack = Attack::start(fixture, kind, namespace).await?;
+    let fields = attack.kind.schema.fields(&attack.kind.seed, "", &[]);
+    // Counts come last, since they use up the quota of pods.
+    let is_count =
+        |field: &Field| ["replicas", "parallelism"].iter().any(|end| field.path.ends_with(end));
+    let (counts, others) = fields.into_iter().partition(is_count);
+    attack.send_fields(others, tally).await?;
+    if attack.kind.template(&mut attack.kind.seed.clone()).is_some() {
+        attack.await_and_limit_pods().await?;
+        tally.templates_run += attack.expected_sources.len();
+    }
+    attack.send_fields(counts, tally).await?;
+    attack.send_subresources().await?;
+    if attack.kind.is_stored {
+        // Tables compute with the stored values too.
+        let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
+        expect(200, fixture.send(&table, "GET", &attack.path, &Value::Null).await?)?;
+    }
     Ok(())
 }
 
 async fn attack_group(fixture: &Fixture, prefix: &str, tally: &mut Tally) -> Result<()> {
     let discovery = fixture.call("GET", &format!("/{prefix}"), Value::Null).await?;
     let mut resources = discovery["resources"].as_array().context("no resources")?.clone();
+    let has_verb = |resource: &Value, verb: &str| {
+        resource["verbs"].as_array().is_some_and(|verbs| verbs.contains(&verb.into()))
+    };
     resources.retain(|resource| {
-        let verbs = resource["verbs"].as_array();
-        resource["namespaced"] == true && verbs.is_some_and(|verbs| verbs.contains(&"list".into()))
+        has_verb(resource, "create")
+            && resource["name"].as_str().is_some_and(|name| !name.contains('/'))
     });
-    if resources.is_empty() {
-        return Ok(());
-    }
     let document = fixture.call("GET", &format!("/openapi/v3/{prefix}"), Value::Null).await?;
     let schemas = &document["components"]["schemas"];
     let version = prefix.rsplit('/').next().unwrap_or(prefix);
@@ -170,8 +387,13 @@ async fn attack_group(fixture: &Fixture, prefix: &str, tally: &mut Tally) -> Res
         let mut seed = schema.placeholder();
         seed["apiVersion"] = prefix.split_once('/').map(|(_, api_version)| api_version).into();
         seed["kind"] = resource["kind"].clone();
-        let kind = Kind { prefix, plural, schema, seed };
-        attack_kind(fixture, kind, tally).await.with_context(|| format!("{prefix}/{plural}"))?;
+        let (is_namespaced, is_stored) =
+            (resource["namespaced"] == true, has_verb(resource, "list"));
+        let kind = Kind { prefix, plural, is_namespaced, is_stored, schema, seed };
+        let namespace = format!("{plural}-{}", tally.kinds.len());
+        let attack = Box::pin(attack_kind(fixture, kind, &namespace, tally));
+        attack.await.with_context(|| format!("{prefix}/{plural}"))?;
+        tally.kinds.push(plural.to_owned());
     }
     Ok(())
 }
@@ -201,7 +423,7 @@ async fn assert_unharmed(fixture: &mut Fixture, namespace: &str) -> Result<()> {
     fixture.assert_others_are_served(namespace).await?;
     // Retries keep refilling the queues, so each only has to be empty once.
     let drained = RefCell::new(BTreeSet::new());
-    wait::eventually("drained work queues", START_TIMEOUT * 8, || async {
+    wait::eventually("drained work queues", patience(), || async {
         // Scraping at the usual poll rate would take the CPU from the controllers.
         tokio::time::sleep(Duration::from_millis(250)).await;
         let metrics = fixture.text("/metrics").await?;
@@ -226,8 +448,14 @@ async fn assert_unharmed(fixture: &mut Fixture, namespace: &str) -> Result<()> {
 
 #[tokio::test]
 async fn no_field_of_any_kind_harms_the_cluster() -> Result<()> {
-    // Enough nodes that the pods within the quotas leave room for other tenants.
-    let mut fixture = Fixture::start(&["--sim-nodes=6"]).await?;
+    // Enough nodes that the stored pods leave room for other tenants.
+    let mut fixture = Fixture::start(&[&format!("--sim-nodes={}", size(12, 80))]).await?;
+    let binding = json!({
+        "metadata": { "name": OPERATOR }, "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
+        "subjects": [{ "kind": "Group", "name": format!("system:serviceaccounts:{OPERATOR}") }],
+    });
+    fixture.call("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await?;
+    fixture.add_tenant(TENANT, "cluster-admin").await?;
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     fixture.call("POST", definitions, widget_definition()).await?;
     fixture.call("GET", "/openapi/v3/apis/example.com/v1", Value::Null).await?;
@@ -240,11 +468,16 @@ async fn no_field_of_any_kind_harms_the_cluster() -> Result<()> {
         }
     }
     eprintln!("{tally:?}");
-    for expected in ["pods", "statefulsets", "cronjobs", "resourcequotas", "widgets"] {
+    for expected in
+        ["pods", "statefulsets", "cronjobs", "resourcequotas", "widgets", "nodes", "tokenreviews"]
+    {
         ensure!(tally.kinds.iter().any(|kind| kind == expected), "{expected} was not tried");
     }
     // Values that validation rejects never reach a controller, so enough must get past it.
-    ensure!(tally.fields > 2000 && tally.accepted > tally.rejected / 4, "{tally:?}");
+    ensure!(
+        tally.fields > 2000 && tally.stored + tally.accepted_only > tally.rejected / 4,
+        "{tally:?}"
+    );
     assert_unharmed(&mut fixture, "before-restart").await?;
     fixture.restart().await?;
     assert_unharmed(&mut fixture, "after-restart").await?;

@@ -5,6 +5,13 @@ use serde_json::{Value, json};
 
 /// Length of an extreme list.
 const LIST_ITEMS: usize = 200;
+/// A base64-encoded PEM certificate signing request.
+const SIGNING_REQUEST: &str = "\
+    LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlIR01HNENBUUF3RERFS01BZ0dBMVVFQXd3QllUQlpN\
+    Qk1HQnlxR1NNNDlBZ0VHQ0NxR1NNNDlBd0VIQTBJQQpCQXRKRWh3Z0JnOFNNV2Nqb0FIdXVwd2NmbjFScXpBL2h4aWpj\
+    UnZsSkltakQralZMNFhDQzc0YkNpYnJ0anpRCkJiLzZvbksvMkxNOTBVWVNSblY3bHN1Z0FEQUtCZ2dxaGtqT1BRUURB\
+    Z05JQURCRkFpQUROaGEvNnMrV1hib0MKVE96NGlUZ2hwRUMzYTY0Sm13NTFLbDZFNXpyeW1RSWhBTEJZVmxoWUJrakxp\
+    bWtuTVZrajIxS1BZLzFGOGRwTgo5c2dsUnc2Y3VaZlUKLS0tLS1FTkQgQ0VSVElGSUNBVEUgUkVRVUVTVC0tLS0tCg==";
 
 /// Required and valid contents of types, by the last segment of their name. Other types get
 /// placeholders in their required fields.
@@ -29,7 +36,13 @@ fn example(type_name: &str) -> Option<Value> {
         "Container" | "EphemeralContainer" => json!({ "name": "b", "image": "a" }),
         "ControllerRevision" => json!({ "revision": 1, "data": {} }),
         "CronJob" => json!({ "spec": { "schedule": "0 0 1 1 *", "jobTemplate": { "spec": job } } }),
-        "DaemonSet" | "Deployment" | "ReplicaSet" | "StatefulSet" => json!({ "spec": workload }),
+        "DaemonSet" => {
+            let mut spec = workload;
+            spec["template"]["spec"]["nodeSelector"] =
+                json!({ "kubernetes.io/hostname": "simulated-0001" });
+            json!({ "spec": spec })
+        }
+        "Deployment" | "ReplicaSet" | "StatefulSet" => json!({ "spec": workload }),
         "DeviceRequest" => request,
         "Endpoint" => json!({ "addresses": ["192.0.2.1"] }),
         "EndpointAddress" | "HostAlias" | "HostIP" | "PodIP" => json!({ "ip": "192.0.2.1" }),
@@ -63,7 +76,9 @@ fn example(type_name: &str) -> Option<Value> {
             json!({ "spec": { "spec": { "devices": { "requests": [request] } } } })
         }
         "ResourceFieldSelector" => json!({ "containerName": "a", "resource": "limits.cpu" }),
-        "RoleBinding" => json!({ "roleRef": { "kind": "ClusterRole", "name": "view" } }),
+        "ClusterRoleBinding" | "RoleBinding" => {
+            json!({ "roleRef": { "kind": "ClusterRole", "name": "view" } })
+        }
         "CSIStorageCapacity" => json!({ "storageClassName": "a" }),
         "SecretVolumeSource" => json!({ "secretName": "a" }),
         "Service" => {
@@ -76,8 +91,77 @@ fn example(type_name: &str) -> Option<Value> {
             "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": selector,
         }),
-        _ => return None,
+        _ => return cluster_example(type_name),
     })
+}
+
+/// Like [`example`], for the types of cluster-scoped kinds and of reviews.
+fn cluster_example(type_name: &str) -> Option<Value> {
+    let rule = json!({ "apiGroups": ["a"], "apiVersions": ["a"], "resources": ["a"], "operations": ["CREATE"] });
+    let (rules, service) =
+        (json!({ "resourceRules": [rule] }), json!({ "namespace": "a", "name": "a" }));
+    let webhook = json!({
+        "name": "a.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "clientConfig": { "service": service }, "rules": [rule],
+    });
+    let spec = match type_name {
+        "APIService" => {
+            json!({ "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1, "service": service })
+        }
+        "CertificateSigningRequest" => {
+            json!({ "signerName": "example.com/a", "usages": ["client auth"], "request": SIGNING_REQUEST })
+        }
+        "CSINode" => json!({ "drivers": [{ "name": "a", "nodeID": "a" }] }),
+        "CustomResourceDefinition" => json!({
+            "scope": "Cluster", "names": { "plural": "things", "kind": "Thing" },
+            "versions": [{ "name": "v1", "served": true, "storage": true, "schema": { "openAPIV3Schema": { "type": "object" } } }],
+        }),
+        "FlowSchema" => json!({ "priorityLevelConfiguration": { "name": "a" } }),
+        "IngressClass" => json!({ "controller": "example.com/a" }),
+        "IPAddress" => json!({ "parentRef": { "resource": "a", "name": "a" } }),
+        "MutatingAdmissionPolicy" => json!({
+            "matchConstraints": rules, "reinvocationPolicy": "Never",
+            "mutations": [{ "patchType": "JSONPatch", "jsonPatch": { "expression": "[]" } }],
+        }),
+        "MutatingAdmissionPolicyBinding" => json!({ "policyName": "a" }),
+        // It has no agent, so it must not get the pods of other tenants.
+        "Node" => json!({ "unschedulable": true }),
+        "PersistentVolume" => {
+            json!({ "accessModes": ["ReadWriteOnce"], "capacity": { "storage": "1" }, "hostPath": { "path": "/a" } })
+        }
+        "PriorityLevelConfiguration" => {
+            json!({ "type": "Limited", "limited": { "limitResponse": { "type": "Reject" } } })
+        }
+        "ResourceSlice" => json!({
+            "driver": "example.com", "nodeName": "a", "pool": { "name": "a", "generation": 1, "resourceSliceCount": 1 },
+        }),
+        "SelfSubjectAccessReview" => json!({ "resourceAttributes": {} }),
+        "SelfSubjectRulesReview" => json!({ "namespace": "a" }),
+        "ServiceCIDR" => json!({ "cidrs": ["192.0.2.0/24"] }),
+        "SubjectAccessReview" | "LocalSubjectAccessReview" => {
+            json!({ "user": "a", "resourceAttributes": {} })
+        }
+        "TokenReview" => json!({ "token": "a" }),
+        "ValidatingAdmissionPolicy" => {
+            json!({ "matchConstraints": rules, "validations": [{ "expression": "true" }] })
+        }
+        "ValidatingAdmissionPolicyBinding" => {
+            json!({ "policyName": "a", "validationActions": ["Audit"] })
+        }
+        "VolumeAttachment" => {
+            json!({ "attacher": "a", "nodeName": "a", "source": { "persistentVolumeName": "a" } })
+        }
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => {
+            return Some(json!({ "webhooks": [webhook] }));
+        }
+        "NamedRuleWithOperations" | "RuleWithOperations" => return Some(rule),
+        "Taint" => return Some(json!({ "key": "a", "effect": "NoExecute" })),
+        "VolumeAttributesClass" => {
+            return Some(json!({ "driverName": "a", "parameters": { "a": "a" } }));
+        }
+        _ => return None,
+    };
+    Some(json!({ "spec": spec }))
 }
 
 /// A schema, and the document that its references point into.
@@ -156,8 +240,13 @@ impl<'a> Type<'a> {
         }
     }
 
-    /// Returns every field at or below this type, with variations of `base`.
-    pub(super) fn fields(self, base: &Value, path: &str) -> Vec<Field> {
+    /// Returns every field at or below this type, with variations of `base`. A type that contains
+    /// itself is expanded once.
+    pub(super) fn fields(self, base: &Value, path: &str, parents: &[&str]) -> Vec<Field> {
+        if !self.name.is_empty() && parents.contains(&self.name) {
+            return Vec::new();
+        }
+        let parents = [parents, &[self.name]].concat();
         let objects = self.extremes();
         let mut fields =
             Vec::from_iter((!objects.is_empty()).then(|| Field { path: path.to_owned(), objects }));
@@ -166,7 +255,7 @@ impl<'a> Type<'a> {
             let existing = key.map_or(&base[0], |key| &base[key]);
             let inner = if existing.is_null() { child.placeholder() } else { existing.clone() };
             let path = key.map_or(format!("{path}[]"), |key| format!("{path}.{key}"));
-            for mut field in child.fields(&inner, &path) {
+            for mut field in child.fields(&inner, &path, &parents) {
                 for object in &mut field.objects {
                     *object = with(base, key, object.take());
                 }
