@@ -32,7 +32,7 @@ pub(crate) const USER_HEADER: &str = "X-Remote-User";
 pub(crate) const UID_HEADER: &str = "X-Remote-Uid";
 pub(crate) const GROUP_HEADER: &str = "X-Remote-Group";
 /// The ConfigMap in `kube-system` that tells aggregated servers whom to trust.
-const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
+pub(crate) const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
 /// Timeout of a discovery request to an aggregated server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes while all servers are available.

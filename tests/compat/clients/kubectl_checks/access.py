@@ -106,3 +106,18 @@ def subject_access_review(kube):
     spec["groups"] = ["system:masters"]
     _, response = kube.http("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", json.dumps(review))
     assert response["status"]["allowed"] is True, response
+
+
+def aggregated_servers_can_read_their_configuration(kube):
+    """The Role that metrics-server and its like bind grants their ConfigMap, and no other."""
+    name, user = "extension-apiserver-authentication", f"server-{kube.namespace}"
+    binding = {"metadata": {"name": user}, "roleRef": {"kind": "Role", "name": f"{name}-reader"},
+               "subjects": [{"kind": "User", "name": user}]}
+    status, response = kube.http("POST", "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/rolebindings", binding)
+    assert status == 201, response
+
+    def get(suffix):
+        return kube.http("GET", f"/api/v1/namespaces/kube-system/configmaps{suffix}", Impersonate_User=user)[0]
+
+    kube.wait_until("access to the ConfigMap", lambda: get(f"/{name}") == 200)
+    assert (get(f"?fieldSelector=metadata.name%3D{name}"), get(""), get("/kube-root-ca.crt")) == (200, 403, 403)

@@ -10,7 +10,7 @@ use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{Endpoints, Namespace, Service},
     discovery::v1::EndpointSlice,
-    rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule},
+    rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role},
     scheduling::v1::PriorityClass,
 };
 use serde_json::{Value, json};
@@ -23,6 +23,7 @@ use tripod_storage::Revision;
 
 use super::endpoint_slices::SERVICE_NAME_LABEL;
 use crate::{
+    aggregation::AUTHENTICATION_CONFIG_MAP,
     authz::roles::{
         aggregation_sources, cluster_role_bindings, cluster_roles, labels_and_aggregation,
     },
@@ -41,6 +42,8 @@ const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "
 const RBAC: &str = "rbac.authorization.k8s.io/v1";
 /// Annotation that, if `false`, keeps a default role as its owner left it.
 const AUTOUPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
+/// The Role in `kube-system` that the manifests of aggregated API servers bind.
+const AUTHENTICATION_READER: &str = "extension-apiserver-authentication-reader";
 /// The service through which pods reach the API.
 const SERVICE: &str = "kubernetes";
 
@@ -91,6 +94,11 @@ impl Controller for BootstrapController {
             })
             .watches::<ClusterRole>(on_deletion)
             .watches::<ClusterRoleBinding>(on_deletion)
+            .watches::<Role>(|change, _| {
+                let is_default =
+                    change.object().key == Key::new("kube-system", AUTHENTICATION_READER);
+                is_default.then(singleton_key).into_iter().collect()
+            })
             .watches::<PriorityClass>(on_deletion)
             .watches::<Service>(on_service_change)
             .watches::<Endpoints>(on_service_change)
@@ -121,6 +129,9 @@ impl Controller for BootstrapController {
         };
         for name in SYSTEM_NAMESPACES {
             ensure(namespaces(), "", json!({ "metadata": { "name": name } }));
+        }
+        if snapshot.get(namespaces(), &Key::new("", "kube-system")).is_some() {
+            ensure(kind(RBAC, "Role"), "kube-system", authentication_reader());
         }
         let roles = kind(RBAC, "ClusterRole");
         let mut migrations = Vec::new();
@@ -187,6 +198,17 @@ impl Controller for BootstrapController {
         plan.extend(migrations);
         plan
     }
+}
+
+/// Returns the Role without which an aggregated API server cannot learn whom to trust.
+fn authentication_reader() -> Value {
+    json!({
+        "metadata": { "name": AUTHENTICATION_READER, "labels": labels_and_aggregation(AUTHENTICATION_READER).0 },
+        "rules": [{
+            "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [AUTHENTICATION_CONFIG_MAP],
+            "verbs": ["get", "list", "watch"],
+        }],
+    })
 }
 
 /// Adds the rules of `default` that an existing role lacks, such as those of a newer version.
