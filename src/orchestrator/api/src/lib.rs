@@ -10,7 +10,7 @@
 //! | `schema` | schemas of built-in types (generated) and of custom resources |
 //! | `structural` | validation of custom resources and of their schemas |
 //! | `cel`, `pattern` | CEL expressions with a cost limit; RE2 regular expressions |
-//! | `decode`, `protobuf` | request decoding: pruning, type errors, zero values |
+//! | `decode`, `protobuf` | request decoding: pruning, type errors, zero values; protobuf responses |
 //! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
 //! | `managed_fields` | field ownership; server-side apply |
 //! | `convert` | conversion between API versions |

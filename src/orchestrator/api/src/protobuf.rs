@@ -1,10 +1,13 @@
-//! Decodes the Kubernetes protobuf encoding, which kubectl's typed commands send.
+//! The Kubernetes protobuf encoding, which kubectl's typed commands send.
 //!
 //! A body is the prefix `k8s\0` followed by an envelope with the type (field 1) and the object
 //! (field 2). Fields are looked up by number in the schema. Unknown numbers, sent by newer clients,
 //! are skipped.
 
+mod encode;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+pub use encode::{encode, encode_event, encode_list};
 use serde_json::{Map, Value};
 
 use crate::{
@@ -14,6 +17,8 @@ use crate::{
     time,
 };
 
+/// The media type of a protobuf body.
+pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 /// The prefix of every protobuf body.
 pub const MAGIC: &[u8] = b"k8s\0";
 

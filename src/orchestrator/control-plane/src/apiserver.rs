@@ -54,7 +54,7 @@ use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Method, Request, Response};
 pub use openapi::OpenApiCache;
-use response::Reply;
+use response::{Accepts, Format, Reply};
 use target::{Query, Target};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::status::Status;
@@ -210,6 +210,11 @@ impl ApiServer {
     }
 
     async fn handle(&self, target: Target, ctx: RequestContext) -> Result<Reply, Status> {
+        if target.resource.is_custom()
+            && Accepts::from_headers(&ctx.headers).format == Format::Protobuf
+        {
+            return Err(Status::not_acceptable());
+        }
         if target.resource.builtin_kind() == "ComponentStatus" {
             return self.component_statuses(&target, &ctx).await;
         }

@@ -14,6 +14,13 @@ def discovery_lists_resources(kube):
     assert_contains(kube("version"), "Server Version: v1.")
 
 
+def discovery_has_storage_version_hashes(kube):
+    """Versions that share a storage version share its hash, which is the same as in Kubernetes."""
+    for path in ("/api/v1", "/apis/events.k8s.io/v1"):
+        hashes = {resource["name"]: resource.get("storageVersionHash") for resource in kube.http("GET", path)[1]["resources"]}
+        assert hashes["events"] == "r2yiGXH7wu8=" and not hashes.get("bindings"), hashes
+
+
 def explain_reads_the_schema(kube):
     """explain shows descriptions and types, including those of nested fields."""
     assert_contains(kube("explain", "deployment.spec.replicas"), "KIND:", "Deployment", "FIELD: replicas <integer>", "pods")
@@ -97,6 +104,24 @@ def accepts_protobuf_bodies(kube):
     assert (status, response["data"]) == (201, {"colour": "blue"}), response
     status, response = kube.http("POST", "/api/v1/$/configmaps", body[:-3], content_type)
     assert (status, response["reason"]) == (400, "BadRequest"), response
+
+
+def responds_in_protobuf(kube):
+    """A client that accepts only protobuf gets objects, lists and watch events in it."""
+    kube.http("POST", "/api/v1/$/configmaps", {**config_map("one"), "data": {"colour": "blue"}})
+    entry = _message((2, _message((1, "colour"), (2, "blue")))).decode()
+    for suffix, kind in (("/one", "ConfigMap"), ("", "ConfigMapList"), ("?watch=true&timeoutSeconds=1", "ConfigMap")):
+        status, body = kube.http("GET", f"/api/v1/$/configmaps{suffix}", Accept="application/vnd.kubernetes.protobuf")
+        assert status == 200, body
+        assert_contains(body, "k8s\0" + _message((1, _message((1, "v1"), (2, kind)))).decode(), entry)
+
+
+def openapi_is_revalidated_by_etag(kube):
+    """A document is not sent to a client that has it already."""
+    kube.http("GET", "/openapi/v3/apis/batch/v1")
+    etag = kube.response_headers["ETag"]
+    assert kube.http("GET", "/openapi/v3/apis/batch/v1", If_None_Match=etag)[0] == 304
+    assert kube.http("GET", "/openapi/v3/apis/policy/v1", If_None_Match=etag)[0] == 200
 
 
 def serves_openapi_v2_and_v3(kube):

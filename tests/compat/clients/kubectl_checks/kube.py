@@ -91,7 +91,10 @@ class Kube:
         return http.client.HTTPSConnection(server.hostname, server.port or 443, context=context, timeout=TIMEOUT_SECONDS)
 
     def http(self, method, path, body=None, content_type="application/json", **headers):
-        """Sends a request and returns the status and body. `$` in the path expands to the check's namespace."""
+        """Sends a request and returns the status and body. `$` in the path expands to the check's namespace.
+
+        The headers are kept in `response_headers`.
+        """
         connection = self._connection()
         if body is not None and not isinstance(body, (str, bytes)):
             body = json.dumps(body)
@@ -99,11 +102,12 @@ class Kube:
         try:
             connection.request(method, path.replace("$", f"namespaces/{self.namespace}"), body, headers)
             response = connection.getresponse()
-            text = response.read().decode()
+            text = response.read().decode(errors="replace")
         finally:
             connection.close()
+        self.response_headers = response.headers
         is_json = response.getheader("Content-Type", "").startswith("application/json")
-        return response.status, json.loads(text) if is_json else text
+        return response.status, json.loads(text) if is_json and text else text
 
     def watch(self, path, query):
         """Yields watch events until the server closes the stream."""

@@ -8,7 +8,7 @@ use tripod_kube_api::{
     decode,
     kinds::Resource,
     meta::text,
-    protobuf,
+    protobuf::{self, MEDIA_TYPE as PROTOBUF},
     schema::Schema,
     status::{FieldError, Status},
 };
@@ -19,7 +19,6 @@ use super::{Body, RequestContext, target::Target, write::APPLY_CONTENT_TYPE};
 const BODY_BYTES_MAX: usize = 3 << 20;
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
-const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 /// How unknown and duplicate fields are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,8 @@
 //! Discovery, version and OpenAPI endpoints.
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::header::{ACCEPT, HeaderValue};
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tripod_kube_api::{catalog::Catalog, kinds::Resource, status::Status};
 
@@ -50,7 +52,7 @@ impl ApiServer {
                 resource_list(&catalog, group, version).into()
             }
             ["version"] => version_info(&self.shared.version).into(),
-            ["openapi", rest @ ..] => self.shared.openapi.handle(catalog, rest, accept).await?,
+            ["openapi", rest @ ..] => self.shared.openapi.handle(catalog, rest, accept, &ctx.headers).await?,
             [""] => {
                 let groups = catalog.groups().skip(1).map(|group| format!("/apis/{group}"));
                 let paths: Vec<String> =
@@ -130,14 +132,23 @@ fn with_aliases(resource: &Resource, mut entry: Value) -> Value {
     entry
 }
 
+/// Returns the value by which storage migrators notice that a resource is stored in a new version.
+fn storage_version_hash(stored: &Resource) -> String {
+    let name = format!("{}/{}/{}", stored.group, stored.version, stored.kind);
+    STANDARD.encode(&digest(&SHA256, name.as_bytes()).as_ref()[..8])
+}
+
 /// Builds the unaggregated `APIResourceList` of a group version.
 fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Value {
     let mut list = Vec::new();
     for resource in sorted(catalog, group, version) {
-        let entry = json!({
+        let mut entry = json!({
             "name": resource.plural, "singularName": resource.singular,
             "namespaced": resource.is_namespaced, "kind": resource.kind, "verbs": resource.verbs,
         });
+        if resource.is_stored() {
+            entry["storageVersionHash"] = storage_version_hash(resource.storage_resource()).into();
+        }
         list.push(with_aliases(resource, entry));
         for sub in &resource.subresources {
             let (sub_group, version, kind) = sub.kind.unwrap_or(("", "", &resource.kind));

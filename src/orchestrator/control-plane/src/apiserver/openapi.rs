@@ -1,12 +1,19 @@
 //! The `/openapi` endpoints.
 //!
 //! A document is built on first use, off the API threads, and kept compressed until one of its
-//! resources changes. A change of the catalog itself costs nothing here.
+//! resources changes. A change of the catalog itself costs nothing here. Clients revalidate their
+//! copy with its `ETag`.
 
 use std::{collections::BTreeMap, io::Write as _, sync::Arc};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
+use hyper::{
+    HeaderMap, StatusCode,
+    header::{HeaderValue, IF_NONE_MATCH},
+};
+use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tripod_kube_api::{catalog::Catalog, kinds::Resource, openapi, status::Status};
@@ -31,7 +38,7 @@ impl Document {
         }
     }
 
-    fn build(&self, resources: &[Resource]) -> std::io::Result<Bytes> {
+    fn build(&self, resources: &[Resource]) -> std::io::Result<Encoded> {
         let bytes = match self {
             Self::V2Json => serde_json::to_vec(&openapi::v2(resources))?,
             Self::V2Protobuf => openapi::encode_v2(&openapi::v2(resources)),
@@ -39,13 +46,22 @@ impl Document {
         };
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&bytes)?;
-        Ok(encoder.finish()?.into())
+        let gzipped = Bytes::from(encoder.finish()?);
+        let etag = format!("\"{}\"", STANDARD.encode(digest(&SHA256, &gzipped)));
+        Ok(Encoded { gzipped, etag: etag.try_into().map_err(std::io::Error::other)? })
     }
 }
 
-/// The gzipped OpenAPI documents that were requested, each with the hash of its resources.
+/// A built document.
+#[derive(Clone, Debug)]
+struct Encoded {
+    gzipped: Bytes,
+    etag: HeaderValue,
+}
+
+/// The OpenAPI documents that were requested, each with the hash of its resources.
 #[derive(Debug, Default)]
-pub struct OpenApiCache(Arc<Mutex<BTreeMap<Document, (String, Bytes)>>>);
+pub struct OpenApiCache(Arc<Mutex<BTreeMap<Document, (String, Encoded)>>>);
 
 impl OpenApiCache {
     /// Handles the path segments after `/openapi`.
@@ -54,6 +70,7 @@ impl OpenApiCache {
         catalog: Arc<Catalog>,
         segments: &[&str],
         accept: &str,
+        headers: &HeaderMap,
     ) -> Result<Reply, Status> {
         let v3 = |group: &str, version: &str| Document::V3 {
             group: group.to_owned(),
@@ -67,11 +84,17 @@ impl OpenApiCache {
             ["v3", "apis", group, version] => (v3(group, version), "application/json"),
             _ => return Err(Status::no_such_path()),
         };
-        let bytes = self.get(catalog, document).await?;
-        Ok(Reply::new(Content::Bytes { content_type, bytes, is_gzipped: true }))
+        let Encoded { gzipped, etag } = self.get(catalog, document).await?;
+        let (status, bytes, is_gzipped) = if headers.get(IF_NONE_MATCH) == Some(&etag) {
+            (StatusCode::NOT_MODIFIED, Bytes::new(), false)
+        } else {
+            (StatusCode::OK, gzipped, true)
+        };
+        let content = Content::Bytes { content_type, bytes, is_gzipped };
+        Ok(Reply { status, etag: Some(etag), ..Reply::new(content) })
     }
 
-    async fn get(&self, catalog: Arc<Catalog>, document: Document) -> Result<Bytes, Status> {
+    async fn get(&self, catalog: Arc<Catalog>, document: Document) -> Result<Encoded, Status> {
         let resources = document.resources(&catalog);
         if resources.is_empty() {
             return Err(Status::no_such_path());
@@ -79,14 +102,14 @@ impl OpenApiCache {
         let hash = openapi::hash(&resources);
         // The build owns the lock, so at most one runs even if its client disconnects.
         let mut documents = Arc::clone(&self.0).lock_owned().await;
-        if let Some((_, bytes)) = documents.get(&document).filter(|(cached, _)| *cached == hash) {
-            return Ok(bytes.clone());
+        if let Some((_, encoded)) = documents.get(&document).filter(|(cached, _)| *cached == hash) {
+            return Ok(encoded.clone());
         }
         let build = move || {
             documents.retain(|other, (hash, _)| *hash == openapi::hash(&other.resources(&catalog)));
-            let bytes = document.build(&resources)?;
-            documents.insert(document, (hash, bytes.clone()));
-            std::io::Result::Ok(bytes)
+            let encoded = document.build(&resources)?;
+            documents.insert(document, (hash, encoded.clone()));
+            std::io::Result::Ok(encoded)
         };
         tokio::task::spawn_blocking(build)
             .await

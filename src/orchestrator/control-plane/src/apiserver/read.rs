@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tripod_kube_api::{
     convert,
     kinds::Resource,
+    protobuf,
     selector::{FieldSelector, Selector},
     status::{FieldError, Status},
     table,
@@ -163,6 +164,17 @@ impl ApiServer {
         let list = |kind: &str, api_version: &str| json!({ "kind": kind, "apiVersion": api_version, "metadata": metadata });
         let (head, field) = match format {
             Format::Unsupported => return Err(Status::not_acceptable()),
+            Format::Protobuf => {
+                let head = list(&resource.list_kind, &resource.api_version());
+                let items = page
+                    .objects
+                    .iter()
+                    .map(|object| convert::from_storage(resource, object.value()));
+                let bytes =
+                    protobuf::encode_list(&head, items).ok_or_else(Status::not_acceptable)?.into();
+                let content_type = protobuf::MEDIA_TYPE;
+                return Ok(Reply::new(Content::Bytes { content_type, bytes, is_gzipped: false }));
+            }
             Format::Full => (list(&resource.list_kind, &resource.api_version()), "items"),
             Format::Metadata => (list("PartialObjectMetadataList", "meta.k8s.io/v1"), "items"),
             Format::Table => {

@@ -8,12 +8,12 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{
     HeaderMap, Response, StatusCode,
     header::{
-        ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY,
-        WARNING,
+        ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderValue,
+        VARY, WARNING,
     },
 };
 use serde_json::{Value, json};
-use tripod_kube_api::{kinds::Resource, status::Status, table};
+use tripod_kube_api::{kinds::Resource, protobuf, status::Status, table};
 
 use super::{ApiResponse, Body};
 
@@ -32,6 +32,9 @@ pub(super) enum Format {
     Table,
     /// Only `metadata`.
     Metadata,
+    /// The complete object in protobuf. Objects are stored as JSON, so this is chosen only if the
+    /// client accepts no JSON.
+    Protobuf,
     /// None of the accepted formats is supported.
     Unsupported,
 }
@@ -47,7 +50,9 @@ impl Accepts {
     pub(super) fn from_headers(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let format = text(ACCEPT).map_or(Format::Full, |accept| {
-            accept.split(',').find_map(parse_format).unwrap_or(Format::Unsupported)
+            let has_protobuf = accept.split(',').any(|entry| entry.trim() == protobuf::MEDIA_TYPE);
+            let fallback = if has_protobuf { Format::Protobuf } else { Format::Unsupported };
+            accept.split(',').find_map(parse_format).unwrap_or(fallback)
         });
         Self {
             format,
@@ -77,6 +82,7 @@ pub(super) struct Reply {
     pub(super) warnings: Vec<String>,
     /// Whether the remote site has confirmed the write.
     pub(super) is_site_durable: bool,
+    pub(super) etag: Option<HeaderValue>,
 }
 
 pub(super) enum Content {
@@ -100,7 +106,13 @@ impl From<Value> for Reply {
 
 impl Reply {
     pub(super) fn new(content: Content) -> Self {
-        Self { status: StatusCode::OK, content, warnings: Vec::new(), is_site_durable: false }
+        Self {
+            status: StatusCode::OK,
+            content,
+            warnings: Vec::new(),
+            is_site_durable: false,
+            etag: None,
+        }
     }
 
     pub(super) fn text(text: &str) -> Self {
@@ -127,7 +139,14 @@ impl Reply {
         let mut content_type = "application/json";
         let is_long_running = matches!(self.content, Content::Stream { .. });
         let (bytes, is_gzipped) = match self.content {
-            Content::Json(value) => (value.to_string().into(), false),
+            Content::Json(value) => {
+                let is_protobuf = accepts.format == Format::Protobuf;
+                let encoded = is_protobuf.then(|| protobuf::encode(&value)).flatten();
+                if encoded.is_some() {
+                    content_type = protobuf::MEDIA_TYPE;
+                }
+                (encoded.unwrap_or_else(|| value.to_string().into_bytes()).into(), false)
+            }
             Content::Bytes { content_type: media_type, bytes, is_gzipped } => {
                 content_type = media_type;
                 (bytes, is_gzipped)
@@ -157,6 +176,7 @@ impl Reply {
         if self.is_site_durable {
             headers.insert(super::durability::HEADER, HeaderValue::from_static("site"));
         }
+        headers.extend(self.etag.map(|etag| (ETAG, etag)));
         add_warnings(headers, &self.warnings);
         if !is_long_running {
             let bytes = encode_body(bytes, is_gzipped, accepts.gzip, headers);
@@ -230,7 +250,7 @@ pub(super) fn error(status: &Status) -> ApiResponse {
 /// Renders an object in the requested format.
 pub(super) fn render(resource: &Resource, object: Value, format: Format, now: i64) -> Value {
     match format {
-        Format::Full | Format::Unsupported => object,
+        Format::Full | Format::Protobuf | Format::Unsupported => object,
         Format::Metadata => partial_metadata(&object),
         Format::Table => {
             let revision = object["metadata"]["resourceVersion"].clone();
@@ -279,7 +299,8 @@ mod tests {
             accepts("application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"),
             Format::Metadata
         );
-        assert_eq!(accepts("application/vnd.kubernetes.protobuf"), Format::Unsupported);
+        assert_eq!(accepts("application/vnd.kubernetes.protobuf"), Format::Protobuf);
+        assert_eq!(accepts("application/cbor"), Format::Unsupported);
     }
 
     #[test]

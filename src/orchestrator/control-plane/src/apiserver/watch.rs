@@ -15,7 +15,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
-use tripod_kube_api::{convert, kinds::Resource, status::Status, table};
+use tripod_kube_api::{convert, kinds::Resource, protobuf, status::Status, table};
 use tripod_storage::Revision;
 
 use super::{
@@ -40,6 +40,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Target size of one chunk of events.
 const CHUNK_BYTES: usize = 64 << 10;
+const PROTOBUF_STREAM: &str = "application/vnd.kubernetes.protobuf;stream=watch";
 
 /// Encodes watch events in the negotiated format.
 struct EventEncoder {
@@ -84,9 +85,10 @@ impl ApiServer {
         if accepts.format == Format::Unsupported {
             return Err(Status::not_acceptable());
         }
+        let is_protobuf = accepts.format == Format::Protobuf;
         let encoder = EventEncoder {
             resource: target.resource.clone(),
-            format: accepts.format,
+            format: if is_protobuf { Format::Full } else { accepts.format },
             with_object: query.get("includeObject") == "Object",
             env: Arc::clone(&self.registry.env),
             columns_sent: false,
@@ -136,12 +138,16 @@ impl ApiServer {
             deadline: now + timeout.min(TIMEOUT_MAX),
             is_done: false,
         };
-        let chunks = stream::unfold(watch_stream, |mut watch_stream| async {
-            let chunk = watch_stream.next().await?;
+        let chunks = stream::unfold(watch_stream, move |mut watch_stream| async move {
+            let mut chunk = watch_stream.next().await?;
+            if is_protobuf {
+                chunk = to_protobuf(&chunk)?;
+            }
             Some((Ok(Frame::data(Bytes::from(chunk))), watch_stream))
         });
         let body = StreamBody::new(chunks).boxed_unsync();
-        Ok(Reply::new(Content::Stream { content_type: "application/json", body }))
+        let content_type = if is_protobuf { PROTOBUF_STREAM } else { "application/json" };
+        Ok(Reply::new(Content::Stream { content_type, body }))
     }
 }
 
@@ -255,6 +261,15 @@ fn expired_event(error: &TooOld) -> Vec<u8> {
 
 fn error_event(status: &Status) -> Vec<u8> {
     json_line(&json!({ "type": "ERROR", "object": status.to_json() }))
+}
+
+/// Converts a chunk of JSON events to protobuf frames.
+fn to_protobuf(chunk: &[u8]) -> Option<Vec<u8>> {
+    let mut frames = Vec::new();
+    for event in serde_json::Deserializer::from_slice(chunk).into_iter::<Value>() {
+        frames.extend(protobuf::encode_event(&event.ok()?)?);
+    }
+    Some(frames)
 }
 
 fn json_line(event: &Value) -> Vec<u8> {
