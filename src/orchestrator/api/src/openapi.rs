@@ -183,6 +183,22 @@ mod tests {
         }
     }
 
+    /// kubectl validates a `List` against these schemas, and Helm 3 validates every object.
+    #[test]
+    fn raw_values_and_unions_of_a_definition_have_no_type() {
+        let definitions = kinds::find("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+        let document = v2(std::slice::from_ref(definitions.unwrap()));
+        for suffix in ["", "SchemaPropsOrArray", "SchemaPropsOrBool", "SchemaPropsOrStringArray"] {
+            let name =
+                format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSON{suffix}");
+            let schema = &document["definitions"][&name];
+            assert!(
+                schema["description"].is_string() && schema["type"].is_null(),
+                "{name}: {schema}"
+            );
+        }
+    }
+
     /// The expected values are those of kube-apiserver 1.34.
     #[test]
     fn publishes_merge_strategies() {

@@ -48,6 +48,10 @@ impl Definitions {
         while let Some(name) = pending.pop() {
             let Some((short_name, text)) = self.by_full_name.remove(&name) else { continue };
             let mut schema: Value = serde_json::from_str(&text).ok()?;
+            // Raw values and unions in a CRD have no type, or client-side validation rejects it.
+            if short_name.starts_with("apiextensions.v1.JSON") && !short_name.ends_with("Props") {
+                schema = json!({ "description": schema["description"] });
+            }
             translate(&mut schema, dialect, &mut pending);
             add_merge_strategies(&short_name, &mut schema);
             schemas.insert(name, schema);
