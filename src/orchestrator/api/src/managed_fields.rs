@@ -25,7 +25,7 @@ use walk::{Changes, collect_fields, compare, merge, prune};
 
 use crate::{
     decode,
-    meta::{self, child_object_mut, text},
+    meta::{self, child_object_mut, object_mut, text},
     schema::Schema,
     status::Status,
 };
@@ -153,7 +153,8 @@ pub fn track_update(old: &Value, new: &mut Value, schema: &Schema, manager: &Fie
 ///
 /// # Errors
 /// `Conflict` if it would change another manager's fields and `force` is not set. As in Kubernetes,
-/// status 500 if `applied` does not match the schema.
+/// status 500 if `applied` does not match the schema, and `Invalid` if a custom resource ends up
+/// with a null that its schema does not allow.
 pub fn apply(
     live: &Value,
     applied: &Value,
@@ -199,13 +200,41 @@ pub fn apply(
     }
     remove_unowned(&mut own.fields);
     entries.push(own);
+    let unpruned = schema.is_custom().then(|| merged.clone());
     decode::normalize(&mut merged, schema)
         .map_err(|error| invalid_configuration(applied, &format!(".: {error}")))?;
+    if let Some(unpruned) = unpruned.filter(|unpruned| *unpruned != merged) {
+        check_nulls(unpruned, &live, schema, subresource)?;
+    }
     if manager.name == KUBECTL {
         update_last_applied(&mut merged, applied);
     }
     entries::store(&mut merged, entries);
     Ok(merged)
+}
+
+/// Rejects the nulls in a custom resource that other writes would drop. They are applied, or are
+/// what remains of an object or list that has lost its last field.
+fn check_nulls(
+    mut merged: Value,
+    live: &Value,
+    schema: &Schema,
+    subresource: &str,
+) -> Result<(), Status> {
+    if subresource == "status" {
+        let Some(status) = object_mut(&mut merged).remove("status") else { return Ok(()) };
+        merged = live.clone();
+        merged["status"] = status;
+    } else if schema.has_status_subresource() {
+        object_mut(&mut merged).remove("status");
+    }
+    schema.apply_defaults(&mut merged);
+    let errors = schema.validate_nulls(&merged, live);
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let group = text(&merged, "apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
+    Err(Status::invalid_kind(group, text(&merged, "kind"), meta::name(&merged), &errors))
 }
 
 fn invalid_configuration(applied: &Value, error: &str) -> Status {

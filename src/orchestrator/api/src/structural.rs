@@ -44,6 +44,18 @@ impl Schema {
         let Some(root) = self.custom_root() else { return Vec::new() };
         validate(new, old, root, &Path::ROOT, &mut Budget::default())
     }
+
+    /// Like [`Self::validate`] if `new` has a null that the schema does not allow. Otherwise,
+    /// returns no errors and evaluates no rules.
+    pub(crate) fn validate_nulls(&self, new: &Value, old: &Value) -> Vec<FieldError> {
+        let Some(root) = self.custom_root() else { return Vec::new() };
+        let mut work = Budget::default().keywords;
+        let errors = values::validate(new, Some(old), root, &Path::ROOT, &mut work);
+        let is_null = |error: &FieldError| {
+            error.reason() == "FieldValueTypeInvalid" && error.to_string().ends_with(": \"null\"")
+        };
+        if errors.iter().any(is_null) { self.validate(new, Some(old)) } else { Vec::new() }
+    }
 }
 
 /// The work left for one request.

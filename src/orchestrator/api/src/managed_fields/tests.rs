@@ -202,6 +202,29 @@ fn custom_resources_merge_by_their_list_types() {
 }
 
 #[test]
+fn custom_resources_reject_nulls_that_the_schema_does_not_allow() {
+    let object = |properties: Value| json!({"type": "object", "properties": properties});
+    let spec = object(json!({
+        "plain": {"type": "string"},
+        "nullable": {"type": "string", "nullable": true},
+        "defaulted": {"type": "string", "default": "a"},
+        "labels": {"type": "object", "additionalProperties": {"type": "string"}},
+    }));
+    let schema = Schema::custom(&object(json!({"spec": spec, "status": spec})), true);
+    let first = json!({"spec": {"plain": "a", "labels": {"a": "b"}}});
+    let live = apply(&Value::Null, &first, &schema, &manager("one"), false).unwrap();
+    for (applied, want) in [
+        (json!({"spec": {"nullable": null, "defaulted": null}, "status": null}), None),
+        (json!({"spec": {"plain": null}}), Some("spec.plain")),
+        (json!({"spec": {"plain": "a", "labels": {}}}), Some("spec.labels")),
+    ] {
+        let error = apply(&live, &applied, &schema, &manager("one"), false).err();
+        let field = error.as_ref().map(|error| text(&error.details["causes"][0], "field"));
+        assert_eq!(field, want, "{applied}");
+    }
+}
+
+#[test]
 fn no_op_write_keeps_timestamps() {
     let schema = find_schema("core.v1.ConfigMap");
     let live = apply(&Value::Null, &config_map(json!({"a": "1"})), schema, &manager("one"), false)
