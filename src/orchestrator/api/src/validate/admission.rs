@@ -10,10 +10,11 @@ use super::{
     metadata::{group_version, label_selector},
 };
 use crate::{
-    cel::Program,
+    cel::{Declaration, Program, Type},
     names::{
         validate_path_segment, validate_qualified_name, validate_service_name, validate_subdomain,
     },
+    schema::Node,
 };
 
 pub(crate) const API_SERVICE: Rules = Rules::new(api_service)
@@ -149,7 +150,7 @@ pub(super) fn client_config(config: &Field) {
     }
 }
 
-fn match_conditions(conditions: &Field, check: fn(&Field)) {
+fn match_conditions(conditions: &Field, check: impl Fn(&Field)) {
     if !conditions.max_len(MATCH_CONDITIONS_MAX) {
         return;
     }
@@ -175,28 +176,78 @@ fn webhook_expression(source: &Field) {
     }
 }
 
-fn expression(source: &Field) {
-    unevaluated_expression(source, &POLICY_VARIABLES);
+/// Validates a CEL expression of a kind that is only stored. Returns `None` if it is invalid, or
+/// calls a function that Tripod lacks, which is allowed.
+pub(super) fn unevaluated_expression(source: &Field, variables: &[&str]) -> Option<Program> {
+    if !required_expression(source) {
+        return None;
+    }
+    let message = match Program::compile(source.str(), variables) {
+        Ok(program) => return Some(program),
+        Err(error) => error.to_string(),
+    };
+    let undeclared =
+        message.split_once("undeclared reference to '").and_then(|(_, it)| it.split_once('\''));
+    let is_function = |name: &str| {
+        !POLICY_VARIABLES.contains(&name)
+            && ["(", "."].iter().any(|next| source.str().contains(&format!("{name}{next}")))
+    };
+    if !undeclared.is_some_and(|(name, _)| is_function(name)) {
+        source.invalid(&message);
+    }
+    None
 }
 
-/// Validates a CEL expression of a kind that is only stored. It may call functions that Tripod lacks.
-pub(super) fn unevaluated_expression(source: &Field, variables: &[&str]) {
-    if required_expression(source)
-        && let Err(error) = Program::compile(source.str(), variables)
-    {
-        let message = error.to_string();
-        let undeclared =
-            message.split_once("undeclared reference to '").and_then(|(_, it)| it.split_once('\''));
-        let is_function =
-            |name| ["(", "."].iter().any(|next| source.str().contains(&format!("{name}{next}")));
-        if !undeclared.is_some_and(|(name, _)| is_function(name)) {
-            source.invalid(&message);
+/// What the expressions of a policy can refer to. As a [`Declaration`], it is that of `variables`.
+struct PolicyScope {
+    has_params: bool,
+    /// The names in `spec.variables` so far.
+    variables: BTreeSet<String>,
+    /// The schema of every variable, which allows any value.
+    any: Node,
+}
+
+impl PolicyScope {
+    /// Validates an expression whose result must be of type `result`, unless that is `Dyn`.
+    fn check(&self, source: &Field, result: Type) {
+        let is_declared = |name: &&str| self.has_params || *name != "params";
+        let names: Vec<&str> = POLICY_VARIABLES.into_iter().filter(is_declared).collect();
+        let Some(program) = unevaluated_expression(source, &names) else { return };
+        let declare = |name: &&str| (*name == "variables").then_some(self as &dyn Declaration);
+        match program.check(&names.iter().map(declare).collect::<Vec<_>>()) {
+            Err(error) => source.invalid(&error.to_string()),
+            Ok(found) if found != result && ![found, result].contains(&Type::Dyn) => {
+                source.invalid(&format!("must evaluate to {result:?}").to_lowercase());
+            }
+            Ok(_) => {}
         }
     }
 }
 
-/// Validates a ValidatingAdmissionPolicy or MutatingAdmissionPolicy.
-pub(super) fn policy(policy: &Field) {
+impl Declaration for PolicyScope {
+    fn cel_type(&self) -> Type {
+        Type::Object
+    }
+
+    fn field(&self, name: &str) -> Option<&dyn Declaration> {
+        self.variables.contains(name).then_some(&self.any as &dyn Declaration)
+    }
+
+    fn element(&self) -> Option<&dyn Declaration> {
+        None
+    }
+
+    fn is_unordered(&self) -> bool {
+        false
+    }
+
+    fn preserves_unknown_fields(&self) -> bool {
+        false
+    }
+}
+
+/// Validates what both kinds of policy have. Returns the scope of their other expressions.
+fn policy(policy: &Field) -> PolicyScope {
     let spec = policy.get("spec");
     spec.get("failurePolicy").one_of(&FAILURE_POLICIES);
     if let Some(kind) = spec.opt("paramKind") {
@@ -217,7 +268,9 @@ pub(super) fn policy(policy: &Field) {
         }
         None => spec.get("matchConstraints").required(""),
     }
-    match_conditions(&spec.get("matchConditions"), expression);
+    let has_params = spec.get("paramKind").is_set();
+    let mut scope = PolicyScope { has_params, variables: BTreeSet::new(), any: Node::default() };
+    match_conditions(&spec.get("matchConditions"), |source| scope.check(source, Type::Bool));
     for variable in spec.list("variables") {
         let name = variable.get("name");
         let is_identifier = !name.str().starts_with(|ch: char| ch.is_ascii_digit())
@@ -225,19 +278,25 @@ pub(super) fn policy(policy: &Field) {
         if name.require() && !is_identifier {
             name.invalid("name is not a valid CEL identifier");
         }
-        expression(&variable.get("expression"));
+        scope.check(&variable.get("expression"), Type::Dyn);
+        if !variable.text("expression").trim().is_empty() {
+            scope.variables.insert(name.str().to_owned());
+        }
     }
+    scope
 }
 
 fn validating_policy(object: &Field) {
-    policy(object);
+    let scope = policy(object);
     let spec = object.get("spec");
     if spec.count("validations") + spec.count("auditAnnotations") == 0 {
         spec.require_all(&["validations", "auditAnnotations"]);
     }
     for validation in spec.list("validations") {
-        expression(&validation.get("expression"));
-        validation.opt("messageExpression").iter().for_each(expression);
+        scope.check(&validation.get("expression"), Type::Bool);
+        if let Some(source) = validation.opt("messageExpression") {
+            scope.check(&source, Type::String);
+        }
         let message = validation.get("message");
         if !message.is_empty()
             && (message.str().trim().is_empty() || message.str().trim().contains('\n'))
@@ -259,7 +318,7 @@ fn validating_policy(object: &Field) {
             validate_qualified_name,
         );
         key.unique(&mut keys);
-        expression(&annotation.get("valueExpression"));
+        scope.check(&annotation.get("valueExpression"), Type::String);
     }
 }
 
@@ -367,5 +426,38 @@ fn api_service(object: &Field) {
 fn api_service_status(_: &Value, new: &Field) {
     for condition in new.list("status.conditions") {
         condition.get("status").required_one_of(&["True", "False", "Unknown"]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::validate::tests::validation_errors;
+
+    #[test]
+    fn policy_expressions_refer_only_to_what_is_declared() {
+        let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["*"], "resources": ["pods"]});
+        for (second, expression, want) in [
+            ("variables.a", "variables.b < 5", None),
+            ("1", "authorizer.group('').check('get').allowed()", None),
+            ("1", "variables.c < 5", Some("undefined field 'c'")),
+            ("variables.b", "true", Some("undefined field 'b'")),
+            ("1", "params.data.a == 'a'", Some("undeclared reference to 'params'")),
+            ("1", "'text'", Some("must evaluate to bool")),
+        ] {
+            let policy = json!({"metadata": {"name": "p"}, "spec": {
+                "matchConstraints": {"resourceRules": [rule]},
+                "variables": [{"name": "a", "expression": "1"}, {"name": "b", "expression": second}],
+                "validations": [{"expression": expression}],
+            }});
+            let errors = validation_errors(
+                "admissionregistration.k8s.io/v1",
+                "ValidatingAdmissionPolicy",
+                policy,
+            );
+            assert_eq!(errors.len(), usize::from(want.is_some()), "{expression}: {errors:?}");
+            assert!(want.is_none_or(|want| errors[0].contains(want)), "{errors:?}");
+        }
     }
 }
