@@ -104,7 +104,7 @@ fn job_spec(spec: &Field) {
     if is_indexed(spec) {
         indexed(spec);
     } else {
-        let is_known = matches!(spec.text("completionMode"), "" | "NonIndexed");
+        let is_known = spec.opt("completionMode").is_none_or(|mode| mode.str() == "NonIndexed");
         let per_index = spec.present(["backoffLimitPerIndex", "maxFailedIndexes"]);
         for field in per_index.into_iter().filter(|_| is_known).chain(spec.opt("successPolicy")) {
             field.invalid("requires indexed completion mode");
