@@ -286,6 +286,23 @@ mod tests {
         DeleteOptions { grace_s, propagation: propagation.map(str::to_owned) }
     }
 
+    /// The expected values are those of kube-apiserver 1.34.
+    #[test]
+    fn irregular_generations() {
+        for (api_version, kind, field, want) in [
+            ("storage.k8s.io/v1", "CSIDriver", "spec", json!([null, 1])),
+            ("scheduling.k8s.io/v1", "PriorityClass", "description", json!([1, 1])),
+        ] {
+            let resource = crate::resources::kind(api_version, kind);
+            let mut old = json!({"metadata": {"name": "a"}});
+            create(resource, &mut old, "u", 0);
+            let mut new = old.clone();
+            new[field] = "changed".into();
+            let new = update(resource, &old, new, Subresource::Main);
+            assert_eq!(json!([old["metadata"]["generation"], new["metadata"]["generation"]]), want);
+        }
+    }
+
     #[test]
     fn create_sets_server_fields() {
         let mut object = json!({"metadata": {"name": "d", "uid": "mine", "generation": 7}, "status": {"replicas": 9}});

@@ -72,6 +72,7 @@ apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata: {name: urgent}
 value: 1000
+description: for urgent work
 preemptionPolicy: Never
 ---
 apiVersion: coordination.k8s.io/v1

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::builder::{Kind, cluster_scoped, namespaced};
 use crate::{
     defaults::{self, derived},
+    meta::child_object_mut,
     table, validate,
 };
 
@@ -61,6 +62,9 @@ fn csi() -> [Kind; 5] {
     [
         cluster_scoped(STORAGE, "CSIDriver", "csidrivers")
             .returns_deleted_object()
+            // As in Kubernetes, it has no generation until its spec first changes.
+            .generation()
+            .on_create(|driver| drop(child_object_mut(driver, "metadata").remove("generation")))
             .defaults(defaults::extensions::csi_driver)
             .rules(validate::csi::CSI_DRIVER)
             .table(

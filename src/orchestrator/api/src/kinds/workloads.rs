@@ -112,7 +112,8 @@ fn policies() -> Vec<Kind> {
             .defaults(defaults::priority_class)
             .rules(validate::cluster::PRIORITY_CLASS)
             .short_names(&["pc"])
-            .generation()
+            // As in Kubernetes, its generation never advances.
+            .on_create(|class| class["metadata"]["generation"] = 1.into())
             .table("Name|Value|Global-Default|Age|PreemptionPolicy", priority_class_row),
         cluster_scoped("node.k8s.io/v1", "RuntimeClass", "runtimeclasses")
             .rules(validate::cluster::RUNTIME_CLASS)
