@@ -45,6 +45,7 @@ const MUTATING: &[Mutator] = &[
     service_account::mutate,
     priority::mutate,
     defaults::add_tolerations,
+    defaults::taint_new_node,
     defaults::set_class,
     defaults::add_protection_finalizer,
     runtime_class::mutate,

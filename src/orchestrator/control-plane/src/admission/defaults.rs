@@ -1,19 +1,20 @@
-//! Admission plugins that only add defaults: tolerations, classes and protection finalizers.
+//! Admission plugins that only add defaults: tolerations, taints, classes and protection finalizers.
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    meta::{child_object_mut, text},
+    meta::{child_object_mut, items, text},
     status::Status,
 };
 
 use super::{Attributes, Operation};
 use crate::{
     object::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
-    resources::{claims, kind, pods, volumes},
+    resources::{claims, kind, nodes, pods, volumes},
 };
 
 /// Annotation that selected an Ingress's class before IngressClass existed.
 const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+const NOT_READY_TAINT: &str = "node.kubernetes.io/not-ready";
 /// How long pods tolerate a not-ready or unreachable node by default, in seconds.
 const DEFAULT_TOLERATION_S: i64 = 300;
 
@@ -25,7 +26,7 @@ pub(super) fn add_tolerations(attrs: &Attributes<'_>, pod: &mut Value) -> Result
     let tolerations =
         child_object_mut(pod, "spec").entry("tolerations").or_insert_with(|| json!([]));
     let Value::Array(tolerations) = tolerations else { return Ok(()) };
-    for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+    for key in [NOT_READY_TAINT, "node.kubernetes.io/unreachable"] {
         let covers = |toleration: &Value| {
             let (tolerated_key, effect) = (text(toleration, "key"), text(toleration, "effect"));
             (tolerated_key == key || tolerated_key.is_empty())
@@ -37,6 +38,24 @@ pub(super) fn add_tolerations(attrs: &Attributes<'_>, pod: &mut Value) -> Result
                 "tolerationSeconds": DEFAULT_TOLERATION_S,
             }));
         }
+    }
+    Ok(())
+}
+
+/// Keeps pods off a new node until the node lifecycle controller has seen it. Unlike in Kubernetes,
+/// a node that registers as ready is not tainted, which saves a write for each node.
+pub(super) fn taint_new_node(attrs: &Attributes<'_>, node: &mut Value) -> Result<(), Status> {
+    let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
+    let is_taint = |it: &Value| it["key"] == NOT_READY_TAINT && it["effect"] == "NoSchedule";
+    if !attrs.creates(nodes())
+        || items(node, "status.conditions").any(is_ready)
+        || items(node, "spec.taints").any(is_taint)
+    {
+        return Ok(());
+    }
+    let taints = child_object_mut(node, "spec").entry("taints").or_insert_with(|| json!([]));
+    if let Value::Array(taints) = taints {
+        taints.push(json!({ "key": NOT_READY_TAINT, "effect": "NoSchedule" }));
     }
     Ok(())
 }

@@ -368,3 +368,18 @@ fn repeated_deletes_are_throttled_like_updates() {
         assert_eq!(outcome.is_ok(), is_allowed, "{:?} to {grace_s}", request.old);
     }
 }
+
+#[test]
+fn new_node_is_tainted_unless_it_is_ready() {
+    let taint = json!({ "key": "node.kubernetes.io/not-ready", "effect": "NoSchedule" });
+    for (status, want) in [("False", json!([taint])), ("True", Value::Null)] {
+        let mut node =
+            json!({ "status": { "conditions": [{ "type": "Ready", "status": status }] } });
+        for _ in 0..2 {
+            Request::new()
+                .run(nodes(), "n", |attrs| defaults::taint_new_node(attrs, &mut node))
+                .unwrap();
+        }
+        assert_eq!(node["spec"]["taints"], want);
+    }
+}
