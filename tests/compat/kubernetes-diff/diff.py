@@ -24,6 +24,8 @@ MODES = ("create", "apply", "drop", "bad", "update", "status", "upgrade", "manag
 # Seeds that both servers must reject. All other seeds must be valid.
 INVALID_PREFIX = "invalid-"
 ESTABLISH_TIMEOUT_S = 60
+EXCEPTIONS = [re.compile(line) for line in pathlib.Path(__file__).with_name("exceptions.txt").read_text().splitlines()
+              if line and not line.startswith("#")]
 
 
 class Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
@@ -34,28 +36,32 @@ for tag in ("timestamp", "value"):
     Loader.add_constructor(f"tag:yaml.org,2002:{tag}", Loader.construct_yaml_str)
 
 
+def read_objects(root):
+    """Yields each named object in a file or directory, with its file."""
+    for file in sorted(root.rglob("*.y*ml")) if root.is_dir() else [root]:
+        try:
+            documents = [obj for obj in yaml.load_all(file.read_bytes(), Loader) if isinstance(obj, dict)]
+        except yaml.YAMLError:
+            print(f"skipped, not YAML: {file}", file=sys.stderr)
+            continue
+        for obj in (item for document in documents for item in document.get("items") or [document]):
+            if "apiVersion" in obj and "kind" in obj and isinstance((obj.get("metadata") or {}).get("name"), str):
+                yield file, obj
+
+
 def load_manifests(roots):
-    """Returns the distinct named objects in these files and directories, CustomResourceDefinitions first."""
+    """Returns the distinct objects in these files and directories, CustomResourceDefinitions first."""
     found = {}
-    for root in roots:
-        for file in sorted(root.rglob("*.y*ml")) if root.is_dir() else [root]:
-            try:
-                documents = [obj for obj in yaml.load_all(file.read_bytes(), Loader) if isinstance(obj, dict)]
-            except yaml.YAMLError:
-                print(f"skipped, not YAML: {file}", file=sys.stderr)
-                continue
-            for obj in (item for document in documents for item in document.get("items") or [document]):
-                if "apiVersion" in obj and "kind" in obj and isinstance((obj.get("metadata") or {}).get("name"), str):
-                    obj["metadata"].pop("namespace", None)
-                    found.setdefault(json.dumps(obj), file)
+    for file, obj in (pair for root in roots for pair in read_objects(root)):
+        obj["metadata"].pop("namespace", None)
+        found.setdefault(json.dumps(obj), file)
     objects = [(file, json.loads(text)) for text, file in found.items()]
     return sorted(objects, key=lambda pair: pair[1]["kind"] != "CustomResourceDefinition")
 
 
-def load_exceptions():
-    """Returns the patterns of exceptions.txt."""
-    lines = pathlib.Path(__file__).with_name("exceptions.txt").read_text().splitlines()
-    return [re.compile(line) for line in lines if line and not line.startswith("#")]
+def is_excepted(verdict, group, detail):
+    """Returns whether exceptions.txt explains a difference."""
+    return any(pattern.match(f"{verdict} {group}: {detail}") for pattern in EXCEPTIONS)
 
 
 def in_namespace(obj, namespace):
@@ -66,7 +72,6 @@ def in_namespace(obj, namespace):
 class Run:
     def __init__(self, options):
         self.options, self.servers = options, (Server(options.a), Server(options.b))
-        self.exceptions = load_exceptions()
         self.counts = collections.defaultdict(collections.Counter)
         self.groups = collections.defaultdict(list)
         self.shared = self.create_namespace()
@@ -92,7 +97,7 @@ class Run:
             # A mutant is not blamed for a difference that its original showed.
             found = {key: detail for key, detail in found.items() if key not in self.inherited}
         worst = "excepted" if found else "equal"
-        found = {key: detail for key, detail in found.items() if not self.is_excepted(*key, detail)}
+        found = {key: detail for key, detail in found.items() if not is_excepted(*key, detail)}
         worst = next((verdict for verdict, _ in found), worst)
         self.counts[mode][worst] += 1
         case = f"{self.title}: {mode} {what:.200}"
@@ -102,9 +107,6 @@ class Run:
             entry = {"case": case, "mode": mode, "differences": [[*key, detail] for key, detail in found.items()], **context}
             print(json.dumps(entry), file=self.options.log, flush=True)
         return worst
-
-    def is_excepted(self, verdict, group, detail):
-        return any(pattern.match(f"{verdict} {group}: {detail}") for pattern in self.exceptions)
 
     def case(self, mode, what, *request, **query):
         """Sends one request to both servers."""
@@ -131,7 +133,10 @@ class Run:
             return self.record("create", "", [("unserved", "", obj["apiVersion"])])
         self.case("create", "", "POST", path, obj, **DRY)
         self.case("apply", "", "apply", f"{path}/{urllib.parse.quote(name, safe='')}", obj, **DRY)
+        self.random = random.Random(f"{self.options.seed} {self.title}")
         if self.kind == "CustomResourceDefinition":
+            if self.options.seed is not None:
+                self.create_mutants(path, obj)
             return self.establish(path, obj)
         if self.options.seed is None:
             return None
@@ -140,7 +145,6 @@ class Run:
             print(f"the seed is misnamed or invalid: {self.title}: {code_a} {body_a.get('message', '')}", file=sys.stderr)
         if code_a != 201 or code_b != 201:
             return None
-        self.random = random.Random(f"{self.options.seed} {self.title}")
         self.create_mutants(path, obj)
         self.with_stored("update", seed, self.update)
         if status:

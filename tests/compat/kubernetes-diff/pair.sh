@@ -24,13 +24,13 @@ wait_until_ready() {
   tail -n 10 "$dir"/*.log >&2
   exit 2
 }
-# The watch cache is off, because it lags on etcd 3.5.1.
+# The watch cache is off, because it lags on etcd 3.5.1. Aggregator routing keeps it from dialing the ClusterIP of a webhook.
 start_apiserver() { # NAME PORT
   start "$1" "$apiserver" --etcd-servers="$(url 0)" --etcd-prefix="/$1" --secure-port="$2" \
     --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir="$dir/$1" \
     --service-account-issuer=here --service-account-key-file="$dir/key" --service-account-signing-key-file="$dir/key" \
     --token-auth-file="$dir/tokens" --authorization-mode=RBAC --allow-privileged --watch-cache=false \
-    --service-cluster-ip-range=10.96.0.0/16 --feature-gates="$gates"
+    --service-cluster-ip-range=10.96.0.0/16 --feature-gates="$gates" --enable-aggregator-routing
   wait_until_ready "$2"
   cat >"$dir/$1.kubeconfig" <<END
 apiVersion: v1
@@ -53,7 +53,8 @@ start_tripod() { # NAME PORT_OFFSET FLAGS...
 }
 
 openssl genrsa -out "$dir/key" 2048 2>/dev/null
-echo 'secret,admin,1,system:masters' >"$dir/tokens"
+# The same user as in Tripod's kubeconfig, because a CertificateSigningRequest records it.
+echo 'secret,kubernetes-admin,,system:masters' >"$dir/tokens"
 start etcd "$etcd" --data-dir "$dir/etcd" --listen-peer-urls "$(url 1)" --listen-client-urls "$(url 0)" \
   --advertise-client-urls "$(url 0)" --unsafe-no-fsync
 start_apiserver a $((port + 2))
