@@ -209,12 +209,15 @@ impl TestCluster {
                     self.put(resource, &key, Some(new));
                 }
             }
-            Write::Delete { ref resource, key, uid, options } => {
+            Write::Delete { ref resource, key, uid, revision, options } => {
                 let Some(existing) =
                     self.snapshot.get(resource, &key).filter(|existing| *existing.uid == *uid)
                 else {
                     return Ok(());
                 };
+                if revision.is_some_and(|revision| revision != existing.revision) {
+                    return Err(Conflict);
+                }
                 match strategy::delete(resource, &existing.value(), &options, self.now.seconds) {
                     DeleteAction::Remove => self.put(resource, &key, None),
                     DeleteAction::MarkTerminating(new) => self.put(resource, &key, Some(new)),
@@ -320,9 +323,8 @@ impl TestCluster {
     pub(crate) fn force_delete_pod(&mut self, key: &Key) {
         let options =
             DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
-        let uid = self.snapshot.get(pods(), key).expect("pod exists").uid.to_string();
-        self.write(Write::Delete { resource: pods().clone(), key: key.clone(), uid, options })
-            .expect("no concurrent writes");
+        let pod = self.snapshot.get(pods(), key).expect("pod exists");
+        self.write(Write::delete_with(pod, options)).expect("no concurrent writes");
     }
 
     pub(crate) fn pods(&self) -> Vec<Arc<Object>> {

@@ -182,7 +182,8 @@ fn collect(object: &Object, snapshot: &Snapshot) -> Plan {
         "Background"
     };
     let options = DeleteOptions { grace_s: None, propagation: Some(propagation.to_owned()) };
-    plan.push(Write::delete_with(object, options));
+    // The object may gain an owner before the delete arrives.
+    plan.push(Write::delete_if_unchanged(object, options));
     plan
 }
 

@@ -314,9 +314,8 @@ fn delete(cluster: &mut TestCluster, policy: &str) {
 /// Deletes the first object of a kind.
 fn delete_first(cluster: &mut TestCluster, resource: &Resource, policy: &str) {
     let object = cluster.snapshot.all(resource).next().unwrap().clone();
-    let (key, uid) = (object.key.clone(), object.uid.to_string());
     let options = DeleteOptions { grace_s: None, propagation: Some(policy.to_owned()) };
-    cluster.write(Write::Delete { resource: resource.clone(), key, uid, options }).unwrap();
+    cluster.write(Write::delete_with(&object, options)).unwrap();
 }
 
 #[test]

@@ -127,9 +127,9 @@ impl Executor {
                     registry.update(&resource, namespace, name, subresource, false, replace).await;
                 ignore_not_found(updated.map(|object| revision_of(&object)))
             }
-            Write::Delete { resource, key, uid, options } => {
+            Write::Delete { resource, key, uid, revision, options } => {
                 let _permit = self.reserve(self.cached_size(&resource, &key)).await;
-                let preconditions = Preconditions { uid: Some(uid), revision: None };
+                let preconditions = Preconditions { uid: Some(uid), revision };
                 let deleted = registry
                     .delete(&resource, &key.namespace, &key.name, &options, &preconditions, false)
                     .await

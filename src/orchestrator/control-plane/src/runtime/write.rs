@@ -5,6 +5,7 @@
 
 use serde_json::Value;
 use tripod_kube_api::kinds::{Resource, find};
+use tripod_storage::Revision;
 
 use crate::{
     object::{
@@ -20,7 +21,7 @@ const MATCHED_ITEMS_MAX: usize = 128;
 /// Fields that identify an item of a list, in order of preference.
 const ITEM_KEYS: [&str; 3] = ["uid", "name", "type"];
 
-/// A write computed from a snapshot. It succeeds only if the object has not changed since.
+/// A write computed from a snapshot. An update succeeds only if the object has not changed since.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
     /// Creates an object.
@@ -56,6 +57,8 @@ pub enum Write {
         key: Key,
         /// UID precondition, which protects a replacement with the same name.
         uid: String,
+        /// Revision precondition, for a decision that any change to the object could reverse.
+        revision: Option<Revision>,
         /// Grace period and propagation policy.
         options: DeleteOptions,
     },
@@ -105,7 +108,15 @@ impl Write {
     #[must_use]
     pub fn delete_with(object: &Object, options: DeleteOptions) -> Self {
         let (resource, key) = (object.resource.clone(), object.key.clone());
-        Self::Delete { resource, key, uid: object.uid.to_string(), options }
+        Self::Delete { resource, key, uid: object.uid.to_string(), revision: None, options }
+    }
+
+    /// Like [`Write::delete_with`], but conflicts if the object has changed in any way.
+    #[must_use]
+    pub fn delete_if_unchanged(object: &Object, options: DeleteOptions) -> Self {
+        let (resource, key, uid) =
+            (object.resource.clone(), object.key.clone(), object.uid.to_string());
+        Self::Delete { resource, key, uid, revision: Some(object.revision), options }
     }
 
     /// Updates the status of an object. `value` is a modified [`Object::value`].

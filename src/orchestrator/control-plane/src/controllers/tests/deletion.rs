@@ -90,6 +90,22 @@ fn object_survives_until_last_owner_is_deleted() {
 }
 
 #[test]
+fn dependent_that_gains_an_owner_during_collection_survives() {
+    let mut cluster = TestCluster::new(vec![Box::new(GarbageCollector)]);
+    let key = cluster.create(services(), "default", json!({ "metadata": { "name": "s" } }));
+    let uid = cluster.snapshot.get(services(), &key).unwrap().uid.clone();
+    let owners =
+        |uid: &str| json!([{ "apiVersion": "v1", "kind": "Service", "name": "s", "uid": uid }]);
+    let metadata = json!({ "name": "d", "ownerReferences": owners("deleted") });
+    let key = cluster.create(config_maps(), "default", json!({ "metadata": metadata }));
+    let (_, mut plan) = cluster.reconcile_next(0).unwrap();
+    cluster.edit(config_maps(), &key, |map| map["metadata"]["ownerReferences"] = owners(&uid));
+    assert!(cluster.write(plan.writes.remove(0)).is_err());
+    cluster.run_until_idle();
+    assert!(cluster.snapshot.get(config_maps(), &key).is_some());
+}
+
+#[test]
 fn pod_gc_converges_on_pod_with_finalizer() {
     let mut cluster = TestCluster::new(vec![Box::new(PodGcController)]);
     node(&mut cluster, "a", json!([]));

@@ -216,8 +216,7 @@ fn index_counts_once_when_deleted_pod_also_succeeds() {
     let first = cluster.pods().into_iter().find(|pod| is_index_zero(pod)).unwrap();
     run_pod(&mut cluster, &first, true);
     let options = DeleteOptions { grace_s: Some(30), propagation: None };
-    let (pod_key, uid) = (first.key.clone(), first.uid.to_string());
-    cluster.write(Write::Delete { resource: pods().clone(), key: pod_key, uid, options }).unwrap();
+    cluster.write(Write::delete_with(&first, options)).unwrap();
     cluster.run_until_idle();
     let second = active(&cluster).into_iter().find(|pod| is_index_zero(pod)).unwrap();
     cluster.finish_pod(&first.key, "Succeeded");

@@ -88,11 +88,14 @@ fn stateful_set_pods_are_adopted_and_orphaned_in_batches() {
     create_large_pods(&mut cluster, "owner");
     let key = cluster.create(stateful_sets(), "default", owner(json!({ "replicas": PODS })));
     run_in_batches(&mut cluster);
-    let uid = cluster.snapshot.get(stateful_sets(), &key).unwrap().uid.to_string();
-    assert_eq!(cluster.snapshot.owned_by(&uid).filter(|owned| owned.pod.is_some()).count(), PODS);
+    let set = cluster.snapshot.get(stateful_sets(), &key).unwrap().clone();
+    assert_eq!(
+        cluster.snapshot.owned_by(&set.uid).filter(|owned| owned.pod.is_some()).count(),
+        PODS
+    );
 
     let options = DeleteOptions { grace_s: None, propagation: Some("Orphan".to_owned()) };
-    cluster.write(Write::Delete { resource: stateful_sets().clone(), key, uid, options }).unwrap();
+    cluster.write(Write::delete_with(&set, options)).unwrap();
     run_in_batches(&mut cluster);
     assert_eq!(cluster.pods().iter().filter(|pod| pod.owners.is_empty()).count(), 2 * PODS);
 }
