@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     object::{Key, Object},
-    resources::pods,
+    resources::{custom_resource_definitions, pods},
 };
 
 /// All objects at one revision, indexed by UID, owner, label and node.
@@ -34,7 +34,8 @@ use crate::{
 pub struct Snapshot {
     revision: Revision,
     catalog: Arc<Catalog>,
-    /// The last definition of each custom resource that has lost an object, by group and kind.
+    /// The custom resources whose last removed object was deleted rather than hidden, by group and
+    /// kind.
     custom_resources: BTreeMap<(String, String), Resource>,
     collections: BTreeMap<ResourceId, Indexer>,
     /// Resource and slot by UID.
@@ -98,13 +99,9 @@ impl Snapshot {
     }
 
     /// Returns the resource of a kind that is served, or whose objects this snapshot saw being
-    /// deleted before their CustomResourceDefinition was.
+    /// deleted, without exception, before their CustomResourceDefinition was.
     pub(crate) fn known_resource(&self, group: &str, kind: &str) -> Option<&Resource> {
-        let removed = || {
-            let resource = self.custom_resources.get(&(group.to_owned(), kind.to_owned()))?;
-            // A definition that is no longer established hides its objects without deleting them.
-            self.catalog.definition(&resource.qualified_name()).is_none().then_some(resource)
-        };
+        let removed = || self.custom_resources.get(&(group.to_owned(), kind.to_owned()));
         self.catalog.find_group_kind(group, kind).or_else(removed)
     }
 
@@ -135,7 +132,7 @@ impl Snapshot {
         self.advance_to(change.revision);
         match &change.new {
             Some(new) => self.insert(new),
-            None => self.remove(change.object()),
+            None => self.remove(change.object(), change.revision),
         }
     }
 
@@ -159,7 +156,7 @@ impl Snapshot {
         }
     }
 
-    fn remove(&mut self, object: &Object) {
+    fn remove(&mut self, object: &Object, revision: Revision) {
         let collection = self.collections.get_mut(&object.resource.id);
         let Some(old) = collection.and_then(|collection| collection.remove(&object.key)) else {
             return;
@@ -168,7 +165,15 @@ impl Snapshot {
         let resource = &object.resource;
         if resource.is_custom() {
             let name = (resource.group.clone(), resource.kind.clone());
-            self.custom_resources.insert(name, resource.clone());
+            // Objects that go at the revision which removes or unpublishes their definition are
+            // only hidden. They are still stored, and still own their dependents.
+            let key = Key::new("", &resource.qualified_name());
+            let definition = self.get(custom_resource_definitions(), &key);
+            if definition.is_some_and(|definition| definition.revision < revision) {
+                self.custom_resources.insert(name, resource.clone());
+            } else {
+                self.custom_resources.remove(&name);
+            }
         }
         for data in &mut self.indexes {
             if data.index.kind.matches(&object.resource) {

@@ -100,3 +100,32 @@ async fn owners_are_unknown_while_their_definition_is_not_established() {
     assert_eq!(snapshot.count(&widgets), 0);
     assert!(snapshot.known_resource("a.example", "Widget").is_none());
 }
+
+/// The garbage collector takes a missing owner of a known kind for a deleted one.
+#[tokio::test]
+async fn owners_are_unknown_if_they_outlive_their_definition() {
+    for (deleted, is_established, is_known) in
+        [(&["a", "b"][..], "True", true), (&["a"], "True", false), (&["a"], "False", false)]
+    {
+        let fixture = Fixture::new(Settings::default()).await;
+        let (cache, widgets) = (&fixture.store.cache, fixture.define_widgets().await);
+        for name in ["a", "b"] {
+            fixture.create(&widgets, named(name)).await.unwrap();
+        }
+        let (mut snapshot, subscription) = cache.subscribe();
+        for name in deleted {
+            fixture.delete(&widgets, name).await.unwrap();
+        }
+        let conditions = json!([{ "type": "Established", "status": is_established }]);
+        let status = json!({ "status": { "conditions": conditions } });
+        fixture.patch(definitions(), NAME, Subresource::Status, status).await.unwrap();
+        fixture.delete(definitions(), NAME).await.unwrap();
+        let forced = json!({ "metadata": { "finalizers": null } });
+        fixture.patch(definitions(), NAME, Subresource::Main, forced).await.unwrap();
+        let deltas = cache.deltas(&subscription).unwrap();
+        snapshot.set_catalog(deltas.catalog);
+        deltas.changes.iter().for_each(|change| snapshot.apply(change));
+        let known = snapshot.known_resource("a.example", "Widget");
+        assert_eq!(known.is_some(), is_known, "{deleted:?} {is_established}");
+    }
+}
