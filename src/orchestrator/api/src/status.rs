@@ -21,7 +21,7 @@ pub struct Status {
 }
 
 /// A validation error for one field.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FieldError {
     /// The field path.
     pub field: String,

@@ -5,7 +5,14 @@
 //! - at most [`ERRORS_MAX`] errors are kept, each of bounded size, and iteration over lists and maps
 //!   stops once that many exist.
 
-use std::{cell::RefCell, collections::BTreeSet, fmt::Write as _, ops::RangeInclusive, rc::Rc};
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    fmt::Write as _,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    ops::RangeInclusive,
+    rc::Rc,
+};
 
 use serde_json::Value;
 
@@ -55,11 +62,46 @@ fn truncate(text: &str) -> &str {
     &text[..end.unwrap_or(0)]
 }
 
+/// The errors of one pass over an object.
+#[derive(Default)]
+pub(super) struct Errors {
+    pub(super) kept: Vec<FieldError>,
+    /// Number of reported errors, including excused ones.
+    count: usize,
+    /// Hashes of the errors that are not kept. There may be too many to hold the errors themselves.
+    excused: BTreeSet<u64>,
+    /// Whether every reported error is added to `excused`.
+    is_excusing: bool,
+}
+
+impl Errors {
+    /// Returns an empty list that excuses all errors which `rules` report for `object`.
+    pub(super) fn excusing(object: &Value, rules: impl FnOnce(&Field<'_>)) -> Self {
+        let pass = Self { is_excusing: true, ..Self::default() }.run(object, rules);
+        Self { excused: pass.excused, ..Self::default() }
+    }
+
+    /// Runs `rules` on the root of `object`.
+    pub(super) fn run(self, object: &Value, rules: impl FnOnce(&Field<'_>)) -> Self {
+        let errors = RefCell::new(self);
+        rules(&Field { value: object, path: None, errors: &errors });
+        errors.into_inner()
+    }
+
+    fn add(&mut self, error: FieldError) {
+        self.count += 1;
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&error);
+        if self.is_excusing {
+            self.excused.insert(hash);
+        } else if !self.excused.contains(&hash) {
+            self.kept.push(error);
+        }
+    }
+}
+
 /// Runs `rules` on the root of `object` and returns the errors that they reported.
 pub(super) fn collect(object: &Value, rules: impl FnOnce(&Field<'_>)) -> Vec<FieldError> {
-    let errors = RefCell::new(Vec::new());
-    rules(&Field { value: object, path: None, errors: &errors });
-    errors.into_inner()
+    Errors::default().run(object, rules).kept
 }
 
 /// A value and its path.
@@ -68,7 +110,7 @@ pub(super) struct Field<'a> {
     /// Null if the field is missing.
     pub(super) value: &'a Value,
     path: Option<Rc<Path<'a>>>,
-    errors: &'a RefCell<Vec<FieldError>>,
+    errors: &'a RefCell<Errors>,
 }
 
 /// Navigation and reading.
@@ -195,18 +237,18 @@ fn length(value: &Value) -> usize {
 /// Reporting.
 impl Field<'_> {
     fn is_full(&self) -> bool {
-        self.error_count() >= ERRORS_MAX
+        self.errors.borrow().kept.len() >= ERRORS_MAX
     }
 
     /// Returns the number of errors reported so far for the whole object.
     pub(super) fn error_count(&self) -> usize {
-        self.errors.borrow().len()
+        self.errors.borrow().count
     }
 
     fn report(&self, error: impl FnOnce(String) -> FieldError) {
         if !self.is_full() {
             let path = self.path.as_ref().map(|path| path.render()).unwrap_or_default();
-            self.errors.borrow_mut().push(error(path));
+            self.errors.borrow_mut().add(error(path));
         }
     }
 

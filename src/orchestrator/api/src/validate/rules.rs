@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{
-    field::{ERRORS_MAX, Field, Syntax, collect},
+    field::{Errors, Field, Syntax, collect},
     metadata,
 };
 use crate::{names::validate_subdomain, status::FieldError};
@@ -110,11 +110,10 @@ pub(super) fn new_errors(
     new: &Value,
     check: impl Fn(&Value, &Field),
 ) -> Vec<FieldError> {
-    let mut errors = collect(new, |new| check(old, new));
-    // A full list may be incomplete, so nothing can be excused from it.
-    if !errors.is_empty() && errors.len() < ERRORS_MAX {
-        let preexisting = collect(old, |unchanged| check(old, unchanged));
-        errors.retain(|error| !preexisting.contains(error));
+    // Most updates are valid, and need only one pass.
+    if collect(new, |new| check(old, new)).is_empty() {
+        return Vec::new();
     }
-    errors
+    let errors = Errors::excusing(old, |unchanged| check(old, unchanged));
+    errors.run(new, |new| check(old, new)).kept
 }

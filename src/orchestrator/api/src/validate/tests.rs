@@ -220,6 +220,18 @@ fn update_is_not_blamed_for_existing_errors() {
 }
 
 #[test]
+fn any_number_of_existing_errors_neither_blocks_an_update_nor_hides_a_new_error() {
+    let maps = find("", "v1", "configmaps").unwrap();
+    let data: Value = (0..3 * field::ERRORS_MAX).map(|key| (format!("a {key}"), "")).collect();
+    let old = json!({"metadata": {"name": "m", "finalizers": ["a.example/b"]}, "data": data});
+    let mut new = json!({"metadata": {"name": "m"}, "data": data});
+    assert_eq!(on_update(maps, &old, &new), []);
+    new["data"]["z z"] = "".into();
+    let errors = on_update(maps, &old, &new);
+    assert!(errors.len() == 1 && errors[0].field == "data[z z]", "{errors:?}");
+}
+
+#[test]
 fn only_the_approval_subresource_approves_and_never_after_a_denial() {
     let requests = find("certificates.k8s.io", "v1", "certificatesigningrequests").unwrap();
     let request = |types: &[&str]| {
