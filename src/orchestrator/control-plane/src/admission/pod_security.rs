@@ -16,7 +16,7 @@ use tripod_kube_api::{
 
 use super::{Attributes, Operation};
 use crate::{
-    resources::pods,
+    resources::{namespaces, pods},
     settings::PodSecurityLevel::{self, Privileged, Restricted},
 };
 
@@ -131,7 +131,9 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
         _ => return Ok(()),
     };
     let Some(namespace) = attrs.namespace_object() else {
-        return Err(Status::internal(format!("failed to look up namespace {:?}", attrs.namespace)));
+        // A forced deletion leaves objects behind. Templates only get warnings, so they can still
+        // lose their finalizers.
+        return template.map(drop).ok_or_else(|| Status::not_found(namespaces(), attrs.namespace));
     };
     let policy = Policy::new(default_level(attrs, attrs.namespace), |key| namespace.label(key));
     let pod = template.map_or(object, |path| value_at(object, path));

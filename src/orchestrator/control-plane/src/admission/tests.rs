@@ -149,6 +149,15 @@ fn default_level_spares_kube_system_and_labeled_namespaces() {
 }
 
 #[test]
+fn missing_namespace_rejects_only_new_containers() {
+    let request = Request { namespace: "gone", old: Some(host_pod("a")), ..Request::new() };
+    request.assert_rejects(pods(), &host_pod("b"), "namespaces \"gone\" not found");
+    assert_eq!(request.validate(pods(), &host_pod("a")), Ok(vec![]));
+    let deployment = json!({ "spec": { "template": host_pod("a") } });
+    assert_eq!(request.validate(deployments(), &deployment), Ok(vec![]));
+}
+
+#[test]
 fn existing_pod_is_checked_only_for_new_images_and_containers() {
     let mut request = Request { old: Some(host_pod("a")), ..Request::new() };
     request.label(&[("enforce", "baseline")]);
