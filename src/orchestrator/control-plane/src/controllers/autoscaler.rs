@@ -1,5 +1,8 @@
 //! The HorizontalPodAutoscaler controller. Pod metrics are not available yet, so it only enforces
 //! `minReplicas` and `maxReplicas` and reports the missing metrics in a condition.
+//!
+//! A rescale takes three plans, so that each reports only what has happened: the status announces
+//! the new size, the target is scaled, and the status and an Event confirm it.
 
 use std::time::Duration;
 
@@ -7,6 +10,7 @@ use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition,
     HorizontalPodAutoscalerStatus,
 };
+use tripod_kube_api::status::Status;
 
 use super::workload::{
     omit_zero,
@@ -15,7 +19,7 @@ use super::workload::{
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::Key,
-    runtime::controller::{Controller, Index, Now, Plan, Watches},
+    runtime::controller::{Controller, Index, Now, Plan, Typed, Watches},
 };
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
@@ -76,30 +80,21 @@ impl Controller for HpaController {
         {
             let min = spec.min_replicas.unwrap_or(1);
             let desired = if current == 0 { 0 } else { current.min(spec.max_replicas).max(min) };
-            (status.current_replicas, status.desired_replicas) = (omit_zero(current), desired);
-            if desired == current {
-                set_idle_conditions(&mut status, now);
-            } else {
-                let message =
-                    format!("the HPA controller was able to update the target scale to {desired}");
-                set_condition(
-                    &mut status,
-                    ["AbleToScale", "True", "SucceededRescale", &message],
-                    now,
-                );
-                status.last_scale_time = Some(now.time());
-                let bound = if current > desired {
-                    "above Spec.MaxReplicas"
-                } else {
-                    "below Spec.MinReplicas"
-                };
-                let message =
-                    format!("New size: {desired}; reason: Current number of replicas {bound}");
-                plan.event(hpa.normal_event(COMPONENT, "SuccessfulRescale", message));
-                plan.push(scale_to(target, desired, snapshot));
+            match announced_rescale(&status) {
+                Some(sizes) if sizes == (current, desired) => {
+                    return scale_to(target, desired, snapshot).into();
+                }
+                Some((from, to)) if to == current => {
+                    confirm_rescale(&hpa, from > to, &mut status, now, &mut plan);
+                }
+                _ => set_observed_conditions(&mut status, desired, now),
             }
+            (status.current_replicas, status.desired_replicas) = (omit_zero(current), desired);
         } else {
             plan.requeue_after(RETRY_INTERVAL);
+            if let Some((current, _)) = announced_rescale(&status) {
+                status.desired_replicas = current;
+            }
             let cause = if target.is_some() { "has no scale subresource" } else { "not found" };
             let message = format!(
                 "the HPA controller was unable to get the target's current scale: {} {:?} {cause}",
@@ -110,13 +105,58 @@ impl Controller for HpaController {
         plan.push(hpa.update_status(|hpa| hpa.status = Some(status)));
         plan
     }
+
+    fn on_write_rejected(
+        &mut self,
+        key: &Key,
+        snapshot: &Snapshot,
+        now: Now,
+        error: &Status,
+    ) -> Plan {
+        let mut plan = Plan::default();
+        let Some(hpa) = snapshot.lister::<HorizontalPodAutoscaler>().get(key) else { return plan };
+        let mut status = hpa.status.clone().unwrap_or_default();
+        let Some((from, to)) = announced_rescale(&status) else { return plan };
+        let message = format!("{}; error: {error}", describe_rescale(from > to, to));
+        plan.event(hpa.warning_event(COMPONENT, "FailedRescale", message));
+        let message = format!("the HPA controller was unable to update the target scale: {error}");
+        set_condition(&mut status, ["AbleToScale", "False", "FailedUpdateScale", &message], now);
+        plan.push(hpa.update_status(|hpa| hpa.status = Some(status)));
+        plan
+    }
 }
 
-/// Sets the conditions for a target whose size is within the bounds, or zero.
-fn set_idle_conditions(status: &mut HorizontalPodAutoscalerStatus, now: Now) {
+/// Returns the current and desired size in the status, if they differ.
+fn announced_rescale(status: &HorizontalPodAutoscalerStatus) -> Option<(i32, i32)> {
+    let current = status.current_replicas?;
+    (current != status.desired_replicas).then_some((current, status.desired_replicas))
+}
+
+fn describe_rescale(is_down: bool, size: i32) -> String {
+    let bound = if is_down { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
+    format!("New size: {size}; reason: Current number of replicas {bound}")
+}
+
+/// Reports that the target has reached the size that `status` announced.
+fn confirm_rescale(
+    hpa: &Typed<HorizontalPodAutoscaler>,
+    is_down: bool,
+    status: &mut HorizontalPodAutoscalerStatus,
+    now: Now,
+    plan: &mut Plan,
+) {
+    let size = status.desired_replicas;
+    let message = format!("the HPA controller was able to update the target scale to {size}");
+    set_condition(status, ["AbleToScale", "True", "SucceededRescale", &message], now);
+    status.last_scale_time = Some(now.time());
+    plan.event(hpa.normal_event(COMPONENT, "SuccessfulRescale", describe_rescale(is_down, size)));
+}
+
+/// Sets the conditions for a target whose size was read.
+fn set_observed_conditions(status: &mut HorizontalPodAutoscalerStatus, desired: i32, now: Now) {
     let message = "the HPA controller was able to get the target's current scale";
     set_condition(status, ["AbleToScale", "True", "SucceededGetScale", message], now);
-    let (reason, message) = if status.desired_replicas == 0 {
+    let (reason, message) = if desired == 0 {
         ("ScalingDisabled", "scaling is disabled since the replica count of the target is zero")
     } else {
         let message = "the HPA was unable to compute the replica count: no metrics are served in this cluster";

@@ -7,6 +7,7 @@ use tripod_kube_api::{
     catalog::Catalog,
     kinds::Resource,
     meta::{condition, text},
+    status::Status,
     time,
 };
 
@@ -15,13 +16,15 @@ use super::{
         autoscaler::HpaController, deployment::DeploymentController,
         disruption::DisruptionController, job::JobController, replica_set::ReplicaSetController,
     },
-    converge, template,
+    converge,
+    misc::drain_events,
+    template,
     workloads::{create, get, wait},
 };
 use crate::{
     object::Key,
     resources::{autoscalers, deployments, disruption_budgets, jobs, pods},
-    runtime::controller::Write,
+    runtime::controller::{Controller as _, Write},
     testing::TestCluster,
 };
 
@@ -121,6 +124,33 @@ fn autoscaler_keeps_its_target_within_bounds() {
         assert_eq!(get(&cluster, deployments(), &target)["spec"]["replicas"], expected);
     }
     assert_eq!(reason(&cluster, "ScalingActive"), "ScalingDisabled");
+}
+
+#[test]
+fn autoscaler_reports_a_rescale_only_after_it_happened() {
+    let mut cluster = TestCluster::new(vec![Box::new(HpaController)]);
+    create(&mut cluster, deployments(), json!({ "replicas": 9 }));
+    let target = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": "w" });
+    let spec = json!({ "scaleTargetRef": target, "maxReplicas": 3 });
+    let hpa = json!({ "metadata": { "name": "h" }, "spec": spec });
+    let key = cluster.create(autoscalers(), "default", hpa);
+    let (error, mut events) = (Status::forbidden(deployments(), "w", "denied"), String::new());
+    for _ in 0..4 {
+        let (_, mut plan) = cluster.reconcile_next(0).unwrap();
+        events += &format!("{:?}", plan.events);
+        if matches!(&plan.writes[0], Write::Update { resource, .. } if resource.is(deployments())) {
+            plan = HpaController.on_write_rejected(&key, &cluster.snapshot, cluster.now, &error);
+            events += &format!("{:?}", plan.events);
+        }
+        plan.writes.into_iter().for_each(|write| cluster.write(write).unwrap());
+    }
+    assert!(events.contains("FailedRescale") && !events.contains("SuccessfulRescale"), "{events}");
+    let hpa = get(&cluster, autoscalers(), &key);
+    assert_eq!(condition(&hpa, "AbleToScale").unwrap()["reason"], "FailedUpdateScale");
+    assert!(hpa["status"]["lastScaleTime"].is_null());
+    cluster.restart();
+    assert_eq!(drain_events(&mut cluster).matches("SuccessfulRescale").count(), 1);
+    assert!(get(&cluster, autoscalers(), &key)["status"]["lastScaleTime"].is_string());
 }
 
 /// Serves the kind `Widget` with the given subresources.
