@@ -1,6 +1,6 @@
 //! The CronJob controller, which creates Jobs on a schedule.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::{
     api::{
@@ -121,7 +121,12 @@ impl CronState<'_> {
                 self.record("SawCompletedJob", message, plan);
             }
         }
-        let references = self.active().map(|job| ObjectReference {
+        // A Job that was replaced is not listed again while it terminates.
+        let listed: HashSet<_> = status.active.iter().flatten().map(|job| &job.uid).collect();
+        let active = self
+            .active()
+            .filter(|job| !job.object().is_terminating || listed.contains(&job.metadata.uid));
+        let references = active.map(|job| ObjectReference {
             api_version: Some("batch/v1".to_owned()),
             kind: Some("Job".to_owned()),
             namespace: job.metadata.namespace.clone(),
@@ -153,7 +158,7 @@ impl CronState<'_> {
         let since = since.map_or(now, unix_seconds);
         let due = schedule.latest(since, now, &zone);
         if let Some(due) = due.and_then(|due| Timestamp::from_second(due).ok())
-            && self.start_job(due, &zone, plan)
+            && self.start_job(due, &zone, status, plan)
         {
             status.last_schedule_time = Some(Time(due));
         }
@@ -165,7 +170,13 @@ impl CronState<'_> {
     }
 
     /// Creates the Job scheduled at `due`. Returns `true` once it exists.
-    fn start_job(&self, due: Timestamp, zone: &TimeZone, plan: &mut Plan) -> bool {
+    fn start_job(
+        &self,
+        due: Timestamp,
+        zone: &TimeZone,
+        status: &mut CronJobStatus,
+        plan: &mut Plan,
+    ) -> bool {
         let (key, spec) = (&self.cron_job.object().key, &self.cron_job.spec);
         // The name is derived from the scheduled time, which prevents duplicates.
         let name = format!("{}-{}", key.name, due.as_second() / 60);
@@ -188,6 +199,12 @@ impl CronState<'_> {
                 return false;
             }
             Some("Replace") => {
+                // The Jobs leave the stored status first, or they would be reported as missing.
+                status.active = None;
+                let stored = self.cron_job.status.as_ref().and_then(|it| it.active.as_ref());
+                if stored.is_some_and(|active| !active.is_empty()) {
+                    return false;
+                }
                 for job in self.active().filter(|job| !job.object().is_terminating) {
                     self.delete_job(job, plan);
                 }

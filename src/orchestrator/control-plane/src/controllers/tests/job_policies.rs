@@ -184,6 +184,27 @@ fn cron_job_reports_a_missing_job() {
 }
 
 #[test]
+fn replaced_job_is_not_reported_as_missing() {
+    for finalizers in [json!([]), json!(["example.com/slow"])] {
+        let spec = json!({ "schedule": "* * * * *", "concurrencyPolicy": "Replace" });
+        let (mut cluster, key) = start_cron_job("2026-01-01T00:00:00Z", spec);
+        wait(&mut cluster, 60);
+        let old = cluster.snapshot.all(jobs()).next().unwrap().key.clone();
+        cluster.edit(jobs(), &old, |job| job["metadata"]["finalizers"] = finalizers);
+        cluster.advance(std::time::Duration::from_secs(60));
+        let mut events = drain_events(&mut cluster);
+        if cluster.snapshot.get(jobs(), &old).is_some() {
+            cluster.edit(jobs(), &old, |job| job["metadata"]["finalizers"] = json!([]));
+            events += &drain_events(&mut cluster);
+        }
+        assert!(events.contains("SuccessfulDelete") && !events.contains("MissingJob"), "{events}");
+        let names: Vec<_> = cluster.snapshot.all(jobs()).map(|job| &*job.key.name).collect();
+        assert!(names.len() == 1 && names[0] != &*old.name, "{names:?}");
+        assert_eq!(get(&cluster, cron_jobs(), &key)["status"]["active"][0]["name"], names[0]);
+    }
+}
+
+#[test]
 fn missed_deadline_is_not_recorded_as_a_run() {
     let spec = json!({ "schedule": "0 * * * *", "startingDeadlineSeconds": 10 });
     let (mut cluster, key) = start_cron_job("2026-01-01T00:00:00Z", spec);
