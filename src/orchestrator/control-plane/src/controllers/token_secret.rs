@@ -3,6 +3,8 @@
 //! This happens after the write, so that the response does not reveal a token to a user who may
 //! create Secrets but not read them.
 
+use std::time::Duration;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use tripod_kube_api::meta::{child_object_mut, text};
@@ -12,9 +14,12 @@ use crate::{
     cache::snapshot::Snapshot,
     object::{Key, Object},
     resources::{secrets, service_accounts},
-    runtime::controller::{Controller, Index, Now, Plan, Watches, Write},
+    runtime::controller::{Controller, Event, Index, Now, Plan, Watches, Write},
 };
 
+const COMPONENT: &str = "token-controller";
+/// Delay before a token that could not be signed is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of the token: ten years, for clients that cannot renew it.
 const TOKEN_TTL_S: i64 = 315_360_000;
 const NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
@@ -40,7 +45,7 @@ fn awaited_account(object: &Object) -> Option<Key> {
 
 impl Controller for TokenSecretController {
     fn name(&self) -> &'static str {
-        "token-controller"
+        COMPONENT
     }
 
     fn watches(&self) -> Watches {
@@ -54,15 +59,26 @@ impl Controller for TokenSecretController {
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
-        plan.push(self.populate(key, snapshot, now));
+        let Some(secret) = snapshot.get(secrets(), key) else { return plan };
+        let account =
+            awaited_account(secret).and_then(|key| snapshot.get(service_accounts(), &key));
+        match account.map(|account| self.populate(secret, account, now)).transpose() {
+            Ok(write) => plan.push(write),
+            Err(cause) => {
+                tracing::error!(name = %key, cause, "failed to sign a service account token");
+                let message = format!("Failed to sign the service account token: {cause}");
+                plan.event(Event::warning_for(secret, COMPONENT, "FailedSignToken", message));
+                plan.requeue_after(RETRY_INTERVAL);
+            }
+        }
         plan
     }
 }
 
 impl TokenSecretController {
-    fn populate(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Option<Write> {
-        let object = snapshot.get(secrets(), key)?;
-        let account = snapshot.get(service_accounts(), &awaited_account(object)?)?;
+    /// Returns the update that adds a token of `account`, or why signing it failed.
+    fn populate(&self, object: &Object, account: &Object, now: Now) -> Result<Write, String> {
+        let key = &object.key;
         // Without a UID, the token is valid only while the Secret contains it.
         let bound = BoundObject {
             kind: "Secret".to_owned(),
@@ -78,7 +94,7 @@ impl TokenSecretController {
             issued_at: now.seconds,
             expires_at: now.seconds + TOKEN_TTL_S,
         };
-        let token = self.0.token_key().ok()?.sign(&claims).ok()?;
+        let token = self.0.token_key().map_err(|error| error.to_string())?.sign(&claims)?;
         let mut secret = object.value();
         let data = child_object_mut(&mut secret, "data");
         for (name, value) in
@@ -87,6 +103,28 @@ impl TokenSecretController {
             data.insert(name.to_owned(), STANDARD.encode(value).into());
         }
         secret["metadata"]["annotations"][UID_ANNOTATION] = (*account.uid).into();
-        Some(Write::update(object, secret))
+        Ok(Write::update(object, secret))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::TestCluster;
+
+    #[test]
+    fn signing_failure_is_reported_and_retried() {
+        let corrupt = json!({ "certificate": "", "key": "", "token_key": "" });
+        let controller = TokenSecretController(serde_json::from_value(corrupt).unwrap());
+        let mut cluster = TestCluster::new(vec![Box::new(controller)]);
+        cluster.create(service_accounts(), "default", json!({ "metadata": { "name": "a" } }));
+        let metadata = json!({ "name": "s", "annotations": { NAME_ANNOTATION: "a" } });
+        let secret = json!({ "metadata": metadata, "type": "kubernetes.io/service-account-token" });
+        cluster.create(secrets(), "default", secret);
+        let (_, plan) = cluster.reconcile_next(0).unwrap();
+        assert!(format!("{:?}", plan.events).contains("FailedSignToken"), "{plan:?}");
+        assert_eq!((plan.writes.len(), plan.requeue_delay), (0, Some(RETRY_INTERVAL)));
     }
 }
