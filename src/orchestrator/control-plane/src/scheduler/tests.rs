@@ -451,20 +451,28 @@ fn preempts_only_lowest_priority_victim() {
 
 #[test]
 fn large_pods_are_processed_in_small_batches() {
-    let mut cluster = TestCluster::new(vec![Box::new(Scheduler::default())]);
-    let container = json!({ "name": "c", "image": "i", "args": ["a".repeat(40_000)] });
-    for number in 0..20 {
-        let metadata = json!({ "name": format!("p{number}") });
-        let pod = json!({ "metadata": metadata, "spec": { "containers": [container] } });
-        cluster.create(pods(), "default", pod);
-    }
-    while let Some((_, plan)) = cluster.reconcile_next(0) {
-        assert!(plan.writes.len() <= 1);
-        plan.writes.into_iter().for_each(|write| cluster.write(write).unwrap());
-    }
-    for pod in cluster.pods() {
-        assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
-    }
+    // Returns the highest number of pods that one scheduling cycle tries.
+    let largest_batch = |argument_bytes: usize| {
+        let mut cluster = TestCluster::new(vec![Box::new(Scheduler::default())]);
+        let container = json!({ "name": "c", "image": "i", "args": ["a".repeat(argument_bytes)] });
+        for number in 0..20 {
+            let metadata = json!({ "name": format!("p{number}") });
+            let pod = json!({ "metadata": metadata, "spec": { "containers": [container] } });
+            cluster.create(pods(), "default", pod);
+        }
+        let mut largest = 0;
+        while let Some((_, plan)) = cluster.reconcile_next(0) {
+            let tried = plan.enqueued.iter().filter(|key| &*key.namespace == "default");
+            largest = largest.max(tried.count());
+            assert!(plan.writes.len() <= 1);
+            plan.writes.into_iter().for_each(|write| cluster.write(write).unwrap());
+        }
+        for pod in cluster.pods() {
+            assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
+        }
+        largest
+    };
+    assert_eq!([1, 200_000].map(largest_batch), [20, 4]);
 }
 
 /// Creates a node with room for 10 pods, 10 large high-priority pods, and one small pod.
