@@ -164,14 +164,15 @@ pub(crate) fn calculate_usage<'a>(
     usage_to_json(&sums)
 }
 
-pub(crate) fn usage_to_json(usage: &Usage) -> Value {
+fn usage_to_json(usage: &Usage) -> Value {
     let entry = |(name, amount): (&String, &Quantity)| {
         (name.clone(), Value::from(format_quantity(name, *amount)))
     };
     Value::Object(usage.iter().map(entry).collect())
 }
 
-fn format_quantity(name: &str, amount: Quantity) -> String {
+/// Formats an amount of the resource `name`, with binary suffixes if it is in bytes.
+pub(crate) fn format_quantity(name: &str, amount: Quantity) -> String {
     amount.format(
         name.ends_with("memory") || name.ends_with("storage") || name.contains("hugepages-"),
     )

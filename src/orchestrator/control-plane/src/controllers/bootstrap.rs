@@ -1,49 +1,44 @@
 //! Creates the system namespaces, default roles, priority classes and the `kubernetes` Service.
 
+mod roles;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
-use k8s_openapi::api::{
-    coordination::v1::Lease,
-    core::v1::{Endpoints, Namespace, Service},
-    discovery::v1::EndpointSlice,
-    rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role},
-    scheduling::v1::PriorityClass,
-};
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    kinds::Resource,
-    meta::{child_object_mut, items},
-    selector::Selector,
+use k8s_openapi::{
+    api::{
+        coordination::v1::Lease,
+        core::v1::{
+            EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Namespace, Service,
+            ServicePort, ServiceSpec,
+        },
+        discovery::v1::{self as discovery, Endpoint, EndpointConditions, EndpointSlice},
+        rbac::v1::{ClusterRole, ClusterRoleBinding, Role},
+        scheduling::v1::PriorityClass,
+    },
+    apimachinery::pkg::{apis::meta::v1::ObjectMeta, util::intstr::IntOrString},
 };
 use tripod_storage::Revision;
 
-use super::endpoint_slices::SERVICE_NAME_LABEL;
+use super::{endpoint_slices::SERVICE_NAME_LABEL, workload::omit_empty};
 use crate::{
-    aggregation::AUTHENTICATION_CONFIG_MAP,
-    authz::roles::{
-        aggregation_sources, cluster_role_bindings, cluster_roles, labels_and_aggregation,
-    },
     cache::{Change, snapshot::Snapshot},
     object::Key,
     registry::{
         Registry,
         members::{BOOTSTRAP_CONTROLLER, LEASE_DURATION_S, advertised_address},
     },
-    resources::{endpoint_slices, endpoints, kind, leases, namespaces, priority_classes, services},
-    runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
+    resources::{endpoint_slices, leases, namespaces},
+    runtime::controller::{Controller, Kind, Now, Plan, Watches, Write, map_selector},
     settings::Settings,
 };
 
 const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
-const RBAC: &str = "rbac.authorization.k8s.io/v1";
-/// Annotation that, if `false`, keeps a default role as its owner left it.
-const AUTOUPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
-/// The Role in `kube-system` that the manifests of aggregated API servers bind.
-const AUTHENTICATION_READER: &str = "extension-apiserver-authentication-reader";
+const PRIORITY_CLASSES: [(&str, i32); 2] =
+    [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 /// The service through which pods reach the API.
 const SERVICE: &str = "kubernetes";
 
@@ -96,7 +91,7 @@ impl Controller for BootstrapController {
             .watches::<ClusterRoleBinding>(on_deletion)
             .watches::<Role>(|change, _| {
                 let is_default =
-                    change.object().key == Key::new("kube-system", AUTHENTICATION_READER);
+                    change.object().key == Key::new("kube-system", roles::AUTHENTICATION_READER);
                 is_default.then(singleton_key).into_iter().collect()
             })
             .watches::<PriorityClass>(on_deletion)
@@ -117,124 +112,29 @@ impl Controller for BootstrapController {
             }
             return plan;
         }
-        let mut ensure = |resource: &Resource, namespace: &str, object: Value| {
-            let name = tripod_kube_api::meta::name(&object).to_owned();
-            if snapshot.get(resource, &Key::new(namespace, &name)).is_none() {
-                plan.push(Write::Create {
-                    resource: resource.clone(),
-                    namespace: namespace.to_owned(),
-                    object,
-                });
-            }
-        };
         for name in SYSTEM_NAMESPACES {
-            ensure(namespaces(), "", json!({ "metadata": { "name": name } }));
+            let namespace = Namespace { metadata: metadata(name, &[]), ..Namespace::default() };
+            plan.push(create_if_missing(&Key::new("", name), &namespace, snapshot));
         }
-        if snapshot.get(namespaces(), &Key::new("", "kube-system")).is_some() {
-            ensure(kind(RBAC, "Role"), "kube-system", authentication_reader());
+        for (name, value) in PRIORITY_CLASSES {
+            let metadata = metadata(name, &[]);
+            let class = PriorityClass { metadata, value: Some(value), ..PriorityClass::default() };
+            plan.push(create_if_missing(&Key::new("", name), &class, snapshot));
         }
-        let roles = kind(RBAC, "ClusterRole");
-        let mut migrations = Vec::new();
-        for (name, rules) in cluster_roles() {
-            let (labels, aggregation_rule) = labels_and_aggregation(name);
-            let mut role =
-                json!({ "metadata": { "name": name, "labels": labels }, "rules": rules });
-            // Preserve custom rules that were added to the role before it became aggregated.
-            let aggregate_role = name.strip_prefix("system:aggregate-to-");
-            let aggregate_role =
-                aggregate_role.and_then(|name| snapshot.get(roles, &Key::new("", name)));
-            if let Some(value) = aggregate_role.map(|existing| existing.value())
-                && value["aggregationRule"].is_null()
-                && let Value::Array(merged) = &mut role["rules"]
-            {
-                let custom: Vec<Value> =
-                    items(&value, "rules").filter(|rule| !merged.contains(rule)).cloned().collect();
-                merged.extend(custom);
-            }
-            if !aggregation_rule.is_null() {
-                role["aggregationRule"] = aggregation_rule;
-                // In older clusters the role is not aggregated. Migrate it only after its rules
-                // were copied to the source role.
-                let sources_exist = aggregation_sources(name)
-                    .all(|source| snapshot.get(roles, &Key::new("", &source)).is_some());
-                // Aggregation would also remove the rules of a source that is not created yet.
-                if !sources_exist {
-                    continue;
-                }
-                let existing = snapshot
-                    .get(roles, &Key::new("", name))
-                    .map(|existing| (existing, existing.value()));
-                if let Some((existing, mut value)) = existing
-                    && value["aggregationRule"].is_null()
-                    && value["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_string()
-                {
-                    value["aggregationRule"] = role["aggregationRule"].take();
-                    if let Value::Object(labels) = role["metadata"]["labels"].take() {
-                        child_object_mut(&mut value["metadata"], "labels").extend(labels);
-                    }
-                    migrations.push(Write::update(existing, value));
-                    continue;
-                }
-            }
-            if role["aggregationRule"].is_null() {
-                let existing = snapshot.lister().get(&Key::new("", name));
-                migrations
-                    .extend(existing.and_then(|existing| add_missing_rules(&existing, &role)));
-            }
-            ensure(roles, "", role);
-        }
-        for (name, role, group) in cluster_role_bindings() {
-            let object = json!({
-                "metadata": { "name": name }, "roleRef": { "kind": "ClusterRole", "name": role },
-                "subjects": [{ "kind": "Group", "name": group }],
-            });
-            ensure(kind(RBAC, "ClusterRoleBinding"), "", object);
-        }
-        for (name, value) in
-            [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)]
-        {
-            ensure(priority_classes(), "", json!({ "metadata": { "name": name }, "value": value }));
-        }
-        plan.extend(migrations);
+        roles::sync(snapshot, &mut plan);
         plan
     }
 }
 
-/// Returns the Role without which an aggregated API server cannot learn whom to trust.
-fn authentication_reader() -> Value {
-    json!({
-        "metadata": { "name": AUTHENTICATION_READER, "labels": labels_and_aggregation(AUTHENTICATION_READER).0 },
-        "rules": [{
-            "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [AUTHENTICATION_CONFIG_MAP],
-            "verbs": ["get", "list", "watch"],
-        }],
-    })
+fn metadata(name: &str, labels: &[(&str, &str)]) -> ObjectMeta {
+    let owned = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+    let labels = (!labels.is_empty()).then(|| owned.collect());
+    ObjectMeta { name: Some(name.to_owned()), labels, ..ObjectMeta::default() }
 }
 
-/// Adds the rules of `default` that an existing role lacks, such as those of a newer version.
-fn add_missing_rules(existing: &Typed<ClusterRole>, default: &Value) -> Option<Write> {
-    let annotations = existing.metadata.annotations.as_ref();
-    if annotations
-        .and_then(|all| all.get(AUTOUPDATE_ANNOTATION))
-        .is_some_and(|value| value == "false")
-        || existing.aggregation_rule.is_some()
-    {
-        return None;
-    }
-    // Empty lists are not stored.
-    let lists = |rule: &PolicyRule| {
-        let lists =
-            [&rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls];
-        (rule.verbs.clone(), lists.map(|list| list.clone().unwrap_or_default()))
-    };
-    let present: BTreeSet<_> = existing.rules.iter().flatten().map(lists).collect();
-    let rules: Vec<PolicyRule> =
-        serde_json::from_slice(default["rules"].to_string().as_bytes()).ok()?;
-    existing.update(|role| {
-        for rule in rules.into_iter().filter(|rule| !present.contains(&lists(rule))) {
-            role.rules.get_or_insert_default().push(rule);
-        }
-    })
+fn create_if_missing<K: Kind>(key: &Key, object: &K, snapshot: &Snapshot) -> Option<Write> {
+    let is_missing = snapshot.lister::<K>().get(key).is_none();
+    is_missing.then(|| Write::create(&key.namespace, object))
 }
 
 impl Registry {
@@ -253,48 +153,52 @@ impl BootstrapController {
     /// Syncs the `kubernetes` Service and its endpoints, which point to the members.
     fn sync_kubernetes_service(&self, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
         let key = Key::new("default", SERVICE);
-        if snapshot.get(services(), &key).is_none() {
-            let object = json!({
-                "metadata": { "name": SERVICE, "labels": { "component": "apiserver", "provider": "kubernetes" } },
-                "spec": { "clusterIP": self.settings.api_address().to_string(),
-                    "ports": [{ "name": "https", "port": 443, "targetPort": 6443, "protocol": "TCP" }] },
-            });
-            plan.push(Write::Create {
-                resource: services().clone(),
-                namespace: "default".to_owned(),
-                object,
-            });
-        }
+        plan.push(create_if_missing(&key, &self.service(), snapshot));
         let members = self.live_members(snapshot, now, plan);
-        let ports = |port: u16| json!([{ "name": "https", "port": port, "protocol": "TCP" }]);
-        let subsets = members.iter().map(|(port, ips)| {
-            let addresses: Vec<Value> = ips.iter().map(|ip| json!({ "ip": ip })).collect();
-            json!({ "addresses": addresses, "ports": ports(*port) })
+        let subsets = omit_empty(members.iter().map(|(port, ips)| subset(*port, ips)).collect());
+        plan.push(if let Some(existing) = snapshot.lister::<Endpoints>().get(&key) {
+            existing.update(|endpoints| endpoints.subsets = subsets)
+        } else {
+            let metadata =
+                metadata(SERVICE, &[("endpointslice.kubernetes.io/skip-mirror", "true")]);
+            Some(Write::create("default", &Endpoints { metadata, subsets }))
         });
-        let legacy = json!({
-            "metadata": { "name": SERVICE, "labels": { "endpointslice.kubernetes.io/skip-mirror": "true" } },
-            "subsets": subsets.collect::<Vec<_>>(),
-        });
-        create_or_update(endpoints(), legacy, &["subsets"], snapshot, plan);
         // A slice has one set of ports, so each distinct port needs its own slice.
         let mut names = BTreeSet::new();
         for (port, ips) in &members {
             let name =
                 if names.is_empty() { SERVICE.to_owned() } else { format!("{SERVICE}-{port}") };
-            let ready =
-                ips.iter().map(|ip| json!({ "addresses": [ip], "conditions": { "ready": true } }));
-            let slice = json!({
-                "metadata": { "name": name, "labels": { SERVICE_NAME_LABEL: SERVICE } },
-                "addressType": "IPv4", "ports": ports(*port), "endpoints": ready.collect::<Vec<_>>(),
+            let desired = endpoint_slice(&name, *port, ips);
+            plan.push(match snapshot.lister::<EndpointSlice>().get(&Key::new("default", &name)) {
+                Some(existing) => existing.update(|slice| {
+                    (slice.endpoints, slice.ports) = (desired.endpoints, desired.ports);
+                }),
+                None => Some(Write::create("default", &desired)),
             });
-            create_or_update(endpoint_slices(), slice, &["endpoints", "ports"], snapshot, plan);
             names.insert(name);
         }
-        let selector = Selector::from_labels(&json!({ SERVICE_NAME_LABEL: SERVICE }));
+        let selector = map_selector(&[(SERVICE_NAME_LABEL.to_owned(), SERVICE.to_owned())].into());
         let existing = snapshot.matching(endpoint_slices(), "default", &selector);
         let surplus =
             existing.filter(|slice| !names.contains(&*slice.key.name) && !slice.is_terminating);
         plan.extend(surplus.map(|slice| Write::delete(slice)));
+    }
+
+    fn service(&self) -> Service {
+        let port = ServicePort {
+            name: Some("https".to_owned()),
+            port: 443,
+            target_port: Some(IntOrString::Int(6443)),
+            protocol: Some("TCP".to_owned()),
+            ..ServicePort::default()
+        };
+        let spec = ServiceSpec {
+            cluster_ip: Some(self.settings.api_address().to_string()),
+            ports: Some(vec![port]),
+            ..ServiceSpec::default()
+        };
+        let labels = [("component", "apiserver"), ("provider", "kubernetes")];
+        Service { metadata: metadata(SERVICE, &labels), spec: Some(spec), status: None }
     }
 
     /// Returns the addresses of this leader and of members with an unexpired Lease, grouped by
@@ -325,27 +229,35 @@ impl BootstrapController {
     }
 }
 
-/// Creates an object in the `default` namespace, or updates its `fields`.
-fn create_or_update(
-    resource: &Resource,
-    object: Value,
-    fields: &[&str],
-    snapshot: &Snapshot,
-    plan: &mut Plan,
-) {
-    let namespace = "default".to_owned();
-    let Some(existing) =
-        snapshot.get(resource, &Key::new(&namespace, tripod_kube_api::meta::name(&object)))
-    else {
-        plan.push(Write::Create { resource: resource.clone(), namespace, object });
-        return;
+fn subset(port: u16, ips: &BTreeSet<Ipv4Addr>) -> EndpointSubset {
+    let address = |ip: &Ipv4Addr| EndpointAddress { ip: ip.to_string(), ..Default::default() };
+    let port = EndpointPort {
+        name: Some("https".to_owned()),
+        port: port.into(),
+        protocol: Some("TCP".to_owned()),
+        app_protocol: None,
     };
-    let mut changed = existing.value();
-    for field in fields {
-        changed[*field] = object[*field].clone();
-    }
-    if changed != existing.value() {
-        plan.push(Write::update(existing, changed));
+    let addresses = Some(ips.iter().map(address).collect());
+    EndpointSubset { addresses, not_ready_addresses: None, ports: Some(vec![port]) }
+}
+
+fn endpoint_slice(name: &str, port: u16, ips: &BTreeSet<Ipv4Addr>) -> EndpointSlice {
+    let endpoint = |ip: &Ipv4Addr| Endpoint {
+        addresses: vec![ip.to_string()],
+        conditions: Some(EndpointConditions { ready: Some(true), ..Default::default() }),
+        ..Endpoint::default()
+    };
+    let port = discovery::EndpointPort {
+        name: Some("https".to_owned()),
+        port: Some(port.into()),
+        protocol: Some("TCP".to_owned()),
+        app_protocol: None,
+    };
+    EndpointSlice {
+        metadata: metadata(name, &[(SERVICE_NAME_LABEL, SERVICE)]),
+        address_type: "IPv4".to_owned(),
+        endpoints: Some(ips.iter().map(endpoint).collect()),
+        ports: Some(vec![port]),
     }
 }
 
@@ -353,10 +265,14 @@ fn create_or_update(
 mod tests {
     use std::sync::Arc;
 
+    use serde_json::{Value, json};
+    use tripod_kube_api::meta::items;
     use tripod_storage::KeyValue;
 
     use super::*;
-    use crate::object::Object;
+    use crate::{object::Object, resources::kind};
+
+    const RBAC: &str = "rbac.authorization.k8s.io/v1";
 
     fn lease(name: &str, address: &str, observed_s: u64) -> Arc<Object> {
         let value = json!({ "metadata": {

@@ -5,21 +5,25 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::{
+    api::core::v1::{ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus},
+    apimachinery::pkg::api::resource,
+};
 use serde_json::{Value, json};
 use tripod_kube_api::{kinds::Resource, quantity::Quantity};
 
 use crate::{
-    admission::quota::{Usage, matches_scopes, usage, usage_to_json},
+    admission::quota::{Usage, format_quantity, matches_scopes, usage},
     object::Object,
-    resources::quotas,
-    runtime::controller::{Change, Controller, Key, Now, Plan, Snapshot, Watches, Write},
+    runtime::controller::{Change, Controller, Key, Now, Plan, Snapshot, Watches},
 };
 
 /// The usage of one quota.
 #[derive(Debug)]
 struct Tally {
-    /// The quota with only its `spec`.
+    spec: ResourceQuotaSpec,
+    /// The quota with only its `spec`, as JSON. Scopes and usage are evaluated by the functions of
+    /// admission, because both must agree to the byte.
     quota: Value,
     /// A sum for each of its hard limits.
     used: Usage,
@@ -28,6 +32,17 @@ struct Tally {
 }
 
 impl Tally {
+    fn status(&self) -> ResourceQuotaStatus {
+        if self.used.is_empty() {
+            return ResourceQuotaStatus::default();
+        }
+        let used = self
+            .used
+            .iter()
+            .map(|(name, sum)| (name.clone(), resource::Quantity(format_quantity(name, *sum))));
+        ResourceQuotaStatus { hard: self.spec.hard.clone(), used: Some(used.collect()) }
+    }
+
     /// Adds or subtracts the usage of an object.
     fn count(
         &mut self,
@@ -100,36 +115,24 @@ impl Controller for ResourceQuotaController {
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
-        let Some(object) = snapshot.get(quotas(), key).filter(|object| !object.is_terminating)
-        else {
-            self.tallies.remove(key);
+        let known = self.tallies.remove(key);
+        let quota = snapshot.lister::<ResourceQuota>().get(key);
+        let Some(quota) = quota.filter(|quota| !quota.object().is_terminating) else {
             return Plan::default();
         };
-        // Admission computes usage on JSON, and both must agree to the byte.
-        let mut value = object.value();
-        let known = self
-            .tallies
-            .remove(key)
-            .filter(|tally| !tally.is_inexact && tally.quota["spec"] == value["spec"]);
-        let tally = known.unwrap_or_else(|| count_namespace(&value["spec"], key, snapshot));
-        let status = if tally.used.is_empty() {
-            json!({})
-        } else {
-            json!({ "hard": value["spec"]["hard"], "used": usage_to_json(&tally.used) })
-        };
+        let spec = quota.spec.clone().unwrap_or_default();
+        let known = known.filter(|tally| !tally.is_inexact && tally.spec == spec);
+        let tally = known.unwrap_or_else(|| count_namespace(spec, key, snapshot));
+        let status = tally.status();
         self.tallies.insert(key.clone(), tally);
-        if value["status"] == status {
-            return Plan::default();
-        }
-        value["status"] = status;
-        Some(Write::status(object, value)).into()
+        quota.update_status(|quota| quota.status = Some(status)).into()
     }
 }
 
-fn count_namespace(spec: &Value, key: &Key, snapshot: &Snapshot) -> Tally {
-    let limits = spec["hard"].as_object().into_iter().flatten();
+fn count_namespace(spec: ResourceQuotaSpec, key: &Key, snapshot: &Snapshot) -> Tally {
+    let limits = spec.hard.iter().flatten();
     let used = limits.map(|(name, _)| (name.clone(), Quantity::default())).collect();
-    let mut tally = Tally { quota: json!({ "spec": spec }), used, is_inexact: false };
+    let mut tally = Tally { quota: json!({ "spec": spec }), spec, used, is_inexact: false };
     for resource in snapshot.catalog().stored().filter(|resource| is_counted(resource)) {
         for object in snapshot.in_namespace(resource, &key.namespace) {
             tally.count(resource, &content(object), Quantity::saturating_add);
