@@ -164,6 +164,45 @@ async fn dead_webhook_delays_only_the_requests_that_it_matches() -> Result<()> {
     api.wait_for("/apis/apps/v1/namespaces/stuck/deployments/d0", is_ready).await.map(drop)
 }
 
+/// Unlike the administrator, this user is subject to flow control.
+#[tokio::test]
+async fn dead_webhook_takes_no_seat_from_requests_that_its_selector_excludes() -> Result<()> {
+    const SEATS: usize = 32;
+    let (_cluster, _port, api) = Api::start().await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = json!({ "url": format!("https://{}", listener.local_addr()?), "caBundle": Backend::new()?.ca_bundle() });
+    let mut configuration = webhook("configmaps", "CREATE", url, "default");
+    configuration["webhooks"][0]["objectSelector"] = json!({ "matchLabels": { "app": "stuck" } });
+    api.call("POST", WEBHOOKS, configuration).await?;
+    let binding = json!({
+        "metadata": { "name": "alice" }, "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
+        "subjects": [{ "kind": "User", "name": "alice" }],
+    });
+    api.call("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await?;
+    let create = |app: &str| {
+        let (api, metadata) =
+            (api.clone(), json!({ "generateName": "c", "labels": { "app": app } }));
+        async move {
+            let (path, body) = (format!("{CORE}/configmaps"), json!({ "metadata": metadata }));
+            let alice = [("impersonate-user", "alice")];
+            let response = api.kube.request(api.address, "POST", &path, &alice, &body).await?;
+            ensure!(response.status == 201, "{}", response.text());
+            Ok(())
+        }
+    };
+    eventually("the binding applies", START_TIMEOUT, || create("free")).await?;
+    let (mut stuck, mut connections) = (JoinSet::new(), Vec::new());
+    for _ in 0..SEATS {
+        stuck.spawn(create("stuck"));
+    }
+    while connections.len() < SEATS {
+        connections.push(tokio::time::timeout(START_TIMEOUT, listener.accept()).await??);
+    }
+    create("free").await?;
+    ensure!(stuck.try_join_next().is_none(), "a matching request did not wait");
+    Ok(())
+}
+
 #[tokio::test]
 async fn webhook_service_is_reached_through_its_nodes_tunnel() -> Result<()> {
     let (_cluster, _port, api) = Api::start().await?;

@@ -18,8 +18,9 @@ pub(crate) mod storage_limit;
 mod tests;
 pub(crate) mod webhook;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, meta::text, status::Status};
@@ -105,6 +106,12 @@ impl Warnings {
     }
 }
 
+/// A request's place in flow control.
+pub(crate) trait RequestSeat: Send + Sync {
+    /// Gives up the current seat, and waits for one in `lane`. Fails with status 429.
+    fn move_to(&self, lane: String) -> BoxFuture<'_, Result<(), Status>>;
+}
+
 /// Who writes, and through which API request.
 #[derive(Debug, Default)]
 pub(crate) struct Caller {
@@ -115,6 +122,8 @@ pub(crate) struct Caller {
     pub(crate) options: Value,
     /// `None` if nobody reads them.
     pub(crate) warnings: Option<Warnings>,
+    /// `None` if the caller is exempt from flow control.
+    pub(crate) seat: Option<Weak<dyn RequestSeat>>,
 }
 
 impl Caller {

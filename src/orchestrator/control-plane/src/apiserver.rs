@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `filters`, `flow_control` | authentication, request limits and metrics; per-client fairness |
+//! | `filters`, `flow_control`, `seat` | authentication, request limits and metrics; per-client fairness |
 //! | `target` | path and query parsing |
 //! | `body`, `response` | request decoding; encoding of tables, lists and errors |
 //! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
@@ -36,6 +36,7 @@ mod proxy;
 mod read;
 mod response;
 mod reviews;
+mod seat;
 mod streams;
 mod subresources;
 mod target;
@@ -44,7 +45,10 @@ mod tests;
 mod watch;
 mod write;
 
-use std::{rc::Rc, sync::Arc};
+use std::{
+    rc::Rc,
+    sync::{Arc, Weak},
+};
 
 pub use aggregated::RemoteDiscovery;
 use bytes::Bytes;
@@ -60,7 +64,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::status::Status;
 
 use crate::{
-    admission::Warnings,
+    admission::{RequestSeat, Warnings},
     aggregation::RemoteApi,
     authn::{Authenticator, Certificate, User},
     authz::{Action, Authorizer},
@@ -141,6 +145,8 @@ struct RequestContext {
     upgrade: Option<Box<dyn FnOnce(UpgradeHandler)>>,
     /// Warnings from admission, which also accompany an error.
     warnings: Warnings,
+    /// Weak, because a stream must not keep the seat of the request that opened it.
+    seat: Option<Weak<dyn RequestSeat>>,
 }
 
 /// What handles a request. Limits, authorization and dispatch all use one resolution of the path,

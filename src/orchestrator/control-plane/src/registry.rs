@@ -17,7 +17,7 @@
 mod admit;
 mod bind;
 mod create;
-mod custom;
+pub(crate) mod custom;
 mod delete;
 pub(crate) mod durability;
 mod key_locks;

@@ -9,7 +9,7 @@
 mod config;
 mod review;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 pub(crate) use config::WebhookCache;
 use futures::future::join_all;
@@ -108,6 +108,7 @@ impl Dispatcher<'_> {
                 continue;
             }
             let Some(review) = self.select(invocation, object).await? else { continue };
+            self.move_seat(std::slice::from_ref(&review)).await?;
             if let Some(patch) = self.call(&review).await? {
                 let patched = review.apply_patch(&patch, object).await?;
                 if patched != *object {
@@ -129,11 +130,24 @@ impl Dispatcher<'_> {
         for invocation in &self.matches.validating {
             reviews.extend(self.select(invocation, object).await?);
         }
+        self.move_seat(&reviews).await?;
         let mut calls = Vec::new();
         for review in &reviews {
             calls.push(self.call(review));
         }
         join_all(calls).await.into_iter().try_for_each(|outcome| outcome.map(drop))
+    }
+
+    /// Moves the request to the lane of those that wait for the same webhooks, so that it occupies
+    /// no seat that any other request needs.
+    async fn move_seat(&self, reviews: &[Review<'_>]) -> Result<(), Status> {
+        let seat = self.attrs.caller.seat.as_ref().and_then(Weak::upgrade);
+        let Some((seat, first)) = seat.zip(reviews.first()) else { return Ok(()) };
+        let mut lane = first.webhook().step().to_owned();
+        for review in reviews {
+            lane.extend([" ", review.webhook().name.as_str()]);
+        }
+        seat.move_to(lane).await
     }
 
     /// Returns the review to send, or `None` if a selector or condition excludes the request.

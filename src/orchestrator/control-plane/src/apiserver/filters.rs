@@ -20,15 +20,17 @@ use tripod_kube_api::{protobuf, status::Status};
 
 use super::{
     ApiRequest, ApiResponse, ApiServer, Body, RequestContext, Route, UpgradeHandler, body,
-    flow_control::{Charge, Flow, Rejection, Seat, flow_name},
+    flow_control::{Charge, Flow, Rejection, flow_name},
     response::{self, Accepts, Content},
+    seat::{MovableSeat, too_many_requests},
     target::{Query, Target},
 };
 use crate::{
-    admission::Warnings,
+    admission::{RequestSeat, Warnings},
     authn::User,
     authz::{is_public_path, node::node_name},
     metrics::{Family, Gauge},
+    registry::custom::has_conversion_webhook,
     resources::{leases, nodes},
 };
 
@@ -84,11 +86,6 @@ const LONG_RUNNING: Family<7> = Family::new(
     "apiserver_longrunning_requests",
     "Number of open watches and streams.",
     ["component", "group", "resource", "scope", "subresource", "verb", "version"],
-);
-const REJECTED: Family<1> = Family::new(
-    "apiserver_flowcontrol_rejected_requests_total",
-    "Number of requests that flow control rejected with status 429.",
-    ["reason"],
 );
 
 /// What the filters know about a request before it is routed.
@@ -225,6 +222,7 @@ impl ApiServer {
             body: Some(body),
             upgrade: api_request.upgrade,
             warnings: Warnings::default(),
+            seat: None,
         };
         let path = head.uri.path();
         let mut info = RequestInfo::new(self.resolve(path), &ctx);
@@ -256,33 +254,27 @@ impl ApiServer {
     }
 
     /// Returns the lane of a request. It is empty unless the request depends on another server.
-    fn lane(&self, info: &RequestInfo) -> String {
+    /// Admission moves it to another lane once it knows which webhooks to call.
+    fn lane(info: &RequestInfo) -> String {
         match &info.route {
             Route::Remote(api) => api.group.clone(),
             Route::Resource(target) if info.verb == "CONNECT" => target.subresource.clone(),
-            Route::Resource(target)
-                if !info.is_read()
-                    && self.registry.may_call_webhook(&target.resource, &target.subresource) =>
-            {
-                format!("{}/{}", target.resource.qualified_name(), target.subresource)
+            Route::Resource(target) if has_conversion_webhook(&target.resource) => {
+                target.resource.qualified_name()
             }
             _ => String::new(),
         }
     }
 
-    fn too_many_requests(&self, rejection: Rejection) -> Status {
-        self.registry.metrics.counter(&REJECTED, [rejection.label()]).inc();
-        let mut status = Status::too_many_requests(
-            "Too many requests, please try again later.",
-            rejection.label(),
-        );
-        status.details["retryAfterSeconds"] = 1.into();
-        status
-    }
-
-    async fn seat(&self, flow: Option<&Flow>, lane: String) -> Result<Option<Seat>, Status> {
+    async fn seat(
+        &self,
+        flow: Option<&Arc<Flow>>,
+        lane: String,
+    ) -> Result<Option<Arc<dyn RequestSeat>>, Status> {
         let Some(flow) = flow else { return Ok(None) };
-        flow.seat(lane).await.map(Some).map_err(|rejection| self.too_many_requests(rejection))
+        let seat = MovableSeat::shared(Arc::clone(flow), Arc::clone(&self.registry.metrics));
+        seat.move_to(lane).await?;
+        Ok(Some(seat))
     }
 
     async fn admit_and_run(
@@ -303,11 +295,12 @@ impl ApiServer {
         let timed_out =
             |_| Status::timeout("Timeout: request did not complete within the allotted timeout");
         if may_be_new_resource(path, &info.route) {
-            let _seat = self.seat(flow.as_deref(), String::new()).await?;
+            let _seat = self.seat(flow.as_ref(), String::new()).await?;
             timeout(limit, Box::pin(self.sync_cache())).await.map_err(timed_out)??;
             *info = RequestInfo::new(self.resolve(path), &ctx);
         }
-        let _seat = self.seat(flow.as_deref(), self.lane(info)).await?;
+        let seat = self.seat(flow.as_ref(), Self::lane(info)).await?;
+        ctx.seat = seat.as_ref().map(Arc::downgrade);
         ctx.flow.clone_from(&flow);
         let guard = self.open_stream(info, &mut ctx)?;
         let kind = if info.is_read() { "readOnly" } else { "mutating" };
@@ -336,7 +329,8 @@ impl ApiServer {
         let charge = ctx.flow.as_deref().map(|flow| -> Result<_, Rejection> {
             Ok([flow.open_long_running(count_max)?, flow.reserve_buffers(buffer_bytes)?])
         });
-        let charge = charge.transpose().map_err(|rejection| self.too_many_requests(rejection))?;
+        let metrics = &self.registry.metrics;
+        let charge = charge.transpose().map_err(|reason| too_many_requests(metrics, reason))?;
         let [group, resource, scope, part, version] = info.labels();
         let labels = ["apiserver", group, resource, scope, part, info.verb, version];
         let guard =

@@ -53,6 +53,8 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 pub(super) const BUFFER_BYTES_MAX: usize = 256 << 20;
 /// Number of flows above which idle ones are dropped.
 const SWEEP_FLOWS_MIN: usize = 256;
+/// Number of lanes of a flow above which idle ones are dropped. Each set of webhooks has a lane.
+const SWEEP_LANES_MIN: usize = 64;
 
 /// Why a request was not admitted. The names are the `reason` labels of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,7 +184,13 @@ impl Flow {
     /// they cannot hold up the flow's other requests.
     pub(super) async fn seat(&self, lane: String) -> Result<Seat, Rejection> {
         let new_lane = || (Arc::new(Semaphore::new(SEATS)), Arc::default());
-        let (seats, requests) = self.lanes.lock().entry(lane).or_insert_with(new_lane).clone();
+        let (seats, requests) = {
+            let mut lanes = self.lanes.lock();
+            if lanes.len() >= SWEEP_LANES_MIN && !lanes.contains_key(&lane) {
+                lanes.retain(|_, (seats, _)| Arc::strong_count(seats) > 1);
+            }
+            lanes.entry(lane).or_insert_with(new_lane).clone()
+        };
         let (request, ahead) = Charge::new(&requests, 1);
         if ahead >= SEATS + QUEUE_MAX {
             return Err(Rejection::QueueFull);

@@ -54,6 +54,7 @@ impl ApiServer {
             requested: Some(target.resource.clone()),
             options: json!({ "fieldManager": option("fieldManager"), "fieldValidation": option("fieldValidation") }),
             warnings: Some(ctx.warnings.clone()),
+            seat: ctx.seat.clone(),
         })
     }
 

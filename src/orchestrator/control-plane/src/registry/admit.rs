@@ -6,7 +6,7 @@ use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, status::Status};
 use tripod_storage::command::Range;
 
-use super::{Registry, custom::has_conversion_webhook, normalize};
+use super::{Registry, normalize};
 use crate::{
     admission::{
         self, Attributes, Caller, Operation,
@@ -62,14 +62,6 @@ impl Registry {
         Self { skips_admission: true, ..self.clone() }
     }
 
-    /// Returns whether a write may wait for a webhook. Cost: one pass over the rules.
-    #[must_use]
-    pub fn may_call_webhook(&self, resource: &Resource, subresource: &str) -> bool {
-        let webhooks = self.webhooks.current(&self.cache);
-        has_conversion_webhook(resource)
-            || !webhooks.matching(&self.cache, None, resource, subresource).is_empty()
-    }
-
     /// Returns the attributes of a request that has no old object and is not a dry run.
     pub(crate) fn attributes<'a>(
         &'a self,
@@ -110,7 +102,7 @@ impl Registry {
         }
         let requested = self.caller.requested_version(resource);
         let webhooks = self.webhooks.current(&self.cache);
-        webhooks.matching(&self.cache, Some(operation), requested, subresource)
+        webhooks.matching(&self.cache, operation, requested, subresource)
     }
 
     /// Admits a request that stores no object of its own: a binding, eviction, token or connection.

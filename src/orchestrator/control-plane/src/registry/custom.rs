@@ -79,6 +79,6 @@ impl Registry {
 }
 
 /// Returns whether a request for `resource` may wait for a conversion webhook.
-pub(super) fn has_conversion_webhook(resource: &Resource) -> bool {
+pub(crate) fn has_conversion_webhook(resource: &Resource) -> bool {
     resource.definition().is_some_and(|definition| definition.conversion_webhook().is_some())
 }

@@ -112,13 +112,7 @@ impl Rule {
         }
     }
 
-    /// Matches a request. `None` stands for any operation.
-    fn matches(
-        &self,
-        operation: Option<Operation>,
-        resource: &Resource,
-        subresource: &str,
-    ) -> bool {
+    fn matches(&self, operation: Operation, resource: &Resource, subresource: &str) -> bool {
         let is_match = |pattern: &str, value: &str| pattern == "*" || pattern == value;
         let lists = |patterns: &[String], value: &str| {
             patterns.iter().any(|pattern| is_match(pattern, value))
@@ -131,7 +125,7 @@ impl Rule {
         lists(&self.groups, &resource.group)
             && self.resources.iter().any(names_resource)
             && lists(&self.versions, &resource.version)
-            && operation.is_none_or(|operation| lists(&self.operations, operation.as_str()))
+            && lists(&self.operations, operation.as_str())
             && self.scope != excluded_scope
     }
 }
@@ -144,12 +138,11 @@ pub(crate) struct Webhooks {
 }
 
 impl Webhooks {
-    /// Returns the webhooks whose rules match a request for `requested`. An `operation` of `None`
-    /// stands for any.
+    /// Returns the webhooks whose rules match a request for `requested`.
     pub(crate) fn matching(
         &self,
         cache: &WatchCache,
-        operation: Option<Operation>,
+        operation: Operation,
         requested: &Resource,
         subresource: &str,
     ) -> Matches {
@@ -237,9 +230,9 @@ mod tests {
                 "operations": ["UPDATE"], "apiGroups": [""], "apiVersions": ["*"],
                 "resources": [pattern], "scope": scope,
             }));
-            let got = rule.matches(Some(Operation::Update), resource, subresource);
+            let got = rule.matches(Operation::Update, resource, subresource);
             assert_eq!(got, want, "{pattern} {scope} {resource:?} {subresource}");
-            assert!(!rule.matches(Some(Operation::Create), resource, subresource));
+            assert!(!rule.matches(Operation::Create, resource, subresource));
         }
     }
 }

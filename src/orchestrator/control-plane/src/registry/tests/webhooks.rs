@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::*;
 use crate::{
-    admission::{Caller, Warnings},
+    admission::{Caller, RequestSeat, Warnings},
     outbound::{self, Connection, Network, Tls},
     resources::{
         autoscalers, mutating_webhook_configurations as mutating,
@@ -342,4 +342,38 @@ async fn waiting_webhook_holds_no_lock_and_sees_the_update_again_after_a_conflic
         .map(|(_, call)| call["oldObject"]["status"]["message"].clone())
         .collect();
     assert_eq!(seen, [Value::Null, json!("m")]);
+}
+
+/// Records the lanes that a request moves to.
+#[derive(Default)]
+struct Lanes(Mutex<Vec<String>>);
+
+impl RequestSeat for Lanes {
+    fn move_to(&self, lane: String) -> BoxFuture<'_, Result<(), Status>> {
+        self.0.lock().push(lane);
+        Box::pin(ready(Ok(())))
+    }
+}
+
+#[tokio::test]
+async fn request_shares_seats_only_with_those_that_call_the_same_webhooks() {
+    let (mut fixture, _) = setup().await;
+    let only = |path: &str, names: &[&str]| {
+        let term = json!({ "key": "name", "operator": "In", "values": names });
+        webhook(path, "configmaps", json!({ "objectSelector": { "matchExpressions": [term] } }))
+    };
+    fixture.configure(mutating(), &[only("m", &["a"])]).await;
+    fixture.configure(validating(), &[only("v", &["a", "b"]), only("w", &["b"])]).await;
+    let lanes = Arc::new(Lanes::default());
+    let seat: Arc<dyn RequestSeat> = lanes.clone();
+    let caller = Caller { seat: Some(Arc::downgrade(&seat)), ..Caller::default() };
+    fixture.registry = fixture.registry.as_caller(caller);
+    for (name, want) in [
+        ("a", &["admit m.example.com", "validating v.example.com"][..]),
+        ("b", &["validating v.example.com w.example.com"]),
+        ("c", &[]),
+    ] {
+        fixture.create(config_maps(), config_map(name)).await.unwrap();
+        assert_eq!(std::mem::take(&mut *lanes.0.lock()), want, "{name}");
+    }
 }
