@@ -5,6 +5,8 @@
 
 #[path = "build/documents.rs"]
 mod documents;
+#[path = "build/kinds.rs"]
+mod kinds;
 
 use std::{
     collections::BTreeMap,
@@ -12,11 +14,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use k8s_openapi::{
-    api, apiextensions_apiserver::pkg::apis::apiextensions, apimachinery::pkg::apis::meta,
-    kube_aggregator::pkg::apis::apiregistration,
-};
-use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value};
 
 /// Schema definitions by their `k8s-openapi` name.
@@ -48,11 +45,11 @@ struct FieldMetadata {
 }
 
 fn main() {
-    for file in ["build.rs", "build/documents.rs", "field_metadata.txt"] {
+    for file in ["build.rs", "build/documents.rs", "build/kinds.rs", "field_metadata.txt"] {
         println!("cargo::rerun-if-changed={file}");
     }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
-    let mut definitions = definitions();
+    let mut definitions = kinds::definitions();
     let metadata = parse_metadata(
         &std::fs::read_to_string("field_metadata.txt").expect("failed to read field_metadata.txt"),
     );
@@ -63,106 +60,6 @@ fn main() {
 
 fn write(path: &Path, text: &str) {
     std::fs::write(path, text).expect("failed to write to OUT_DIR");
-}
-
-fn definitions() -> Definitions {
-    let mut generator = SchemaSettings::openapi3().into_generator();
-    add_stored_types(&mut generator);
-    add_extension_types(&mut generator);
-    add_request_types(&mut generator);
-    generator.take_definitions(true)
-}
-
-fn add_stored_types(generator: &mut SchemaGenerator) {
-    macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
-    add!(
-        api::core::v1::Binding,
-        api::core::v1::ComponentStatus,
-        api::core::v1::ConfigMap,
-        api::core::v1::Endpoints,
-        api::core::v1::Event,
-        api::core::v1::LimitRange,
-        api::core::v1::Namespace,
-        api::core::v1::Node,
-        api::core::v1::PersistentVolume,
-        api::core::v1::PersistentVolumeClaim,
-        api::core::v1::Pod,
-        api::core::v1::PodTemplate,
-        api::core::v1::ReplicationController,
-        api::core::v1::ResourceQuota,
-        api::core::v1::Secret,
-        api::core::v1::Service,
-        api::core::v1::ServiceAccount,
-        api::apps::v1::ControllerRevision,
-        api::apps::v1::DaemonSet,
-        api::apps::v1::Deployment,
-        api::apps::v1::ReplicaSet,
-        api::apps::v1::StatefulSet,
-        api::autoscaling::v1::HorizontalPodAutoscaler,
-        api::autoscaling::v2::HorizontalPodAutoscaler,
-        api::batch::v1::CronJob,
-        api::batch::v1::Job,
-        api::certificates::v1::CertificateSigningRequest,
-        api::coordination::v1::Lease,
-        api::discovery::v1::EndpointSlice,
-        api::events::v1::Event,
-        api::networking::v1::Ingress,
-        api::networking::v1::IngressClass,
-        api::networking::v1::NetworkPolicy,
-        api::policy::v1::PodDisruptionBudget,
-        api::rbac::v1::ClusterRole,
-        api::rbac::v1::ClusterRoleBinding,
-        api::rbac::v1::Role,
-        api::rbac::v1::RoleBinding,
-        api::scheduling::v1::PriorityClass,
-        api::storage::v1::StorageClass,
-    );
-}
-
-fn add_extension_types(generator: &mut SchemaGenerator) {
-    macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
-    add!(
-        api::admissionregistration::v1::MutatingAdmissionPolicy,
-        api::admissionregistration::v1::MutatingAdmissionPolicyBinding,
-        api::admissionregistration::v1::MutatingWebhookConfiguration,
-        api::admissionregistration::v1::ValidatingAdmissionPolicy,
-        api::admissionregistration::v1::ValidatingAdmissionPolicyBinding,
-        api::admissionregistration::v1::ValidatingWebhookConfiguration,
-        api::flowcontrol::v1::FlowSchema,
-        api::flowcontrol::v1::PriorityLevelConfiguration,
-        api::networking::v1::IPAddress,
-        api::networking::v1::ServiceCIDR,
-        api::node::v1::RuntimeClass,
-        api::resource::v1::DeviceClass,
-        api::resource::v1::ResourceClaim,
-        api::resource::v1::ResourceClaimTemplate,
-        api::resource::v1::ResourceSlice,
-        api::storage::v1::CSIDriver,
-        api::storage::v1::CSINode,
-        api::storage::v1::CSIStorageCapacity,
-        api::storage::v1::VolumeAttachment,
-        api::storage::v1::VolumeAttributesClass,
-        apiextensions::v1::CustomResourceDefinition,
-        apiregistration::v1::APIService,
-    );
-}
-
-/// Adds types that appear in requests but are not stored.
-fn add_request_types(generator: &mut SchemaGenerator) {
-    macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
-    add!(
-        api::authentication::v1::SelfSubjectReview,
-        api::authentication::v1::TokenRequest,
-        api::authentication::v1::TokenReview,
-        api::authorization::v1::LocalSubjectAccessReview,
-        api::authorization::v1::SelfSubjectAccessReview,
-        api::authorization::v1::SelfSubjectRulesReview,
-        api::authorization::v1::SubjectAccessReview,
-        api::autoscaling::v1::Scale,
-        api::policy::v1::Eviction,
-        meta::v1::DeleteOptions,
-        meta::v1::Status,
-    );
 }
 
 fn parse_metadata(text: &str) -> BTreeMap<String, TypeMetadata> {
@@ -244,6 +141,8 @@ fn relax_required(definitions: &mut Definitions, metadata: &BTreeMap<String, Typ
 /// Shortens `io.k8s.api.core.v1.Pod` to `core.v1.Pod`. Types shared by all groups become
 /// `meta.v1.<Name>`.
 fn short_name(name: &str) -> String {
+    // The only package that is not named after the first label of its API group.
+    let name = name.replace(".apiserverinternal.", ".internal.");
     let prefixes = [
         "io.k8s.api.",
         "io.k8s.apiextensions-apiserver.pkg.apis.",
@@ -251,7 +150,7 @@ fn short_name(name: &str) -> String {
     ];
     let api = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).map(str::to_owned);
     let shared = || {
-        let last = name.rsplit('.').next().unwrap_or(name);
+        let last = name.rsplit('.').next().unwrap_or(&name);
         format!("meta.v1.{last}")
     };
     api.unwrap_or_else(shared)

@@ -107,6 +107,24 @@ mod tests {
         );
     }
 
+    /// Follows the recipe in `docs/contributing.md` for kinds that are not served.
+    #[test]
+    fn declaration_alone_gives_a_new_kind_its_schema() {
+        for (api_version, kind) in [
+            ("certificates.k8s.io/v1beta1", "ClusterTrustBundle"),
+            ("internal.apiserver.k8s.io/v1alpha1", "StorageVersion"),
+            ("scheduling.k8s.io/v1alpha2", "PodGroup"),
+            ("storagemigration.k8s.io/v1beta1", "StorageVersionMigration"),
+        ] {
+            let declared = builder::cluster_scoped(api_version, kind, "examples");
+            let resource = declared.build(ResourceId(0), &[]);
+            let spec = resource.schema().and_then(|schema| schema.field("spec"));
+            assert_eq!(spec.map(|field| field.number), Some(2), "{kind}");
+            let document = crate::openapi::v3(&[resource]).to_string();
+            assert!(document.contains(&format!(".{kind}Spec\":")), "{kind}");
+        }
+    }
+
     #[test]
     fn every_kind_has_a_schema_and_a_listed_group() {
         for resource in builtin() {
