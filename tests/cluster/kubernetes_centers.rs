@@ -1,5 +1,7 @@
-//! Site durability and node failures, on members that run the Kubernetes API from rendered files.
+//! Site durability, node failures and extensions, on members that run the Kubernetes API from
+//! rendered files.
 
+mod combined;
 mod durability;
 mod nodes;
 
@@ -39,6 +41,11 @@ struct Deployment {
 impl Deployment {
     /// Starts the members and waits until all of them serve the Kubernetes API.
     async fn start(durability: &str) -> Result<(Self, Kube)> {
+        Self::start_with(durability, "allow-anonymous-admin: true\n").await
+    }
+
+    /// Like [`Self::start`], with the lines of `settings` added to each rendered config file.
+    async fn start_with(durability: &str, settings: &str) -> Result<(Self, Kube)> {
         let mut deployment =
             Self { members: BTreeMap::new(), dir: tempfile::tempdir()?, subnet: Port::claim()? };
         let centers = CENTERS.map(|(name, site, role)| {
@@ -52,16 +59,7 @@ impl Deployment {
         });
         fs::write(deployment.dir.path().join("manifest.yaml"), manifest.to_string())?;
         deployment.tripod("center render manifest.yaml --out tripod-centers")?;
-        for (name, ..) in CENTERS {
-            let dir = deployment.member_dir(name);
-            let config = dir.join(deploy::CONFIG_FILE);
-            fs::write(&config, fs::read_to_string(&config)? + "allow-anonymous-admin: true\n")?;
-            let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
-            serve.args(["serve", "--config-file", deploy::CONFIG_FILE]).current_dir(&dir);
-            deployment
-                .members
-                .insert(name, serve.stderr(fs::File::create(dir.join("log"))?).spawn()?);
-        }
+        deployment.restart_all(|config| config + settings)?;
         let data_dir = deployment.member_dir("production").join("data");
         let kube = eventually("a kubeconfig", TIMEOUT, || async { Kube::from_data_dir(&data_dir) })
             .await?;
@@ -73,6 +71,23 @@ impl Deployment {
             }
         }
         Ok((deployment, kube))
+    }
+
+    /// Kills the running members, applies `edit` to each config file, and starts all members.
+    fn restart_all(&mut self, edit: impl Fn(String) -> String) -> Result<()> {
+        while let Some(name) = self.members.keys().next().copied() {
+            self.kill(name)?;
+        }
+        for (name, ..) in CENTERS {
+            let dir = self.member_dir(name);
+            let config = dir.join(deploy::CONFIG_FILE);
+            fs::write(&config, edit(fs::read_to_string(&config)?))?;
+            let log = fs::File::options().create(true).append(true).open(dir.join("log"))?;
+            let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
+            serve.args(["serve", "--config-file", deploy::CONFIG_FILE]).current_dir(&dir);
+            self.members.insert(name, serve.stderr(log).spawn()?);
+        }
+        Ok(())
     }
 
     fn address(&self, name: &str) -> Ipv4Addr {
