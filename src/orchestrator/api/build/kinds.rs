@@ -1,5 +1,5 @@
 //! Every kind that `k8s-openapi` defines, in every version and whether or not it is served. A new
-//! declaration in `src/kinds` therefore finds its schema, and this list changes only with that crate.
+//! declaration in `src/kinds` therefore finds its schema. This list changes only with that crate.
 
 use k8s_openapi::{
     api, apiextensions_apiserver::pkg::apis::apiextensions, apimachinery::pkg::apis::meta,

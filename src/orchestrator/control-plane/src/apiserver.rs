@@ -2,7 +2,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `filters`, `flow_control`, `seat` | authentication, request limits and metrics; per-client fairness |
+//! | `filters`, `flow_control`, `seat` | authentication, limits and metrics; per-client fairness |
+//! | `startup` | holds requests back until the watch cache is filled |
 //! | `target` | path and query parsing |
 //! | `body`, `response` | request decoding; encoding of tables, lists and errors |
 //! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
@@ -37,6 +38,7 @@ mod read;
 mod response;
 mod reviews;
 mod seat;
+mod startup;
 mod streams;
 mod subresources;
 mod target;

@@ -211,8 +211,9 @@ impl ApiServer {
     pub async fn serve(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
         let started = Instant::now();
         let (head, body) = api_request.request.into_parts();
-        let user =
-            self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref());
+        let user = self.wait_for_first_list(head.uri.path()).await.and_then(|()| {
+            self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref())
+        });
         let ctx = RequestContext {
             query: Query::parse(head.uri.query().unwrap_or_default()),
             method: head.method,
