@@ -7,7 +7,6 @@ pub mod workload;
 
 use std::{
     any::Any,
-    cmp::Ordering,
     sync::{Arc, LazyLock, OnceLock},
     time::Duration,
 };
@@ -258,10 +257,12 @@ impl Object {
     /// Returns the value of a label.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
-        let index = self.labels.binary_search_by(|(existing, _)| {
-            let ordering: Ordering = (**existing).cmp(key);
-            ordering
-        });
+        /// Up to this many labels, a scan is faster: it reads only the keys of the right length.
+        const SCANNED_LABELS_MAX: usize = 32;
+        if self.labels.len() <= SCANNED_LABELS_MAX {
+            return self.labels.iter().find(|label| *label.0 == *key).map(|label| &*label.1);
+        }
+        let index = self.labels.binary_search_by(|(existing, _)| (**existing).cmp(key));
         index.ok().map(|index| &*self.labels[index].1)
     }
 
@@ -366,6 +367,16 @@ mod tests {
         object.write_json(7, &mut written);
         assert_eq!(serde_json::from_slice::<Value>(&written).unwrap(), object.value());
         assert_eq!(object.value()["metadata"]["resourceVersion"], "7");
+    }
+
+    #[test]
+    fn finds_a_label_among_many() {
+        let pods = tripod_kube_api::kinds::find("", "v1", "pods").unwrap();
+        let labels: Value = (0..100).map(|i| (format!("k{i}"), format!("v{i}"))).collect();
+        let value = json!({"metadata": {"labels": labels}}).to_string().into();
+        let kv = KeyValue { value, ..KeyValue::default() };
+        let object = Object::decode(pods, &Key::new("ns", "a"), &kv, Duration::ZERO).unwrap();
+        assert_eq!((object.label("k42"), object.label("k100")), (Some("v42"), None));
     }
 
     #[test]
