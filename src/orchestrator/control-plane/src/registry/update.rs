@@ -6,7 +6,7 @@ use tripod_kube_api::{
 };
 
 use super::{
-    ATTEMPTS_MAX, Registry, custom::has_conversion_webhook, key_locks::KeyGuard, normalize,
+    ATTEMPTS_MAX, Loaded, Registry, custom::has_conversion_webhook, key_locks::KeyGuard, normalize,
     service_allocator, set_revision, transaction::Transaction, without_revision,
 };
 use crate::{
@@ -60,7 +60,9 @@ impl Registry {
             let loaded = self.load(resource, namespace, name, may_be_stale).await?;
             let mut current =
                 self.in_version(resource, with_revision(&loaded.raw, loaded.revision)).await?;
-            upgrade_stored(resource, subresource, &mut current);
+            if !self.skips_upgrade(resource, subresource) {
+                upgrade_stored(resource, &mut current, &loaded);
+            }
             let desired = change(&current);
             let old = without_revision(current);
             let attrs = Attributes {
@@ -100,6 +102,15 @@ impl Registry {
             }
         }
         Err(Status::modified(resource, name))
+    }
+
+    /// Returns whether an update can do without [`upgrade_stored`].
+    fn skips_upgrade(&self, resource: &Resource, subresource: Subresource) -> bool {
+        // The most frequent updates compare no spec, and a controller's are not tracked either.
+        let is_workload = resource.group == "apps" && self.caller.requested.is_none();
+        // Conversion has upgraded a custom object.
+        resource.is_custom()
+            || subresource.name() == "status" && (resource.is(pods()) || is_workload)
     }
 
     /// Serializes this thread's writes to `key`, so that they do not conflict with each other. A
@@ -198,16 +209,12 @@ impl Registry {
 
 /// Adds what an object lacks if an older version stored it. Otherwise, the same defaults in the new
 /// object would count as changes, also of immutable fields.
-fn upgrade_stored(resource: &Resource, subresource: Subresource, stored: &mut Value) {
-    // Conversion has done this for a custom object. The most frequent update compares no spec.
-    if resource.is_custom() || resource.is(pods()) && subresource.name() == "status" {
-        return;
-    }
+fn upgrade_stored(resource: &Resource, stored: &mut Value, loaded: &Loaded) {
     defaults::apply_defaults(resource, stored);
-    // An invalid value must not keep the object from being corrected.
-    let mut normalized = stored.clone();
-    if normalize(resource, &mut normalized).is_ok() {
-        *stored = normalized;
+    if normalize(resource, stored).is_err() {
+        // An invalid value must not keep the object from being corrected.
+        *stored = with_revision(&loaded.raw, loaded.revision);
+        defaults::apply_defaults(resource, stored);
     }
 }
 
