@@ -13,9 +13,10 @@ use super::{executor::PARSE_BYTES_MAX, write::Write};
 /// Maximum plans of one controller in one namespace.
 const PLANS_MAX: usize = 128;
 /// Size of the writes in one namespace at which it pauses.
-const NAMESPACE_BYTES_MAX: usize = 8 << 20;
-/// Size of all writes at which the namespaces that have writes in flight pause.
-const SHARED_BYTES_MAX: usize = 16 << 20;
+const NAMESPACE_BYTES_MAX: usize = 1 << 20;
+/// Size of all writes at which the namespaces that have writes in flight pause. A parsed
+/// object takes about ten times its JSON size, so more writes at once only add CPU cache misses.
+const SHARED_BYTES_MAX: usize = 4 << 20;
 /// Size of all writes at which reconciling pauses.
 const TOTAL_BYTES_MAX: usize = 64 << 20;
 /// The least that a write counts as, for its future and the object that it may parse.

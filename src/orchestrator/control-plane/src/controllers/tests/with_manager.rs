@@ -144,5 +144,5 @@ async fn concurrent_updates_are_bounded_by_size() {
         value["metadata"]["labels"] = json!({});
         Write::update(pod, value)
     };
-    assert_eq!(peak_concurrency(remove_labels).await, 9);
+    assert_eq!(peak_concurrency(remove_labels).await, 2);
 }
