@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub(crate) use pod::container_totals;
-pub use pod::image_pull_policy;
+pub use pod::{image_pull_policy, pod_totals};
 
 /// Sets a field if it is missing or null.
 pub(crate) fn set_default(map: &mut Map<String, Value>, key: &str, value: impl Into<Value>) {

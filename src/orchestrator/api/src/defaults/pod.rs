@@ -69,6 +69,25 @@ pub(crate) fn container_totals<'a>(spec: &'a Value, kind: &str) -> BTreeMap<&'a 
     peaks
 }
 
+/// Returns a pod's effective `requests` or `limits` by resource name: those of the pod itself where
+/// it has them and otherwise those of its containers, plus the overhead.
+///
+/// Source: <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/>.
+#[must_use]
+pub fn pod_totals<'a>(spec: &'a Value, kind: &str) -> BTreeMap<&'a str, Quantity> {
+    let quantities = |map: &'a Value| {
+        let entries = map.as_object().into_iter().flatten();
+        entries.filter_map(|(name, text)| Some((name.as_str(), Quantity::parse(text.as_str()?)?)))
+    };
+    let mut totals = container_totals(spec, kind);
+    totals.extend(quantities(&spec["resources"][kind]));
+    for (name, overhead) in quantities(&spec["overhead"]) {
+        let total = totals.entry(name).or_default();
+        *total = total.saturating_add(overhead);
+    }
+    totals
+}
+
 /// A pod with its own limits requests what its containers do, or else the limits.
 fn pod_level_requests(spec: &mut Value) {
     if spec["resources"]["limits"].is_null() {

@@ -2,16 +2,14 @@
 
 use serde_json::{Map, Value};
 use tripod_kube_api::{
+    defaults::pod_totals,
     meta::{child_object_mut, items, object_mut, text},
     quantity::Quantity,
     status::Status,
 };
 
 use super::{Attributes, Operation};
-use crate::{
-    object::ResourceList,
-    resources::{claims, limit_ranges, pods},
-};
+use crate::resources::{claims, limit_ranges, pods};
 
 const LIMIT_RANGER_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 /// Number of violations after which the remaining containers are not checked.
@@ -92,7 +90,11 @@ fn check_pod(limits: &[Value], pod: &Value) -> Vec<String> {
                 }
             }
             "Pod" => {
-                let lookup = |kind: &str, name: &str| pod_total(&pod["spec"], kind, name);
+                let [requests, limits] =
+                    ["requests", "limits"].map(|kind| pod_totals(&pod["spec"], kind));
+                let lookup = |kind: &str, name: &str| {
+                    if kind == "requests" { &requests } else { &limits }.get(name).copied()
+                };
                 check_bounds(limit, &lookup, &mut violations);
             }
             _ => {}
@@ -115,18 +117,6 @@ fn check_claim(limit: &Value, claim: &Value) -> Option<String> {
     Some(format!(
         "{label} storage usage per PersistentVolumeClaim is {bound}, but request is {requested}"
     ))
-}
-
-/// Returns the pod's total for a resource, or `None` if no container specifies it.
-fn pod_total(spec: &Value, kind: &str, name: &str) -> Option<Quantity> {
-    items(spec, "containers").find(|container| !container["resources"][kind][name].is_null())?;
-    let resources = ResourceList::from_pod_spec(spec, kind);
-    Some(match name {
-        "cpu" => Quantity::from_milli(resources.cpu_milli),
-        "memory" => Quantity::from_units(resources.memory),
-        "ephemeral-storage" => Quantity::from_units(resources.storage),
-        other => Quantity::from_units(resources.extended_amount(other)),
-    })
 }
 
 /// Sets a container's missing requests and limits. Returns descriptions of the defaulted values.

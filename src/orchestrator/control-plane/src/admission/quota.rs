@@ -186,6 +186,9 @@ fn missing_requirements(hard: &Usage, pod: &Value) -> Vec<String> {
         if !["cpu", "memory"].contains(&resource_name) || !["requests", "limits"].contains(&kind) {
             continue;
         }
+        if !pod["spec"]["resources"][kind][resource_name].is_null() {
+            continue;
+        }
         let containers = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
         let container_names = containers
             .filter(|container| container["resources"][kind][resource_name].is_null())

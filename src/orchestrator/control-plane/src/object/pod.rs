@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 use tripod_kube_api::{
+    defaults::pod_totals,
     meta::{is_condition_true, items, text},
-    quantity::Quantity,
     time,
 };
 
@@ -16,6 +16,7 @@ pub(super) const PATHS: &[&str] = &[
     "spec.subdomain",
     "spec.priority",
     "spec.overhead",
+    "spec.resources.requests",
     "spec.affinity.podAntiAffinity",
     "spec.containers.ports",
     "spec.containers.resources.requests",
@@ -103,75 +104,22 @@ pub struct ResourceList {
 }
 
 impl ResourceList {
-    /// Parses a resource map such as `limits` or `allocatable`.
+    /// Returns a pod's effective `requests` or `limits`, as defined by [`pod_totals`].
     #[must_use]
-    pub fn from_value(map: &Value) -> Self {
+    pub fn from_pod_spec(spec: &Value, kind: &str) -> Self {
         let mut resources = Self::default();
         let mut extended = Vec::new();
-        for (name, value) in map.as_object().into_iter().flatten() {
-            let Some(amount) = value.as_str().and_then(Quantity::parse) else { continue };
-            match name.as_str() {
+        for (name, amount) in pod_totals(spec, kind) {
+            match name {
                 "cpu" => resources.cpu_milli = amount.milli(),
                 "memory" => resources.memory = amount.value(),
                 "ephemeral-storage" => resources.storage = amount.value(),
                 "pods" => {}
-                _ => extended.push((name.as_str().into(), amount.value())),
+                _ => extended.push((name.into(), amount.value())),
             }
         }
         resources.extended = extended.into();
         resources
-    }
-
-    /// Combines two lists element-wise with `op`.
-    #[must_use]
-    pub fn combine(&self, other: &Self, op: impl Fn(i64, i64) -> i64) -> Self {
-        let mut extended: Vec<(Box<str>, i64)> = self.extended.to_vec();
-        for (name, amount) in &other.extended {
-            match extended.iter_mut().find(|(existing, _)| existing == name) {
-                Some((_, existing)) => *existing = op(*existing, *amount),
-                None => extended.push((name.clone(), op(0, *amount))),
-            }
-        }
-        Self {
-            cpu_milli: op(self.cpu_milli, other.cpu_milli),
-            memory: op(self.memory, other.memory),
-            storage: op(self.storage, other.storage),
-            extended: extended.into(),
-        }
-    }
-
-    /// Returns the quantity of an extended resource, or zero if it is absent.
-    #[must_use]
-    pub fn extended_amount(&self, name: &str) -> i64 {
-        self.extended
-            .iter()
-            .find(|(existing, _)| **existing == *name)
-            .map_or(0, |(_, amount)| *amount)
-    }
-
-    /// Returns a pod's effective `requests` or `limits`: the larger of the containers' sum and the
-    /// peak during initialization, plus overhead.
-    #[must_use]
-    pub fn from_pod_spec(spec: &Value, kind: &str) -> Self {
-        let mut running = Self::default();
-        let mut peak = Self::default();
-        for container in items(spec, "initContainers") {
-            let container_resources = Self::from_value(&container["resources"][kind]);
-            if text(container, "restartPolicy") == "Always" {
-                running = running.combine(&container_resources, i64::saturating_add);
-                peak = peak.combine(&running, i64::max);
-            } else {
-                peak = peak
-                    .combine(&running.combine(&container_resources, i64::saturating_add), i64::max);
-            }
-        }
-        for container in items(spec, "containers") {
-            running = running
-                .combine(&Self::from_value(&container["resources"][kind]), i64::saturating_add);
-        }
-        running
-            .combine(&peak, i64::max)
-            .combine(&Self::from_value(&spec["overhead"]), i64::saturating_add)
     }
 }
 
@@ -236,6 +184,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn pod_level_requests_replace_those_of_the_containers() {
+        let spec = json!({
+            "containers": [{"resources": {"requests": {"cpu": "0", "memory": "1Mi"}}}],
+            "resources": {"requests": {"cpu": "4000"}}, "overhead": {"cpu": "1m"},
+        });
+        let resources = ResourceList::from_pod_spec(&spec, "requests");
+        assert_eq!((resources.cpu_milli, resources.memory), (4_000_001, 1 << 20));
+    }
 
     #[test]
     fn pod_requests_account_for_init_containers() {
