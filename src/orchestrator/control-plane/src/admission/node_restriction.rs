@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::Value;
 use tripod_kube_api::{
     meta::{items, text, value_at},
@@ -17,7 +18,7 @@ use super::{Attributes, Operation};
 use crate::{
     authz::node::{LEASE_NAMESPACE, USER_PREFIX, node_name, referenced_names},
     ca,
-    resources::pods,
+    resources::{pods, signing_requests},
 };
 
 /// Labels in Kubernetes' own domains that a node may set.
@@ -39,6 +40,10 @@ const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// Fields of a PersistentVolumeClaim's status that a node reports during a resize.
 const CLAIM_RESIZE_FIELDS: [&str; 4] =
     ["allocatedResourceStatuses", "allocatedResources", "capacity", "conditions"];
+
+/// Limits for the CertificateSigningRequests of one node, which no namespace accounts for.
+const SIGNING_REQUESTS_MAX: usize = 64;
+const SIGNING_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The reason for which a write is forbidden.
 type Verdict = Result<(), String>;
@@ -79,7 +84,10 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
         }
         "PersistentVolumeClaim" => check_claim(node, attrs.subresource, old, object),
         "ServiceAccount" if attrs.subresource == "token" => check_token(node, attrs, object),
-        "CertificateSigningRequest" if attrs.old.is_none() => check_signing_request(node, object),
+        "CertificateSigningRequest" if attrs.old.is_none() => {
+            check_signing_request_limits(attrs, object)
+                .and_then(|()| check_signing_request(node, object))
+        }
         _ => Ok(()),
     };
     verdict.map_err(|reason| Status::forbidden(attrs.resource, name, &reason))
@@ -257,5 +265,17 @@ fn check_signing_request(node: &str, request: &Value) -> Verdict {
     let (name, _) = subject.map_err(|error| format!("unable to parse csr: {error}"))?;
     require(name.strip_prefix(USER_PREFIX) == Some(node), || {
         format!("can only create a node CSR with CN={USER_PREFIX}{node}")
+    })
+}
+
+fn check_signing_request_limits(attrs: &Attributes<'_>, request: &Value) -> Verdict {
+    require(request.to_string().len() <= SIGNING_REQUEST_BYTES_MAX, || {
+        format!("a node's signing request may have at most {SIGNING_REQUEST_BYTES_MAX} bytes")
+    })?;
+    let stored = attrs.cache.objects(signing_requests(), "");
+    let stored = stored.iter().filter_map(|request| request.typed::<CertificateSigningRequest>());
+    let own = stored.filter(|request| request.spec.username.as_ref() == Some(&attrs.user.name));
+    require(own.count() < SIGNING_REQUESTS_MAX, || {
+        format!("a node may have at most {SIGNING_REQUESTS_MAX} signing requests; delete old ones")
     })
 }

@@ -13,7 +13,7 @@ use tripod_kube_api::{
 
 use super::{Attributes, Operation};
 use crate::{
-    authz::node::LEASE_NAMESPACE,
+    authz::node::{LEASE_NAMESPACE, node_name},
     ca::MASTERS_GROUP,
     object::estimate_cost,
     resources::{events, nodes},
@@ -30,7 +30,9 @@ const FINALIZERS_MAX: usize = 8;
 const RETRY_AFTER_S: u64 = 10;
 
 fn is_exempt(attrs: &Attributes<'_>) -> bool {
-    ["", "kube-system", LEASE_NAMESPACE].contains(&attrs.namespace)
+    // A node may create any number of Events, in any namespace.
+    let is_node_event = attrs.is(events()) && node_name(attrs.user).is_some();
+    ["", "kube-system", LEASE_NAMESPACE].contains(&attrs.namespace) && !is_node_event
         || attrs.user.is_in_group(MASTERS_GROUP)
         || !attrs.resource.is_stored()
 }

@@ -327,6 +327,31 @@ fn external_ips_cannot_capture_cluster_traffic() {
 }
 
 #[test]
+fn node_cannot_fill_the_store() {
+    let mut request = Request { namespace: "kube-system", ..Request::from_node() };
+    request.label(&[]);
+    request.settings.namespace_storage_bytes = Some(10_000);
+    assert!(request.validate(events(), &json!({})).is_ok());
+    request.store(events(), "kube-system", "large", json!({ "message": "a".repeat(5_000) }));
+    request.assert_rejects(events(), &json!({}), "exceeded the storage limit");
+
+    request.namespace = "";
+    let resource = crate::resources::signing_requests();
+    let csr = |node: &str, signer: &str| {
+        let user = format!("system:node:{node}");
+        json!({
+            "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+            "spec": { "username": user, "signerName": signer, "request": "" },
+        })
+    };
+    request.assert_rejects(resource, &csr("n1", &"a".repeat(20_000)), "at most 16384 bytes");
+    for (node, is_allowed) in [("n2", true), ("n1", false)] {
+        (0..64).for_each(|i| request.store(resource, "", &format!("{node}-{i}"), csr(node, "a")));
+        assert_eq!(request.validate(resource, &csr("n1", "a")).is_ok(), is_allowed, "{node}");
+    }
+}
+
+#[test]
 fn full_namespace_can_only_shrink() {
     let mut request = Request::new();
     request.settings.namespace_storage_bytes = Some(10_000);
