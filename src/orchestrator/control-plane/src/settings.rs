@@ -15,6 +15,8 @@ pub trait Environment: Debug + Send + Sync {
 
 /// Name prefix of simulated nodes, which have no agent.
 pub const SIMULATED_NODE_PREFIX: &str = "simulated-";
+/// Prefix length of a node's pod CIDR, which gives 254 addresses.
+pub(crate) const NODE_CIDR_MASK_SIZE: u8 = 24;
 
 /// Alphabet of generated names. As in Kubernetes, it cannot form words.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";

@@ -13,12 +13,10 @@ use crate::{
     cache::{Change, snapshot::Snapshot},
     object::Key,
     runtime::controller::{Controller, Now, Plan, Watches},
-    settings::{Settings, Subnet},
+    settings::{NODE_CIDR_MASK_SIZE, Settings, Subnet},
     sim,
 };
 
-/// Prefix length of a node's pod CIDR, which gives 254 addresses.
-const NODE_CIDR_MASK_SIZE: u8 = 24;
 const BLOCK_SIZE: u32 = 1 << (32 - NODE_CIDR_MASK_SIZE);
 /// Node annotations that pass the cluster-wide pod and service CIDRs to the agent.
 const CLUSTER_CIDR_ANNOTATIONS: [&str; 2] = ["tripod.io/pod-network", "tripod.io/service-network"];
