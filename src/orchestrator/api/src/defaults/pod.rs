@@ -82,6 +82,10 @@ pub fn pod_totals<'a>(spec: &'a Value, kind: &str) -> BTreeMap<&'a str, Quantity
     let mut totals = container_totals(spec, kind);
     totals.extend(quantities(&spec["resources"][kind]));
     for (name, overhead) in quantities(&spec["overhead"]) {
+        // Overhead does not give a limit to a pod that has none.
+        if kind == "limits" && !totals.contains_key(name) {
+            continue;
+        }
         let total = totals.entry(name).or_default();
         *total = total.saturating_add(overhead);
     }

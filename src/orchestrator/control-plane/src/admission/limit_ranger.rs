@@ -214,6 +214,14 @@ mod tests {
     }
 
     #[test]
+    fn overhead_is_not_a_limit() {
+        let limits = [json!({"type": "Pod", "max": {"cpu": "1"}})];
+        let pod = json!({"spec": {"containers": [{"name": "a"}], "overhead": {"cpu": "100m"}}});
+        let want = "maximum cpu usage per Pod is 1.  No limit is specified";
+        assert_eq!(check_pod(&limits, &pod), [want]);
+    }
+
+    #[test]
     fn enforces_claim_bounds() {
         let limit = json!({"min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}});
         let reason = |size: &str| {
