@@ -69,8 +69,9 @@ pub(crate) fn container_totals<'a>(spec: &'a Value, kind: &str) -> BTreeMap<&'a 
     peaks
 }
 
-/// Returns a pod's effective `requests` or `limits` by resource name: those of the pod itself where
-/// it has them and otherwise those of its containers, plus the overhead.
+/// Returns a pod's effective `requests` or `limits` by resource name: those of its containers, plus
+/// the overhead. A pod-level request replaces theirs. A pod-level limit can only raise theirs,
+/// because the agent does not enforce it.
 ///
 /// Source: <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/>.
 #[must_use]
@@ -80,7 +81,13 @@ pub fn pod_totals<'a>(spec: &'a Value, kind: &str) -> BTreeMap<&'a str, Quantity
         entries.filter_map(|(name, text)| Some((name.as_str(), Quantity::parse(text.as_str()?)?)))
     };
     let mut totals = container_totals(spec, kind);
-    totals.extend(quantities(&spec["resources"][kind]));
+    for (name, amount) in quantities(&spec["resources"][kind]) {
+        if kind == "requests" {
+            totals.insert(name, amount);
+        } else if let Some(total) = totals.get_mut(name) {
+            *total = amount.max(*total);
+        }
+    }
     for (name, overhead) in quantities(&spec["overhead"]) {
         // Overhead does not give a limit to a pod that has none.
         if kind == "limits" && !totals.contains_key(name) {

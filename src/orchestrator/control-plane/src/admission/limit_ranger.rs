@@ -222,6 +222,16 @@ mod tests {
     }
 
     #[test]
+    fn pod_level_limit_does_not_hide_the_containers() {
+        let limits = [json!({"type": "Pod", "max": {"cpu": "1"}})];
+        let resources = json!({"limits": {"cpu": "1"}});
+        for container in [json!({}), json!({"resources": resources})] {
+            let spec = json!({"containers": [container, container], "resources": resources});
+            assert_eq!(check_pod(&limits, &json!({"spec": spec})).len(), 1, "{container}");
+        }
+    }
+
+    #[test]
     fn enforces_claim_bounds() {
         let limit = json!({"min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}});
         let reason = |size: &str| {

@@ -186,7 +186,8 @@ fn missing_requirements(hard: &Usage, pod: &Value) -> Vec<String> {
         if !["cpu", "memory"].contains(&resource_name) || !["requests", "limits"].contains(&kind) {
             continue;
         }
-        if !pod["spec"]["resources"][kind][resource_name].is_null() {
+        // The agent enforces only the limits of containers.
+        if kind == "requests" && !pod["spec"]["resources"][kind][resource_name].is_null() {
             continue;
         }
         let containers = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
