@@ -7,6 +7,7 @@ mod autoscaler;
 mod bootstrap;
 mod cleanup;
 mod cron_job;
+mod csr_cleaner;
 mod csr_signer;
 mod custom_resource_definition;
 mod daemon_set;
@@ -74,6 +75,7 @@ pub fn all(
         Box::new(resource_quota::ResourceQuotaController::default()),
         Box::new(cleanup::PodGcController),
         Box::new(cleanup::EventGcController::default()),
+        Box::new(csr_cleaner::CsrCleaner),
         Box::new(pod_cidr::PodCidrAllocator::new(settings)),
     ]
 }
