@@ -39,7 +39,7 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 /// Buffer size for each direction of a stream.
 const BUFFER_BYTES: usize = 64 << 10;
 /// How long buffered data may take to reach the agent after its stream was dropped.
-const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A byte stream to an agent that accepted the request. Dropping it closes the agent's connection.
 #[derive(Debug)]
