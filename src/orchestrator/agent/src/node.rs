@@ -157,7 +157,14 @@ pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Resul
                 {
                     node["spec"] = json!({ "podCIDR": previous_cidr, "podCIDRs": [previous_cidr] });
                 }
-                agent.client.create("/api/v1/nodes", &node).await
+                match agent.client.create("/api/v1/nodes", &node).await {
+                    // Admission refuses a CIDR that is no longer available.
+                    Err(error) if error.code == 403 && node["spec"].is_object() => {
+                        node["spec"] = json!({});
+                        agent.client.create("/api/v1/nodes", &node).await
+                    }
+                    result => result,
+                }
             }
             result => result,
         };
