@@ -67,7 +67,7 @@ mod tests {
         assert!(waiting.iter_mut().all(|response| response.now_or_never().is_none()));
         cache.apply(WatchEvent::List { revision: 1, kvs: Vec::new() }, Duration::ZERO);
         for response in waiting {
-            assert_ne!(response.await.response.status().as_u16(), 503);
+            assert!(!response.await.response.status().is_server_error());
         }
     }
 }
