@@ -121,3 +121,4 @@ def aggregated_servers_can_read_their_configuration(kube):
 
     kube.wait_until("access to the ConfigMap", lambda: get(f"/{name}") == 200)
     assert (get(f"?fieldSelector=metadata.name%3D{name}"), get(""), get("/kube-root-ca.crt")) == (200, 403, 403)
+    kube("delete", "rolebinding", user, "--namespace=kube-system")  # the next kubectl version reuses the cluster
