@@ -3,7 +3,12 @@
 //! The index is never synced, and leftovers from a crash are deleted. It is stored in sled so that
 //! memory use does not grow with the number of keys.
 
-use std::{fmt, fs, io, ops::Bound, path::PathBuf, sync::Arc};
+use std::{
+    fmt, fs, io,
+    ops::Bound,
+    path::PathBuf,
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
+};
 
 use bytes::Bytes;
 
@@ -83,6 +88,8 @@ pub(super) trait Indexes: fmt::Debug + Send + Sync {
 /// Size of sled's page cache, enough for about 50,000 keys.
 const CACHE_BYTES: u64 = 4 << 20;
 const SEGMENT_BYTES: usize = 512 << 10;
+/// Keys per sled batch. sled keeps a copy of a page for each key until the batch ends.
+const BATCH_KEYS_MAX: usize = 256;
 /// Each collection frees up to 512 objects, and each write retires a few.
 const WRITES_PER_COLLECTION: usize = 64;
 /// Garbage can be collected only after the epoch has advanced twice.
@@ -149,7 +156,7 @@ impl Indexes for SledIndexes {
     fn create(&self, generation: u64) -> Result<Arc<dyn Index>, Error> {
         let tree =
             self.db.open_tree(tree_name(generation)).map_err(engine_error("create a tree"))?;
-        Ok(Arc::new(SledIndex(tree)))
+        Ok(Arc::new(SledIndex(RwLock::new(tree))))
     }
 
     fn remove(&self, generation: u64) -> Result<(), Error> {
@@ -158,7 +165,14 @@ impl Indexes for SledIndexes {
     }
 }
 
-struct SledIndex(sled::Tree);
+/// The lock makes a write atomic although it takes several sled batches.
+struct SledIndex(RwLock<sled::Tree>);
+
+impl SledIndex {
+    fn tree(&self) -> RwLockReadGuard<'_, sled::Tree> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl fmt::Debug for SledIndex {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -181,7 +195,7 @@ fn decode_pair(pair: sled::Result<(sled::IVec, sled::IVec)>) -> Result<(Bytes, L
 
 impl Index for SledIndex {
     fn get(&self, key: &[u8]) -> Result<Option<Location>, Error> {
-        let value = self.0.get(key).map_err(engine_error("read the index"))?;
+        let value = self.tree().get(key).map_err(engine_error("read the index"))?;
         value.map(|value| decode_location(&value)).transpose()
     }
 
@@ -190,27 +204,30 @@ impl Index for SledIndex {
         range: (Bound<&[u8]>, Bound<&[u8]>),
         limit: usize,
     ) -> Result<Vec<(Bytes, Location)>, Error> {
-        self.0.range::<&[u8], _>(range).take(limit).map(decode_pair).collect()
+        self.tree().range::<&[u8], _>(range).take(limit).map(decode_pair).collect()
     }
 
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Location)>, Error> {
-        self.0.range::<&[u8], _>(..=key).next_back().map(decode_pair).transpose()
+        self.tree().range::<&[u8], _>(..=key).next_back().map(decode_pair).transpose()
     }
 
     /// sled frees replaced data through `crossbeam-epoch`, which collects a little on every 128th
     /// operation. A batch of any size counts as one operation, so this method also collects
     /// explicitly.
     fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error> {
-        let mut batch = sled::Batch::default();
-        for (key, location) in changes {
-            match location {
-                Some(location) => batch.insert(&key[..], &location.encode()),
-                None => batch.remove(&key[..]),
+        let tree = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        for changes in changes.chunks(BATCH_KEYS_MAX) {
+            let mut batch = sled::Batch::default();
+            for (key, location) in changes {
+                match location {
+                    Some(location) => batch.insert(&key[..], &location.encode()),
+                    None => batch.remove(&key[..]),
+                }
             }
-        }
-        self.0.apply_batch(batch).map_err(engine_error("write the index"))?;
-        for _ in 0..COLLECTIONS_MIN + changes.len() / WRITES_PER_COLLECTION {
-            crossbeam_epoch::pin().flush();
+            tree.apply_batch(batch).map_err(engine_error("write the index"))?;
+            for _ in 0..COLLECTIONS_MIN + changes.len() / WRITES_PER_COLLECTION {
+                crossbeam_epoch::pin().flush();
+            }
         }
         Ok(())
     }
