@@ -45,7 +45,9 @@ const CHURN_INTERVAL: Duration = Duration::from_millis(20);
 /// The member is idle once it uses at most a tenth of a core for this long.
 const IDLE_WINDOW: Duration = Duration::from_millis(300);
 /// How long to wait for the member to become idle. A member that never does is charged for it.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for the member to start removing compacted history, which it does in the background.
+const COMPACTION_DELAY: Duration = Duration::from_secs(2);
 /// Backend quota of the member: the largest that etcd recommends.
 const QUOTA_BYTES: u64 = 8 << 30;
 
@@ -138,10 +140,11 @@ pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report
         Cluster::start(&supervisor, &Side::candidate(&args)?, 1, None, &plan.dir, START_TIMEOUT)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io)?;
     let pid = member.pids().first().copied().unwrap_or_default();
+    let store = member.endpoints().first().map_or("", String::as_str);
     runtime.block_on(async {
         let client = ApiClient::open(address, &member.data_dir(0).join("kubernetes")).await?;
         let api = client.connect().await?;
-        Run { plan, progress, pid, client, api, pods: Arc::default() }.measure().await
+        Run { plan, progress, pid, store, client, api, pods: Arc::default() }.measure().await
     })
 }
 
@@ -151,6 +154,8 @@ struct Run<'a> {
     progress: &'a mut Progress,
     /// The member's process.
     pid: u32,
+    /// The address of its etcd API.
+    store: &'a str,
     client: ApiClient,
     api: Connection,
     pods: Arc<PodCounts>,
@@ -167,6 +172,9 @@ impl Run<'_> {
         let prober = Prober::start(&self.client, "fill");
         let (bound, running) = self.fill().await?;
         prober.finish(&mut probes)?;
+        // Otherwise, automatic compaction would charge this history to whichever phase runs then.
+        client::compact(self.store).await?;
+        tokio::time::sleep(COMPACTION_DELAY).await;
         costs.push(self.cost("pod", plan.pods, &mut cpu).await?);
 
         self.add_services(samples).await?;

@@ -12,7 +12,7 @@ use hyper::{
     header,
 };
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Error, POLL_INTERVAL, START_TIMEOUT, api_error};
 use crate::bench::{
@@ -66,11 +66,19 @@ impl ApiClient {
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
-        let (sender, driver) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| to_error(&error))?;
-        tokio::spawn(driver);
-        Ok(Connection { sender, host: self.address.clone() })
+        Connection::start(stream, &self.address).await
     }
+}
+
+/// Compacts the store to its current revision through the etcd API at `address`.
+pub(super) async fn compact(address: &str) -> Result<(), Error> {
+    let stream = Stream::connect(address, None).await;
+    let stream = stream.map_err(|error| api_error("connect to the store")(&error))?;
+    let mut store = Connection::start(stream, address).await?;
+    let range = store.call(Method::POST, "/v3/kv/range", &json!({ "key": "AA==" })).await?;
+    let range: Value = serde_json::from_slice(&range).unwrap_or_default();
+    let request = json!({ "revision": range["header"]["revision"], "physical": true });
+    store.call(Method::POST, "/v3/kv/compaction", &request).await.map(drop)
 }
 
 /// One connection, one request at a time.
@@ -80,6 +88,14 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    async fn start(stream: Stream, host: &str) -> Result<Self, Error> {
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, driver) =
+            handshake.map_err(|error| api_error(&format!("connect to {host}"))(&error))?;
+        tokio::spawn(driver);
+        Ok(Self { sender, host: host.to_owned() })
+    }
+
     pub(super) async fn send(
         &mut self,
         method: Method,
