@@ -11,6 +11,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `client`, `identity` | API server client; node certificate |
+//! | `informer` | typed caches of API objects, one shared watch for each kind |
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
 //! | `node` | node registration, status and heartbeat |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
@@ -25,6 +26,7 @@ mod containerd;
 mod cri;
 mod identity;
 mod images;
+mod informer;
 mod log_files;
 mod logs;
 mod network;
@@ -150,6 +152,7 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()>
 pub(crate) struct AgentContext {
     pub(crate) options: Arc<Options>,
     pub(crate) client: Client,
+    pub(crate) informers: informer::Informers,
     pub(crate) runtime: cri::CriClient,
     /// The node address advertised to other nodes.
     pub(crate) address: Ipv4Addr,
@@ -184,7 +187,8 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     for archive in &options.image_archives {
         containerd::import_images(&options.socket, archive).await?;
     }
-    let agent = AgentContext { options: Arc::new(options), client, runtime, address };
+    let informers = informer::Informers::new(client.clone());
+    let agent = AgentContext { options: Arc::new(options), client, informers, runtime, address };
     let node = node::register(&agent, "").await?;
     let network = network::Network::start(&agent, &node).await?;
     tracing::info!(name = agent.options.name, %address, pod_cidr = network.pod_cidr(), "node registered");
