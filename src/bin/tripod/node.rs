@@ -9,7 +9,7 @@ use tripod::{
     config::{LogFormat, LogLevel, LogOutputs, duration},
     net::tls::{Connector, Settings, Trust},
 };
-use tripod_agent::{CertificateRequest, ClientConfig, Options, Stream, TlsProvider};
+use tripod_agent::{CertificateRequest, ClientConfig, IngressPorts, Options, Stream, TlsProvider};
 use tripod_control_plane::ca;
 
 use super::{EXIT_FAILURE, logging, signals::StopSignals};
@@ -44,6 +44,15 @@ pub(crate) struct NodeArgs {
     /// Node label, e.g. topology.kubernetes.io/zone=production; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
+    /// Do not serve Ingresses on this node
+    #[arg(long)]
+    disable_ingress: bool,
+    /// Port for Ingress traffic over plain HTTP; open only while an Ingress exists
+    #[arg(long, value_name = "PORT", default_value_t = 80, value_parser = clap::value_parser!(u16).range(1..))]
+    ingress_http_port: u16,
+    /// Port for Ingress traffic over HTTPS; open only while an Ingress exists
+    #[arg(long, value_name = "PORT", default_value_t = 443, value_parser = clap::value_parser!(u16).range(1..))]
+    ingress_https_port: u16,
     /// Directory for the agent's state
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tripod-node")]
     data_dir: PathBuf,
@@ -133,6 +142,10 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
             token: args.token,
         }
     };
+    let ingress = IngressPorts { http: args.ingress_http_port, https: args.ingress_https_port };
+    if ingress.http == ingress.https {
+        bail!("--ingress-http-port and --ingress-https-port must differ");
+    }
     Ok(Options {
         name,
         dir: args.data_dir,
@@ -140,6 +153,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         registries: args.registries,
         image_archives: args.image_archives,
         address: args.node_ip,
+        ingress: (!args.disable_ingress).then_some(ingress),
         labels: args.labels,
         image_gc_threshold_percent: args.image_gc_high_threshold,
         image_gc_min_age: args.minimum_image_ttl_duration,

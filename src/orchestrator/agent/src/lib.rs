@@ -16,10 +16,11 @@
 //! | `node` | node registration, status and heartbeat |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
 //! | `network` | addresses, routes, services, DNS |
+//! | `ingress` | the HTTP reverse proxy that serves Ingresses |
 //! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
 //!
-//! The agent never reads the store and needs no open TCP port: all control traffic goes through the
-//! API server. Pod traffic between subnets uses VXLAN.
+//! The agent never reads the store and needs no open TCP port for control traffic, which all goes
+//! through the API server. Pod traffic between subnets uses VXLAN.
 
 mod client;
 mod containerd;
@@ -27,6 +28,7 @@ mod cri;
 mod identity;
 mod images;
 mod informer;
+mod ingress;
 mod log_files;
 mod logs;
 mod network;
@@ -51,6 +53,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use client::{ApiError, Client};
 pub use identity::ClientConfig;
+pub use ingress::IngressPorts;
 
 /// A byte stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -101,6 +104,8 @@ pub struct Options {
     pub image_archives: Vec<PathBuf>,
     /// The node address advertised to other nodes. Detected if `None`.
     pub address: Option<Ipv4Addr>,
+    /// The ports of the built-in Ingress controller, or `None` to turn it off.
+    pub ingress: Option<IngressPorts>,
     /// Labels to set on the node.
     pub labels: Vec<(String, String)>,
     /// Disk usage (0 to 100 percent) above which unused images are garbage-collected.
@@ -197,6 +202,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         error = node::heartbeat(&agent, network.pod_cidr()) => Err(error),
         () = pods.run() => Ok(()),
         () = network.run() => Ok(()),
+        () = Box::pin(ingress::run(&agent)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),
         () = images::garbage_collect(&agent) => Ok(()),
         () = identity::rotate_certificate(&agent.client, &agent.options, &*tls) => Ok(()),

@@ -17,6 +17,7 @@
 //! | `patch` | JSON, merge and strategic merge patches |
 //! | `table` | the columns of `kubectl get` |
 //! | `selector`, `quantity`, `time`, `cron`, `json_path` | parsers for field values |
+//! | `ingress` | classes, host ownership and annotations of the built-in Ingress controller |
 //! | `status` | API errors |
 //! | `names` | name syntax rules |
 //! | `meta` | accessors for common fields |
@@ -33,6 +34,7 @@ pub mod custom;
 pub mod decode;
 pub mod defaults;
 pub mod definition;
+pub mod ingress;
 mod json_path;
 pub mod kinds;
 pub mod managed_fields;

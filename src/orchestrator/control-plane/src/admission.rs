@@ -6,6 +6,7 @@
 
 mod defaults;
 mod external_ips;
+mod ingress;
 mod limit_ranger;
 mod node_restriction;
 mod pod_security;
@@ -60,6 +61,7 @@ const VALIDATING: &[Validator] = &[
     priority::validate,
     runtime_class::validate,
     external_ips::validate,
+    ingress::validate,
     storage_limit::validate,
 ];
 

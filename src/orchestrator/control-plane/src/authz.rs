@@ -2,6 +2,7 @@
 
 mod escalation;
 mod index;
+pub(crate) mod ingress;
 pub mod node;
 pub mod roles;
 mod rule;

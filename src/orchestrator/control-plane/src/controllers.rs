@@ -17,6 +17,7 @@ mod endpoint_slices;
 mod endpoints;
 mod endpoints_mirroring;
 mod garbage_collector;
+mod ingress;
 mod job;
 mod namespace;
 mod node_lifecycle;
@@ -67,6 +68,7 @@ pub fn all(
         Box::new(cron_job::CronJobController),
         Box::new(endpoints::EndpointsController),
         Box::new(endpoints_mirroring::MirroringController),
+        Box::new(ingress::IngressController::default()),
         Box::new(role_aggregation::RoleAggregationController),
         Box::new(disruption::DisruptionController::default()),
         Box::new(autoscaler::HpaController),

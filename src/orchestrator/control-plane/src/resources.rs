@@ -48,6 +48,8 @@ kinds! {
     cron_jobs = "batch/v1" "CronJob";
     leases = "coordination.k8s.io/v1" "Lease";
     endpoint_slices = "discovery.k8s.io/v1" "EndpointSlice";
+    ingresses = "networking.k8s.io/v1" "Ingress";
+    ingress_classes = "networking.k8s.io/v1" "IngressClass";
     disruption_budgets = "policy/v1" "PodDisruptionBudget";
     priority_classes = "scheduling.k8s.io/v1" "PriorityClass";
     runtime_classes = "node.k8s.io/v1" "RuntimeClass";

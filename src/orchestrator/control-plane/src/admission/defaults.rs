@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
+    ingress::{DEFAULT_CLASS_ANNOTATION, LEGACY_CLASS_ANNOTATION},
     meta::{child_object_mut, items, text},
     status::Status,
 };
@@ -12,8 +13,6 @@ use crate::{
     resources::{claims, kind, nodes, pods, volumes},
 };
 
-/// Annotation that selected an Ingress's class before IngressClass existed.
-const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const NOT_READY_TAINT: &str = "node.kubernetes.io/not-ready";
 /// How long pods tolerate a not-ready or unreachable node by default, in seconds.
 const DEFAULT_TOLERATION_S: i64 = 300;
@@ -65,15 +64,11 @@ pub(super) fn taint_new_node(attrs: &Attributes<'_>, node: &mut Value) -> Result
 pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<(), Status> {
     let (classes, default_annotation, field) = match attrs.resource.builtin_kind() {
         _ if attrs.operation != Operation::Create => return Ok(()),
-        "Ingress"
-            if object["metadata"]["annotations"][LEGACY_INGRESS_CLASS_ANNOTATION].is_null() =>
-        {
-            (
-                kind("networking.k8s.io/v1", "IngressClass"),
-                "ingressclass.kubernetes.io/is-default-class",
-                "ingressClassName",
-            )
-        }
+        "Ingress" if object["metadata"]["annotations"][LEGACY_CLASS_ANNOTATION].is_null() => (
+            kind("networking.k8s.io/v1", "IngressClass"),
+            DEFAULT_CLASS_ANNOTATION,
+            "ingressClassName",
+        ),
         "PersistentVolumeClaim" => (
             kind("storage.k8s.io/v1", "StorageClass"),
             "storageclass.kubernetes.io/is-default-class",

@@ -4,7 +4,7 @@
 use serde_json::Value;
 use tripod_kube_api::meta::{items, text};
 
-use super::Action;
+use super::{Action, ingress};
 use crate::{
     authn::{NODES_GROUP, User},
     cache::WatchCache,
@@ -41,6 +41,7 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
         // The agent programs routes to other nodes and the rules of all Services.
         ("", "nodes" | "services" | "endpoints" | "namespaces", "", "get" | "list" | "watch")
         | ("discovery.k8s.io", "endpointslices", "", "get" | "list" | "watch")
+        | ("networking.k8s.io", "ingresses" | "ingressclasses", "", "list" | "watch")
         | ("node.k8s.io", "runtimeclasses", "", "get" | "list" | "watch")
         | ("", "nodes", "", "create")
         | ("" | "events.k8s.io", "events", "", "create" | "update" | "patch")
@@ -57,6 +58,7 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
         ("coordination.k8s.io", "leases", "", _) => {
             namespace == LEASE_NAMESPACE && (name == node || verb == "create")
         }
+        ("", "secrets", "", "get") if ingress::needs_secret(cache, node, namespace, name) => true,
         ("", "secrets" | "configmaps", "", "get" | "list" | "watch") => {
             is_used(&|pod, name| referenced_names(pod, resource == "secrets").contains(&name))
         }

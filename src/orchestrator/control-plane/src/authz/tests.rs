@@ -152,3 +152,38 @@ fn node_reads_only_what_its_own_pods_reference() {
         assert!(!fixture.allows(&node("n1"), denied), "{denied:?}");
     }
 }
+
+#[test]
+fn node_reads_only_the_tls_secrets_of_built_in_ingresses() {
+    use tripod_kube_api::ingress::{CONTROLLER, NODE_EXCLUSION_LABEL, TLS_SECRET_TYPE};
+
+    use crate::resources::{ingress_classes, ingresses, nodes, secrets};
+
+    let fixture = Fixture::new();
+    let named = |name: &str| json!({ "namespace": "a", "name": name });
+    for name in ["used", "unused", "foreign", "opaque"] {
+        let type_ = if name == "opaque" { "Opaque" } else { TLS_SECRET_TYPE };
+        fixture.put(secrets(), &json!({ "metadata": named(name), "type": type_ }));
+    }
+    for (class, controller, names) in
+        [("ours", CONTROLLER, ["used", "opaque"]), ("theirs", "a.test/b", ["foreign"; 2])]
+    {
+        let spec = json!({ "controller": controller });
+        fixture.put(ingress_classes(), &json!({ "metadata": { "name": class }, "spec": spec }));
+        let tls = names.map(|name| json!({ "secretName": name }));
+        let spec = json!({ "ingressClassName": class, "tls": tls });
+        fixture.put(ingresses(), &json!({ "metadata": named(class), "spec": spec }));
+    }
+    fixture.put(nodes(), &json!({ "metadata": { "name": "edge" } }));
+    let labels = json!({ NODE_EXCLUSION_LABEL: "" });
+    fixture.put(nodes(), &json!({ "metadata": { "name": "excluded", "labels": labels } }));
+    let node =
+        |name| User::new(format!("system:node:{name}"), vec![NODES_GROUP.into()], String::new());
+    let used = get("secrets", "a", "used");
+    assert!(fixture.allows(&node("edge"), used));
+    assert!(!fixture.allows(&node("excluded"), used) && !fixture.allows(&node("deleted"), used));
+    let others = ["unused", "foreign", "opaque"].map(|name| get("secrets", "a", name));
+    for denied in others.into_iter().chain([Action { verb: "watch", ..used }]) {
+        assert!(!fixture.allows(&node("edge"), denied), "{denied:?}");
+    }
+}

@@ -27,6 +27,7 @@ use crate::{
 mod deletion;
 mod disruption;
 mod housekeeping;
+mod ingress;
 mod job_policies;
 mod jobs;
 mod manager;

@@ -1,0 +1,231 @@
+//! The built-in Ingress controller: an HTTP reverse proxy on every node.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `routes` | the routing table, a pure function of the Ingresses |
+//! | `certificates` | TLS Secrets |
+//! | `server` | listeners, TLS and HTTP connections |
+//! | `proxy` | one request: routing, headers, upgrades |
+//! | `backend` | endpoints, connection pools and retries |
+//! | `socket` | the idle timeout of a connection |
+//!
+//! Invariants:
+//! - the ports are open only while an Ingress of a built-in class exists;
+//! - a request or handshake for a host reaches only the namespace that owns the host;
+//! - the last configuration stays in effect while the API server is unreachable.
+//!
+//! The control plane writes the status of Ingresses, from the ports that this module reports in an
+//! annotation of the Node.
+
+mod backend;
+mod certificates;
+mod proxy;
+mod routes;
+mod server;
+mod socket;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, TcpListener},
+    sync::Arc,
+    time::Duration,
+};
+
+use k8s_openapi::api::{
+    core::v1::{Node, Service},
+    discovery::v1::EndpointSlice,
+    networking::v1::{Ingress, IngressClass},
+};
+use serde_json::json;
+use tokio::{sync::watch, time::sleep};
+use tripod_kube_api::ingress::{Classes, NODE_EXCLUSION_LABEL, NODE_PORTS_ANNOTATION, annotation};
+
+use self::{
+    certificates::Certificates,
+    routes::Routes,
+    server::{Scheme, Server},
+};
+use crate::AgentContext;
+
+/// Delay that batches bursts of changes into one update.
+const DEBOUNCE: Duration = Duration::from_millis(20);
+/// Interval between attempts to open a port or to annotate the Node.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The TCP ports of the built-in Ingress controller, on all addresses of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IngressPorts {
+    /// The port for plain HTTP.
+    pub http: u16,
+    /// The port for HTTPS.
+    pub https: u16,
+}
+
+/// The value that [`NODE_PORTS_ANNOTATION`] should have.
+type Report = Option<String>;
+
+/// Serves Ingresses, unless that is turned off. Never returns.
+pub(crate) async fn run(agent: &AgentContext) {
+    let (report, reports) = watch::channel(agent.options.ingress.map(|_| String::new()));
+    let Some(ports) = agent.options.ingress else { return annotate_node(agent, reports).await };
+    let (routes, certificates) = (watch::Sender::default(), Arc::new(Certificates::default()));
+    let listeners = Listeners {
+        agent,
+        ports,
+        routes: routes.subscribe(),
+        certificates: Arc::clone(&certificates),
+        server: None,
+        open: BTreeSet::new(),
+        failed: BTreeSet::new(),
+    };
+    tokio::join!(
+        update_routes(agent, &routes),
+        certificates.load(agent, routes.subscribe()),
+        listeners.run(&report),
+        annotate_node(agent, reports),
+    );
+}
+
+/// Returns whether an administrator has excluded this node, or `None` if it is not registered.
+fn is_excluded(agent: &AgentContext) -> Option<bool> {
+    let nodes = agent.informers.all::<Node>();
+    let node = nodes.store().get("", &agent.options.name).cloned()?;
+    Some(node.metadata.labels.as_ref().is_some_and(|it| it.contains_key(NODE_EXCLUSION_LABEL)))
+}
+
+/// Keeps the routing table and the endpoints of its backends current.
+async fn update_routes(agent: &AgentContext, routes: &watch::Sender<Arc<Routes>>) {
+    let informers = &agent.informers;
+    let (mut ingresses, mut classes) =
+        (informers.all::<Ingress>(), informers.all::<IngressClass>());
+    let (mut services, mut slices) = (informers.all::<Service>(), informers.all::<EndpointSlice>());
+    let mut nodes = informers.all::<Node>();
+    let (mut is_stale, mut was_excluded) = (true, true);
+    loop {
+        tokio::select! {
+            () = ingresses.changed() => is_stale = true,
+            () = classes.changed() => is_stale = true,
+            () = services.changed() => {}
+            () = slices.changed() => {}
+            () = nodes.changed() => {
+                if is_excluded(agent).is_none_or(|is_excluded| is_excluded == was_excluded) {
+                    continue;
+                }
+                (is_stale, was_excluded) = (true, !was_excluded);
+            }
+        }
+        sleep(DEBOUNCE).await;
+        if !(classes.is_synced() && services.is_synced() && slices.is_synced()) {
+            continue;
+        }
+        let mut current = Arc::clone(&routes.borrow());
+        if is_stale {
+            let classes = Classes::new(classes.store().iter().map(|class| &**class));
+            let is_served = |ingress: &&Arc<Ingress>| !was_excluded && classes.serve(ingress);
+            let served: Vec<_> = ingresses.store().iter().filter(is_served).cloned().collect();
+            current = Arc::new(Routes::new(&served, &current));
+        }
+        current.update_endpoints(&services.store(), &slices.store());
+        if std::mem::take(&mut is_stale) {
+            routes.send_replace(current);
+        }
+    }
+}
+
+/// Opens and closes the ports.
+struct Listeners<'a> {
+    agent: &'a AgentContext,
+    ports: IngressPorts,
+    routes: watch::Receiver<Arc<Routes>>,
+    certificates: Arc<Certificates>,
+    server: Option<Server>,
+    open: BTreeSet<u16>,
+    /// The ports whose failure has been reported.
+    failed: BTreeSet<u16>,
+}
+
+impl Listeners<'_> {
+    async fn run(mut self, report: &watch::Sender<Report>) {
+        loop {
+            let is_needed = !self.routes.borrow_and_update().is_empty();
+            if is_needed {
+                self.open(self.ports.http, Scheme::Http);
+                self.open(self.ports.https, Scheme::Https);
+            } else {
+                if self.server.take().is_some() {
+                    tracing::info!("no Ingress to serve; closing the ingress ports");
+                }
+                self.open.clear();
+                self.failed.clear();
+            }
+            let ports: Vec<_> = self.open.iter().map(u16::to_string).collect();
+            report.send_replace(Some(ports.join(",")));
+            tokio::select! {
+                _ = self.routes.changed() => {}
+                () = sleep(RETRY_INTERVAL), if !self.failed.is_empty() => {}
+            }
+        }
+    }
+
+    fn open(&mut self, port: u16, scheme: Scheme) {
+        if self.open.contains(&port) {
+            return;
+        }
+        let result = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).and_then(|listener| {
+            let server = match self.server.take() {
+                Some(server) => server,
+                None => {
+                    let certificates = Arc::clone(&self.certificates);
+                    Server::start(self.routes.clone(), certificates, self.ports.https)?
+                }
+            };
+            self.server.insert(server).serve(listener, scheme)
+        });
+        match result {
+            Ok(()) => {
+                tracing::info!(port, "serving Ingresses");
+                self.failed.remove(&port);
+                self.open.insert(port);
+            }
+            Err(error) if self.failed.insert(port) => {
+                tracing::warn!(%error, port, "failed to open ingress port; retrying");
+                let message = format!(
+                    "Failed to listen for Ingress traffic on port {port}: {error}. Free the port, \
+                     or start the agent with --ingress-{}-port or --disable-ingress",
+                    scheme.as_str()
+                );
+                let name = &self.agent.options.name;
+                let metadata = json!({ "name": name, "uid": name });
+                let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": metadata });
+                self.agent.client.record_event(&node, true, "FailedIngressPort", &message, name);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// Keeps the Node's annotation equal to the latest report, also after it registers again.
+async fn annotate_node(agent: &AgentContext, mut reports: watch::Receiver<Report>) {
+    let (name, mut nodes) = (&agent.options.name, agent.informers.all::<Node>());
+    loop {
+        let report = reports.borrow_and_update().clone();
+        let is_outdated = nodes.store().get("", name).is_some_and(|node| {
+            annotation(&node.metadata, NODE_PORTS_ANNOTATION) != report.as_deref()
+        });
+        if is_outdated {
+            let patch = json!({ "metadata": { "annotations": { NODE_PORTS_ANNOTATION: report } } });
+            let path = format!("/api/v1/nodes/{name}");
+            if let Err(error) = agent.client.merge_patch(&path, &patch).await {
+                tracing::debug!(%error, "failed to report the ingress ports; retrying");
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+        }
+        tokio::select! {
+            () = nodes.changed() => {}
+            _ = reports.changed() => {}
+        }
+    }
+}

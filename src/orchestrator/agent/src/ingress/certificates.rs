@@ -1,0 +1,95 @@
+//! The certificates of Ingresses, read from their Secrets and kept only in memory.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use k8s_openapi::api::core::v1::Secret;
+use parking_lot::RwLock;
+use rustls::{
+    crypto::ring::default_provider,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    sign::CertifiedKey,
+};
+use serde_json::{Value, json};
+use tokio::{sync::watch, time::sleep};
+
+use super::routes::{Routes, SecretKey, SecretUse};
+use crate::AgentContext;
+
+/// Delay before Secrets that could not be read are tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Limit on a PEM certificate chain, which is sent in every handshake.
+const CHAIN_BYTES_MAX: usize = 64 << 10;
+
+/// The usable certificates, by Secret.
+#[derive(Debug, Default)]
+pub(super) struct Certificates(RwLock<HashMap<SecretKey, Arc<CertifiedKey>>>);
+
+impl Certificates {
+    pub(super) fn get(&self, secret: &SecretKey) -> Option<Arc<CertifiedKey>> {
+        self.0.read().get(secret).cloned()
+    }
+
+    /// Reads each Secret that the routes need, and again when its revision changes. If a Secret
+    /// becomes invalid, its previous certificate stays in use. Never returns.
+    pub(super) async fn load(
+        &self,
+        agent: &AgentContext,
+        mut routes: watch::Receiver<Arc<Routes>>,
+    ) {
+        let mut revisions: HashMap<SecretKey, u64> = HashMap::new();
+        loop {
+            let current = Arc::clone(&routes.borrow_and_update());
+            revisions.retain(|key, _| current.secrets.contains_key(key));
+            self.0.write().retain(|key, _| current.secrets.contains_key(key));
+            let mut has_failed = false;
+            for (key, used) in &current.secrets {
+                if revisions.get(key) == Some(&used.revision) {
+                    continue;
+                }
+                let (namespace, name) = key;
+                let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
+                match agent.client.get(&path).await {
+                    Ok(secret) => {
+                        revisions.insert(key.clone(), used.revision);
+                        match parse(secret) {
+                            Ok(parsed) => drop(self.0.write().insert(key.clone(), parsed)),
+                            Err(reason) => report(agent, name, used, &reason),
+                        }
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, namespace, name, "failed to read TLS Secret");
+                        has_failed = true;
+                    }
+                }
+            }
+            tokio::select! {
+                _ = routes.changed() => {}
+                () = sleep(RETRY_INTERVAL), if has_failed => {}
+            }
+        }
+    }
+}
+
+/// Returns the certificate of a Secret, or a reason that does not quote its data.
+fn parse(secret: Value) -> Result<Arc<CertifiedKey>, String> {
+    let secret: Secret = serde_json::from_value(secret).map_err(|_| "malformed Secret")?;
+    let data = secret.data.unwrap_or_default();
+    let field = |name: &str| data.get(name).map(|bytes| &bytes.0[..]).unwrap_or_default();
+    if field("tls.crt").len() > CHAIN_BYTES_MAX {
+        return Err(format!("tls.crt is larger than {CHAIN_BYTES_MAX} bytes"));
+    }
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(field("tls.crt")).collect();
+    let chain = chain.ok().filter(|it| !it.is_empty()).ok_or("tls.crt has no PEM certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(field("tls.key"));
+    let key = key.map_err(|_| "tls.key has no PEM private key")?;
+    let certified = CertifiedKey::from_der(chain, key, &default_provider());
+    certified.map(Arc::new).map_err(|error| error.to_string())
+}
+
+fn report(agent: &AgentContext, secret: &str, used: &SecretUse, reason: &str) {
+    let metadata = &used.ingress.metadata;
+    let ingress =
+        json!({ "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata });
+    let message = format!("Failed to load the certificate in Secret {secret}: {reason}");
+    agent.client.record_event(&ingress, true, "InvalidCertificate", &message, &agent.options.name);
+}
