@@ -12,6 +12,7 @@
 //! | `cel`, `pattern` | CEL expressions with a cost limit; RE2 regular expressions |
 //! | `decode`, `protobuf` | request decoding: pruning, type errors, zero values; protobuf responses |
 //! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
+//! | `support` | which fields of pods and Services have an effect |
 //! | `managed_fields` | field ownership; server-side apply |
 //! | `convert` | conversion between API versions |
 //! | `patch` | JSON, merge and strategic merge patches |
@@ -52,6 +53,7 @@ pub mod selector;
 pub mod status;
 pub mod strategy;
 pub mod structural;
+pub mod support;
 pub mod table;
 pub mod time;
 pub mod validate;

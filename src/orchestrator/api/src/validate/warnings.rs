@@ -8,6 +8,7 @@ use crate::{
     meta::{items, text, value_at},
     quantity::Quantity,
     resource::Resource,
+    support,
 };
 
 /// Deprecated node labels as (label, deprecated since, replacement).
@@ -30,10 +31,16 @@ pub fn warnings(resource: &Resource, object: &Value) -> Vec<String> {
         | "Job"
         | "ReplicationController" => "spec.template.spec",
         "CronJob" => "spec.jobTemplate.spec.template.spec",
+        "PodTemplate" => "template.spec",
+        "Service" => {
+            let mut messages = resource.strategy().warnings(object);
+            messages.extend(support::warnings("core.v1.ServiceSpec", &object["spec"], "spec"));
+            return messages;
+        }
         _ => return resource.strategy().warnings(object),
     };
     let spec = value_at(object, path);
-    let mut messages = Vec::new();
+    let mut messages = support::warnings("core.v1.PodSpec", spec, path);
     for (old, since, new) in DEPRECATED_NODE_LABELS {
         if !spec["nodeSelector"][old].is_null() {
             messages.push(format!(
