@@ -123,15 +123,19 @@ impl ResourceList {
     }
 }
 
-fn named_ports(pod: &Value) -> Box<[NamedPort]> {
+/// Iterates over the ports of the regular containers and sidecars.
+fn ports(pod: &Value) -> impl Iterator<Item = &Value> {
     let is_sidecar = |container: &&Value| text(container, "restartPolicy") == "Always";
     let sidecars = items(pod, "spec.initContainers").filter(is_sidecar);
-    let containers = items(pod, "spec.containers").chain(sidecars);
+    items(pod, "spec.containers").chain(sidecars).flat_map(|container| items(container, "ports"))
+}
+
+fn named_ports(pod: &Value) -> Box<[NamedPort]> {
     let named = |port: &Value| {
         let name = port["name"].as_str().filter(|name| !name.is_empty())?;
         Some((boxed(name), boxed(text(port, "protocol")), port["containerPort"].as_i64()?))
     };
-    containers.flat_map(|container| items(container, "ports")).filter_map(named).collect()
+    ports(pod).filter_map(named).collect()
 }
 
 impl PodInfo {
@@ -139,7 +143,7 @@ impl PodInfo {
         let ready = tripod_kube_api::meta::condition(pod, "Ready");
         let ready = ready.filter(|_| is_condition_true(pod, "Ready"));
         let mut host_ports = Vec::new();
-        for port in items(pod, "spec.containers").flat_map(|container| items(container, "ports")) {
+        for port in ports(pod) {
             if let Some(number) = port["hostPort"].as_i64().filter(|number| *number > 0) {
                 host_ports.push((
                     boxed(text(port, "protocol")),
