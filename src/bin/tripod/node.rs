@@ -53,6 +53,12 @@ pub(crate) struct NodeArgs {
     /// Port for Ingress traffic over HTTPS; open only while an Ingress exists
     #[arg(long, value_name = "PORT", default_value_t = 443, value_parser = clap::value_parser!(u16).range(1..))]
     ingress_https_port: u16,
+    /// Unsafe sysctls that pods may set, e.g. kernel.msgmax or 'net.core.*'
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+    allowed_unsafe_sysctls: Vec<String>,
+    /// Apply the RuntimeDefault seccomp profile to containers that specify none
+    #[arg(long)]
+    seccomp_default: bool,
     /// Directory for the agent's state
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tripod-node")]
     data_dir: PathBuf,
@@ -154,6 +160,8 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         image_archives: args.image_archives,
         address: args.node_ip,
         ingress: (!args.disable_ingress).then_some(ingress),
+        allowed_unsafe_sysctls: args.allowed_unsafe_sysctls,
+        seccomp_default: args.seccomp_default,
         labels: args.labels,
         image_gc_threshold_percent: args.image_gc_high_threshold,
         image_gc_min_age: args.minimum_image_ttl_duration,

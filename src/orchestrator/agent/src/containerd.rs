@@ -1,15 +1,19 @@
-//! Connects to a running containerd or starts a managed instance.
+//! Connects to a running containerd or starts and supervises a managed instance.
 
 #[cfg(target_arch = "x86_64")]
 mod pause;
 
 use std::{
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
 };
 
-use tokio::process::{Child, Command};
+use tokio::{
+    net::UnixStream,
+    process::{Child, Command},
+};
 
 use crate::{
     Error, Options,
@@ -20,6 +24,8 @@ use crate::{
 /// How long to wait for a newly started containerd to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between checks that the managed containerd is running, and thus between restarts.
+const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
 /// The sandbox (pause) image. Built in on x86-64.
 #[cfg(target_arch = "x86_64")]
 const PAUSE_IMAGE: &str = pause::IMAGE;
@@ -45,7 +51,7 @@ pub(crate) async fn connect_or_start(
         .map_err(|error| Error::Preflight(error.to_string()))?;
     let version = proto::VersionRequest { version: "v1".to_owned() };
     if options.socket.exists()
-        && let Ok(response) = runtime.version(version.clone()).await
+        && let Ok(response) = runtime.version(version).await
     {
         tracing::info!(
             runtime = response.runtime_name,
@@ -54,11 +60,52 @@ pub(crate) async fn connect_or_start(
         );
         return Ok((runtime, None));
     }
+    let child = start(options, &runtime).await?;
+    Ok((runtime, Some(child)))
+}
+
+fn config_file(options: &Options) -> PathBuf {
+    options.dir.join("containerd.toml")
+}
+
+/// Returns whether the process behind the socket was started by an earlier agent on this directory.
+async fn is_inherited(options: &Options) -> bool {
+    let Ok(socket) = UnixStream::connect(&options.socket).await else { return false };
+    let Some(pid) = socket.peer_cred().ok().and_then(|peer| peer.pid()) else { return false };
+    let (command, config) = (std::fs::read(format!("/proc/{pid}/cmdline")), config_file(options));
+    command
+        .is_ok_and(|it| it.split(|byte| *byte == 0).any(|it| it == config.as_os_str().as_bytes()))
+}
+
+/// Restarts the managed containerd whenever it exits; containers outlive it. A containerd that an
+/// agent did not start is left to its service manager. Never returns.
+pub(crate) async fn supervise(options: &Options, runtime: &CriClient, mut child: Option<Child>) {
+    if child.is_none() && !is_inherited(options).await {
+        return std::future::pending().await;
+    }
+    loop {
+        if let Some(mut process) = child.take() {
+            let status = process.wait().await.ok();
+            tracing::warn!(?status, "containerd exited; restarting it");
+        }
+        tokio::time::sleep(SUPERVISION_INTERVAL).await;
+        if UnixStream::connect(&options.socket).await.is_err() {
+            let started = start(options, runtime).await;
+            child = started
+                .inspect_err(|error| tracing::warn!(%error, "failed to restart containerd"))
+                .ok();
+        }
+    }
+}
+
+/// Starts the managed containerd and waits until it responds.
+async fn start(options: &Options, runtime: &CriClient) -> Result<Child, Error> {
+    let version = proto::VersionRequest { version: "v1".to_owned() };
     let plugin_dir = CNI_PLUGIN_DIRS.into_iter().find(|dir| Path::new(dir).join("bridge").exists());
     let plugin_dir = plugin_dir.ok_or_else(|| {
         Error::Preflight(format!("CNI plugins are not installed; {INSTALL_HINT}"))
     })?;
-    let config = options.dir.join("containerd.toml");
+    let config = config_file(options);
     crate::write_file(&config, render_config(options, plugin_dir).as_bytes(), 0o644)
         .map_err(io_error(format!("write {}", config.display())))?;
     let log = options.dir.join("containerd.log");
@@ -95,7 +142,7 @@ pub(crate) async fn connect_or_start(
     #[cfg(target_arch = "x86_64")]
     pause::import(&options.socket, &options.dir).await?;
     tracing::info!(socket = %options.socket.display(), "started containerd");
-    Ok((runtime, Some(child)))
+    Ok(child)
 }
 
 /// Imports the images of an OCI or `docker save` archive into containerd.

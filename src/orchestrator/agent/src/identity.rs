@@ -61,7 +61,7 @@ impl ClientConfig {
             }
             let bytes =
                 STANDARD.decode(data).map_err(|error| invalid(&format!("{name}-data: {error}")))?;
-            let target = dir.join(format!("start-{name}.pem"));
+            let target = bootstrap_file(dir, name);
             write_file(&target, &bytes, 0o600)
                 .map_err(io_error(format!("write {}", target.display())))?;
             Ok(Some(target))
@@ -75,6 +75,21 @@ impl ClientConfig {
         }
         Ok(Self { servers: vec![server], ca_file, certificate, token })
     }
+}
+
+/// Returns the file that holds the copy of a kubeconfig's embedded field.
+fn bootstrap_file(dir: &Path, field: &str) -> PathBuf {
+    dir.join(format!("start-{field}.pem"))
+}
+
+/// Removes the copy of the kubeconfig's credentials, which are usually the administrator's.
+pub(crate) fn remove_bootstrap_credentials(options: &Options) -> Result<(), Error> {
+    for path in ["client-key", "client-certificate"].map(|it| bootstrap_file(&options.dir, it)) {
+        if path.exists() {
+            std::fs::remove_file(&path).map_err(io_error(format!("remove {}", path.display())))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the path of the discovered member list, one `HOST:PORT` per line.

@@ -21,49 +21,12 @@ fn spec(image: &str) -> Option<proto::ImageSpec> {
     Some(proto::ImageSpec { image: image.to_owned() })
 }
 
-/// Returns whether the image is present on this node.
-pub(crate) async fn is_present(agent: &AgentContext, image: &str) -> Result<bool, CriError> {
-    Ok(agent
-        .runtime
-        .image_status(proto::ImageStatusRequest { image: spec(image) })
-        .await?
-        .image
-        .is_some())
-}
-
-/// Enforces `runAsNonRoot`, returning the reason if the container must not start.
-pub(crate) async fn verify_non_root(
+/// Returns the image if it is present on this node.
+pub(crate) async fn inspect(
     agent: &AgentContext,
-    pod: &Value,
-    container: &Value,
-) -> Result<(), String> {
-    let (container_context, pod_context) =
-        (&container["securityContext"], &pod["spec"]["securityContext"]);
-    let effective = |field: &str| {
-        if container_context[field].is_null() {
-            &pod_context[field]
-        } else {
-            &container_context[field]
-        }
-    };
-    if *effective("runAsNonRoot") != true {
-        return Ok(());
-    }
-    match effective("runAsUser").as_i64() {
-        Some(0) => return Err("container's runAsUser breaks non-root policy".to_owned()),
-        Some(_) => return Ok(()),
-        None => {}
-    }
-    let request = proto::ImageStatusRequest { image: spec(text(container, "image")) };
-    let image = agent.runtime.image_status(request).await.map_err(|error| error.message)?.image;
-    let image = image.unwrap_or_default();
-    match (image.uid, image.username.as_str()) {
-        (Some(uid), _) if uid.value != 0 => Ok(()),
-        (None, name) if !name.is_empty() => Err(format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root"
-        )),
-        _ => Err("container has runAsNonRoot and image will run as root".to_owned()),
-    }
+    image: &str,
+) -> Result<Option<proto::Image>, CriError> {
+    Ok(agent.runtime.image_status(proto::ImageStatusRequest { image: spec(image) }).await?.image)
 }
 
 /// Returns the registry host of an image reference.

@@ -106,6 +106,10 @@ pub struct Options {
     pub address: Option<Ipv4Addr>,
     /// The ports of the built-in Ingress controller, or `None` to turn it off.
     pub ingress: Option<IngressPorts>,
+    /// Unsafe sysctls that pods may set: names, or prefixes followed by `*`.
+    pub allowed_unsafe_sysctls: Vec<String>,
+    /// Whether containers without a seccomp profile get `RuntimeDefault` instead of none.
+    pub seccomp_default: bool,
     /// Labels to set on the node.
     pub labels: Vec<(String, String)>,
     /// Disk usage (0 to 100 percent) above which unused images are garbage-collected.
@@ -179,7 +183,8 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         .map_err(io_error(format!("create {}", pods.display())))?;
     let client = Client::new(Arc::clone(&tls), options.client_config.clone());
     client.add_servers(&identity::load_members(&options));
-    identity::ensure_certificate(&client, &options, &*tls).await?;
+    let certified = identity::ensure_certificate(&client, &options, &*tls).await;
+    identity::remove_bootstrap_credentials(&options).and(certified)?;
     let address = match options.address {
         Some(address) => address,
         None => node::detect_address(&client).ok_or_else(|| {
@@ -188,7 +193,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
             )
         })?,
     };
-    let (runtime, _process) = containerd::connect_or_start(&options).await?;
+    let (runtime, process) = containerd::connect_or_start(&options).await?;
     for archive in &options.image_archives {
         containerd::import_images(&options.socket, archive).await?;
     }
@@ -201,6 +206,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     tokio::select! {
         error = node::heartbeat(&agent, network.pod_cidr()) => Err(error),
         () = pods.run() => Ok(()),
+        () = containerd::supervise(&agent.options, &agent.runtime, process) => Ok(()),
         () = network.run() => Ok(()),
         () = Box::pin(ingress::run(&agent)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),

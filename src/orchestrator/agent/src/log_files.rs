@@ -1,7 +1,8 @@
 //! On-disk layout of container logs, including rotated files.
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Read as _, Seek as _},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
@@ -93,6 +94,36 @@ pub(crate) fn files(dir: &Path, attempt: u32) -> Vec<PathBuf> {
     paths.sort();
     paths.push(dir.join(format!("{attempt}.log")));
     paths
+}
+
+/// Returns the end of an attempt's output, within both limits.
+///
+/// # Errors
+/// Fails if the log cannot be read.
+pub(crate) fn tail(
+    dir: &Path,
+    attempt: u32,
+    lines_max: usize,
+    bytes_max: usize,
+) -> io::Result<String> {
+    /// Leaves room for the prefixes of the lines, and for a line of 16 KiB that is cut off.
+    const READ_BYTES_MAX: u64 = 64 << 10;
+    let mut file = fs::File::open(dir.join(format!("{attempt}.log")))?;
+    let start = file.metadata()?.len().saturating_sub(READ_BYTES_MAX);
+    file.seek(io::SeekFrom::Start(start))?;
+    let mut log = Vec::new();
+    file.take(READ_BYTES_MAX).read_to_end(&mut log)?;
+    let lines: Vec<&[u8]> =
+        log.split_inclusive(|byte| *byte == b'\n').skip(usize::from(start > 0)).collect();
+    let mut output = Vec::new();
+    for line in &lines[lines.len().saturating_sub(lines_max)..] {
+        // A line consists of timestamp, stream, partial-line tag and message.
+        let mut fields = line.splitn(4, |byte| *byte == b' ').skip(2);
+        let (Some(tag), Some(message)) = (fields.next(), fields.next()) else { continue };
+        let partial = message.strip_suffix(b"\n").filter(|_| tag.starts_with(b"P"));
+        output.extend_from_slice(partial.unwrap_or(message));
+    }
+    Ok(String::from_utf8_lossy(&output[output.len().saturating_sub(bytes_max)..]).into_owned())
 }
 
 /// Removes the log files and symlinks of one attempt.

@@ -1,6 +1,7 @@
 //! The per-pod worker. It observes the runtime, gets the next step from [`plan`], executes it and
 //! reports status.
 
+pub(crate) mod admission;
 pub(crate) mod config;
 mod environment;
 mod handlers;
@@ -13,17 +14,18 @@ pub(crate) mod volumes;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
+use admission::{AdmittedPods, DesiredPod, Host};
 use plan::{ContainerExit, ContainerInstance, ObservedPod, Step, WorkerState};
 use probes::Probes;
 use serde_json::{Value, json};
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, sleep_until},
 };
 use tripod_kube_api::meta::{is_terminating, items, text};
 
 use crate::{
-    AgentContext, RETRY_INTERVAL,
+    AgentContext, ApiError, RETRY_INTERVAL,
     cri::{CriError, proto},
     log_files,
     network::Network,
@@ -33,6 +35,11 @@ use crate::{
 pub(crate) const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
 pub(crate) const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
 pub(crate) const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
+/// Annotation with a container's image as the pod names it. The runtime reports any of its names.
+const IMAGE_ANNOTATION: &str = "tripod.io/image";
+/// Delay before a pod is rejected. Its controller replaces it at once, usually with one that is
+/// rejected too.
+const REJECTION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time between syncs of a pod.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Seconds the runtime may take to report that a failed container was OOM-killed.
@@ -56,20 +63,34 @@ pub(crate) struct Worker {
     pub(crate) network: Network,
     pub(crate) uid: String,
     /// The desired pod, or `None` once it is deleted from the API server.
-    pub(crate) desired: watch::Receiver<Option<Arc<Value>>>,
+    pub(crate) desired: DesiredPod,
+    pub(crate) admitted: AdmittedPods,
     /// Notified when the pod's sandboxes or containers change.
     pub(crate) runtime_changed: Arc<Notify>,
 }
 
+/// What a worker has written to the pod's status.
+#[derive(Default)]
+struct Reported {
+    status: Value,
+    /// The pod as the API server returned it, which the watch may not have delivered yet.
+    pod: Option<Arc<Value>>,
+}
+
 impl Worker {
-    pub(crate) async fn run(mut self) {
+    /// Runs the pod, if it has been admitted before or passes admission now.
+    pub(crate) async fn run(mut self, is_admitted: bool) {
+        let mut reported = Reported::default();
+        if !is_admitted {
+            self.admit(&mut reported).await;
+        }
         let mut worker_state = WorkerState::default();
         let probe_changed = Arc::new(Notify::new());
         let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
-        let (mut reported, mut refreshed_at) = (Value::Null, Instant::now());
+        let (mut previous, mut refreshed_at) = (None::<Arc<Value>>, Instant::now());
         loop {
-            let pod = self.desired.borrow_and_update().clone();
-            let observed = match self.observe(&mut worker_state).await {
+            let pod = self.latest_pod(&reported);
+            let observed = match self.observe(pod.as_deref(), &mut worker_state).await {
                 Ok(observed) => observed,
                 Err(error) => {
                     tracing::debug!(%error, uid = self.uid, "failed to get pod state from container runtime");
@@ -79,24 +100,31 @@ impl Worker {
             };
             if let Some(pod) = &pod {
                 probes.sync(pod, &observed);
-            }
-            if let Some(pod) = pod.as_deref().filter(|_| reported.is_null()) {
-                self.link_logs(pod, &observed);
+                match previous.replace(Arc::clone(pod)) {
+                    None => self.link_logs(pod, &observed),
+                    // A corrected image must not wait for the backoff of the wrong one.
+                    Some(old) if old["spec"] != pod["spec"] => worker_state.backoffs.clear(),
+                    Some(_) => {}
+                }
             }
             worker_state.probes = probes.results();
             let now = crate::client::now();
-            let step = plan::next(pod.as_deref(), &observed, &worker_state, now);
+            let mut step = plan::next(pod.as_deref(), &observed, &worker_state, now);
             let mut is_reported = true;
-            if let Some(pod) = &pod {
+            // Once the containers of a pod that has ended are removed, keep its last status.
+            if let Some(pod) = pod
+                .as_deref()
+                .filter(|pod| !(plan::has_terminal_phase(pod) && observed.containers.is_empty()))
+            {
                 let status = status::build(pod, &observed, &worker_state, self.agent.address, now);
-                // Once the containers are removed, keep the last reported status.
-                let is_cleaned_up = is_terminating(pod) && observed.containers.is_empty();
-                if status != reported && !is_cleaned_up {
-                    is_reported = self.report_status(pod, &status).await;
-                    if is_reported {
-                        self.record_backoff_events(pod, &reported, &status);
-                        reported = status;
-                    }
+                let result = self.report_status(pod, status, &mut reported).await;
+                is_reported = result.is_ok();
+                // The exit codes are lost with the sandbox, so they have to be stored first.
+                if result.is_err_and(|error| error.is_transient() || error.is_conflict())
+                    && is_terminating(pod)
+                    && !observed.has_running_containers()
+                {
+                    step = Step::Wait(None);
                 }
             }
             let is_final =
@@ -135,8 +163,51 @@ impl Worker {
         }
     }
 
+    /// Returns the newest known version of the pod.
+    fn latest_pod(&mut self, reported: &Reported) -> Option<Arc<Value>> {
+        let watched = self.desired.borrow_and_update().clone()?;
+        let version = |pod: &Value| text(pod, "metadata.resourceVersion").parse::<u64>().ok();
+        let written = reported.pod.clone().filter(|written| version(written) > version(&watched));
+        Some(written.unwrap_or(watched))
+    }
+
+    /// Returns once the pod has been admitted, has failed admission, or needs none any more.
+    async fn admit(&mut self, reported: &mut Reported) {
+        let options = Arc::clone(&self.agent.options);
+        while let Some(pod) = self.latest_pod(reported)
+            && !plan::has_terminal_phase(&pod)
+            && !is_terminating(&pod)
+        {
+            // A cached Node could lack the label for which the scheduler chose it.
+            let Ok(node) = self.agent.client.get(&format!("/api/v1/nodes/{}", options.name)).await
+            else {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let host = Host {
+                node: &node,
+                has_app_armor: admission::has_app_armor(),
+                allowed_unsafe_sysctls: &options.allowed_unsafe_sysctls,
+            };
+            let Err(rejection) = self.admitted.admit(&pod, &self.desired, &host) else { return };
+            tokio::time::sleep(REJECTION_DELAY).await;
+            let status = json!({
+                "phase": "Failed", "reason": rejection.reason,
+                "message": format!("Pod was rejected: {}", rejection.message),
+                "startTime": tripod_kube_api::time::format(crate::client::now()),
+            });
+            if self.report_status(&pod, status, reported).await.is_ok() {
+                self.record_event(&pod, true, &rejection.reason, &rejection.message);
+            }
+        }
+    }
+
     /// Reads the pod's sandboxes and containers from the runtime.
-    async fn observe(&self, worker_state: &mut WorkerState) -> Result<ObservedPod, CriError> {
+    async fn observe(
+        &self,
+        pod: Option<&Value>,
+        worker_state: &mut WorkerState,
+    ) -> Result<ObservedPod, CriError> {
         let runtime = &self.agent.runtime;
         let belongs_to_pod = |labels: &std::collections::HashMap<String, String>| {
             labels.get(POD_UID_LABEL) == Some(&self.uid)
@@ -183,17 +254,22 @@ impl Worker {
                 Err(error) => return Err(error),
             };
             let mut instance = container_from_status(&container.pod_sandbox_id, status);
-            if let Some(exit) = &mut instance.exit {
-                let message = self.termination_message(&instance.name, instance.attempt);
-                if !message.is_empty() {
-                    exit.message = message;
-                }
+            instance.must_restart = worker_state.restarting.contains(&instance.id);
+            let message = pod.filter(|_| instance.exit.is_some());
+            let message = message.map(|pod| self.termination_message(pod, &instance));
+            if let Some((exit, message)) = instance.exit.as_mut().zip(message)
+                && !message.is_empty()
+            {
+                exit.message = message;
             }
             if instance.exit.is_some() && is_status_final(&instance, crate::client::now()) {
                 worker_state.exited.insert(instance.id.clone(), instance.clone());
             }
             observed.containers.push(instance);
         }
+        let exists = |id: &String| observed.containers.iter().any(|instance| instance.id == *id);
+        worker_state.exited.retain(|id, _| exists(id));
+        worker_state.restarting.retain(exists);
         observed.containers.sort_by(|a, b| (&a.name, b.attempt).cmp(&(&b.name, a.attempt)));
         Ok(observed)
     }
@@ -240,17 +316,34 @@ impl Worker {
         }
     }
 
-    /// Updates the pod status. Returns `false` if the update must be retried.
-    async fn report_status(&self, pod: &Value, status: &Value) -> bool {
+    /// Writes the pod's status if it has changed. The write fails if `pod` is out of date, so that
+    /// it cannot undo an eviction or drop another writer's condition.
+    async fn report_status(
+        &self,
+        pod: &Value,
+        status: Value,
+        reported: &mut Reported,
+    ) -> Result<(), ApiError> {
+        if status == reported.status {
+            return Ok(());
+        }
         let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-        let patch = json!({ "metadata": { "uid": self.uid }, "status": status });
+        let metadata =
+            json!({ "uid": self.uid, "resourceVersion": pod["metadata"]["resourceVersion"] });
+        let patch = json!({ "metadata": metadata, "status": status });
         match self.agent.client.merge_patch(&path, &patch).await {
-            Ok(_) => true,
-            Err(error) if error.is_not_found() => true,
+            Ok(written) => {
+                self.record_backoff_events(pod, &reported.status, &status);
+                *reported = Reported { status, pod: Some(Arc::new(written)) };
+                Ok(())
+            }
             Err(error) => {
                 tracing::debug!(%error, name, "failed to update pod status");
-                false
+                if error.is_conflict() {
+                    reported.pod = None;
+                }
+                Err(error)
             }
         }
     }
@@ -288,12 +381,14 @@ fn is_status_final(instance: &ContainerInstance, now: i64) -> bool {
         .is_none_or(|exit| exit.reason != "Error" || now - exit.finished_at > EXIT_REASON_DELAY_S)
 }
 
-fn container_from_status(sandbox: &str, status: proto::ContainerStatus) -> ContainerInstance {
+fn container_from_status(sandbox: &str, mut status: proto::ContainerStatus) -> ContainerInstance {
     let seconds = |nanos: i64| nanos / 1_000_000_000;
     let metadata = status.metadata.unwrap_or_default();
-    let has_exited = status.state == i32::from(proto::ContainerState::ContainerExited)
-        || status.state == i32::from(proto::ContainerState::ContainerUnknown);
+    let is_unknown = status.state == i32::from(proto::ContainerState::ContainerUnknown);
+    let has_exited =
+        is_unknown || status.state == i32::from(proto::ContainerState::ContainerExited);
     let reason = match status.reason.as_str() {
+        _ if is_unknown => "ContainerStatusUnknown",
         "" if status.exit_code == 0 => "Completed",
         "" => "Error",
         other => other,
@@ -305,10 +400,11 @@ fn container_from_status(sandbox: &str, status: proto::ContainerStatus) -> Conta
         attempt: metadata.attempt,
         is_running: status.state == i32::from(proto::ContainerState::ContainerRunning),
         started_at: seconds(status.started_at),
-        image: status.image.map(|image| image.image).unwrap_or_default(),
+        image: status.annotations.remove(IMAGE_ANNOTATION).unwrap_or_default(),
+        must_restart: false,
         image_id: status.image_ref,
         exit: has_exited.then(|| ContainerExit {
-            code: status.exit_code,
+            code: if is_unknown { 137 } else { status.exit_code },
             reason: reason.to_owned(),
             message: status.message,
             finished_at: seconds(status.finished_at),

@@ -14,7 +14,7 @@ use crate::{
     client::WatchEvent,
     cri::proto,
     network::Network,
-    pod::{POD_UID_LABEL, Worker},
+    pod::{POD_UID_LABEL, Worker, admission::AdmittedPods},
 };
 
 /// Interval for polling the runtime, which does not push state changes.
@@ -30,12 +30,13 @@ struct WorkerHandle {
 pub(crate) struct Pods {
     agent: AgentContext,
     network: Network,
+    admitted: AdmittedPods,
     workers: HashMap<String, WorkerHandle>,
 }
 
 impl Pods {
     pub(crate) fn new(agent: AgentContext, network: Network) -> Self {
-        Self { agent, network, workers: HashMap::new() }
+        Self { agent, network, admitted: AdmittedPods::default(), workers: HashMap::new() }
     }
 
     /// Dispatches pod and runtime changes to the workers. Never returns.
@@ -62,16 +63,18 @@ impl Pods {
     fn spawn_worker(&mut self, uid: &str, pod: Option<Arc<Value>>) {
         let (desired, receiver) = watch::channel(pod);
         let runtime_changed = Arc::new(Notify::new());
+        let is_admitted = self.admitted.adopt(&receiver);
         let worker = Worker {
             agent: self.agent.clone(),
             network: self.network.clone(),
             uid: uid.to_owned(),
             desired: receiver,
+            admitted: self.admitted.clone(),
             runtime_changed: Arc::clone(&runtime_changed),
         };
         self.workers.insert(
             uid.to_owned(),
-            WorkerHandle { desired, runtime_changed, task: tokio::spawn(worker.run()) },
+            WorkerHandle { desired, runtime_changed, task: tokio::spawn(worker.run(is_admitted)) },
         );
     }
 
@@ -92,7 +95,9 @@ impl Pods {
 
     /// Applies a full pod list. Tears down all other pods, including those started by a previous
     /// agent process.
-    async fn replace_all(&mut self, listed: Vec<Value>) {
+    async fn replace_all(&mut self, mut listed: Vec<Value>) {
+        // Pods that have been started hold their resources before any new pod is admitted.
+        listed.sort_by_key(|pod| pod["status"]["startTime"].is_null());
         let uids: Vec<String> =
             listed.iter().map(|pod| text(pod, "metadata.uid").to_owned()).collect();
         listed.into_iter().for_each(|pod| self.update(pod));

@@ -1,6 +1,9 @@
 //! Pure functions that convert a pod spec to CRI sandbox and container configurations.
 
-use std::{collections::HashMap, path::Path};
+use std::{
+    collections::{HashMap, HashSet},
+    path::Path,
+};
 
 use serde_json::Value;
 use tripod_kube_api::{
@@ -8,13 +11,24 @@ use tripod_kube_api::{
     quantity::Quantity,
 };
 
-use super::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL};
-use crate::{cri::proto, network::DnsSettings};
+use super::{
+    IMAGE_ANNOTATION, POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL, environment,
+    plan::{CONTAINERS, EPHEMERAL_CONTAINERS, INIT_CONTAINERS, is_sidecar},
+};
+use crate::{
+    cri::proto::{self, security_profile::ProfileType},
+    network::DnsSettings,
+};
 
 /// CFS period for CPU limits, in microseconds.
 const CPU_PERIOD_US: i64 = 100_000;
 /// Minimum CPU shares.
 const CPU_SHARES_MIN: i64 = 2;
+/// Maximum length of a hostname in the kernel.
+const HOSTNAME_BYTES_MAX: usize = 64;
+/// Resolvers read no more name servers and search domains than these.
+const NAMESERVERS_MAX: usize = 3;
+const SEARCHES_MAX: usize = 32;
 /// Kernel paths that are masked or read-only in unprivileged containers.
 const MASKED_PROC_PATHS: [&str; 10] = [
     "/proc/asound",
@@ -32,8 +46,64 @@ const MASKED_SYS_PATHS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powe
 const READ_ONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
+/// The node's settings for seccomp.
+pub(crate) struct SeccompSettings<'a> {
+    /// The directory of `Localhost` profiles.
+    pub(crate) profile_dir: &'a Path,
+    /// Whether containers without a profile get `RuntimeDefault` instead of none.
+    pub(crate) is_default: bool,
+}
+
+/// Iterates over a pod's init, regular and ephemeral containers.
+pub(super) fn all_containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    [INIT_CONTAINERS, CONTAINERS, EPHEMERAL_CONTAINERS].into_iter().flat_map(|it| items(pod, it))
+}
+
+/// Iterates over the ports of a pod's sidecars and regular containers.
+pub(super) fn ports(pod: &Value) -> impl Iterator<Item = &Value> {
+    let sidecars = items(pod, INIT_CONTAINERS).filter(|container| is_sidecar(container));
+    sidecars.chain(items(pod, CONTAINERS)).flat_map(|container| items(container, "ports"))
+}
+
+/// Returns a field of the container's security context, or else of the pod's.
+pub(super) fn effective<'a>(pod: &'a Value, container: &'a Value, field: &str) -> &'a Value {
+    match &container["securityContext"][field] {
+        Value::Null => &pod["spec"]["securityContext"][field],
+        value => value,
+    }
+}
+
+/// Returns a sysctl's name with dots as separators. If the first separator is a slash, dots and
+/// slashes swap roles.
+pub(super) fn sysctl_name(name: &str) -> String {
+    if !name.trim_start_matches(|it| it != '.' && it != '/').starts_with('/') {
+        return name.to_owned();
+    }
+    name.split('/').map(|part| part.replace('.', "/")).collect::<Vec<_>>().join(".")
+}
+
+/// Returns the name that `uname` reports in the pod.
+fn kernel_hostname(pod: &Value, domain: &str) -> Result<String, String> {
+    let (name, subdomain) = (hostname(pod), text(pod, "spec.subdomain"));
+    if pod["spec"]["setHostnameAsFQDN"] != true || subdomain.is_empty() {
+        return Ok(name.to_owned());
+    }
+    let name = format!("{name}.{subdomain}.{}.svc.{domain}", text(pod, "metadata.namespace"));
+    if name.len() > HOSTNAME_BYTES_MAX {
+        return Err(format!(
+            "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too \
+             long ({HOSTNAME_BYTES_MAX} characters is the max, {} characters requested)",
+            name.len()
+        ));
+    }
+    Ok(name)
+}
+
 /// Returns the pod's hostname.
 pub(crate) fn hostname(pod: &Value) -> &str {
+    if let Some(name) = pod["spec"]["hostnameOverride"].as_str().filter(|name| !name.is_empty()) {
+        return name;
+    }
     let explicit = text(pod, "spec.hostname");
     let name = if explicit.is_empty() { text(pod, "metadata.name") } else { explicit };
     name.get(..63).unwrap_or(name).trim_end_matches(['-', '.'])
@@ -103,27 +173,34 @@ fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
     let list = |field: &str| {
         items(extra, field).filter_map(|item| item.as_str().map(str::to_owned)).collect::<Vec<_>>()
     };
-    config.servers.extend(list("nameservers"));
-    config.searches.extend(list("searches"));
-    for option in items(extra, "options") {
-        let value = text(option, "value");
-        let name = text(option, "name");
-        config.options.push(if value.is_empty() {
-            name.to_owned()
-        } else {
-            format!("{name}:{value}")
-        });
+    for (entries, field, limit) in [
+        (&mut config.servers, "nameservers", NAMESERVERS_MAX),
+        (&mut config.searches, "searches", SEARCHES_MAX),
+    ] {
+        let mut seen = HashSet::new();
+        entries.extend(list(field));
+        entries.retain(|entry| seen.insert(entry.clone()));
+        entries.truncate(limit);
     }
+    let names: HashSet<&str> = items(extra, "options").map(|it| text(it, "name")).collect();
+    config.options.retain(|option| !names.contains(option.split(':').next().unwrap_or_default()));
+    config.options.extend(items(extra, "options").map(|option| match text(option, "value") {
+        "" => text(option, "name").to_owned(),
+        value => format!("{}:{value}", text(option, "name")),
+    }));
     config
 }
 
 /// Builds the sandbox configuration of a pod.
+///
+/// # Errors
+/// Fails if the hostname is too long.
 pub(crate) fn sandbox(
     pod: &Value,
     attempt: u32,
     settings: &DnsSettings,
     log_dir: &Path,
-) -> proto::PodSandboxConfig {
+) -> Result<proto::PodSandboxConfig, String> {
     let port_mapping = |port: &Value| {
         let number = |field: &str| port[field].as_i64().and_then(|port| i32::try_from(port).ok());
         let host_port = number("hostPort").filter(|port| *port > 0)?;
@@ -140,22 +217,24 @@ pub(crate) fn sandbox(
         })
     };
     let host_network = pod["spec"]["hostNetwork"] == true;
-    let ports = items(pod, "spec.containers")
-        .flat_map(|container| items(container, "ports"))
-        .filter(|_| !host_network);
+    let ports = ports(pod).filter(|_| !host_network);
     let security = &pod["spec"]["securityContext"];
     let sysctls = items(security, "sysctls")
-        .map(|sysctl| (text(sysctl, "name").to_owned(), text(sysctl, "value").to_owned()));
-    let is_privileged = items(pod, "spec.containers")
-        .any(|container| container["securityContext"]["privileged"] == true);
-    proto::PodSandboxConfig {
+        .map(|sysctl| (sysctl_name(text(sysctl, "name")), text(sysctl, "value").to_owned()));
+    let is_privileged =
+        all_containers(pod).any(|container| container["securityContext"]["privileged"] == true);
+    Ok(proto::PodSandboxConfig {
         metadata: Some(proto::PodSandboxMetadata {
             name: text(pod, "metadata.name").to_owned(),
             uid: text(pod, "metadata.uid").to_owned(),
             namespace: text(pod, "metadata.namespace").to_owned(),
             attempt,
         }),
-        hostname: if host_network { String::new() } else { hostname(pod).to_owned() },
+        hostname: if host_network {
+            String::new()
+        } else {
+            kernel_hostname(pod, &settings.domain)?
+        },
         log_directory: log_dir.display().to_string(),
         dns_config: Some(dns(pod, settings)),
         port_mappings: ports.filter_map(port_mapping).collect(),
@@ -171,7 +250,7 @@ pub(crate) fn sandbox(
                 seccomp: Some(proto::SecurityProfile::default()),
             }),
         }),
-    }
+    })
 }
 
 fn groups(security: &Value) -> Vec<i64> {
@@ -192,7 +271,9 @@ fn oom_score(pod: &Value, request: i64) -> i64 {
 /// Converts a container's requests and limits to cgroup settings.
 fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
     let quantity = |kind: &str, name: &str| {
-        container["resources"][kind][name].as_str().and_then(Quantity::parse)
+        let pod_limit = pod["spec"]["resources"]["limits"][name].as_str();
+        let own = container["resources"][kind][name].as_str();
+        own.or(pod_limit.filter(|_| kind == "limits")).and_then(Quantity::parse)
     };
     let cpu = |kind| quantity(kind, "cpu").map(Quantity::milli);
     let shares = cpu("requests").or(cpu("limits")).unwrap_or(0).saturating_mul(1024) / 1000;
@@ -209,27 +290,39 @@ fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
 }
 
 /// Builds a container's effective security context.
-fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityContext {
+fn security(
+    pod: &Value,
+    container: &Value,
+    image: &proto::Image,
+    seccomp: &SeccompSettings<'_>,
+) -> proto::LinuxContainerSecurityContext {
     let (container_context, pod_context) =
         (&container["securityContext"], &pod["spec"]["securityContext"]);
-    let effective = |field: &str| {
-        if container_context[field].is_null() {
-            &pod_context[field]
-        } else {
-            &container_context[field]
-        }
-    };
+    let effective = |field: &str| effective(pod, container, field);
     let number = |field: &str| effective(field).as_i64().map(|value| proto::Int64Value { value });
     let is_privileged = container_context["privileged"] == true;
     let capabilities = |field: &str| {
         let names = items(&container_context["capabilities"], field).filter_map(Value::as_str);
         names.map(|name| name.trim_start_matches("CAP_").to_owned()).collect()
     };
-    let profile = match text(effective("seccompProfile"), "type") {
-        "Unconfined" => proto::security_profile::ProfileType::Unconfined,
-        "Localhost" => proto::security_profile::ProfileType::Localhost,
-        _ if is_privileged => proto::security_profile::ProfileType::Unconfined,
-        _ => proto::security_profile::ProfileType::RuntimeDefault,
+    let profile = |field: &str, dir: &Path| {
+        let localhost = text(effective(field), "localhostProfile");
+        let (profile_type, localhost_ref) = match effective(field)["type"].as_str()? {
+            "Unconfined" => (ProfileType::Unconfined, String::new()),
+            "Localhost" => (ProfileType::Localhost, dir.join(localhost).display().to_string()),
+            _ => (ProfileType::RuntimeDefault, String::new()),
+        };
+        Some(proto::SecurityProfile { profile_type: profile_type.into(), localhost_ref })
+    };
+    let fallback =
+        if seccomp.is_default { ProfileType::RuntimeDefault } else { ProfileType::Unconfined };
+    let fallback =
+        proto::SecurityProfile { profile_type: fallback.into(), localhost_ref: String::new() };
+    // The runtime accepts a group only together with a user.
+    let (run_as_user, run_as_username) = match (number("runAsUser"), number("runAsGroup")) {
+        (None, Some(_)) if !image.username.is_empty() => (None, image.username.clone()),
+        (None, Some(_)) => (Some(image.uid.unwrap_or_default()), String::new()),
+        (user, _) => (user, String::new()),
     };
     let is_unmasked = is_privileged || container_context["procMount"] == "Unmasked";
     let paths = |defaults: &[&str]| {
@@ -246,17 +339,36 @@ fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityCont
         }),
         privileged: is_privileged,
         namespace_options: Some(namespaces(pod)),
-        run_as_user: number("runAsUser"),
-        run_as_group: number("runAsGroup").filter(|_| !effective("runAsUser").is_null()),
+        run_as_user,
+        run_as_username,
+        run_as_group: number("runAsGroup"),
         readonly_rootfs: container_context["readOnlyRootFilesystem"] == true,
         supplemental_groups: groups(pod_context),
         no_new_privs: container_context["allowPrivilegeEscalation"] == false,
         masked_paths: [paths(&MASKED_PROC_PATHS), paths(&MASKED_SYS_PATHS)].concat(),
         readonly_paths: paths(&READ_ONLY_PATHS),
-        seccomp: Some(proto::SecurityProfile {
-            profile_type: profile.into(),
-            localhost_ref: text(effective("seccompProfile"), "localhostProfile").to_owned(),
-        }),
+        seccomp: Some(profile("seccompProfile", seccomp.profile_dir).unwrap_or(fallback)),
+        apparmor: profile("appArmorProfile", Path::new("")),
+    }
+}
+
+/// Enforces `runAsNonRoot`, returning the reason if the container must not start.
+pub(super) fn verify_non_root(
+    pod: &Value,
+    container: &Value,
+    image: &proto::Image,
+) -> Result<(), String> {
+    if *effective(pod, container, "runAsNonRoot") != true {
+        return Ok(());
+    }
+    match (effective(pod, container, "runAsUser").as_i64(), image.uid, image.username.as_str()) {
+        (Some(0), ..) => Err("container's runAsUser breaks non-root policy".to_owned()),
+        (Some(_), ..) => Ok(()),
+        (None, Some(uid), _) if uid.value != 0 => Ok(()),
+        (None, None, name) if !name.is_empty() => Err(format!(
+            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root"
+        )),
+        _ => Err("container has runAsNonRoot and image will run as root".to_owned()),
     }
 }
 
@@ -270,23 +382,27 @@ pub(crate) fn join_pid_namespace(config: &mut proto::ContainerConfig, target: &s
 }
 
 /// Builds the configuration for one attempt of a container.
+///
+/// # Errors
+/// Fails if the command is too large after expansion.
 pub(crate) fn container(
     pod: &Value,
     container: &Value,
     attempt: u32,
     variables: &[(String, String)],
     mounts: Vec<proto::Mount>,
-) -> proto::ContainerConfig {
+    image: &proto::Image,
+    seccomp: &SeccompSettings<'_>,
+) -> Result<proto::ContainerConfig, String> {
     let expand = |field: &str| {
-        let args = items(container, field).filter_map(Value::as_str);
-        args.map(|text| super::environment::expand(text, variables)).collect()
+        environment::expand_all(items(container, field).filter_map(Value::as_str), variables)
     };
     let name = text(container, "name");
-    proto::ContainerConfig {
+    Ok(proto::ContainerConfig {
         metadata: Some(proto::ContainerMetadata { name: name.to_owned(), attempt }),
         image: Some(proto::ImageSpec { image: text(container, "image").to_owned() }),
-        command: expand("command"),
-        args: expand("args"),
+        command: expand("command")?,
+        args: expand("args")?,
         working_dir: text(container, "workingDir").to_owned(),
         envs: variables
             .iter()
@@ -297,16 +413,16 @@ pub(crate) fn container(
             .collect(),
         mounts,
         labels: labels(pod),
-        annotations: HashMap::new(),
+        annotations: [(IMAGE_ANNOTATION.to_owned(), text(container, "image").to_owned())].into(),
         log_path: format!("{name}/{attempt}.log"),
         stdin: container["stdin"] == true,
         stdin_once: container["stdinOnce"] == true,
         tty: container["tty"] == true,
         linux: Some(proto::LinuxContainerConfig {
             resources: Some(resources(pod, container)),
-            security_context: Some(security(pod, container)),
+            security_context: Some(security(pod, container, image, seccomp)),
         }),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -323,7 +439,7 @@ mod tests {
             host_resolv_conf: "nameserver 9.9.9.9\nsearch home\n".into(),
         };
         let pod = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"dnsPolicy": "ClusterFirst"}});
-        let config = sandbox(&pod, 0, &settings, Path::new("/l")).dns_config.unwrap();
+        let config = sandbox(&pod, 0, &settings, Path::new("/l")).unwrap().dns_config.unwrap();
         assert_eq!(config.servers, ["10.96.0.10"]);
         assert_eq!(
             config.searches,
@@ -331,7 +447,7 @@ mod tests {
         );
         let pod = json!({"metadata": {"name": "p"}, "spec": {"dnsPolicy": "Default"}});
         assert_eq!(
-            sandbox(&pod, 0, &settings, Path::new("/l")).dns_config.unwrap().servers,
+            sandbox(&pod, 0, &settings, Path::new("/l")).unwrap().dns_config.unwrap().servers,
             ["9.9.9.9"]
         );
     }
@@ -346,7 +462,10 @@ mod tests {
             2,
             &[],
             vec![],
+            &proto::Image::default(),
+            &SeccompSettings { profile_dir: Path::new("/s"), is_default: false },
         )
+        .unwrap()
         .linux
         .unwrap();
         let resources = config.resources.unwrap();
@@ -357,5 +476,36 @@ mod tests {
         let security = config.security_context.unwrap();
         assert!(security.no_new_privs && security.run_as_user.unwrap().value == 7);
         assert_eq!(security.capabilities.unwrap().drop_capabilities, ["ALL"]);
+    }
+
+    #[test]
+    fn group_without_user_takes_the_user_of_the_image() {
+        let pod = json!({ "spec": { "securityContext": { "runAsGroup": 7 } } });
+        let seccomp = SeccompSettings { profile_dir: Path::new("/s"), is_default: false };
+        let identity = |uid: Option<i64>, name: &str| {
+            let uid = uid.map(|value| proto::Int64Value { value });
+            let image = proto::Image { uid, username: name.into(), ..proto::Image::default() };
+            let it = security(&pod, &Value::Null, &image, &seccomp);
+            (it.run_as_user.map(|it| it.value), it.run_as_username, it.run_as_group.unwrap().value)
+        };
+        assert_eq!(identity(None, ""), (Some(0), String::new(), 7));
+        assert_eq!(identity(Some(5), ""), (Some(5), String::new(), 7));
+        assert_eq!(identity(None, "web"), (None, "web".to_owned(), 7));
+    }
+
+    #[test]
+    fn passes_profiles_to_the_runtime() {
+        let build = |context: Value, is_default| {
+            let seccomp = SeccompSettings { profile_dir: Path::new("/s"), is_default };
+            let container = json!({ "securityContext": context });
+            security(&Value::Null, &container, &proto::Image::default(), &seccomp)
+        };
+        let default = |is_default| build(json!({}), is_default).seccomp.unwrap().profile_type();
+        assert_eq!(default(false), ProfileType::Unconfined);
+        assert_eq!(default(true), ProfileType::RuntimeDefault);
+        let profile = json!({ "type": "Localhost", "localhostProfile": "p" });
+        let both = build(json!({ "seccompProfile": profile, "appArmorProfile": profile }), false);
+        assert_eq!(both.seccomp.unwrap().localhost_ref, "/s/p");
+        assert_eq!(both.apparmor.unwrap().localhost_ref, "p");
     }
 }

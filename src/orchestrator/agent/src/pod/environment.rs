@@ -10,6 +10,13 @@ use tripod_kube_api::{
 
 use crate::AgentContext;
 
+/// Maximum size of one variable or argument, which is Linux's `MAX_ARG_STRLEN`.
+const STRING_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of a container's variables, and of its arguments. Linux usually allows 2 MiB.
+const TOTAL_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of the ConfigMaps and Secrets that one container's variables refer to.
+const SOURCE_BYTES_MAX: usize = 32 << 20;
+
 /// The ConfigMaps and Secrets that variables refer to, keyed by `(is_secret, name)`.
 #[derive(Debug, Default)]
 pub(super) struct Sources(BTreeMap<(bool, String), Value>);
@@ -41,12 +48,18 @@ impl Sources {
             add_reference(false, &source["configMapRef"]);
             add_reference(true, &source["secretRef"]);
         }
-        let mut objects = BTreeMap::new();
+        let (mut objects, mut bytes) = (BTreeMap::new(), 0);
         let namespace = text(pod, "metadata.namespace");
         for ((is_secret, name), is_optional) in references {
             let kind = if is_secret { "secrets" } else { "configmaps" };
             match agent.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
                 Ok(object) => {
+                    bytes += object.to_string().len();
+                    if bytes > SOURCE_BYTES_MAX {
+                        return Err(format!(
+                            "the sources of the environment exceed {SOURCE_BYTES_MAX} bytes"
+                        ));
+                    }
                     objects.insert((is_secret, name), object);
                 }
                 Err(error) if is_optional && error.is_not_found() => {}
@@ -56,49 +69,90 @@ impl Sources {
         Ok(Self(objects))
     }
 
-    fn data(&self, is_secret: bool, name: &str) -> Option<BTreeMap<String, String>> {
-        let object = self.0.get(&(is_secret, name.to_owned()))?;
-        let pairs = object["data"].as_object().into_iter().flatten();
-        let value = |value: &Value| {
-            let text = value.as_str().unwrap_or_default();
-            if is_secret { decode(text) } else { text.to_owned() }
-        };
-        Some(pairs.map(|(key, raw)| (key.clone(), value(raw))).collect())
+    fn data(&self, is_secret: bool, name: &str) -> &Value {
+        self.0.get(&(is_secret, name.to_owned())).map_or(&Value::Null, |object| &object["data"])
     }
 }
 
-fn decode(text: &str) -> String {
+/// Returns a value of a ConfigMap or Secret as text.
+fn decode(is_secret: bool, value: &Value) -> String {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
+    let text = value.as_str().unwrap_or_default();
+    if !is_secret {
+        return text.to_owned();
+    }
     STANDARD
         .decode(text)
         .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
         .unwrap_or_default()
 }
 
-/// Expands `$(NAME)` references. `$$` is a literal dollar sign, and unknown names are left as is.
+/// Expands `$(NAME)` references to `variables`, which are sorted by name. `$$` is a literal dollar
+/// sign, and unknown names are left as is. Expansion stops once the result is longer than
+/// [`STRING_BYTES_MAX`], which is too long for a path, a variable or an argument.
 pub(super) fn expand(template: &str, variables: &[(String, String)]) -> String {
-    let mut text = String::with_capacity(template.len());
-    let mut rest = template;
-    while let Some(index) = rest.find('$') {
+    expand_with(template, |name| {
+        let index = variables.binary_search_by(|(key, _)| key.as_str().cmp(name)).ok()?;
+        Some(&variables[index].1)
+    })
+}
+
+fn expand_with<'a>(template: &str, lookup: impl Fn(&str) -> Option<&'a String>) -> String {
+    let (mut text, mut rest) = (String::new(), template);
+    // Knowing where the last reference can end keeps the scan linear.
+    let tail_bytes = template.len() - template.rfind(')').unwrap_or(0);
+    while let Some(index) = rest.find('$').filter(|_| text.len() <= STRING_BYTES_MAX) {
         text.push_str(&rest[..index]);
         rest = &rest[index + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             text.push('$');
             rest = after;
-        } else if let Some((name, after)) =
-            rest.strip_prefix('(').and_then(|inner| inner.split_once(')'))
+        } else if rest.len() > tail_bytes
+            && let Some((name, after)) = rest.strip_prefix('(').and_then(|it| it.split_once(')'))
         {
-            match variables.iter().rev().find(|(key, _)| key == name) {
-                Some((_, value)) => text.push_str(value),
-                None => text.push_str(&format!("$({name})")),
+            match lookup(name) {
+                Some(value) => text.push_str(value),
+                None => text.extend(["$(", name, ")"]),
             }
             rest = after;
         } else {
             text.push('$');
         }
     }
-    text.push_str(rest);
-    text
+    text + rest
+}
+
+/// Adds a string of `bytes` to `total`, and fails if no process could be started with it.
+fn charge(total: &mut usize, bytes: usize, what: &str) -> Result<(), String> {
+    // Each string also takes a terminator and a pointer.
+    *total += bytes + 1 + size_of::<usize>();
+    if bytes > STRING_BYTES_MAX || *total > TOTAL_BYTES_MAX {
+        return Err(format!(
+            "{what} is too long after expansion: the limits are {STRING_BYTES_MAX} bytes for each \
+             and {TOTAL_BYTES_MAX} bytes in all"
+        ));
+    }
+    Ok(())
+}
+
+/// Expands the arguments of a command, as [`expand`] does.
+///
+/// # Errors
+/// Fails if the result is too large.
+pub(super) fn expand_all<'a>(
+    arguments: impl Iterator<Item = &'a str>,
+    variables: &[(String, String)],
+) -> Result<Vec<String>, String> {
+    let mut total = 0;
+    let expanded = arguments.map(|argument| expand(argument, variables));
+    expanded.map(|it| charge(&mut total, it.len(), "an argument").map(|()| it)).collect()
+}
+
+/// Returns the variables that exec probes can refer to, sorted by name. As with the kubelet, those
+/// with `valueFrom` are empty.
+pub(super) fn literal_variables(container: &Value) -> Vec<(String, String)> {
+    let pair = |it| (text(it, "name").to_owned(), text(it, "value").to_owned());
+    items(container, "env").map(pair).collect::<BTreeMap<_, _>>().into_iter().collect()
 }
 
 /// Returns a pod field in downward API format.
@@ -140,6 +194,7 @@ pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
 pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> String {
     let container_name = text(reference, "containerName");
     let container = items(pod, "spec.containers")
+        .chain(items(pod, "spec.initContainers"))
         .find(|container| text(container, "name") == container_name)
         .unwrap_or(current);
     let name = text(reference, "resource");
@@ -155,29 +210,37 @@ pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> Strin
     ((quantity + divisor - 1) / divisor).to_string()
 }
 
-/// Builds a container's environment. Service variables come first so that the spec overrides them.
+/// Builds a container's environment, sorted by name. The spec overrides Service variables.
 ///
 /// # Errors
-/// Returns the kubelet's error message if a required key is missing.
+/// Returns the kubelet's error message if a required key is missing. Also fails if the
+/// environment is too large.
 pub(super) fn variables(
     pod: &Value,
     container: &Value,
     sources: &Sources,
     services: Vec<(String, String)>,
 ) -> Result<Vec<(String, String)>, String> {
-    let mut env = services;
+    let mut env: BTreeMap<String, String> = services.into_iter().collect();
+    let mut total = 0;
+    let mut set = |env: &mut BTreeMap<String, String>, name: String, value: String| {
+        let what = format!("environment variable {name:.100}");
+        charge(&mut total, name.len() + value.len(), &what).map(|()| drop(env.insert(name, value)))
+    };
     for source in items(container, "envFrom") {
         let prefix = text(source, "prefix");
         let is_secret = source["secretRef"].is_object();
         let reference = if is_secret { &source["secretRef"] } else { &source["configMapRef"] };
-        let data = sources.data(is_secret, text(reference, "name")).unwrap_or_default();
-        env.extend(data.into_iter().map(|(key, value)| (format!("{prefix}{key}"), value)));
+        let data = sources.data(is_secret, text(reference, "name"));
+        for (key, value) in data.as_object().into_iter().flatten() {
+            set(&mut env, format!("{prefix}{key}"), decode(is_secret, value))?;
+        }
     }
     for variable in items(container, "env") {
         let (name, value_from) = (text(variable, "name").to_owned(), &variable["valueFrom"]);
         let by_key = |is_secret: bool, reference: &Value| {
             let (object, key) = (text(reference, "name"), text(reference, "key"));
-            match sources.data(is_secret, object).and_then(|mut data| data.remove(key)) {
+            match sources.data(is_secret, object).get(key).map(|value| decode(is_secret, value)) {
                 None if reference["optional"] == true => Ok(None),
                 None => {
                     let kind = if is_secret { "Secret" } else { "ConfigMap" };
@@ -198,11 +261,13 @@ pub(super) fn variables(
         } else if value_from["resourceFieldRef"].is_object() {
             Some(resource(pod, container, &value_from["resourceFieldRef"]))
         } else {
-            Some(expand(text(variable, "value"), &env))
+            Some(expand_with(text(variable, "value"), |name| env.get(name)))
         };
-        env.extend(value.map(|value| (name, value)));
+        if let Some(value) = value {
+            set(&mut env, name, value)?;
+        }
     }
-    Ok(env)
+    Ok(env.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -240,5 +305,21 @@ mod tests {
             variables(&pod, &invalid, &sources, vec![]),
             Err("couldn't find key gone in Secret n/s".into())
         );
+    }
+
+    #[test]
+    fn expansion_is_bounded() {
+        let environment = |seed: usize, value: &str, count: usize| {
+            let mut env = vec![json!({ "name": "A", "value": "x".repeat(seed) })];
+            env.extend(vec![json!({ "name": "A", "value": value }); count]);
+            variables(&Value::Null, &json!({ "env": env }), &Sources::default(), vec![])
+        };
+        assert_eq!(environment(1, "$(A)$(A)", 3).unwrap(), [("A".to_owned(), "x".repeat(8))]);
+        assert!(environment(1, "$(A)$(A)", 64).unwrap_err().contains("variable A is too long"));
+        assert!(environment(100_000, "$(A)", 30).is_err(), "the total is limited");
+        let large = environment(100_000, "", 0).unwrap();
+        assert!(expand(&"$(A)".repeat(100_000), &large).len() < 1 << 20);
+        assert!(expand_all(std::iter::repeat_n("$(A)", 30), &large).is_err());
+        assert_eq!(expand("$() $(B) $$ $( $$ $", &large), "$() $(B) $ $( $ $");
     }
 }

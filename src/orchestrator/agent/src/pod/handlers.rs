@@ -1,19 +1,21 @@
 //! Runs probe and lifecycle handlers: exec, sleep, HTTP, gRPC and TCP.
 
+mod http;
+
 use std::{io, time::Duration};
 
 use serde_json::Value;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
+use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 use tripod_kube_api::meta::{items, text};
 
+use super::{environment, plan::ObservedPod};
 use crate::{AgentContext, Stream};
 
-/// Maximum response bytes to read. Only the status line is needed.
-const RESPONSE_BYTES_MAX: usize = 1024;
+/// Maximum bytes of a command's output that an Event quotes, matching the kubelet.
+const OUTPUT_BYTES_MAX: usize = 10 << 10;
+/// Maximum number of requests of one HTTP handler, including redirects.
+const REQUESTS_MAX: usize = 10;
 /// Method of the gRPC health checking protocol.
 const GRPC_HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
 /// The status that a healthy gRPC server reports.
@@ -31,9 +33,26 @@ pub(super) struct HandlerTarget {
 }
 
 /// Returns the address at which the host reaches the pod.
-pub(super) fn pod_address(pod: &Value, ip: &str) -> String {
-    if pod["spec"]["hostNetwork"] == true { "127.0.0.1".to_owned() } else { ip.to_owned() }
+pub(super) fn pod_address(agent: &AgentContext, pod: &Value, observed: &ObservedPod) -> String {
+    if pod["spec"]["hostNetwork"] == true {
+        return agent.address.to_string();
+    }
+    observed.sandbox().map(|sandbox| sandbox.ip.clone()).unwrap_or_default()
 }
+
+/// Why a handler did not succeed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandlerError {
+    /// The container failed the check.
+    #[error("{0}")]
+    Failed(String),
+    /// The handler could not be run, which says nothing about the container.
+    #[error("{0}")]
+    NotRun(String),
+}
+
+/// A successful handler may have a warning.
+type HandlerResult = Result<Option<String>, HandlerError>;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct HealthRequest {
@@ -48,46 +67,67 @@ struct HealthResponse {
 }
 
 impl HandlerTarget {
-    /// Runs a probe or hook handler with a timeout.
-    ///
-    /// # Errors
-    /// Returns a human-readable failure message.
-    pub(super) async fn run(&self, handler: &Value, timeout: Duration) -> Result<(), String> {
-        let result = tokio::time::timeout(timeout, self.dispatch(handler, timeout)).await;
-        result.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
+    /// Runs a probe with a timeout.
+    pub(super) async fn probe(&self, probe: &Value, timeout: Duration) -> HandlerResult {
+        self.run(probe, timeout, true).await
     }
 
-    async fn dispatch(&self, handler: &Value, timeout: Duration) -> Result<(), String> {
+    /// Runs a lifecycle hook with a timeout. As with the kubelet, any HTTP response is a success.
+    pub(super) async fn hook(&self, hook: &Value, timeout: Duration) -> Result<(), HandlerError> {
+        self.run(hook, timeout, false).await.map(drop)
+    }
+
+    async fn run(&self, handler: &Value, timeout: Duration, is_probe: bool) -> HandlerResult {
+        let result = tokio::time::timeout(timeout, self.dispatch(handler, timeout, is_probe)).await;
+        let message = |_| format!("timed out after {} s", timeout.as_secs());
+        result.map_err(message).map_err(HandlerError::Failed)?
+    }
+
+    async fn dispatch(&self, handler: &Value, timeout: Duration, is_probe: bool) -> HandlerResult {
         if let Some(exec) = handler.get("exec") {
-            let command = items(exec, "command").filter_map(Value::as_str).map(str::to_owned);
-            let response = self.agent.runtime.exec_sync(&self.id, command.collect(), timeout).await;
-            let response = response.map_err(|error| error.message)?;
-            let output = [response.stdout, response.stderr].concat();
-            let output = String::from_utf8_lossy(&output).trim().to_owned();
-            return match (response.exit_code, output.is_empty()) {
-                (0, _) => Ok(()),
-                (code, true) => Err(format!("exit code {code}")),
-                (_, false) => Err(output),
-            };
+            return self.exec(exec, timeout, is_probe).await;
         }
         if let Some(sleep) = handler.get("sleep") {
             tokio::time::sleep(Duration::from_secs(sleep["seconds"].as_u64().unwrap_or(0))).await;
-            return Ok(());
+            return Ok(None);
         }
         if let Some(get) = handler.get("httpGet") {
-            return self.http_get(get).await;
+            return self.http_get(get, is_probe).await;
         }
-        if let Some(grpc) = handler.get("grpc") {
-            return self.grpc_health(grpc).await;
+        let result = if let Some(grpc) = handler.get("grpc") {
+            self.grpc_health(&self.server(grpc)?, grpc).await
+        } else {
+            let server = self.server(&handler["tcpSocket"])?;
+            let connected = TcpStream::connect(&server).await;
+            connected.map(drop).map_err(|error| format!("dial tcp {server}: {error}"))
+        };
+        result.map(|()| None).map_err(HandlerError::Failed)
+    }
+
+    async fn exec(&self, exec: &Value, timeout: Duration, is_probe: bool) -> HandlerResult {
+        let command = items(exec, "command").filter_map(Value::as_str);
+        let command = if is_probe {
+            let variables = environment::literal_variables(&self.container);
+            environment::expand_all(command, &variables).map_err(HandlerError::NotRun)?
+        } else {
+            command.map(str::to_owned).collect()
+        };
+        let response = self.agent.runtime.exec_sync(&self.id, command, timeout).await;
+        let response = response.map_err(|error| match error.code {
+            tonic::Code::DeadlineExceeded => HandlerError::Failed(error.message),
+            _ => HandlerError::NotRun(error.message),
+        })?;
+        let mut output = [response.stdout, response.stderr].concat();
+        output.truncate(OUTPUT_BYTES_MAX);
+        match (response.exit_code, String::from_utf8_lossy(&output).trim()) {
+            (0, _) => Ok(None),
+            (code, "") => Err(HandlerError::Failed(format!("exit code {code}"))),
+            (_, output) => Err(HandlerError::Failed(output.to_owned())),
         }
-        let tcp = handler.get("tcpSocket").ok_or("no handler specified")?;
-        let server = self.server(tcp)?;
-        let connected = TcpStream::connect(&server).await;
-        connected.map(drop).map_err(|error| format!("dial tcp {server}: {error}"))
     }
 
     /// Returns the handler's `HOST:PORT`, resolving a named port.
-    fn server(&self, source: &Value) -> Result<String, String> {
+    fn server(&self, source: &Value) -> Result<String, HandlerError> {
         let port = match &source["port"] {
             Value::String(name) => {
                 let mut ports = items(&self.container, "ports");
@@ -101,32 +141,50 @@ impl HandlerTarget {
             "" => &self.address,
             host => host,
         };
-        port.map(|port| format!("{host}:{port}")).ok_or_else(|| "port not found".to_owned())
+        let missing = || HandlerError::NotRun(format!("port {} not found", source["port"]));
+        port.map(|port| format!("{host}:{port}")).ok_or_else(missing)
     }
 
-    /// Sends a GET request. Status codes 200 to 399 count as success.
-    async fn http_get(&self, get: &Value) -> Result<(), String> {
-        let server = self.server(get)?;
-        let path = if text(get, "path").is_empty() { "/" } else { text(get, "path") };
+    /// Sends a GET request, following redirects that stay on the host. Status codes 200 to 399
+    /// count as success.
+    async fn http_get(&self, get: &Value, is_probe: bool) -> HandlerResult {
         let is_secure = text(get, "scheme") == "HTTPS";
-        let url = format!("{}://{server}{path}", if is_secure { "https" } else { "http" });
-        let describe = |error: io::Error| format!("Get \"{url}\": {error}");
-        let socket: Box<dyn Stream> = if is_secure {
-            self.agent.client.dial_insecure(&server).await.map_err(describe)?
-        } else {
-            Box::new(TcpStream::connect(&server).await.map_err(describe)?)
-        };
-        let code = http_status(socket, &server, path, get).await.map_err(describe)?;
-        if (200..400).contains(&code) {
-            Ok(())
-        } else {
-            Err(format!("HTTP probe failed with statuscode: {code}"))
+        let mut url = http::Url::new(is_secure, self.server(get)?, text(get, "path"));
+        let user_agent = if is_probe { "kube-probe/1.36" } else { "kube-lifecycle/1.36" };
+        for _ in 0..REQUESTS_MAX {
+            let response = self.send(&url, get, user_agent).await;
+            let response = response
+                .map_err(|error| HandlerError::Failed(format!("Get \"{url}\": {error}")))?;
+            match response.redirect.map(|location| url.follow(&location)) {
+                Some(Some(next)) => url = next,
+                Some(None) => return Ok(Some("Probe terminated redirects".to_owned())),
+                None if !is_probe || (200..400).contains(&response.code) => return Ok(None),
+                None => {
+                    let message = format!("HTTP probe failed with statuscode: {}", response.code);
+                    return Err(HandlerError::Failed(message));
+                }
+            }
         }
+        Err(HandlerError::Failed(format!("Get \"{url}\": stopped after {REQUESTS_MAX} redirects")))
+    }
+
+    async fn send(
+        &self,
+        url: &http::Url,
+        get: &Value,
+        user_agent: &str,
+    ) -> io::Result<http::Response> {
+        let request = http::request(url, get, user_agent)?;
+        let socket: Box<dyn Stream> = if url.is_secure {
+            self.agent.client.dial_insecure(&url.server).await?
+        } else {
+            Box::new(TcpStream::connect(&url.server).await?)
+        };
+        http::exchange(socket, &request).await
     }
 
     /// Performs a gRPC health check.
-    async fn grpc_health(&self, grpc: &Value) -> Result<(), String> {
-        let server = self.server(grpc)?;
+    async fn grpc_health(&self, server: &str, grpc: &Value) -> Result<(), String> {
         let describe = |error: &dyn std::fmt::Display| format!("health rpc to {server}: {error}");
         let endpoint = Endpoint::from_shared(format!("http://{server}"));
         let channel = endpoint.map_err(|error| describe(&error))?.connect().await;
@@ -141,34 +199,4 @@ impl HandlerTarget {
             other => Err(format!("service unhealthy (status {other})")),
         }
     }
-}
-
-/// Sends the handler's request and returns the status code, or 0 if the response has none.
-async fn http_status(
-    mut socket: Box<dyn Stream>,
-    server: &str,
-    path: &str,
-    get: &Value,
-) -> io::Result<u16> {
-    let headers = items(get, "httpHeaders")
-        .map(|header| format!("{}: {}\r\n", text(header, "name"), text(header, "value")));
-    let headers: String = headers.collect();
-    let is_host_header = |header: &Value| text(header, "name").eq_ignore_ascii_case("host");
-    let host_header = if items(get, "httpHeaders").any(is_host_header) {
-        String::new()
-    } else {
-        format!("Host: {server}\r\n")
-    };
-    let request = format!(
-        "GET {path} HTTP/1.1\r\n{host_header}{headers}User-Agent: kube-probe/1.36\r\nAccept: */*\r\nConnection: close\r\n\r\n"
-    );
-    socket.write_all(request.as_bytes()).await?;
-    socket.flush().await?;
-    let mut response = Vec::new();
-    while response.len() < RESPONSE_BYTES_MAX
-        && !response.contains(&b'\n')
-        && socket.read_buf(&mut response).await? > 0
-    {}
-    let line = String::from_utf8_lossy(&response).lines().next().unwrap_or_default().to_owned();
-    Ok(line.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0))
 }

@@ -8,7 +8,7 @@ use std::{
 use serde_json::Value;
 use tripod_kube_api::meta::{is_terminating, items, text};
 
-use super::{latest_by_name, status::final_status};
+use super::latest_by_name;
 
 /// Minimum and maximum restart backoff, matching the kubelet.
 const BACKOFF_MIN_S: i64 = 10;
@@ -51,8 +51,11 @@ pub(crate) struct ContainerInstance {
     pub(crate) attempt: u32,
     pub(crate) is_running: bool,
     pub(crate) started_at: i64,
+    /// The image as the pod named it. Empty if an older agent created the container.
     pub(crate) image: String,
     pub(crate) image_id: String,
+    /// The agent stopped the container in order to restart it, so its exit code does not count.
+    pub(crate) must_restart: bool,
     pub(crate) exit: Option<ContainerExit>,
 }
 
@@ -124,8 +127,10 @@ pub(crate) struct WorkerState {
     pub(crate) backoffs: BTreeMap<String, Backoff>,
     /// Probe results by container ID.
     pub(crate) probes: BTreeMap<String, ProbeState>,
-    /// Names of the containers whose image has been pulled.
+    /// Images that were pulled for a container that has not started yet.
     pub(crate) pulled: BTreeSet<String>,
+    /// IDs of the containers that were stopped in order to be restarted.
+    pub(crate) restarting: BTreeSet<String>,
 }
 
 /// The worker's next action.
@@ -140,7 +145,7 @@ pub(crate) enum Step {
     /// Start a container of one of the pod's lists.
     Start { name: String, attempt: u32, list: &'static str },
     /// Stop a container.
-    Stop { id: String, name: String, reason: &'static str },
+    Stop { id: String, name: String, reason: &'static str, grace_s: i64, restarts: bool },
     /// Stop all containers with the given grace period.
     StopAll { grace_s: i64 },
     /// Wait for a change or until the duration elapses.
@@ -149,35 +154,117 @@ pub(crate) enum Step {
     Done,
 }
 
-/// Returns the Unix time at which an exited container may restart, or `None` if it must not.
-fn restart_time(
-    policy: &str,
-    instance: &ContainerInstance,
-    instances: &[ContainerInstance],
-) -> Option<i64> {
-    let exit = instance.exit.as_ref()?;
-    let may_restart = match policy {
-        "Never" => false,
-        "OnFailure" => exit.code != 0,
-        _ => true,
+/// Returns whether an init container is a sidecar.
+pub(super) fn is_sidecar(container: &Value) -> bool {
+    text(container, "restartPolicy") == "Always"
+}
+
+/// Returns whether the pod's status says that it has ended.
+pub(super) fn has_terminal_phase(pod: &Value) -> bool {
+    ["Succeeded", "Failed"].contains(&text(pod, "status.phase"))
+}
+
+/// Returns a container's own restart policy, or else the pod's.
+fn restart_policy<'a>(pod: &'a Value, container: &'a Value) -> &'a str {
+    container["restartPolicy"].as_str().unwrap_or(text(pod, "spec.restartPolicy"))
+}
+
+/// Returns whether the restart rules and policy restart a container of `list` after `exit_code`.
+fn restarts_after(pod: &Value, list: &str, container: &Value, exit_code: i64) -> bool {
+    let has_initialized = list == INIT_CONTAINERS && !is_sidecar(container) && exit_code == 0;
+    if list == EPHEMERAL_CONTAINERS || has_initialized {
+        return false;
+    }
+    let matches = |rule: &Value| {
+        let is_listed = items(rule, "exitCodes.values").any(|value| *value == exit_code);
+        is_listed == (text(rule, "exitCodes.operator") == "In")
     };
-    if !may_restart {
-        return None;
-    }
-    // Count the failures since the last backoff reset.
-    let mut failures = 0;
-    for container in instances.iter().filter(|container| container.name == instance.name) {
-        let uptime_s =
-            container.exit.as_ref().map_or(0, |exit| exit.finished_at - container.started_at);
-        if container.started_at > 0 && uptime_s >= BACKOFF_RESET_S {
-            break;
+    items(container, "restartPolicyRules").any(matches)
+        || match restart_policy(pod, container) {
+            "Never" => false,
+            "OnFailure" => exit_code != 0,
+            _ => true,
         }
-        failures += 1;
+}
+
+/// Returns the exit code of an instance that has exited and will not be restarted.
+pub(super) fn final_exit_code(
+    pod: &Value,
+    list: &str,
+    container: &Value,
+    instance: &ContainerInstance,
+) -> Option<i64> {
+    let code = i64::from(instance.exit.as_ref()?.code);
+    (!instance.must_restart && !restarts_after(pod, list, container, code)).then_some(code)
+}
+
+/// Returns the status that the pod object has for a container of `list`.
+pub(super) fn stored_status<'a>(pod: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
+    let path = match list {
+        EPHEMERAL_CONTAINERS => "status.ephemeralContainerStatuses",
+        INIT_CONTAINERS => "status.initContainerStatuses",
+        _ => "status.containerStatuses",
+    };
+    items(pod, path).find(|status| status["name"] == name)
+}
+
+/// Returns the stored status of a container of `list` if it has terminated for good.
+pub(super) fn final_status<'a>(pod: &'a Value, list: &str, container: &Value) -> Option<&'a Value> {
+    let stored = stored_status(pod, list, text(container, "name"))?;
+    let code = stored["state"]["terminated"]["exitCode"].as_i64()?;
+    // A new sandbox runs the init containers again.
+    let may_repeat = list == INIT_CONTAINERS && restart_policy(pod, container) == "Always";
+    (!may_repeat && !restarts_after(pod, list, container, code)).then_some(stored)
+}
+
+/// Returns the Unix time at which the pod exceeds `activeDeadlineSeconds`.
+pub(super) fn deadline(pod: &Value) -> Option<i64> {
+    let limit = pod["spec"]["activeDeadlineSeconds"].as_i64()?;
+    Some(tripod_kube_api::time::parse(text(pod, "status.startTime"))?.saturating_add(limit))
+}
+
+/// Returns the phase in which the pod ends, once no container will be started any more. Sidecars
+/// do not count.
+pub(super) fn outcome(pod: &Value, observed: &ObservedPod, now: i64) -> Option<&'static str> {
+    let phase = |has_succeeded| if has_succeeded { "Succeeded" } else { "Failed" };
+    if has_terminal_phase(pod) {
+        return Some(phase(text(pod, "status.phase") == "Succeeded"));
     }
+    let latest = latest_by_name(&observed.containers);
+    let exit_code = |list, container: &Value| match latest.get(text(container, "name")) {
+        Some(instance) => final_exit_code(pod, list, container, instance),
+        None => final_status(pod, list, container)?["state"]["terminated"]["exitCode"].as_i64(),
+    };
+    let has_failed = |container| exit_code(INIT_CONTAINERS, container).is_some_and(|it| it != 0);
+    if deadline(pod).is_some_and(|deadline| now >= deadline)
+        || items(pod, INIT_CONTAINERS).any(has_failed)
+    {
+        return Some("Failed");
+    }
+    let codes = items(pod, CONTAINERS).map(|container| exit_code(CONTAINERS, container));
+    Some(phase(codes.collect::<Option<Vec<_>>>()?.iter().all(|code| *code == 0)))
+}
+
+fn has_new_image(container: &Value, instance: &ContainerInstance) -> bool {
+    !instance.image.is_empty() && instance.image != text(container, "image")
+}
+
+/// Returns the seconds between the exit of a container's latest `instance` and its restart.
+pub(super) fn restart_delay_s(
+    container: &Value,
+    instance: &ContainerInstance,
+    observed: &ObservedPod,
+) -> i64 {
+    let is_short_run = |other: &&ContainerInstance| {
+        let uptime_s = other.exit.as_ref().map_or(0, |exit| exit.finished_at - other.started_at);
+        !has_new_image(container, other) && (other.started_at == 0 || uptime_s < BACKOFF_RESET_S)
+    };
+    let runs = observed.containers.iter().filter(|other| other.name == instance.name);
     // The first restart is immediate.
-    let delay =
-        if failures <= 1 { 0 } else { (BACKOFF_MIN_S << (failures - 2).min(5)).min(BACKOFF_MAX_S) };
-    Some(exit.finished_at + delay)
+    match runs.take_while(is_short_run).count() {
+        0 | 1 => 0,
+        failures => (BACKOFF_MIN_S << (failures - 2).min(5)).min(BACKOFF_MAX_S),
+    }
 }
 
 /// Returns the pod's termination grace period in seconds.
@@ -186,7 +273,7 @@ pub(super) fn grace_period_s(pod: &Value) -> i64 {
 }
 
 fn until(timestamp: i64, now: i64) -> Duration {
-    Duration::from_secs(u64::try_from(timestamp - now).unwrap_or(0))
+    Duration::from_secs(u64::try_from(timestamp.saturating_sub(now)).unwrap_or(0))
 }
 
 /// Returns the next step at Unix time `now`. If `pod` is `None`, the pod is torn down.
@@ -207,7 +294,7 @@ pub(crate) fn next(
             Step::Done
         };
     };
-    if ["Succeeded", "Failed"].contains(&text(pod, "status.phase")) {
+    if outcome(pod, observed, now).is_some() {
         let ready = observed.sandboxes.iter().find(|sandbox| sandbox.is_ready);
         return match ready {
             _ if observed.has_running_containers() => {
@@ -217,183 +304,139 @@ pub(crate) fn next(
             None => Step::Wait(None),
         };
     }
-    let policy = text(pod, "spec.restartPolicy");
-    let by_name = latest_by_name(&observed.containers);
-    if let Some(recheck_delay) = deadline_exceeded(pod, now) {
-        return if observed.has_running_containers() {
-            Step::StopAll { grace_s: grace_period_s(pod) }
-        } else {
-            Step::Wait(Some(recheck_delay))
-        };
-    }
-    let is_finished = |container: &Value| {
-        let instance = by_name.get(text(container, "name"));
-        instance.is_some_and(|instance| {
-            instance.exit.is_some()
-                && restart_time(policy, instance, &observed.containers).is_none()
-        })
-    };
-    let Some(sandbox) = observed.sandbox() else {
-        // All containers have finished, so no sandbox is needed.
-        if items(pod, "spec.containers").all(is_finished) && !by_name.is_empty() {
-            return Step::Wait(None);
-        }
-        if let Some(old) = observed.sandboxes.first().filter(|_| observed.has_running_containers())
-        {
-            return Step::RemoveSandbox { sandbox: old.id.clone() };
-        }
-        if let Some(backoff) = worker_state.backoffs.get("").filter(|backoff| backoff.until > now) {
-            return Step::Wait(Some(until(backoff.until, now)));
-        }
-        let attempt = observed.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
-        return Step::CreateSandbox { attempt };
-    };
-    // Remove old sandboxes once a new one is ready.
-    if let Some(old) = observed.sandboxes.iter().find(|other| other.id != sandbox.id) {
-        return Step::RemoveSandbox { sandbox: old.id.clone() };
-    }
-    let is_unhealthy = |container: &&ContainerInstance| {
-        container.is_running
-            && worker_state.probes.get(&container.id).is_some_and(|probe| probe.is_unhealthy)
-    };
-    if let Some(unhealthy) = observed.containers.iter().find(is_unhealthy) {
-        return Step::Stop {
-            id: unhealthy.id.clone(),
-            name: unhealthy.name.clone(),
-            reason: "failed its probe",
-        };
-    }
-    let mut wait: Option<Duration> = None;
-    for container in items(pod, "spec.initContainers") {
-        let name = text(container, "name");
-        let is_sidecar = text(container, "restartPolicy") == "Always";
-        let init_policy = if is_sidecar {
-            "Always"
-        } else if policy == "Always" {
-            "OnFailure"
-        } else {
-            policy
-        };
-        match by_name.get(name) {
-            Some(instance) if instance.is_running => {
-                let is_started =
-                    worker_state.probes.get(&instance.id).is_some_and(|probe| probe.is_started);
-                if !is_sidecar || !is_started {
-                    return Step::Wait(wait);
-                }
+    let latest = latest_by_name(&observed.containers);
+    let mut planner = Planner { pod, observed, worker_state, latest, now, wake_at: deadline(pod) };
+    planner.step().unwrap_or_else(|| Step::Wait(planner.wake_at.map(|time| until(time, now))))
+}
+
+/// Finds the next step for a pod that should be running.
+struct Planner<'a> {
+    pod: &'a Value,
+    observed: &'a ObservedPod,
+    worker_state: &'a WorkerState,
+    latest: BTreeMap<&'a str, &'a ContainerInstance>,
+    now: i64,
+    /// The earliest Unix time at which a step that has to wait becomes due.
+    wake_at: Option<i64>,
+}
+
+impl Planner<'_> {
+    fn step(&mut self) -> Option<Step> {
+        let (pod, observed) = (self.pod, self.observed);
+        let Some(sandbox) = observed.sandbox() else {
+            // Their exit codes decide whether the pod needs a new sandbox.
+            if observed.has_running_containers() {
+                return Some(Step::StopAll { grace_s: grace_period_s(pod) });
             }
-            Some(instance)
-                if instance.exit.as_ref().is_some_and(|exit| exit.code == 0) && !is_sidecar => {}
-            previous => match try_start(
-                pod,
-                name,
-                init_policy,
-                previous.copied(),
-                observed,
-                worker_state,
-                now,
-                INIT_CONTAINERS,
-            ) {
-                Ok(step) => return step,
-                // The init container failed permanently, which fails the pod.
-                Err(None) => return Step::Wait(None),
-                Err(Some(delay)) if !is_sidecar => return Step::Wait(Some(delay)),
-                Err(Some(delay)) => wait = Some(wait.map_or(delay, |current| current.min(delay))),
-            },
+            let attempt = observed.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
+            return self.is_due("", 0).then_some(Step::CreateSandbox { attempt });
+        };
+        // Remove old sandboxes once a new one is ready.
+        if let Some(old) = observed.sandboxes.iter().find(|other| other.id != sandbox.id) {
+            return Some(Step::RemoveSandbox { sandbox: old.id.clone() });
         }
-    }
-    for container in items(pod, "spec.containers") {
-        let name = text(container, "name");
-        let previous = by_name.get(name).copied();
-        // A container that finished in an earlier sandbox is known only from the pod's status.
-        if previous.is_some_and(|instance| instance.is_running)
-            || final_status(pod, CONTAINERS, container).is_some()
-        {
-            continue;
+        let sidecars = items(pod, INIT_CONTAINERS).filter(|container| is_sidecar(container));
+        if let Some(stop) = sidecars.chain(items(pod, CONTAINERS)).find_map(|it| self.stop(it)) {
+            return Some(stop);
         }
-        match try_start(pod, name, policy, previous, observed, worker_state, now, CONTAINERS) {
-            Ok(step) => return step,
-            Err(Some(delay)) => wait = Some(wait.map_or(delay, |current| current.min(delay))),
-            Err(None) => {}
+        // Ephemeral containers do not wait, so that an init container can be debugged.
+        items(pod, EPHEMERAL_CONTAINERS)
+            .find_map(|container| self.start(EPHEMERAL_CONTAINERS, container))
+            .or_else(|| self.start_in_order())
+    }
+
+    /// Starts the init containers one after another, and then the regular containers.
+    fn start_in_order(&mut self) -> Option<Step> {
+        let pod = self.pod;
+        // Once a later container has been created, a sidecar that fails holds nothing up.
+        let all = items(pod, INIT_CONTAINERS).chain(items(pod, CONTAINERS)).enumerate();
+        let created = all.filter(|(_, it)| self.latest.contains_key(text(it, "name")));
+        let progress = created.last().map_or(0, |(index, _)| index);
+        for (index, container) in items(pod, INIT_CONTAINERS).enumerate() {
+            let is_passed = index < progress;
+            if (is_sidecar(container) || !is_passed)
+                && let Some(step) = self.start(INIT_CONTAINERS, container)
+            {
+                return Some(step);
+            }
+            let instance = self.latest.get(text(container, "name"));
+            let is_done = instance.is_some_and(|instance| {
+                if is_sidecar(container) {
+                    instance.is_running && self.probes(instance).is_started
+                } else {
+                    instance.exit.as_ref().is_some_and(|exit| exit.code == 0)
+                }
+            });
+            if !is_done && !is_passed {
+                return None;
+            }
         }
+        items(pod, CONTAINERS).find_map(|container| self.start(CONTAINERS, container))
     }
-    // Ephemeral containers run only once, even if they were removed with an earlier sandbox.
-    let is_new = |container: &&Value| {
-        !by_name.contains_key(text(container, "name"))
-            && final_status(pod, EPHEMERAL_CONTAINERS, container).is_none()
-    };
-    for container in items(pod, EPHEMERAL_CONTAINERS).filter(is_new) {
-        match try_start(
-            pod,
-            text(container, "name"),
-            "Never",
-            None,
-            observed,
-            worker_state,
-            now,
-            EPHEMERAL_CONTAINERS,
-        ) {
-            Ok(step) => return step,
-            Err(delay) => wait = [wait, delay].into_iter().flatten().min(),
+
+    fn probes(&self, instance: &ContainerInstance) -> ProbeState {
+        self.worker_state.probes.get(&instance.id).copied().unwrap_or_default()
+    }
+
+    /// Returns the step that stops a container that is out of date or has failed a probe.
+    fn stop(&self, container: &Value) -> Option<Step> {
+        let instance = self.latest.get(text(container, "name")).filter(|it| it.is_running)?;
+        let probes = self.probes(instance);
+        let (reason, probe) = match (probes.is_unhealthy, probes.is_started) {
+            _ if has_new_image(container, instance) => ("definition changed", &Value::Null),
+            (true, true) => ("failed liveness probe", &container["livenessProbe"]),
+            (true, false) => ("failed startup probe", &container["startupProbe"]),
+            (false, _) => return None,
+        };
+        let grace_s = probe["terminationGracePeriodSeconds"].as_i64();
+        Some(Step::Stop {
+            id: instance.id.clone(),
+            name: instance.name.clone(),
+            reason,
+            grace_s: grace_s.unwrap_or(grace_period_s(self.pod)),
+            restarts: has_new_image(container, instance)
+                || restart_policy(self.pod, container) != "Never",
+        })
+    }
+
+    /// Returns the step that starts a container, if it should run and no backoff delays it.
+    fn start(&mut self, list: &'static str, container: &Value) -> Option<Step> {
+        let (pod, name) = (self.pod, text(container, "name"));
+        let (attempt, not_before) = match self.latest.get(name) {
+            Some(instance) if instance.is_running => return None,
+            Some(instance) if final_exit_code(pod, list, container, instance).is_some() => {
+                return None;
+            }
+            Some(instance) => {
+                let delay_s = restart_delay_s(container, instance, self.observed);
+                let exit = instance.exit.as_ref();
+                (instance.attempt + 1, exit.map_or(0, |exit| exit.finished_at + delay_s))
+            }
+            // What ran in an earlier sandbox is known only from the pod's status.
+            None if list != INIT_CONTAINERS && final_status(pod, list, container).is_some() => {
+                return None;
+            }
+            None => {
+                let stored = stored_status(pod, list, name);
+                let count = stored
+                    .filter(|status| status["containerID"].is_string())
+                    .and_then(|status| u32::try_from(status["restartCount"].as_u64()? + 1).ok());
+                (count.unwrap_or(0), 0)
+            }
+        };
+        self.is_due(name, not_before).then(|| Step::Start { name: name.to_owned(), attempt, list })
+    }
+
+    /// Returns whether both `not_before` and the backoff of `name` have passed. Otherwise, notes
+    /// when they will have.
+    fn is_due(&mut self, name: &str, not_before: i64) -> bool {
+        let backoff = self.worker_state.backoffs.get(name);
+        let due = backoff.map_or(0, |backoff| backoff.until).max(not_before);
+        if due > self.now {
+            self.wake_at = Some(self.wake_at.map_or(due, |earlier| earlier.min(due)));
         }
+        due <= self.now
     }
-    Step::Wait(wait)
-}
-
-/// Returns the step that starts a container, or the time to wait first. `Err(None)` means it must
-/// not start.
-#[expect(clippy::too_many_arguments, reason = "the decision depends on all of these inputs")]
-fn try_start(
-    pod: &Value,
-    name: &str,
-    policy: &str,
-    previous: Option<&ContainerInstance>,
-    observed: &ObservedPod,
-    worker_state: &WorkerState,
-    now: i64,
-    list: &'static str,
-) -> Result<Step, Option<Duration>> {
-    if let Some(backoff) = worker_state.backoffs.get(name).filter(|backoff| backoff.until > now) {
-        return Err(Some(until(backoff.until, now)));
-    }
-    let attempt = match previous {
-        None => attempt_from_status(pod, name),
-        Some(instance) if instance.exit.is_none() => instance.attempt + 1,
-        Some(instance) => match restart_time(policy, instance, &observed.containers) {
-            None => return Err(None),
-            Some(timestamp) if timestamp > now => return Err(Some(until(timestamp, now))),
-            Some(_) => instance.attempt + 1,
-        },
-    };
-    Ok(Step::Start { name: name.to_owned(), attempt, list })
-}
-
-/// Derives the next attempt number from the pod status, for containers removed along with their
-/// sandbox.
-fn attempt_from_status(pod: &Value, name: &str) -> u32 {
-    let statuses =
-        items(pod, "status.containerStatuses").chain(items(pod, "status.initContainerStatuses"));
-    let mut matching =
-        statuses.filter(|status| text(status, "name") == name && status["containerID"].is_string());
-    let count = matching.next().and_then(|status| status["restartCount"].as_u64());
-    count.and_then(|count| u32::try_from(count + 1).ok()).unwrap_or(0)
-}
-
-/// Returns a recheck delay if the pod has exceeded `activeDeadlineSeconds`.
-fn deadline_exceeded(pod: &Value, now: i64) -> Option<Duration> {
-    let limit = pod["spec"]["activeDeadlineSeconds"].as_i64()?;
-    let started = tripod_kube_api::time::parse(text(pod, "status.startTime"))?;
-    (now - started >= limit).then_some(Duration::from_secs(30))
-}
-
-/// Returns the end of the restart backoff if the container is still backing off.
-pub(crate) fn backoff_until(
-    policy: &str,
-    instance: &ContainerInstance,
-    instances: &[ContainerInstance],
-    now: i64,
-) -> Option<i64> {
-    restart_time(policy, instance, instances).filter(|timestamp| *timestamp > now)
 }
 
 #[cfg(test)]
@@ -561,12 +604,70 @@ mod tests {
         lost.sandboxes[0].is_ready = false;
         assert_eq!(
             next(Some(&pod("Always")), &lost, &worker_state, 200),
-            Step::RemoveSandbox { sandbox: "s".into() }
+            Step::StopAll { grace_s: 30 }
         );
         lost.containers = vec![instance("a", 0, Some((255, 190)))];
         assert_eq!(
             next(Some(&pod("Always")), &lost, &worker_state, 200),
             Step::CreateSandbox { attempt: 1 }
         );
+    }
+
+    fn plan(spec: &Value, instances: Vec<ContainerInstance>) -> Step {
+        let mut worker_state = WorkerState::default();
+        let started = ProbeState { is_started: true, ..ProbeState::default() };
+        worker_state.probes.extend(instances.iter().map(|it| (it.id.clone(), started)));
+        next(Some(&json!({ "spec": spec })), &observed(instances), &worker_state, 200)
+    }
+
+    #[test]
+    fn sidecar_restarts_until_the_regular_containers_end() {
+        let spec = json!({
+            "restartPolicy": "Never", "containers": [{ "name": "a" }],
+            "initContainers": [{ "name": "side", "restartPolicy": "Always" }],
+        });
+        let crashed = |attempt| instance("side", attempt, Some((1, 199)));
+        assert_eq!(plan(&spec, vec![instance("side", 0, None)]), start("a", 0, false));
+        assert_eq!(plan(&spec, vec![instance("a", 0, None), crashed(0)]), start("side", 1, true));
+        let backoff = Step::Wait(Some(Duration::from_secs(9)));
+        assert_eq!(plan(&spec, vec![crashed(1), crashed(0)]), backoff, "a waits for it");
+        let done = || instance("a", 0, Some((0, 199)));
+        let stop = Step::StopAll { grace_s: 30 };
+        assert_eq!(plan(&spec, vec![done(), instance("side", 0, None)]), stop);
+        let stop = Step::StopSandbox { sandbox: "s".into() };
+        assert_eq!(plan(&spec, vec![done(), crashed(0)]), stop);
+    }
+
+    #[test]
+    fn container_policy_and_rules_override_the_pod_policy() {
+        let rule = json!({ "exitCodes": { "operator": "In", "values": [42] } });
+        let container =
+            json!({ "name": "a", "restartPolicy": "Never", "restartPolicyRules": [rule] });
+        let spec = json!({ "restartPolicy": "Always", "containers": [container] });
+        let exited = |code| plan(&spec, vec![instance("a", 0, Some((code, 199)))]);
+        assert_eq!(exited(42), start("a", 1, false));
+        assert_eq!(exited(1), Step::StopSandbox { sandbox: "s".into() });
+    }
+
+    #[test]
+    fn new_image_restarts_a_container_whatever_its_policy() {
+        let spec =
+            json!({ "restartPolicy": "Never", "containers": [{ "name": "a", "image": "2" }] });
+        let old = |exit| ContainerInstance { image: "1".into(), ..instance("a", 0, exit) };
+        assert!(matches!(plan(&spec, vec![old(None)]), Step::Stop { restarts: true, .. }));
+        let stopped = ContainerInstance { must_restart: true, ..old(Some((0, 199))) };
+        assert_eq!(plan(&spec, vec![stopped]), start("a", 1, false));
+        assert_eq!(plan(&spec, vec![instance("a", 0, None)]), Step::Wait(None), "image unknown");
+    }
+
+    #[test]
+    fn wakes_at_the_deadline() {
+        let mut pod = pod("Always");
+        pod["spec"]["activeDeadlineSeconds"] = 205.into();
+        pod["status"] = json!({ "startTime": "1970-01-01T00:00:00Z" });
+        let running = observed(vec![instance("first", 0, None)]);
+        let at = |now| next(Some(&pod), &running, &WorkerState::default(), now);
+        assert_eq!(at(200), Step::Wait(Some(Duration::from_secs(5))));
+        assert_eq!(at(205), Step::StopAll { grace_s: 30 });
     }
 }

@@ -7,11 +7,15 @@ use std::{
 };
 
 use serde_json::Value;
-use tokio::{sync::Notify, task::JoinHandle, time::sleep};
+use tokio::{
+    sync::Notify,
+    task::JoinHandle,
+    time::{Instant, MissedTickBehavior},
+};
 use tripod_kube_api::meta::{items, text};
 
 use super::{
-    handlers::{self, HandlerTarget},
+    handlers::{self, HandlerError, HandlerTarget},
     plan::{ContainerInstance, ObservedPod, ProbeState},
 };
 use crate::AgentContext;
@@ -53,8 +57,7 @@ impl Probes {
             }
             is_live
         });
-        let ip = observed.sandbox().map(|sandbox| sandbox.ip.as_str()).unwrap_or_default();
-        let address = handlers::pod_address(pod, ip);
+        let address = handlers::pod_address(&self.agent, pod, observed);
         for instance in live {
             if self.running.contains_key(&instance.id) {
                 continue;
@@ -65,22 +68,28 @@ impl Probes {
             else {
                 continue;
             };
-            let mut container = container.clone();
-            if let Some(state) = reported_state(pod, &instance.id) {
-                // After an agent restart, resume from the reported state.
-                let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
-                results.insert(instance.id.clone(), state);
-                adjust_for_age(&mut container, crate::client::now() - instance.started_at);
-            }
+            // After an agent restart, resume from the reported state.
+            let state = reported_state(pod, &instance.id).unwrap_or_else(|| {
+                let is_started = container["startupProbe"].is_null();
+                let is_ready = is_started && container["readinessProbe"].is_null();
+                ProbeState { is_started, is_ready, is_unhealthy: false }
+            });
+            let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+            results.insert(instance.id.clone(), state);
             let target = HandlerTarget {
                 agent: self.agent.clone(),
                 id: instance.id.clone(),
-                container,
+                container: container.clone(),
                 address: address.clone(),
             };
-            let (results, changed) = (Arc::clone(&self.results), Arc::clone(&self.changed));
-            let task = run_probes(target, Arc::clone(pod), results, changed);
-            self.running.insert(instance.id.clone(), tokio::spawn(task));
+            let prober = Prober {
+                target,
+                pod: Arc::clone(pod),
+                started_at: instance.started_at,
+                results: Arc::clone(&self.results),
+                changed: Arc::clone(&self.changed),
+            };
+            self.running.insert(instance.id.clone(), tokio::spawn(prober.run(state.is_started)));
         }
     }
 }
@@ -95,104 +104,100 @@ fn reported_state(pod: &Value, id: &str) -> Option<ProbeState> {
     Some(ProbeState { is_started: true, is_ready, is_unhealthy: false })
 }
 
-/// Drops the startup probe and shortens initial delays for a container that has run for `age_s`
-/// seconds.
-fn adjust_for_age(container: &mut Value, age_s: i64) {
-    let Some(fields) = container.as_object_mut() else { return };
-    fields.remove("startupProbe");
-    for probe in ["livenessProbe", "readinessProbe"] {
-        if let Some(Value::Object(probe)) = fields.get_mut(probe) {
-            let delay = probe.get("initialDelaySeconds").and_then(Value::as_i64).unwrap_or(0);
-            probe.insert("initialDelaySeconds".to_owned(), (delay - age_s).max(0).into());
-        }
-    }
-}
-
-/// Runs all probes of a container until aborted.
-async fn run_probes(
+/// Probes one running container.
+struct Prober {
     target: HandlerTarget,
     pod: Arc<Value>,
+    /// Unix time in seconds, from which initial delays count.
+    started_at: i64,
     results: Results,
     changed: Arc<Notify>,
-) {
-    let update = |update: &dyn Fn(&mut ProbeState)| {
-        let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
-        let state = results.entry(target.id.clone()).or_default();
-        let before = *state;
-        update(state);
-        if *state != before {
-            changed.notify_one();
-        }
-    };
-    let probe = |name: &str| target.container.get(name).cloned();
-    if let Some(startup) = probe("startupProbe")
-        && !probe_loop(&target, &pod, &startup, "Startup", true, |_| {}).await
-    {
-        update(&|state| state.is_unhealthy = true);
-        return;
-    }
-    let readiness_probe = probe("readinessProbe");
-    update(&|state| {
-        (state.is_started, state.is_ready) = (true, state.is_ready || readiness_probe.is_none());
-    });
-    let liveness = async {
-        if let Some(liveness) = probe("livenessProbe") {
-            probe_loop(&target, &pod, &liveness, "Liveness", false, |_| {}).await;
-            update(&|state| state.is_unhealthy = true);
-        }
-        std::future::pending::<()>().await;
-    };
-    let readiness = async {
-        if let Some(readiness_probe) = &readiness_probe {
-            probe_loop(&target, &pod, readiness_probe, "Readiness", false, |is_success| {
-                update(&|state| state.is_ready = is_success)
-            })
-            .await;
-        }
-        std::future::pending::<()>().await;
-    };
-    tokio::join!(liveness, readiness);
 }
 
-/// Runs a probe periodically. Returns `true` at the success threshold if `until_success` is set,
-/// and `false` at the failure threshold. Readiness probes never return.
-async fn probe_loop(
-    target: &HandlerTarget,
-    pod: &Value,
-    probe: &Value,
-    probe_kind: &str,
-    until_success: bool,
-    mut on_result: impl FnMut(bool),
-) -> bool {
-    let number = |field: &str, default: u64| probe[field].as_u64().unwrap_or(default);
-    sleep(Duration::from_secs(number("initialDelaySeconds", 0))).await;
-    let period = Duration::from_secs(number("periodSeconds", 10).max(1));
-    let timeout = Duration::from_secs(number("timeoutSeconds", 1).max(1));
-    let (mut successes, mut failures) = (0, 0);
-    loop {
-        match target.run(probe, timeout).await {
-            Ok(()) => {
-                (successes, failures) = (successes + 1, 0);
-                if successes >= number("successThreshold", 1) {
-                    on_result(true);
-                    if until_success {
-                        return true;
-                    }
-                }
-            }
-            Err(reason) => {
-                (successes, failures) = (0, failures + 1);
-                let node = &target.agent.options.name;
-                let message = format!("{probe_kind} probe failed: {reason}");
-                target.agent.client.record_event(pod, true, "Unhealthy", &message, node);
-                if failures >= number("failureThreshold", 3) {
-                    on_result(false);
-                    if probe_kind != "Readiness" {
-                        return false;
-                    }
-                }
+impl Prober {
+    /// Runs all probes of the container until aborted.
+    async fn run(self, is_started: bool) {
+        let container = &self.target.container;
+        if !is_started {
+            let startup = self.repeat("Startup", &container["startupProbe"], |is_success| {
+                self.update(|state| {
+                    (state.is_started, state.is_unhealthy) = (is_success, !is_success);
+                    state.is_ready = is_success && container["readinessProbe"].is_null();
+                });
+                false
+            });
+            if !startup.await {
+                return;
             }
         }
-        sleep(period).await;
+        let liveness = self.repeat("Liveness", &container["livenessProbe"], |is_success| {
+            self.update(|state| state.is_unhealthy = !is_success);
+            is_success
+        });
+        let readiness = self.repeat("Readiness", &container["readinessProbe"], |is_success| {
+            self.update(|state| state.is_ready = is_success);
+            true
+        });
+        tokio::join!(liveness, readiness);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut ProbeState)) {
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(state) = results.get_mut(&self.target.id) else { return };
+        let before = *state;
+        change(state);
+        if *state != before {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Runs a probe periodically, and passes each result that reaches its threshold to `on_result`,
+    /// which returns whether to go on. Returns the last result; an absent probe succeeds.
+    async fn repeat(&self, kind: &str, probe: &Value, on_result: impl Fn(bool) -> bool) -> bool {
+        if probe.is_null() {
+            return true;
+        }
+        let number = |field: &str, default: u64| probe[field].as_u64().unwrap_or(default);
+        // The start time is truncated to seconds, so the container may be a second younger.
+        let age_s = u64::try_from(crate::client::now() - self.started_at - 1).unwrap_or(0);
+        let delay = Duration::from_secs(number("initialDelaySeconds", 0).saturating_sub(age_s));
+        let period = Duration::from_secs(number("periodSeconds", 10).max(1));
+        let timeout = Duration::from_secs(number("timeoutSeconds", 1).max(1));
+        let mut ticker = tokio::time::interval_at(Instant::now() + delay, period);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let warn = |reason: &str, message: String| {
+            let agent = &self.target.agent;
+            agent.client.record_event(&self.pod, true, reason, &message, &agent.options.name);
+        };
+        let (mut is_success, mut streak) = (false, 0);
+        loop {
+            ticker.tick().await;
+            let result = self.target.probe(probe, timeout).await;
+            match &result {
+                Ok(None) => {}
+                Ok(Some(warning)) => {
+                    warn("ProbeWarning", format!("{kind} probe warning: {warning}"))
+                }
+                Err(HandlerError::Failed(why)) => {
+                    warn("Unhealthy", format!("{kind} probe failed: {why}"));
+                }
+                // An outage of the container runtime must not restart healthy containers.
+                Err(HandlerError::NotRun(why)) => {
+                    let what = "probe errored and resulted in unknown state";
+                    warn("Unhealthy", format!("{kind} {what}: {why}"));
+                    continue;
+                }
+            }
+            streak = if result.is_ok() == is_success { streak + 1 } else { 1 };
+            is_success = result.is_ok();
+            let threshold = if is_success {
+                number("successThreshold", 1)
+            } else {
+                number("failureThreshold", 3)
+            };
+            if streak >= threshold && !on_result(is_success) {
+                return is_success;
+            }
+        }
     }
 }

@@ -10,7 +10,10 @@ use std::{
 };
 
 use serde_json::Value;
-use tripod_kube_api::meta::{is_terminating, items, text};
+use tripod_kube_api::{
+    meta::{is_terminating, items, text},
+    support,
+};
 
 use super::{
     Worker, config, environment,
@@ -26,6 +29,9 @@ use crate::{
 
 /// Maximum size of a termination message, matching the kubelet.
 const MESSAGE_BYTES_MAX: u64 = 4096;
+/// Maximum size of a termination message that is taken from the log, matching the kubelet.
+const MESSAGE_LOG_LINES_MAX: usize = 80;
+const MESSAGE_LOG_BYTES_MAX: usize = 2048;
 /// Timeout for the postStart hook. Kubernetes has none.
 const POST_START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Exited instances kept per container, for their logs and to compute the backoff.
@@ -35,7 +41,7 @@ const EXITED_CONTAINERS_MAX: usize = 7;
 type StartError = (&'static str, String);
 
 impl Worker {
-    fn record_event(&self, pod: &Value, is_warning: bool, reason: &str, message: &str) {
+    pub(super) fn record_event(&self, pod: &Value, is_warning: bool, reason: &str, message: &str) {
         self.agent.client.record_event(pod, is_warning, reason, message, &self.agent.options.name);
     }
 
@@ -48,13 +54,20 @@ impl Worker {
     ) {
         match (step, pod) {
             (Step::CreateSandbox { attempt }, Some(pod)) => {
-                match self.create_sandbox(pod, attempt).await {
+                let created = match support::check_pod(&pod["spec"]) {
+                    Ok(()) => {
+                        let created = self.create_sandbox(pod, attempt).await;
+                        created.map_err(|message| ("ContainerCreating", message))
+                    }
+                    Err(message) => Err(("CreateContainerConfigError", message)),
+                };
+                match created {
                     Ok(()) => drop(worker_state.backoffs.remove("")),
-                    Err(message) => {
+                    Err((reason, message)) => {
                         self.record_event(pod, true, "FailedCreatePodSandBox", &message);
                         let backoff = Backoff::after_failure(
                             worker_state.backoffs.get(""),
-                            "ContainerCreating",
+                            reason,
                             message,
                             now(),
                         );
@@ -92,14 +105,12 @@ impl Worker {
                 let stopped = self.agent.runtime.stop_pod_sandbox(stop).await.map(drop);
                 self.back_off_on_error(stopped).await;
             }
-            (Step::Stop { id, name, reason }, Some(pod)) => {
-                self.record_event(
-                    pod,
-                    false,
-                    "Killing",
-                    &format!("Container {name} {reason}, it will be restarted"),
-                );
-                let stopped = self.stop(Some(pod), observed, &id, &name, grace_period_s(pod)).await;
+            (Step::Stop { id, name, reason, grace_s, restarts }, Some(pod)) => {
+                let sequel = if restarts { ", will be restarted" } else { "" };
+                let message = format!("Container {name} {reason}{sequel}");
+                self.record_event(pod, false, "Killing", &message);
+                worker_state.restarting.extend(restarts.then(|| id.clone()));
+                let stopped = self.stop(Some(pod), observed, &id, &name, grace_s).await;
                 self.back_off_on_error(stopped).await;
             }
             (Step::StopAll { grace_s }, pod) => self.stop_all(pod, observed, grace_s).await,
@@ -116,14 +127,11 @@ impl Worker {
     }
 
     async fn create_sandbox(&self, pod: &Value, attempt: u32) -> Result<(), String> {
-        if pod["spec"]["hostUsers"] == false {
-            return Err("user namespaces (hostUsers: false) are not supported yet".to_owned());
-        }
         volumes::mount(&self.agent, pod).await?;
         let log_dir = pod_log_dir(&self.agent, &self.uid);
         let log_dir = log_files::create_pod_dir(&log_dir, pod)
             .map_err(|error| format!("{}: {error}", log_dir.display()))?;
-        let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &log_dir);
+        let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &log_dir)?;
         let runtime_handler = self.runtime_handler(pod).await?;
         let request = proto::RunPodSandboxRequest { config: Some(config), runtime_handler };
         self.agent.runtime.run_pod_sandbox(request).await.map(drop).map_err(|error| error.message)
@@ -131,10 +139,6 @@ impl Worker {
 
     /// Returns the handler of the pod's RuntimeClass. An empty one selects the default runtime.
     async fn runtime_handler(&self, pod: &Value) -> Result<String, String> {
-        // Pod Security exempts Windows pods from checks that matter on Linux.
-        if text(pod, "spec.os.name") == "windows" {
-            return Err("the pod's spec.os.name is windows, but this node runs Linux".to_owned());
-        }
         let name = text(pod, "spec.runtimeClassName");
         if name.is_empty() {
             return Ok(String::new());
@@ -162,16 +166,11 @@ impl Worker {
         // The log files preserve the restart count across reboots.
         let logged = log_files::attempts(&pod_log_dir(&self.agent, &self.uid).join(name));
         let attempt = attempt.max(logged.last().map_or(0, |last| last + 1));
-        self.pull_image(pod, container, worker_state).await?;
         let config_error = |message: String| ("CreateContainerConfigError", message);
-        images::verify_non_root(&self.agent, pod, container).await.map_err(config_error)?;
-        let security = &container["securityContext"];
-        if security["procMount"] == "Unmasked" && security["privileged"] != true {
-            return Err(config_error(
-                "procMount: Unmasked requires user namespaces, which are not supported yet"
-                    .to_owned(),
-            ));
-        }
+        // An ephemeral container is added after the pod has been checked.
+        support::check_container(container).map_err(config_error)?;
+        let image = self.pull_image(pod, container, worker_state).await?;
+        config::verify_non_root(pod, container, &image).map_err(config_error)?;
         let sources =
             environment::Sources::read(&self.agent, pod, container).await.map_err(config_error)?;
         let host_ip = self.agent.address.to_string();
@@ -197,7 +196,13 @@ impl Worker {
         let log_dir = pod_log_dir(&self.agent, &self.uid);
         let log_dir = log_files::create_pod_dir(&log_dir, pod)
             .map_err(|error| config_error(error.to_string()))?;
-        let mut config = config::container(pod, container, attempt, &variables, mounts);
+        let seccomp = config::SeccompSettings {
+            profile_dir: &self.agent.options.dir.join("seccomp"),
+            is_default: self.agent.options.seccomp_default,
+        };
+        let mut config =
+            config::container(pod, container, attempt, &variables, mounts, &image, &seccomp)
+                .map_err(config_error)?;
         let target = text(container, "targetContainerName");
         let is_target =
             |instance: &&ContainerInstance| instance.name == target && instance.is_running;
@@ -207,12 +212,10 @@ impl Worker {
         let request = proto::CreateContainerRequest {
             pod_sandbox_id: sandbox.id.clone(),
             config: Some(config),
-            sandbox_config: Some(config::sandbox(
-                pod,
-                sandbox.attempt,
-                &self.network.dns_settings(),
-                &log_dir,
-            )),
+            sandbox_config: Some(
+                config::sandbox(pod, sandbox.attempt, &self.network.dns_settings(), &log_dir)
+                    .map_err(config_error)?,
+            ),
         };
         let created = self.agent.runtime.create_container(request).await;
         let id = match created {
@@ -222,6 +225,7 @@ impl Worker {
                 return Err(("CreateContainerError", error.message));
             }
         };
+        worker_state.pulled.remove(text(container, "image"));
         self.record_event(pod, false, "Created", &format!("Created container: {name}"));
         if let Err(error) = self
             .agent
@@ -241,9 +245,14 @@ impl Worker {
         };
         if hook_result.is_err() {
             // A failed postStart hook kills the container, and the restart policy then applies.
-            let stopped = self.agent.runtime.stop_container(&id, grace_period_s(pod)).await;
+            let stopped = self.stop(Some(pod), observed, &id, name, grace_period_s(pod)).await;
             self.back_off_on_error(stopped).await;
         }
+        self.remove_old_instances(observed, name).await;
+        Ok(())
+    }
+
+    async fn remove_old_instances(&self, observed: &ObservedPod, name: &str) {
         let old = observed
             .containers
             .iter()
@@ -259,21 +268,22 @@ impl Worker {
                 );
             }
         }
-        Ok(())
     }
 
+    /// Pulls a container's image as its policy requires, and returns the image.
     async fn pull_image(
         &self,
         pod: &Value,
         container: &Value,
         worker_state: &mut WorkerState,
-    ) -> Result<(), StartError> {
+    ) -> Result<proto::Image, StartError> {
         let (image, policy) = (text(container, "image"), text(container, "imagePullPolicy"));
         let name = text(container, "name");
-        let is_present = images::is_present(&self.agent, image).await;
-        let is_present = is_present.map_err(|error| ("ImageInspectError", error.message))?;
-        if is_present && (policy != "Always" || worker_state.pulled.contains(name)) {
-            return Ok(());
+        let inspect_error = |error: CriError| ("ImageInspectError", error.message);
+        if let Some(present) = images::inspect(&self.agent, image).await.map_err(inspect_error)?
+            && (policy != "Always" || worker_state.pulled.contains(image))
+        {
+            return Ok(present);
         }
         if policy == "Never" {
             let message =
@@ -289,14 +299,15 @@ impl Worker {
         };
         match pulled {
             Ok(()) => {
-                worker_state.pulled.insert(name.to_owned());
+                worker_state.pulled.insert(image.to_owned());
                 self.record_event(
                     pod,
                     false,
                     "Pulled",
                     &format!("Successfully pulled image \"{image}\""),
                 );
-                Ok(())
+                let pulled = images::inspect(&self.agent, image).await.map_err(inspect_error)?;
+                pulled.ok_or_else(|| ("ErrImagePull", format!("image \"{image}\" was removed")))
             }
             Err(error) => {
                 let message = format!("Failed to pull image \"{image}\": {}", error.message);
@@ -352,8 +363,9 @@ impl Worker {
         Ok(mounts)
     }
 
-    /// Reads a container's termination message.
-    pub(super) fn termination_message(&self, name: &str, attempt: u32) -> String {
+    /// Reads the termination message of an exited container.
+    pub(super) fn termination_message(&self, pod: &Value, instance: &ContainerInstance) -> String {
+        let (name, attempt) = (instance.name.as_str(), instance.attempt);
         let mut message = Vec::new();
         // The container controls the file size, so read only the tail.
         let read = fs::File::open(self.termination_log_path(name, attempt)).and_then(|mut file| {
@@ -361,7 +373,19 @@ impl Worker {
             file.seek(SeekFrom::Start(length.saturating_sub(MESSAGE_BYTES_MAX)))?;
             file.take(MESSAGE_BYTES_MAX).read_to_end(&mut message)
         });
-        if read.is_err() { String::new() } else { String::from_utf8_lossy(&message).into_owned() }
+        if read.is_ok_and(|length| length > 0) {
+            return String::from_utf8_lossy(&message).into_owned();
+        }
+        let falls_back = |spec: &Value| {
+            spec["name"] == name && spec["terminationMessagePolicy"] == "FallbackToLogsOnError"
+        };
+        let has_failed = instance.exit.as_ref().is_some_and(|exit| exit.code != 0);
+        if !has_failed || !config::all_containers(pod).any(falls_back) {
+            return String::new();
+        }
+        let dir = pod_log_dir(&self.agent, &self.uid).join(name);
+        log_files::tail(&dir, attempt, MESSAGE_LOG_LINES_MAX, MESSAGE_LOG_BYTES_MAX)
+            .unwrap_or_default()
     }
 
     /// Runs the preStop hook and stops the container, both within the grace period. The hook is
@@ -452,14 +476,13 @@ impl Worker {
         let Some((container, hook)) = hook.filter(|(_, hook)| hook.is_object()) else {
             return Ok(());
         };
-        let ip = observed.sandbox().map(|sandbox| sandbox.ip.as_str()).unwrap_or_default();
         let target = HandlerTarget {
             agent: self.agent.clone(),
             id: id.to_owned(),
             container: container.clone(),
-            address: pod_address(pod, ip),
+            address: pod_address(&self.agent, pod, observed),
         };
-        let Err(message) = target.run(hook, timeout).await else { return Ok(()) };
+        let Err(message) = target.hook(hook, timeout).await else { return Ok(()) };
         let reason =
             if hook_name == "preStop" { "FailedPreStopHook" } else { "FailedPostStartHook" };
         self.record_event(

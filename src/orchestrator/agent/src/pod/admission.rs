@@ -1,0 +1,319 @@
+//! Node admission: whether this node runs a pod that is bound to it. A pod created with `nodeName`
+//! has not been through the scheduler.
+//!
+//! Invariants:
+//! - a pod that has a `startTime` is never checked again, so an agent restart rejects nothing;
+//! - pods are checked one at a time, so two pods cannot both get the last of a resource.
+//!
+//! The reasons are the kubelet's. Taints and node pressure are left to the control plane.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use serde_json::Value;
+use tokio::sync::watch;
+use tripod_kube_api::{
+    defaults::pod_totals,
+    meta::{is_terminating, items, text, value_at},
+    quantity::Quantity,
+    selector::{Selector, parse_expression},
+};
+
+use super::{config, plan::has_terminal_phase};
+
+/// Sysctls that cannot affect other pods.
+/// Source: <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/>.
+const SAFE_SYSCTLS: [&str; 12] = [
+    "kernel.shm_rmid_forced",
+    "net.ipv4.ip_local_port_range",
+    "net.ipv4.ip_local_reserved_ports",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl",
+    "net.ipv4.tcp_keepalive_probes",
+    "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_rmem",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_wmem",
+];
+/// Prefixes of the sysctls that belong to the IPC namespace.
+const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
+
+/// The latest version of a pod, or `None` once it is deleted.
+pub(crate) type DesiredPod = watch::Receiver<Option<Arc<Value>>>;
+
+/// Why a pod is not admitted.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Rejection {
+    pub(super) reason: String,
+    pub(super) message: String,
+}
+
+fn reject(reason: &str, message: &str) -> Result<(), Rejection> {
+    Err(Rejection { reason: reason.to_owned(), message: message.to_owned() })
+}
+
+/// What admission knows about this node.
+pub(super) struct Host<'a> {
+    /// The Node object.
+    pub(super) node: &'a Value,
+    pub(super) has_app_armor: bool,
+    /// Names, or prefixes followed by `*`.
+    pub(super) allowed_unsafe_sysctls: &'a [String],
+}
+
+/// Returns whether the kernel enforces AppArmor profiles.
+pub(super) fn has_app_armor() -> bool {
+    std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|it| it.starts_with(b"Y"))
+}
+
+/// The admitted pods of this node, by UID. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct AdmittedPods(Arc<Mutex<BTreeMap<String, DesiredPod>>>);
+
+impl AdmittedPods {
+    /// Records the pod as admitted if it has been started before, and returns whether it has.
+    pub(crate) fn adopt(&self, desired: &DesiredPod) -> bool {
+        let pod = desired.borrow().clone();
+        let Some(pod) = pod.filter(|pod| pod["status"]["startTime"].is_string()) else {
+            return false;
+        };
+        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pods.insert(text(&pod, "metadata.uid").to_owned(), desired.clone());
+        true
+    }
+
+    /// Checks a new pod against the admitted ones, and records it if it passes.
+    pub(super) fn admit(
+        &self,
+        pod: &Value,
+        desired: &DesiredPod,
+        host: &Host<'_>,
+    ) -> Result<(), Rejection> {
+        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut active = Vec::new();
+        pods.retain(|_, other| {
+            let other = other.borrow().clone();
+            // A pod that is about to free its resources must not make its successor fail.
+            let other = other.filter(|other| !has_terminal_phase(other) && !is_terminating(other));
+            other.map(|other| active.push(other)).is_some()
+        });
+        check(pod, &active, host)?;
+        pods.insert(text(pod, "metadata.uid").to_owned(), desired.clone());
+        Ok(())
+    }
+}
+
+fn check(pod: &Value, active: &[Arc<Value>], host: &Host<'_>) -> Result<(), Rejection> {
+    // Pod Security exempts Windows pods from checks that matter on Linux.
+    if !["", "linux"].contains(&text(pod, "spec.os.name")) {
+        let message = "Failed to admit pod as the OS field doesn't match node OS";
+        return reject("PodOSNotSupported", message);
+    }
+    check_sysctls(pod, host.allowed_unsafe_sysctls)?;
+    let is_confined = |container| {
+        let profile = config::effective(pod, container, "appArmorProfile");
+        !["", "Unconfined"].contains(&text(profile, "type"))
+    };
+    if !host.has_app_armor && config::all_containers(pod).any(is_confined) {
+        return reject("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host");
+    }
+    check_resources(pod, active, &host.node["status"]["allocatable"])?;
+    if !selects_node(pod, host.node) {
+        let message =
+            "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
+        return reject("NodeAffinity", message);
+    }
+    if has_port_conflict(pod, active) {
+        let message = "Predicate NodePorts failed: node(s) didn't have free ports for the \
+                       requested pod ports";
+        return reject("NodePorts", message);
+    }
+    Ok(())
+}
+
+fn check_sysctls(pod: &Value, allowed_unsafe: &[String]) -> Result<(), Rejection> {
+    for sysctl in items(pod, "spec.securityContext.sysctls") {
+        let name = config::sysctl_name(text(sysctl, "name"));
+        let matches = |pattern: &String| {
+            pattern.strip_suffix('*').map_or(*pattern == name, |prefix| name.starts_with(prefix))
+        };
+        let is_ipc = IPC_SYSCTLS.iter().any(|prefix| name.starts_with(prefix));
+        let is_net = name.starts_with("net.");
+        let is_allowed = SAFE_SYSCTLS.contains(&&*name) || allowed_unsafe.iter().any(matches);
+        let problem = if !is_allowed || !(is_ipc || is_net) {
+            "not allowlisted"
+        } else if is_net && pod["spec"]["hostNetwork"] == true {
+            "not allowed with host net enabled"
+        } else if is_ipc && pod["spec"]["hostIPC"] == true {
+            "not allowed with host ipc enabled"
+        } else {
+            continue;
+        };
+        return reject("SysctlForbidden", &format!("forbidden sysctl: {name:?} {problem}"));
+    }
+    Ok(())
+}
+
+/// Returns a pod's requests, including its one pod slot: CPU in millicores, the rest in units.
+fn requests(pod: &Value) -> BTreeMap<&str, i64> {
+    let totals = pod_totals(&pod["spec"], "requests").into_iter();
+    totals.map(|(name, quantity)| (name, amount(name, quantity))).chain([("pods", 1)]).collect()
+}
+
+fn amount(resource: &str, quantity: Quantity) -> i64 {
+    if resource == "cpu" { quantity.milli() } else { quantity.value() }
+}
+
+fn check_resources(
+    pod: &Value,
+    active: &[Arc<Value>],
+    allocatable: &Value,
+) -> Result<(), Rejection> {
+    let others: Vec<_> = active.iter().map(|other| requests(other)).collect();
+    for (name, requested) in requests(pod) {
+        let capacity = match allocatable[name].as_str().and_then(Quantity::parse) {
+            Some(quantity) => amount(name, quantity),
+            // An extended resource that the node does not list is managed by the cluster.
+            None if name.contains('/') => continue,
+            None => 0,
+        };
+        let used = others.iter().filter_map(|other| other.get(name).copied());
+        let used = used.fold(0, i64::saturating_add);
+        if requested > 0 && requested > capacity.saturating_sub(used) {
+            let message = format!(
+                "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, \
+                 capacity: {capacity}"
+            );
+            return reject(&format!("OutOf{name}"), &message);
+        }
+    }
+    Ok(())
+}
+
+fn selects_node(pod: &Value, node: &Value) -> bool {
+    let labels = &node["metadata"]["labels"];
+    let matches_term = |term: &Value| {
+        let selector =
+            |list| items(term, list).map(parse_expression).collect::<Option<_>>().map(Selector);
+        selector("matchExpressions").zip(selector("matchFields")).is_some_and(|(label, field)| {
+            !(label.is_empty() && field.is_empty())
+                && label.matches_labels(labels)
+                && field.matches(|path| value_at(node, path).as_str())
+        })
+    };
+    let affinity = value_at(pod, "spec.affinity.nodeAffinity");
+    let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
+    Selector::from_labels(&pod["spec"]["nodeSelector"]).matches_labels(labels)
+        && (required.is_null() || items(required, "nodeSelectorTerms").any(matches_term))
+}
+
+/// Returns a pod's host ports as (protocol, number, address). An empty address stands for all.
+fn host_ports(pod: &Value) -> impl Iterator<Item = (&str, i64, &str)> {
+    config::ports(pod).filter_map(|port| {
+        let number = port["hostPort"].as_i64().filter(|number| *number > 0)?;
+        let address = Some(text(port, "hostIP")).filter(|address| *address != "0.0.0.0");
+        Some((text(port, "protocol"), number, address.unwrap_or_default()))
+    })
+}
+
+fn has_port_conflict(pod: &Value, active: &[Arc<Value>]) -> bool {
+    let mut wanted: BTreeMap<(&str, i64), BTreeSet<&str>> = BTreeMap::new();
+    for (protocol, number, address) in host_ports(pod) {
+        wanted.entry((protocol, number)).or_default().insert(address);
+    }
+    active.iter().flat_map(|other| host_ports(other)).any(|(protocol, number, address)| {
+        let addresses = wanted.get(&(protocol, number));
+        addresses.is_some_and(|it| address.is_empty() || it.contains("") || it.contains(address))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node() -> Value {
+        json!({
+            "metadata": { "name": "a", "labels": { "disk": "ssd" } },
+            "status": { "allocatable": { "cpu": "2", "pods": "2", "x.io/gpu": "1" } },
+        })
+    }
+
+    fn port(protocol: &str, address: &str) -> Value {
+        let port = json!({ "hostPort": 80, "protocol": protocol, "hostIP": address });
+        json!({ "containers": [{ "ports": [port] }] })
+    }
+
+    #[test]
+    fn rejects_with_the_reasons_of_the_kubelet() {
+        let requests = |it| json!({ "containers": [{ "resources": { "requests": it } }] });
+        let sysctl = |name: &str, host_network: bool| {
+            let context = json!({ "sysctls": [{ "name": name }] });
+            json!({ "hostNetwork": host_network, "securityContext": context })
+        };
+        let app_armor = |profile: &str| {
+            let context = json!({ "appArmorProfile": { "type": profile } });
+            json!({ "securityContext": context, "containers": [{}] })
+        };
+        let on_node = |name: &str| {
+            let field = json!({ "key": "metadata.name", "operator": "In", "values": [name] });
+            let terms = json!({ "nodeSelectorTerms": [{ "matchFields": [field] }] });
+            let affinity = json!({ "requiredDuringSchedulingIgnoredDuringExecution": terms });
+            json!({ "affinity": { "nodeAffinity": affinity } })
+        };
+        let mut running = port("TCP", "10.0.0.1");
+        running["overhead"] = json!({ "cpu": "1500m" });
+        let (node, active) = (node(), [Arc::new(json!({ "spec": running }))]);
+        let allowed = ["net.core.*".to_owned(), "vm.*".to_owned()];
+        let host = Host { node: &node, has_app_armor: false, allowed_unsafe_sysctls: &allowed };
+        for (spec, reason) in [
+            (requests(json!({ "cpu": "500m", "y.io/licence": "9" })), ""),
+            (requests(json!({ "cpu": "501m" })), "OutOfcpu"),
+            (requests(json!({ "x.io/gpu": "2" })), "OutOfx.io/gpu"),
+            (port("TCP", "0.0.0.0"), "NodePorts"),
+            (port("TCP", "10.0.0.1"), "NodePorts"),
+            (port("TCP", "10.0.0.2"), ""),
+            (port("UDP", ""), ""),
+            (json!({ "nodeSelector": { "disk": "ssd" } }), ""),
+            (json!({ "nodeSelector": { "disk": "hdd" } }), "NodeAffinity"),
+            (on_node("a"), ""),
+            (on_node("b"), "NodeAffinity"),
+            (json!({ "os": { "name": "windows" } }), "PodOSNotSupported"),
+            (sysctl("net/ipv4/tcp_syncookies", false), ""),
+            (sysctl("net.ipv4.tcp_syncookies", true), "SysctlForbidden"),
+            (sysctl("kernel.msgmax", false), "SysctlForbidden"),
+            (sysctl("net.core.somaxconn", false), ""),
+            (sysctl("vm.swappiness", false), "SysctlForbidden"),
+            (app_armor("RuntimeDefault"), "AppArmor"),
+            (app_armor("Unconfined"), ""),
+        ] {
+            let result = check(&json!({ "spec": spec }), &active, &host);
+            assert_eq!(result.err().map(|it| it.reason).unwrap_or_default(), reason, "{spec}");
+        }
+    }
+
+    #[test]
+    fn a_pod_holds_its_port_until_it_ends() {
+        let (node, admitted) = (node(), AdmittedPods::default());
+        let host = Host { node: &node, has_app_armor: false, allowed_unsafe_sysctls: &[] };
+        let pod = |uid: &str, status: Value| {
+            let pod =
+                json!({ "metadata": { "uid": uid }, "spec": port("TCP", ""), "status": status });
+            Arc::new(pod)
+        };
+        let (first, desired) = watch::channel(Some(pod("1", json!({ "startTime": "then" }))));
+        assert!(admitted.adopt(&desired));
+        let second = pod("2", json!({}));
+        let (_sender, desired) = watch::channel(Some(Arc::clone(&second)));
+        assert!(!admitted.adopt(&desired));
+        assert!(admitted.admit(&second, &desired, &host).is_err());
+        first.send_replace(Some(pod("1", json!({ "phase": "Succeeded" }))));
+        assert_eq!(admitted.admit(&second, &desired, &host), Ok(()));
+        assert!(admitted.admit(&pod("3", json!({})), &desired, &host).is_err());
+    }
+}

@@ -1,0 +1,153 @@
+"""Checks of restart policies, pod status, node admission and security fields."""
+
+import contextlib
+import json
+
+from lab import wait_for
+from tools import assert_contains, assert_equal, check, exec_in, wait_for_events
+
+SHARED = [{"name": "shared", "mountPath": "/shared"}]
+
+
+def container(name, script="sleep 1000", **fields):
+    return {"name": name, "image": "lab.test/web:1", "command": ["sh", "-c", script], **fields}
+
+
+def create(lab, name, **spec):
+    """Creates a pod on node `a` and returns kubectl's warnings."""
+    spec = {"nodeName": "a", "terminationGracePeriodSeconds": 1, "containers": [container("main")], **spec}
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"check": "lifecycle"}}, "spec": spec}
+    result = lab.kubectl("create", "-f", "-", input=json.dumps(pod), check=False)
+    if result.returncode != 0:
+        raise AssertionError(result.stderr)
+    return result.stderr
+
+
+@contextlib.contextmanager
+def cleanup(lab):
+    try:
+        yield
+    finally:
+        lab.kubectl("delete", "pods", "-l", "check=lifecycle", "--now", "--timeout=60s")
+
+
+def wait_for_status(lab, name, predicate):
+    """Returns the pod's status once `predicate` holds for it. A missing field counts as not yet."""
+    def matching():
+        status = json.loads(lab.kubectl("get", "pod", name, "-o", "json"))["status"]
+        with contextlib.suppress(KeyError):
+            if predicate(status):
+                return status
+        raise RuntimeError(json.dumps(status))
+    return wait_for(matching, f"the status of {name}")
+
+
+def conditions(status):
+    return {condition["type"]: condition["status"] for condition in status["conditions"]}
+
+
+def main_status(status):
+    return status["containerStatuses"][0]
+
+
+@check
+def restart_policies(lab):
+    """Sidecars, init containers and restart rules decide a pod's phase as with the kubelet."""
+    with cleanup(lab):
+        volumes = [{"name": "shared", "emptyDir": {}}]
+        # The sidecar fails once the main container runs, which in turn ends after the sidecar's restart.
+        until = "until [ -e /shared/{} ]; do sleep 0.2; done".format
+        script = f"[ -e /shared/failed ] && touch /shared/again && exec sleep 1000; {until('main')}; touch /shared/failed; exit 1"
+        create(lab, "sidecar", restartPolicy="Never", volumes=volumes,
+               initContainers=[container("side", script, restartPolicy="Always", volumeMounts=SHARED)],
+               containers=[container("main", f"touch /shared/main; {until('again')}", volumeMounts=SHARED)])
+        failing = container("one", "seq 200; exit 3", terminationMessagePolicy="FallbackToLogsOnError")
+        create(lab, "init", restartPolicy="Never", initContainers=[failing, container("two")])
+        rules = [{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]
+        script = "[ -e /shared/once ] && exit 1; touch /shared/once; exit 42"
+        create(lab, "rules", volumes=volumes,
+               containers=[container("main", script, restartPolicy="Never", restartPolicyRules=rules, volumeMounts=SHARED)])
+        status = wait_for_status(lab, "sidecar", lambda status: status["phase"] in ("Succeeded", "Failed"))
+        side = status["initContainerStatuses"][0]
+        assert_equal((status["phase"], side["restartCount"], list(side["state"])), ("Succeeded", 1, ["terminated"]))
+        status = wait_for_status(lab, "init", lambda status: status["phase"] == "Failed")
+        one, two = status["initContainerStatuses"]
+        assert_equal(one["state"]["terminated"]["message"], "".join(f"{line}\n" for line in range(121, 201)))
+        assert_equal((two["state"]["waiting"]["reason"], conditions(status)["Initialized"]), ("PodInitializing", "False"))
+        status = main_status(wait_for_status(lab, "rules", lambda status: status["phase"] == "Failed"))
+        assert_equal((status["restartCount"], status["lastState"]["terminated"]["exitCode"]), (1, 42))
+
+
+@check
+def pod_fields(lab):
+    """runAsGroup, pod-level limits, an FQDN hostname, a privileged init container and a new image take effect."""
+    with cleanup(lab):
+        side = container("side", restartPolicy="Always", readinessProbe={"tcpSocket": {"port": 1}})
+        warnings = create(lab, "fields", hostname="h", subdomain="s", setHostnameAsFQDN=True, resources={"limits": {"memory": "64Mi"}},
+                          securityContext={"sysctls": [{"name": "kernel.shm_rmid_forced", "value": "1"}]},
+                          initContainers=[container("tune", "true", securityContext={"privileged": True}), side],
+                          containers=[container("main", securityContext={"runAsGroup": 3000})])
+        assert_contains(warnings, "Warning: spec.resources: ")
+        status = wait_for_status(lab, "fields", lambda status: main_status(status)["ready"])
+        assert_equal((status["phase"], conditions(status)["Ready"]), ("Running", "False"))
+        script = """id -g; hostname; cat /proc/sys/kernel/shm_rmid_forced
+            cd /sys/fs/cgroup; cat memory.max memory/memory.limit_in_bytes 2>/dev/null; echo $RELEASE"""
+        run = lambda: exec_in(lab, "fields", "sh", "-c", script, container="main").split()
+        assert_equal(run(), ["3000", "h.s.default.svc.cluster.local", "1", str(64 << 20), "1"])
+        lab.kubectl("set", "image", "pod/fields", "main=lab.test/web:2")
+        status = wait_for_status(lab, "fields", lambda status: main_status(status)["restartCount"] == 1 and main_status(status)["ready"])
+        assert_equal((main_status(status)["image"], run()[-1]), ("lab.test/web:2", "2"))
+
+
+@check
+def node_admission(lab):
+    """A node rejects a pod that does not fit, and does not start one whose protection it cannot provide."""
+    with cleanup(lab):
+        listener = [container("main", ports=[{"containerPort": 80, "hostPort": 18080}])]
+        create(lab, "holder", containers=listener)
+        wait_for_status(lab, "holder", lambda status: status["startTime"])
+        rejected = {
+            "NodePorts": {"containers": listener},
+            "OutOfcpu": {"containers": [container("main", resources={"requests": {"cpu": "100000"}})]},
+            "NodeAffinity": {"nodeSelector": {"kubernetes.io/hostname": "b"}},
+            "SysctlForbidden": {"securityContext": {"sysctls": [{"name": "kernel.msgmax", "value": "65536"}]}},
+        }
+        for reason, spec in rejected.items():
+            create(lab, reason.lower(), **spec)
+        assert_contains(create(lab, "selinux", securityContext={"seLinuxOptions": {"level": "s0"}}), "the pod will not start")
+        doubling = [{"name": "A", "value": "x"}] + [{"name": "A", "value": "$(A)$(A)"}] * 24
+        create(lab, "bomb", containers=[container("main", env=doubling)])
+        for reason in rejected:
+            assert_equal(wait_for_status(lab, reason.lower(), lambda status: status["phase"] != "Pending").get("reason"), reason)
+        for name, message in (("selinux", "spec.securityContext.seLinuxOptions"), ("bomb", "variable A is too long")):
+            status = wait_for_status(lab, name, lambda status: main_status(status)["state"]["waiting"]["reason"] == "CreateContainerConfigError")
+            assert_contains(main_status(status)["state"]["waiting"]["message"], message)
+        assert_equal(list(lab.machines["a"].dir.glob("node/start-client-*")), [])
+
+
+@check
+def probe_redirects(lab):
+    """An HTTP probe follows a redirect, so a failure behind one is a failure."""
+    with cleanup(lab):
+        # httpd redirects /empty to /empty/, which has no index.
+        probe = {"httpGet": {"port": 80, "path": "/empty"}, "periodSeconds": 1, "timeoutSeconds": 10}
+        create(lab, "moved", containers=[container("main", "mkdir /www/empty; exec httpd -f -h /www", readinessProbe=probe)])
+        wait_for_status(lab, "moved", lambda status: main_status(status)["started"])
+        wait_for_events(lab, "pod/moved", "statuscode: 404")
+        exec_in(lab, "moved", "touch", "/www/empty/index.html")
+        wait_for_status(lab, "moved", lambda status: main_status(status)["ready"])
+
+
+@check
+def containerd_restart(lab):
+    """The agent restarts the containerd that it started. Containers keep running, despite their exec probes."""
+    with cleanup(lab):
+        probe = {"exec": {"command": ["true"]}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1}
+        create(lab, "survivor", containers=[container("main", livenessProbe=probe)])
+        before = main_status(wait_for_status(lab, "survivor", lambda status: main_status(status)["ready"]))
+        node = lab.machines["a"]
+        node.run("kill", "-9", *node.run("pgrep", "-x", "containerd").stdout.split())
+        create(lab, "afterwards")
+        wait_for_status(lab, "afterwards", lambda status: main_status(status)["ready"])
+        assert_equal(main_status(wait_for_status(lab, "survivor", lambda _: True)), before)
+        lab.kubectl("wait", "--for=condition=Ready", "node/a", "--timeout=60s")
