@@ -27,6 +27,8 @@ pub struct Orchestrator {
     pub namespace_storage_bytes: i64,
     /// Serves the API without running the controllers and the scheduler on this member.
     pub safe_mode: bool,
+    /// Creates the default StorageClass `tripod-local`, whose volumes are directories on one node.
+    pub default_storage_class: bool,
     /// Lets unauthenticated etcd clients manage members and users, through which they can read
     /// all Secrets.
     pub allow_anonymous_admin: bool,
@@ -45,6 +47,7 @@ impl Default for Orchestrator {
             pod_security_level: "privileged".to_owned(),
             namespace_storage_bytes: 0,
             safe_mode: false,
+            default_storage_class: true,
             allow_anonymous_admin: false,
             is_demo: false,
         }

@@ -275,6 +275,7 @@ fn settings(config: &Orchestrator) -> Result<Settings, StartError> {
             .map_err(|reason| start_error("parse --pod-security-level", reason))?,
         namespace_storage_bytes: (limit != 0).then(|| u64::try_from(limit).unwrap_or(u64::MAX)),
         safe_mode: config.safe_mode,
+        has_default_storage_class: config.default_storage_class,
         ..Settings::default()
     })
 }

@@ -93,6 +93,7 @@ static MEMBER: [Flag; 40] = [
     set(&["sim-nodes"], "orchestrator.sim-nodes", Uint32, "0", "Number of simulated nodes, which run no containers."),
     set(&["pod-security-level"], "orchestrator.pod-security-level", Str, "privileged", "Pod Security level of unlabeled namespaces other than kube-system: 'privileged', 'baseline' or 'restricted'."),
     set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),
+    set(&["default-storage-class"], "orchestrator.default-storage-class", Bool, "true", "Create the default StorageClass tripod-local, whose volumes are directories on one node."),
     set(&["safe-mode"], "orchestrator.safe-mode", Bool, "false", "Serve the Kubernetes API without running the controllers and the scheduler on this member."),
     set(&["allow-anonymous-admin"], "orchestrator.allow-anonymous-admin", Bool, "false", "Let unauthenticated clients manage members and users although the Kubernetes API is enabled."),
     set(&["enable-v2"], "enable-v2", Bool, "true", "Serve the v2 keys API."),

@@ -102,7 +102,7 @@ mod tests {
             "CSIDriver CSINode CSIStorageCapacity DeviceClass FlowSchema IPAddress \
              MutatingAdmissionPolicy MutatingAdmissionPolicyBinding NetworkPolicy \
              PriorityLevelConfiguration ResourceClaim ResourceClaimTemplate ResourceSlice \
-             ServiceCIDR StorageClass ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding \
+             ServiceCIDR ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding \
              VolumeAttachment VolumeAttributesClass"
         );
     }

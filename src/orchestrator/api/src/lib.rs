@@ -21,6 +21,7 @@
 //! | `ingress` | classes, host ownership and annotations of the built-in Ingress controller |
 //! | `status` | API errors |
 //! | `names` | name syntax rules |
+//! | `local_volume` | labels and annotations of node-local persistent volumes |
 //! | `meta` | accessors for common fields |
 //! | `openapi` | OpenAPI documents |
 //!
@@ -38,6 +39,7 @@ pub mod definition;
 pub mod ingress;
 mod json_path;
 pub mod kinds;
+pub mod local_volume;
 pub mod managed_fields;
 pub mod meta;
 pub mod names;

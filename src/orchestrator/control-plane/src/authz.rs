@@ -35,6 +35,8 @@ pub struct Action<'a> {
     pub name: &'a str,
     /// The field selector of a list or watch.
     pub field_selector: &'a str,
+    /// The label selector of a list or watch.
+    pub label_selector: &'a str,
 }
 
 impl Action<'_> {

@@ -16,6 +16,7 @@ mod disruption;
 mod endpoint_slices;
 mod endpoints;
 mod endpoints_mirroring;
+mod ephemeral_volume;
 mod garbage_collector;
 mod ingress;
 mod job;
@@ -32,6 +33,7 @@ mod tests;
 mod token_secret;
 mod volume_binder;
 mod volume_protection;
+mod volume_provisioner;
 mod workload;
 
 pub use bootstrap::BootstrapController;
@@ -74,6 +76,8 @@ pub fn all(
         Box::new(autoscaler::HpaController),
         Box::new(volume_binder::VolumeBinder::default()),
         Box::new(volume_protection::VolumeProtectionController),
+        Box::new(volume_provisioner::LocalProvisioner),
+        Box::new(ephemeral_volume::EphemeralVolumeController),
         Box::new(resource_quota::ResourceQuotaController::default()),
         Box::new(cleanup::PodGcController),
         Box::new(cleanup::EventGcController::default()),

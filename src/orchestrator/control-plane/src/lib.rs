@@ -17,6 +17,7 @@
 //! | `conversion`, `scale` | custom resource versions; the `scale` subresource |
 //! | `resources`, `settings` | built-in resource types; cluster settings |
 //! | `conditions` | typed access to pod and node conditions |
+//! | `storage` | rules for persistent volumes and claims |
 //! | `sim` | simulated nodes |
 //! | `aggregation` | availability of aggregated API servers |
 //! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
@@ -48,6 +49,7 @@ mod scale;
 pub mod scheduler;
 pub mod settings;
 pub mod sim;
+mod storage;
 pub mod store;
 pub mod strategy;
 #[cfg(test)]

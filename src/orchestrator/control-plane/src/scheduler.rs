@@ -12,6 +12,7 @@
 //! | `pending`, `terms` | a pod's compiled constraints and their limits |
 //! | `search`, `filter`, `affinity`, `score` | sampling, filtering and scoring of nodes |
 //! | `cycle`, `preemption`, `gang`, `groups` | decisions for pods and pod groups |
+//! | `volumes` | the nodes that a pod's claims allow, and volumes for unbound claims |
 //! | `writes` | bindings, conditions and evictions |
 
 mod affinity;
@@ -31,6 +32,7 @@ mod search;
 mod terms;
 #[cfg(test)]
 mod tests;
+mod volumes;
 mod writes;
 
 use std::{
@@ -38,7 +40,10 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::{
+    core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod},
+    storage::v1::StorageClass,
+};
 use tripod_kube_api::status::Status;
 
 use self::{
@@ -46,13 +51,14 @@ use self::{
     groups::Groups,
     metrics::SchedulerMetrics,
     queue::{Queue, State, Trigger},
-    writes::{Binding, Preemption, Report, binding_number},
+    writes::{Binding, Preemption, Report, binding_key, binding_number},
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
     metrics::Metrics,
     object::{Key, Object, Phase},
     runtime::controller::{Controller, Now, Plan, Watches},
+    storage,
 };
 
 const SCHEDULER_NAME: &str = "default-scheduler";
@@ -69,6 +75,8 @@ pub struct Scheduler {
     /// Unfinished bindings by number.
     bindings: HashMap<u64, Binding>,
     binding_count: u64,
+    /// The claims that bindings wait for, with the numbers of those bindings.
+    awaited_claims: BTreeSet<(Key, u64)>,
     /// Unwritten conditions by pod.
     reports: HashMap<Key, Report>,
     /// By victim.
@@ -164,17 +172,36 @@ impl Controller for Scheduler {
     }
 
     fn watches(&self) -> Watches {
-        Watches::new().observes::<Pod>().observes::<Node>().observes::<Namespace>()
+        Watches::new()
+            .observes::<Pod>()
+            .observes::<Node>()
+            .observes::<Namespace>()
+            .observes::<PersistentVolumeClaim>()
+            .observes::<PersistentVolume>()
+            .observes::<StorageClass>()
+            .index(&volumes::FREE_VOLUMES)
     }
 
     fn observe(&mut self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
         let (key, new) = (&change.object().key, change.new.as_ref());
         let before = self.queue.lengths;
+        let mut keys = Vec::new();
         if change.is::<Pod>() {
             self.observe_pod(key, new);
         } else if change.is::<Node>() {
             self.fired
                 .extend(self.cluster.set_node(&key.name, new).then_some(Trigger::NodeChanged));
+        } else if change.is::<PersistentVolumeClaim>() {
+            self.fired.insert(Trigger::ClaimChanged(key.clone()));
+            let waiting = self.awaited_claims.range((key.clone(), 0)..=(key.clone(), u64::MAX));
+            keys.extend(waiting.map(|(_, number)| binding_key(&key.namespace, *number)));
+        } else if change.is::<PersistentVolume>() {
+            let volume = new.and_then(|volume| volume.typed::<PersistentVolume>());
+            if let Some(volume) = volume.filter(storage::is_free) {
+                self.fired.insert(Trigger::ClassChanged(storage::volume_class(&volume)[0].into()));
+            }
+        } else if change.is::<StorageClass>() {
+            self.fired.insert(Trigger::ClassChanged(Arc::clone(&key.name)));
         } else if new.is_none() {
             self.cluster.set_namespace(&key.name, None);
             self.queue.remove_namespace(&key.name);
@@ -184,7 +211,8 @@ impl Controller for Scheduler {
         self.fire_triggers();
         // Otherwise a cycle is already queued or timed.
         let has_new_work = self.queue.lengths != before && self.queue.has_work();
-        has_new_work.then(cycle_key).into_iter().collect()
+        keys.extend(has_new_work.then(cycle_key));
+        keys
     }
 
     fn reset(&mut self) {
@@ -196,7 +224,7 @@ impl Controller for Scheduler {
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         match binding_number(key) {
-            Some(number) => self.bind(&key.namespace, number, now),
+            Some(number) => self.bind(&key.namespace, number, snapshot, now),
             None if key.namespace.is_empty() => self.run_cycle(snapshot, now.monotonic),
             None => self.update_pod(key, snapshot, now),
         }

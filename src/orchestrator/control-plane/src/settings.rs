@@ -179,6 +179,8 @@ pub struct Settings {
     pub namespace_storage_bytes: Option<u64>,
     /// Whether the member serves the API without running the controllers and the scheduler.
     pub safe_mode: bool,
+    /// Whether the built-in default StorageClass is created.
+    pub has_default_storage_class: bool,
 }
 
 impl Default for Settings {
@@ -192,6 +194,7 @@ impl Default for Settings {
             pod_security_level: PodSecurityLevel::default(),
             namespace_storage_bytes: None,
             safe_mode: false,
+            has_default_storage_class: true,
         }
     }
 }

@@ -51,7 +51,6 @@ pub(super) fn kinds() -> Vec<Kind> {
             .defaults(defaults::storage_class)
             .rules(validate::storage::STORAGE_CLASS)
             .short_names(&["sc"])
-            .no_effect("volumes are not provisioned dynamically")
             .table(class, table::storage::class),
     ];
     kinds.extend(csi().map(|kind| kind.no_effect("nodes do not run CSI drivers")));

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use tripod_kube_api::{
     ingress::{DEFAULT_CLASS_ANNOTATION, LEGACY_CLASS_ANNOTATION},
+    local_volume,
     meta::{child_object_mut, items, text},
     status::Status,
 };
@@ -11,6 +12,7 @@ use super::{Attributes, Operation};
 use crate::{
     object::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
     resources::{claims, kind, nodes, pods, volumes},
+    storage::DEFAULT_CLASS,
 };
 
 const NOT_READY_TAINT: &str = "node.kubernetes.io/not-ready";
@@ -60,7 +62,8 @@ pub(super) fn taint_new_node(attrs: &Attributes<'_>, node: &mut Value) -> Result
 }
 
 /// Sets the default IngressClass or StorageClass if none is given. The newest default wins. An
-/// empty name opts out.
+/// empty name opts out. The built-in StorageClass is left to the binder, which first looks for a
+/// volume without a class.
 pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<(), Status> {
     let (classes, default_annotation, field) = match attrs.resource.builtin_kind() {
         _ if attrs.operation != Operation::Create => return Ok(()),
@@ -69,19 +72,24 @@ pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<()
             DEFAULT_CLASS_ANNOTATION,
             "ingressClassName",
         ),
-        "PersistentVolumeClaim" => (
-            kind("storage.k8s.io/v1", "StorageClass"),
-            "storageclass.kubernetes.io/is-default-class",
-            "storageClassName",
-        ),
+        "PersistentVolumeClaim" => {
+            (kind("storage.k8s.io/v1", "StorageClass"), DEFAULT_CLASS, "storageClassName")
+        }
         _ => return Ok(()),
     };
     if !object["spec"][field].is_null() {
         return Ok(());
     }
     let is_default = |class: &Value| class["metadata"]["annotations"][default_annotation] == "true";
+    let is_builtin = |class: &Value| {
+        class["metadata"]["name"] == local_volume::CLASS
+            && class["provisioner"] == local_volume::PROVISIONER
+    };
     let classes = attrs.cache.objects(classes, "");
-    let defaults = classes.iter().map(|class| class.value()).filter(is_default);
+    let defaults = classes
+        .iter()
+        .map(|class| class.value())
+        .filter(|class| is_default(class) && !is_builtin(class));
     let newest = defaults.max_by_key(|class| text(class, "metadata.creationTimestamp").to_owned());
     if let Some(class) = newest {
         child_object_mut(object, "spec")

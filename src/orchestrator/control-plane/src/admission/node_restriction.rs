@@ -11,6 +11,7 @@ use ipnet::Ipv4Net;
 use k8s_openapi::api::{certificates::v1::CertificateSigningRequest, core::v1::Node};
 use serde_json::Value;
 use tripod_kube_api::{
+    local_volume::{DIRECTORY_ANNOTATION, FINALIZER, NODE_LABEL},
     meta::{items, text, value_at},
     status::Status,
 };
@@ -87,6 +88,7 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
                     .into()
             })
         }
+        "PersistentVolume" => check_volume(node, old, object),
         "PersistentVolumeClaim" => check_claim(node, attrs.subresource, old, object),
         "ServiceAccount" if attrs.subresource == "token" => check_token(node, attrs, object),
         "CertificateSigningRequest" if attrs.old.is_none() => {
@@ -245,6 +247,37 @@ fn check_claim(node: &str, subresource: &str, old: &Value, new: &Value) -> Verdi
         format!(
             "node {node:?} is not allowed to update fields other than status.capacity and \
              status.conditions"
+        )
+    })
+}
+
+/// Lets a node record that it has created or deleted the directory of one of its own volumes. Any
+/// other change could hand a volume to another claim.
+fn check_volume(node: &str, old: &Value, new: &Value) -> Verdict {
+    require(old["metadata"]["labels"][NODE_LABEL] == node && new.is_object(), || {
+        format!("node {node:?} can only update volumes whose data it holds")
+    })?;
+    let is_deleted = old["metadata"]["deletionTimestamp"].is_string();
+    let is_new = old["metadata"]["annotations"][DIRECTORY_ANNOTATION].is_null();
+    let protected = |volume: &Value| {
+        let mut volume = volume.clone();
+        if let Some(metadata) = volume["metadata"].as_object_mut() {
+            metadata.retain(|field, _| field != "managedFields" && field != "resourceVersion");
+            let annotations = metadata.get_mut("annotations").and_then(Value::as_object_mut);
+            if let Some(annotations) = annotations.filter(|_| is_new) {
+                annotations.remove(DIRECTORY_ANNOTATION);
+            }
+            let finalizers = metadata.entry("finalizers").or_insert(Value::Array(Vec::new()));
+            if let Some(finalizers) = finalizers.as_array_mut().filter(|_| is_deleted) {
+                finalizers.retain(|name| name != FINALIZER);
+            }
+        }
+        volume
+    };
+    require(protected(old) == protected(new), || {
+        format!(
+            "node {node:?} can only add the annotation {DIRECTORY_ANNOTATION} to a volume, and \
+             remove the finalizer {FINALIZER} from a deleted one"
         )
     })
 }

@@ -237,6 +237,32 @@ fn node_writes_only_its_own_lease_and_pod_status() {
 }
 
 #[test]
+fn node_only_records_the_creation_and_deletion_of_volume_data() {
+    use tripod_kube_api::local_volume::{DIRECTORY_ANNOTATION, FINALIZER, NODE_LABEL};
+    let (mut request, volumes) = (Request::from_node(), crate::resources::volumes());
+    let metadata = json!({ "labels": { NODE_LABEL: "n1" }, "annotations": { "a": "b" }, "finalizers": [FINALIZER] });
+    let mut volume = json!({ "metadata": metadata, "spec": { "claimRef": { "name": "c" } } });
+    request.old = Some(volume.clone());
+    volume["metadata"]["annotations"][DIRECTORY_ANNOTATION] = "/data".into();
+    assert!(request.validate(volumes, &volume).is_ok());
+    request.old = Some(volume.clone());
+    for (parent, field, value) in [
+        ("spec", "claimRef", json!({ "name": "other" })),
+        ("metadata", "labels", json!({ NODE_LABEL: "n2" })),
+        ("metadata", "annotations", json!({ "a": "b" })),
+        ("metadata", "finalizers", json!([])),
+    ] {
+        let mut new = volume.clone();
+        new[parent][field] = value;
+        request.assert_rejects(volumes, &new, "can only add the annotation");
+    }
+    volume["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    request.old = Some(volume.clone());
+    volume["metadata"].as_object_mut().unwrap().remove("finalizers");
+    assert!(request.validate(volumes, &volume).is_ok());
+}
+
+#[test]
 fn node_gets_only_tokens_that_its_pods_mount() {
     let request = Request { subresource: "token", ..Request::from_node() };
     let sources =

@@ -156,6 +156,7 @@ impl ApiServer {
             namespace,
             name,
             field_selector,
+            label_selector: ctx.query.get("labelSelector"),
         };
         authorizer.check(cache, &ctx.user, &action).map_err(|reason| {
             let object = if name.is_empty() { String::new() } else { format!(" {name:?}") };

@@ -58,6 +58,7 @@ impl ApiServer {
             namespace,
             name,
             field_selector: "",
+            label_selector: "",
         };
         self.shared.authorizer.check(&self.registry.cache, user, &action).map_err(|reason| {
             // Users and groups are not resources, so the error is built for a placeholder and then

@@ -99,6 +99,7 @@ impl ApiServer {
                 namespace: text(attributes, "namespace"),
                 name: text(attributes, "name"),
                 field_selector: "",
+                label_selector: "",
             };
             self.shared.authorizer.check(cache, user, &action).err()
         } else {
@@ -178,6 +179,7 @@ impl ApiServer {
                 namespace: "",
                 name,
                 field_selector: "",
+                label_selector: "",
             };
             self.shared.authorizer.check(cache, user, &action).is_ok()
         };
@@ -264,6 +266,7 @@ impl ApiServer {
             namespace: "",
             name: "",
             field_selector: "",
+            label_selector: "",
         };
         let (cache, authorizer) = (&self.registry.cache, &self.shared.authorizer);
         // Permission to add nodes must not allow impersonating an existing node.

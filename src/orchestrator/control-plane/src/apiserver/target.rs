@@ -91,6 +91,7 @@ impl Target {
             },
             name: &self.name,
             field_selector: query.get("fieldSelector"),
+            label_selector: query.get("labelSelector"),
         }
     }
 }

@@ -1,14 +1,19 @@
 //! The node authorizer. An agent may manage its own node and pods, and read the objects that they
 //! use.
 
+use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
-use tripod_kube_api::meta::{items, text};
+use tripod_kube_api::{
+    local_volume::NODE_LABEL,
+    meta::{items, text},
+};
 
 use super::{Action, ingress};
 use crate::{
     authn::{NODES_GROUP, User},
     cache::WatchCache,
-    resources::pods,
+    resources::{pods, volumes},
+    storage::claim_key,
 };
 
 /// Prefix of node user names, followed by the node name.
@@ -37,6 +42,14 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
                 *pod.key.namespace == *namespace && mentions(&pod.raw) && uses(&pod.value(), &name)
             })
     };
+    let uses_claim = |namespace: &str, name: &str| {
+        cache.pods_on_node(node).iter().any(|pod| {
+            *pod.key.namespace == *namespace
+                && pod.pod().workload.claims.iter().any(|claim| **claim == *name)
+        })
+    };
+    let volume = || cache.object(volumes(), "", name);
+    let is_own_volume = || volume().is_some_and(|volume| volume.label(NODE_LABEL) == Some(node));
     match (group, resource, subresource, verb) {
         // The agent programs routes to other nodes and the rules of all Services.
         ("", "nodes" | "services" | "endpoints" | "namespaces", "", "get" | "list" | "watch")
@@ -62,6 +75,16 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
         ("", "secrets" | "configmaps", "", "get" | "list" | "watch") => {
             is_used(&|pod, name| referenced_names(pod, resource == "secrets").contains(&name))
         }
+        ("", "persistentvolumeclaims", "", "get") => uses_claim(namespace, name),
+        ("", "persistentvolumes", "", "get") => {
+            // Tenants can name any volume in a claim, so only the volume's own reference counts.
+            let claim = volume().and_then(|it| claim_key(&*it.typed::<PersistentVolume>()?));
+            is_own_volume() || claim.is_some_and(|claim| uses_claim(&claim.namespace, &claim.name))
+        }
+        ("", "persistentvolumes", "", "list" | "watch") => {
+            action.label_selector == format!("{NODE_LABEL}={node}")
+        }
+        ("", "persistentvolumes", "", "patch") => is_own_volume(),
         ("", "serviceaccounts", "", "get") | ("", "serviceaccounts", "token", "create") => {
             is_used(&|pod, name| text(pod, "spec.serviceAccountName") == name)
         }
@@ -119,6 +142,7 @@ mod tests {
             namespace: "",
             name: "",
             field_selector: "",
+            label_selector: "",
         };
         assert!(allows(&WatchCache::default(), "a", &action));
         assert!(!allows(

@@ -187,3 +187,33 @@ fn node_reads_only_the_tls_secrets_of_built_in_ingresses() {
         assert!(!fixture.allows(&node("edge"), denied), "{denied:?}");
     }
 }
+
+#[test]
+fn node_reaches_only_its_own_volumes_and_those_of_its_pods() {
+    let fixture = Fixture::new();
+    let spec =
+        json!({ "nodeName": "n1", "volumes": [{ "persistentVolumeClaim": { "claimName": "c" } }] });
+    fixture.put(pods(), &json!({ "metadata": { "namespace": "a", "name": "p" }, "spec": spec }));
+    for (name, namespace, node) in [("used", "a", "n2"), ("own", "b", "n1"), ("other", "b", "n2")] {
+        let metadata = json!({ "name": name, "labels": { "tripod.io/volume-node": node } });
+        let spec = json!({ "claimRef": { "namespace": namespace, "name": "c" } });
+        fixture.put(kind("v1", "PersistentVolume"), &json!({ "metadata": metadata, "spec": spec }));
+    }
+    let node = User::new("system:node:n1".into(), vec![NODES_GROUP.into()], String::new());
+    let volume = |verb, name| Action { verb, ..get("persistentvolumes", "", name) };
+    let watch = |label_selector| Action { label_selector, ..volume("watch", "") };
+    for (action, is_allowed) in [
+        (get("persistentvolumeclaims", "a", "c"), true),
+        (get("persistentvolumeclaims", "b", "c"), false),
+        (volume("get", "used"), true),
+        (volume("get", "other"), false),
+        (volume("patch", "own"), true),
+        (volume("patch", "used"), false),
+        (volume("delete", "own"), false),
+        (watch("tripod.io/volume-node=n1"), true),
+        (watch("tripod.io/volume-node=n2"), false),
+        (watch(""), false),
+    ] {
+        assert_eq!(fixture.allows(&node, action), is_allowed, "{action:?}");
+    }
+}

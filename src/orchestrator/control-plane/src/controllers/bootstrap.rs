@@ -1,4 +1,4 @@
-//! Creates the system namespaces, default roles, priority classes and the `kubernetes` Service.
+//! Creates the system namespaces, default roles and classes, and the `kubernetes` Service.
 
 mod roles;
 
@@ -18,9 +18,11 @@ use k8s_openapi::{
         discovery::v1::{self as discovery, Endpoint, EndpointConditions, EndpointSlice},
         rbac::v1::{ClusterRole, ClusterRoleBinding, Role},
         scheduling::v1::PriorityClass,
+        storage::v1::StorageClass,
     },
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, util::intstr::IntOrString},
 };
+use tripod_kube_api::local_volume;
 use tripod_storage::Revision;
 
 use super::{endpoint_slices::SERVICE_NAME_LABEL, workload::omit_empty};
@@ -34,6 +36,7 @@ use crate::{
     resources::{endpoint_slices, leases, namespaces},
     runtime::controller::{Controller, Kind, Now, Plan, Watches, Write, map_selector},
     settings::Settings,
+    storage,
 };
 
 const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -95,6 +98,7 @@ impl Controller for BootstrapController {
                 is_default.then(singleton_key).into_iter().collect()
             })
             .watches::<PriorityClass>(on_deletion)
+            .watches::<StorageClass>(on_deletion)
             .watches::<Service>(on_service_change)
             .watches::<Endpoints>(on_service_change)
             .watches::<EndpointSlice>(on_service_change)
@@ -121,6 +125,10 @@ impl Controller for BootstrapController {
             let class = PriorityClass { metadata, value: Some(value), ..PriorityClass::default() };
             plan.push(create_if_missing(&Key::new("", name), &class, snapshot));
         }
+        if self.settings.has_default_storage_class {
+            let key = Key::new("", local_volume::CLASS);
+            plan.push(create_if_missing(&key, &default_storage_class(), snapshot));
+        }
         roles::sync(snapshot, &mut plan);
         plan
     }
@@ -130,6 +138,17 @@ fn metadata(name: &str, labels: &[(&str, &str)]) -> ObjectMeta {
     let owned = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
     let labels = (!labels.is_empty()).then(|| owned.collect());
     ObjectMeta { name: Some(name.to_owned()), labels, ..ObjectMeta::default() }
+}
+
+fn default_storage_class() -> StorageClass {
+    let annotations = Some([(storage::DEFAULT_CLASS.to_owned(), "true".to_owned())].into());
+    StorageClass {
+        metadata: ObjectMeta { annotations, ..metadata(local_volume::CLASS, &[]) },
+        provisioner: local_volume::PROVISIONER.to_owned(),
+        reclaim_policy: Some("Delete".to_owned()),
+        volume_binding_mode: Some(storage::WAIT_FOR_FIRST_CONSUMER.to_owned()),
+        ..StorageClass::default()
+    }
 }
 
 fn create_if_missing<K: Kind>(key: &Key, object: &K, snapshot: &Snapshot) -> Option<Write> {

@@ -33,6 +33,7 @@ mod jobs;
 mod manager;
 mod misc;
 mod node_lifecycle;
+mod provisioning;
 mod services;
 mod spreading;
 mod volumes;

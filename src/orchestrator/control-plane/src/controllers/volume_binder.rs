@@ -1,29 +1,36 @@
 //! Binds each PersistentVolumeClaim to the smallest matching PersistentVolume.
 //!
-//! The volume is bound first, then the claim, and then both get their phase. There is no dynamic
-//! provisioning: a claim without a match stays pending and gets an Event.
+//! The volume is bound first, then the claim, and then both get their phase. A claim without a match
+//! gets the default class if it has none, and is otherwise left to the provisioner of its class. For
+//! a class with `WaitForFirstConsumer`, the scheduler chooses the volume.
 
 mod matcher;
 
-use std::sync::Arc;
+use k8s_openapi::api::{
+    core::v1::{PersistentVolume, PersistentVolumeClaim},
+    storage::v1::StorageClass,
+};
+use tripod_kube_api::local_volume::{CLASS, PROVISIONER};
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
-
-use self::matcher::{Matcher, is_compatible, is_free, is_large_enough};
+use self::matcher::Matcher;
 use super::workload::template::{annotation, set_annotation};
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
-    runtime::controller::{Controller, Index, Now, Plan, Typed, Watches},
+    runtime::controller::{Controller, Index, Now, Plan, Typed, Watches, Write},
+    storage::{
+        self, BOUND_BY_CONTROLLER, Claim, Volume, claim_key, claim_phase as phase, claim_uid,
+        is_compatible, is_free, is_large_enough, volume_key,
+    },
 };
 
 const COMPONENT: &str = "persistentvolume-controller";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Marks a reference that the binder set, as opposed to a user.
-const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-
-type Claim = Typed<PersistentVolumeClaim>;
-type Volume = Typed<PersistentVolume>;
+/// Annotation that asks an external provisioner for a volume.
+const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+/// Index value of the default classes, and of the claims that can still get one. No class has this
+/// name.
+const DEFAULT: &str = "*";
 
 /// Volumes by the claim that they are bound to or reserved for.
 static VOLUMES_BY_CLAIM: Index = Index::new::<PersistentVolume>("claim", |volume| {
@@ -35,26 +42,24 @@ static CLAIMS_BY_VOLUME: Index = Index::new::<PersistentVolumeClaim>("volume", |
     volume_key(claim).iter().map(Key::to_string).collect()
 });
 
-fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
-    volume.spec.as_ref()?.claim_ref.as_ref()
-}
+/// Claims without a volume by their class.
+pub(super) static UNBOUND_CLAIMS_BY_CLASS: Index =
+    Index::new::<PersistentVolumeClaim>("unbound", |claim| {
+        let claim = claim.typed::<PersistentVolumeClaim>().filter(|_| volume_key(claim).is_none());
+        let classes = claim.iter().flat_map(|claim| &claim.spec).map(|it| &it.storage_class_name);
+        classes.map(|class| class.as_deref().unwrap_or(DEFAULT).to_owned()).collect()
+    });
+static DEFAULT_CLASSES: Index = Index::new::<StorageClass>("default", |class| {
+    let class = class.typed::<StorageClass>();
+    let mark = class.as_ref().and_then(|it| annotation(&it.metadata, storage::DEFAULT_CLASS));
+    (mark == Some("true")).then(|| DEFAULT.to_owned()).into_iter().collect()
+});
 
-/// Returns the claim that a volume is bound to or reserved for.
-pub(super) fn claim_key(volume: &PersistentVolume) -> Option<Key> {
-    let claim = claim_ref(volume)?;
-    Some(Key::new(claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref()?))
-}
-
-/// Returns the UID of the claim that a volume is bound to. A reservation has none.
-fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
-    claim_ref(volume)?.uid.as_deref().filter(|uid| !uid.is_empty())
-}
-
-/// Returns the volume that a claim is bound to or asks for.
-pub(super) fn volume_key(claim: &Arc<Object>) -> Option<Key> {
-    let claim = claim.typed::<PersistentVolumeClaim>()?;
-    let name = claim.spec.as_ref()?.volume_name.as_deref();
-    Some(Key::new("", name.filter(|name| !name.is_empty())?))
+/// Returns the unbound claims that a change of a StorageClass can affect.
+pub(super) fn claims_of_class(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+    let classes = [&*change.object().key.name, DEFAULT].into_iter();
+    let claims = classes.flat_map(|class| snapshot.indexed(&UNBOUND_CLAIMS_BY_CLASS, class));
+    claims.map(|claim| claim.key.clone()).collect()
 }
 
 /// Returns whether a volume is bound to or reserved for this claim. A volume that was bound to an
@@ -79,6 +84,9 @@ impl Controller for VolumeBinder {
         Watches::new()
             .observes::<PersistentVolume>()
             .observes::<PersistentVolumeClaim>()
+            .watches::<StorageClass>(claims_of_class)
+            .index(&UNBOUND_CLAIMS_BY_CLASS)
+            .index(&DEFAULT_CLASSES)
             .index(&VOLUMES_BY_CLAIM)
             .index(&CLAIMS_BY_VOLUME)
     }
@@ -119,10 +127,17 @@ impl Controller for VolumeBinder {
 /// Updates the phase of a volume, and frees it if its claim was bound to another volume.
 fn sync_volume(volume: &Volume, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
     let claim = claim_uid(volume).map(|uid| snapshot.get_by_uid(uid));
+    let (policy, is_provisioned) =
+        (storage::reclaim_policy(volume), storage::provisioned_by(volume).is_some());
     let phase = match claim.map(|claim| claim.map(volume_key)) {
         None => "Available",
+        Some(None) if policy == "Recycle" || policy == "Delete" && !is_provisioned => "Failed",
         Some(None) => "Released",
-        Some(Some(Some(other))) if other != volume.object().key => {
+        Some(Some(Some(other))) if other != volume.object().key => 'unused: {
+            // A volume that was provisioned in vain is reclaimed.
+            if is_provisioned && policy == "Delete" {
+                break 'unused "Released";
+            }
             return plan.push(volume.update(|volume| {
                 let annotations = volume.metadata.annotations.as_mut();
                 let claim_ref = &mut volume.spec.get_or_insert_default().claim_ref;
@@ -138,16 +153,22 @@ fn sync_volume(volume: &Volume, snapshot: &Snapshot, now: Now, plan: &mut Plan) 
     // An external provisioner marks a released volume that it failed to reclaim.
     let current = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     if current != Some(phase) && (current, phase) != (Some("Failed"), "Released") {
+        let message = (phase == "Failed").then(|| {
+            format!(
+                "failed to reclaim the volume: no provisioner implements the policy {policy} for \
+                 it; delete its data and the volume by hand"
+            )
+        });
+        if let Some(message) = &message {
+            plan.event(volume.warning_event(COMPONENT, "VolumeFailedDelete", message.clone()));
+        }
         plan.push(volume.update_status(|volume| {
             let status = volume.status.get_or_insert_default();
+            status.message = message;
             status.phase = Some(phase.to_owned());
             status.last_phase_transition_time = Some(now.time());
         }));
     }
-}
-
-fn phase(claim: &PersistentVolumeClaim) -> Option<&str> {
-    claim.status.as_ref()?.phase.as_deref()
 }
 
 impl VolumeBinder {
@@ -176,19 +197,69 @@ impl VolumeBinder {
                     || !volume.object().is_terminating && is_large_enough(volume, claim))
         });
         let reserved = reserved.min_by_key(|volume| claim_uid(volume).is_none());
-        if let Some(volume) = reserved.or_else(|| self.matcher.take(claim, snapshot)) {
-            return bind(claim, &volume, plan);
+        let class = storage::class_of(claim, snapshot);
+        let is_delayed = class.as_ref().is_some_and(|class| storage::waits_for_consumer(class));
+        let free = || if is_delayed { None } else { self.matcher.take(claim, snapshot) };
+        if let Some(volume) = reserved.or_else(free) {
+            bind(claim, &volume, plan);
+        } else if let Some(write) = assign_default_class(claim, snapshot) {
+            plan.push(write);
+        } else {
+            await_volume(claim, class.as_deref(), plan);
         }
-        let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-        let message = match class.unwrap_or_default() {
-            "" => "no persistent volumes available for this claim and no storage class is set"
-                .to_owned(),
-            class => format!(
-                "no persistent volumes of storage class {class:?} are available for this claim, and none are provisioned dynamically"
-            ),
-        };
-        plan.event(claim.normal_event(COMPONENT, "FailedBinding", message));
     }
+}
+
+/// Gives the newest default class to a claim that has none. The built-in class comes last, and only
+/// takes claims that it can serve.
+fn assign_default_class(claim: &Claim, snapshot: &Snapshot) -> Option<Write> {
+    if claim.spec.as_ref()?.storage_class_name.is_some() {
+        return None;
+    }
+    let is_builtin = |class: &Typed<StorageClass>| {
+        *class.object().key.name == *CLASS && class.provisioner == PROVISIONER
+    };
+    let defaults = snapshot.lister::<StorageClass>().indexed(&DEFAULT_CLASSES, DEFAULT);
+    let class = defaults
+        .filter(|class| !is_builtin(class) || storage::local_obstacle(claim, class).is_none())
+        .max_by_key(|class| (!is_builtin(class), class.object().created_at))?;
+    claim.update(|claim| {
+        claim.spec.get_or_insert_default().storage_class_name = class.metadata.name.clone();
+    })
+}
+
+/// Says what a claim without a volume waits for, and asks an external provisioner for one.
+fn await_volume(claim: &Claim, class: Option<&StorageClass>, plan: &mut Plan) {
+    let has_no_consumer = |class: &StorageClass| {
+        storage::waits_for_consumer(class) && storage::selected_node(claim).is_none()
+    };
+    let (reason, message) = match (storage::claim_class(claim)[0], class) {
+        (_, Some(class)) if has_no_consumer(class) => (
+            storage::WAIT_FOR_FIRST_CONSUMER,
+            "waiting for first consumer to be created before binding".to_owned(),
+        ),
+        (_, Some(class)) if class.provisioner == PROVISIONER => return,
+        (_, Some(StorageClass { provisioner, .. })) if provisioner != storage::NO_PROVISIONER => {
+            plan.push(claim.update(|claim| {
+                set_annotation(&mut claim.metadata, STORAGE_PROVISIONER, provisioner);
+            }));
+            let message =
+                format!("waiting for the external provisioner {provisioner:?} to create a volume");
+            ("ExternalProvisioning", message)
+        }
+        ("", _) => (
+            "FailedBinding",
+            "no persistent volumes available for this claim and no storage class is set".to_owned(),
+        ),
+        (name, _) => (
+            "FailedBinding",
+            format!(
+                "no persistent volumes of storage class {name:?} are available for this claim, \
+                 and the class does not exist or has no provisioner"
+            ),
+        ),
+    };
+    plan.event(claim.normal_event(COMPONENT, reason, message));
 }
 
 /// Handles a claim with `spec.volumeName`, which is either bound or waits for that volume.
@@ -227,19 +298,7 @@ fn bind(claim: &Claim, volume: &Volume, plan: &mut Plan) {
     let object = claim.object();
     if claim_uid(volume) != Some(&*object.uid) {
         // The volume comes first, so that two claims cannot both get it.
-        plan.push(volume.update(|volume| {
-            if claim_ref(volume).is_none() {
-                set_annotation(&mut volume.metadata, BOUND_BY_CONTROLLER, "yes");
-            }
-            volume.spec.get_or_insert_default().claim_ref = Some(ObjectReference {
-                api_version: Some("v1".to_owned()),
-                kind: Some("PersistentVolumeClaim".to_owned()),
-                namespace: Some(object.key.namespace.to_string()),
-                name: Some(object.key.name.to_string()),
-                uid: Some(object.uid.to_string()),
-                ..ObjectReference::default()
-            });
-        }));
+        plan.push(storage::assign(volume, object));
     } else if volume_key(object).is_none() || annotation(&claim.metadata, BIND_COMPLETED).is_none()
     {
         plan.push(claim.update(|claim| {

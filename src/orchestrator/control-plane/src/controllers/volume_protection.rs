@@ -4,23 +4,27 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
-use super::{
-    volume_binder::{claim_key, volume_key},
-    workload::ownership::remove_finalizer,
-};
+use super::workload::ownership::remove_finalizer;
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object, PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
     resources::claims,
     runtime::controller::{Controller, Index, Now, Plan, Watches, Write, unix_seconds},
+    storage::{claim_key, volume_key},
 };
 
 /// Unfinished pods by the claims that they use.
-static PODS_BY_CLAIM: Index =
+pub(super) static PODS_BY_CLAIM: Index =
     Index::new::<Pod>("claim", |pod| used_claims(pod).map(|claim| claim.to_string()).collect());
 
-fn used_claims(pod: &Object) -> impl Iterator<Item = Key> {
-    let names = pod.pod().workload.claims.iter().filter(|_| !pod.pod().phase.is_terminal());
+/// Returns whether a pod has stopped for good. A pod that is deleted in the foreground outlives the
+/// claims of its ephemeral volumes, so it must not hold them.
+fn is_finished(pod: &Object) -> bool {
+    pod.pod().phase.is_terminal() || pod.pod().workload.is_force_deleted
+}
+
+pub(super) fn used_claims(pod: &Object) -> impl Iterator<Item = Key> {
+    let names = pod.pod().workload.claims.iter().filter(|_| !is_finished(pod));
     names.map(|name| Key::new(&pod.key.namespace, name))
 }
 
@@ -48,7 +52,7 @@ impl Controller for VolumeProtectionController {
             .watches::<Pod>(|change, _| {
                 change.old.iter().flat_map(|pod| used_claims(pod)).collect()
             })
-            .when(|change| change.changed(|pod| pod.pod().phase.is_terminal()))
+            .when(|change| change.changed(is_finished))
             .index(&PODS_BY_CLAIM)
     }
 

@@ -79,6 +79,10 @@ pub(super) struct Cluster {
     priorities: BTreeMap<i64, i128>,
     /// By controller UID.
     siblings: HashMap<Box<str>, Siblings>,
+    /// Number of placed pods by claim and node.
+    claim_users: BTreeMap<(Key, NodeId), i128>,
+    /// Free volumes that were chosen for a claim, while the binding is in progress.
+    pub(super) reserved_volumes: HashMap<Key, Key>,
     pub(super) namespaces: Namespaces,
     pub(super) anti_affinity: AntiAffinityIndex,
     pod_counters: Counters,
@@ -146,6 +150,12 @@ impl Cluster {
 
     pub(super) fn siblings(&self, pod: &Object) -> Option<&Siblings> {
         self.siblings.get(&pod.controller()?.uid)
+    }
+
+    /// Returns a node on which a placed pod uses `claim`.
+    pub(super) fn claim_node(&self, claim: &Key) -> Option<&str> {
+        let ((found, node), _) = self.claim_users.range((claim.clone(), 0)..).next()?;
+        (found == claim).then(|| &*self.nodes[*node].name)
     }
 
     pub(super) fn lowest_priority(&self) -> Option<i64> {
@@ -246,6 +256,13 @@ impl Cluster {
         let Placement { pod, node, .. } = &self.pods[id];
         self.nodes[*node].usage.add(pod.pod(), sign.into());
         add_to(&mut self.priorities, &pod.pod().priority, sign.into());
+        for claim in &pod.pod().workload.claims {
+            add_to(
+                &mut self.claim_users,
+                &(Key::new(&pod.key.namespace, claim), *node),
+                sign.into(),
+            );
+        }
         for bucket in pod_buckets(pod) {
             if sign > 0 {
                 self.pod_index.insert((bucket, id));
@@ -346,7 +363,7 @@ impl Cluster {
     pub(super) fn is_empty(&self) -> bool {
         let nodes = self.nodes.len() + self.node_ids.len() + self.rings.len() + self.zones().len();
         let pods = self.pods.len() + self.pod_ids.len() + self.pod_index.len();
-        nodes + pods + self.priorities.len() + self.siblings.len() == 0
+        nodes + pods + self.priorities.len() + self.siblings.len() + self.claim_users.len() == 0
             && self.anti_affinity.is_empty()
     }
 }

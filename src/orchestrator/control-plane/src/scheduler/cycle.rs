@@ -4,10 +4,12 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use super::{
     Scheduler,
+    nodes::NodeId,
     pending::{Blocked, PendingPod},
     preemption::{self, Candidate},
     queue::{State, Trigger},
     search::{FitError, Search},
+    volumes::{Choice, PodVolumes},
     writes::{Binding, Preemption, Report, binding_key},
 };
 use crate::{
@@ -26,7 +28,7 @@ const FAILURE_WORK: usize = 2000;
 
 /// The state of one cycle.
 pub(super) struct Cycle<'a> {
-    snapshot: &'a Snapshot,
+    pub(super) snapshot: &'a Snapshot,
     /// The monotonic time.
     pub(super) now: Duration,
     plan: Plan,
@@ -38,6 +40,7 @@ pub(super) struct Cycle<'a> {
 /// Returns the changes that can make `pod` fit.
 pub(super) fn triggers(pod: &PendingPod, error: &FitError) -> Vec<Trigger> {
     let mut triggers = vec![Trigger::NodeChanged];
+    triggers.extend(pod.volumes.triggers.iter().cloned());
     if error.resolvable_nodes > 0 || error.needs_other_pods {
         triggers.push(Trigger::PodRemoved);
     }
@@ -71,20 +74,58 @@ impl Scheduler {
         cycle.plan
     }
 
-    pub(super) fn decode(&self, pod: &Arc<Object>) -> Result<PendingPod, Blocked> {
+    pub(super) fn decode(
+        &self,
+        pod: &Arc<Object>,
+        snapshot: &Snapshot,
+    ) -> Result<PendingPod, Blocked> {
         self.cluster.charge(pod.raw.len() / DECODE_BYTES_PER_UNIT);
-        PendingPod::new(pod)
+        let mut pending = PendingPod::new(pod)?;
+        pending.volumes = PodVolumes::new(pod, snapshot, &self.cluster)?;
+        Ok(pending)
+    }
+
+    /// Places a pod on a node that it fits, and reserves the volumes for its unbound claims, which
+    /// it adds to `choices`. Returns the node's name.
+    pub(super) fn place(
+        &mut self,
+        pod: &PendingPod,
+        id: NodeId,
+        choices: &mut Vec<Choice>,
+    ) -> Arc<str> {
+        let node = self.cluster.node(id);
+        let chosen =
+            node.spec.as_ref().and_then(|it| pod.volumes.choose(&self.cluster, &it.object));
+        let name = Arc::clone(&node.name);
+        for choice in chosen.into_iter().flatten() {
+            let reservation = choice.volume.clone().map(|it| (it, choice.claim.key.clone()));
+            self.cluster.reserved_volumes.extend(reservation);
+            choices.push(choice);
+        }
+        self.cluster.place(&pod.object, &name);
+        name
+    }
+
+    /// Ends the reservations that [`Scheduler::place`] made.
+    pub(super) fn release_volumes(&mut self, choices: &[Choice]) {
+        for volume in choices.iter().flat_map(|choice| &choice.volume) {
+            self.cluster.reserved_volumes.remove(volume);
+        }
     }
 
     /// Tries an active pod, which leaves it in another state.
     fn attempt(&mut self, object: &Arc<Object>, cycle: &mut Cycle<'_>) {
         let key = &object.key;
-        let pod = match self.decode(object) {
+        let pod = match self.decode(object, cycle.snapshot) {
             Ok(pod) => pod,
             Err(Blocked::Gated) => return self.queue.set_state(key, State::Gated),
             Err(Blocked::Invalid(message)) => {
                 self.release(key);
                 return self.reject(key, Vec::new(), message, cycle);
+            }
+            Err(Blocked::Waiting { message, triggers }) => {
+                self.release(key);
+                return self.reject(key, triggers, message, cycle);
             }
         };
         if self.schedule_group(&pod, cycle) {
@@ -112,9 +153,9 @@ impl Scheduler {
                 let located = self.cluster.prepare(&pod.rules);
                 let search = Search::new(&self.cluster, &pod, &located);
                 if let Some(id) = search.select() {
-                    let node = Arc::clone(&self.cluster.node(id).name);
-                    self.cluster.place(&object, &node);
-                    self.assume(vec![(object, Arc::clone(&node))], cycle);
+                    let mut choices = Vec::new();
+                    let node = self.place(&pod, id, &mut choices);
+                    self.assume(vec![(object, Arc::clone(&node))], choices, cycle);
                     return Some(node);
                 }
                 let error = search.diagnose();
@@ -199,6 +240,7 @@ impl Scheduler {
     pub(super) fn assume(
         &mut self,
         pods: Vec<(Arc<Object>, Arc<str>)>,
+        choices: Vec<Choice>,
         cycle: &mut Cycle<'_>,
     ) -> u64 {
         self.binding_count += 1;
@@ -211,7 +253,9 @@ impl Scheduler {
             self.on_placed(&pod.key.namespace);
             cycle.plan.enqueue(binding_key(&pod.key.namespace, number));
         }
-        self.bindings.insert(number, Binding { pods, is_sent: false });
+        self.awaited_claims.extend(choices.iter().map(|it| (it.claim.key.clone(), number)));
+        let binding = Binding { pods, choices, assumed_at: cycle.now, is_sent: false };
+        self.bindings.insert(number, binding);
         number
     }
 }

@@ -70,6 +70,11 @@ pub(super) struct NodeAffinity {
 }
 
 impl NodeAffinity {
+    /// Returns the affinity that requires one of `terms`.
+    pub(super) fn any_of(terms: &[NodeSelectorTerm]) -> Self {
+        Self { terms: Some(terms.iter().filter_map(NodeTerm::new).collect()), ..Self::default() }
+    }
+
     pub(super) fn matches(&self, node: &Object) -> bool {
         self.selector.matches(|key| node.label(key))
             && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(node)))
@@ -173,6 +178,14 @@ pub(super) enum FilterReason<'a> {
     TopologySpread,
     /// The node lacks the topology key of a spread constraint.
     MissingTopologyLabel,
+    /// The node cannot reach a bound volume.
+    VolumeAffinity,
+    /// Another pod uses a `ReadWriteOncePod` claim.
+    ClaimInUse,
+    /// Another pod has chosen a different node for a claim.
+    ClaimOnOtherNode,
+    /// An unbound claim can neither be bound nor provisioned on the node.
+    NoVolume,
 }
 
 impl FilterReason<'_> {
@@ -186,6 +199,8 @@ impl FilterReason<'_> {
                 | Self::PodAntiAffinity
                 | Self::ExistingAntiAffinity
                 | Self::TopologySpread
+                | Self::ClaimInUse
+                | Self::ClaimOnOtherNode
         )
     }
 }
@@ -210,6 +225,16 @@ impl fmt::Display for FilterReason<'_> {
             }
             Self::TopologySpread => {
                 f.write_str("node(s) didn't match pod topology spread constraints")
+            }
+            Self::VolumeAffinity | Self::ClaimOnOtherNode => {
+                f.write_str("node(s) didn't match PersistentVolume's node affinity")
+            }
+            Self::ClaimInUse => f.write_str(
+                "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access \
+                 mode already in-use by another pod",
+            ),
+            Self::NoVolume => {
+                f.write_str("node(s) didn't find available persistent volumes to bind")
             }
             Self::MissingTopologyLabel => f.write_str(
                 "node(s) didn't match pod topology spread constraints (missing required label)",

@@ -14,7 +14,10 @@ use super::{
     queue::{State, Trigger},
     search::{FitError, Search},
 };
-use crate::object::{Key, Object};
+use crate::{
+    cache::snapshot::Snapshot,
+    object::{Key, Object},
+};
 
 /// Work after which an attempt places no further members.
 const ATTEMPT_WORK_MAX: u64 = 10_000_000;
@@ -52,7 +55,7 @@ impl Scheduler {
             self.reject(key, triggers, incomplete(min), cycle);
             return true;
         }
-        let (others, is_truncated) = self.other_members(&name, &pod.object);
+        let (others, is_truncated) = self.other_members(&name, &pod.object, cycle.snapshot);
         let members: Vec<&PendingPod> = [pod].into_iter().chain(&others).collect();
         // If the members disagree, the largest minimum applies.
         let mins = members.iter().filter_map(|member| min_available(&member.object).ok());
@@ -78,7 +81,12 @@ impl Scheduler {
 
     /// Returns the schedulable members that fit in one transaction with `first`, and whether the
     /// size of the transaction excluded any.
-    fn other_members(&self, name: &Key, first: &Object) -> (Vec<PendingPod>, bool) {
+    fn other_members(
+        &self,
+        name: &Key,
+        first: &Object,
+        snapshot: &Snapshot,
+    ) -> (Vec<PendingPod>, bool) {
         let (mut members, mut bytes) = (Vec::new(), first.raw.len());
         let keys = self.groups.by_name.get(name).into_iter().flat_map(|group| &group.pending);
         for (pod, state) in
@@ -98,7 +106,7 @@ impl Scheduler {
             if members.len() + 1 == GROUP_SIZE_MAX || bytes > GROUP_BYTES_MAX {
                 return (members, true);
             }
-            match self.decode(pod) {
+            match self.decode(pod, snapshot) {
                 Ok(member) => members.push(member),
                 Err(_) => bytes -= pod.raw.len(),
             }
@@ -119,7 +127,7 @@ impl Scheduler {
         }
         let work_max = self.cluster.work() + ATTEMPT_WORK_MAX;
         let mut placed: Vec<(Arc<Object>, Arc<str>)> = Vec::new();
-        let mut unplaced = members.to_vec();
+        let (mut unplaced, mut choices) = (members.to_vec(), Vec::new());
         // The last failure. It holds for equivalent members until another member is placed.
         let mut failure: Option<(&PendingPod, FitError, usize)> = None;
         let mut triggers = vec![Trigger::GroupChanged(name.clone()), Trigger::NodeChanged];
@@ -136,8 +144,7 @@ impl Scheduler {
                 let located = self.cluster.prepare(&member.rules);
                 let search = Search::new(&self.cluster, member, &located);
                 if let Some(id) = search.select() {
-                    let node = Arc::clone(&self.cluster.node(id).name);
-                    self.cluster.place(&member.object, &node);
+                    let node = self.place(member, id, &mut choices);
                     placed.push((Arc::clone(&member.object), node));
                 } else {
                     let error = search.diagnose();
@@ -148,7 +155,7 @@ impl Scheduler {
             }
         }
         if placed.len() >= needed {
-            let number = self.assume(placed, cycle);
+            let number = self.assume(placed, choices, cycle);
             if let Some(group) = self.groups.by_name.get_mut(name) {
                 group.binding = Some(number);
             }
@@ -157,6 +164,7 @@ impl Scheduler {
         for (pod, _) in &placed {
             self.cluster.remove(&pod.key);
         }
+        self.release_volumes(&choices);
         triggers.sort();
         triggers.dedup();
         let cause = failure.map_or_else(

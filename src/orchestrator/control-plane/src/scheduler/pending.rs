@@ -6,7 +6,9 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{
     filter::PodConstraints,
+    queue::Trigger,
     terms::{self, Rule, RuleKind, TERM_REQUIREMENTS_MAX, TERMS_MAX},
+    volumes::PodVolumes,
 };
 use crate::object::Object;
 
@@ -22,6 +24,8 @@ pub(super) enum Blocked {
     Gated,
     /// The pod exceeds a limit. The message is for its `PodScheduled` condition.
     Invalid(String),
+    /// A claim of the pod cannot be used on any node until one of the triggers fires.
+    Waiting { message: String, triggers: Vec<Trigger> },
 }
 
 /// A pod and its compiled constraints.
@@ -30,6 +34,8 @@ pub(super) struct PendingPod {
     pub(super) object: Arc<Object>,
     pub(super) constraints: PodConstraints,
     pub(super) rules: Vec<Rule>,
+    /// Empty until the claims are resolved against a snapshot.
+    pub(super) volumes: PodVolumes,
     pub(super) may_preempt: bool,
     /// Work units to evaluate one node.
     pub(super) node_cost: usize,
@@ -68,6 +74,7 @@ impl PendingPod {
             may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
             constraints,
             rules,
+            volumes: PodVolumes::default(),
         })
     }
 
@@ -94,6 +101,7 @@ impl PendingPod {
             && self.object.key.namespace == other.object.key.namespace
             // Labels matter because of other pods' anti-affinity.
             && self.object.labels == other.object.labels
+            && this.workload.claims == that.workload.claims
             && self.may_preempt == other.may_preempt
             && self.constraints == other.constraints
             && self.rules == other.rules

@@ -9,7 +9,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use tripod_kube_api::selector::Selector;
 
 use super::{
-    filter::{filter_node, filter_resources, selector_size},
+    filter::{filter_resources, selector_size},
     nodes::{NodeId, Usage},
     search::{SAMPLE_SIZE, Search},
 };
@@ -80,8 +80,7 @@ fn select_victims(
     let (node, pod) = (search.cluster.node(id), search.pod.object.pod());
     let spec = node.spec.as_ref()?;
     search.cluster.charge(search.pod.node_cost + node.pods.len());
-    if filter_node(&search.pod.constraints, spec).or_else(|| search.topology.filter(spec)).is_some()
-    {
+    if search.filter_node_and_volumes(spec).or_else(|| search.topology.filter(spec)).is_some() {
         return None;
     }
     let mut lower_priority = search.cluster.pods_on(node);

@@ -43,6 +43,10 @@ pub(super) enum Trigger {
     PodPlaced(Arc<str>),
     /// A member of this pod group was bound or removed, or its binding ended.
     GroupChanged(Key),
+    /// This PersistentVolumeClaim changed.
+    ClaimChanged(Key),
+    /// This StorageClass changed, or one of its volumes became free.
+    ClassChanged(Arc<str>),
 }
 
 /// Where a pending pod is.

@@ -12,7 +12,7 @@ use tripod_kube_api::selector::{Operator, Selector};
 use super::{
     affinity::TopologyState,
     cluster::{Cluster, NodeRing, RuleCounts, Siblings},
-    filter::{FilterReason, NodeTerm, filter_node, filter_resources},
+    filter::{FilterReason, NodeAffinity, NodeTerm, filter_node, filter_resources},
     nodes::{NodeId, NodeInfo, NodeSpec},
     pending::PendingPod,
     score::{is_discouraged, score},
@@ -76,7 +76,7 @@ impl<'a> Search<'a> {
     ) {
         self.cluster.charge(self.pod.node_cost);
         reasons.clear();
-        if let Some(reason) = filter_node(&self.pod.constraints, spec) {
+        if let Some(reason) = self.filter_node_and_volumes(spec) {
             return reasons.push(reason);
         }
         filter_resources(self.pod.object.pod(), spec, &node.usage, reasons);
@@ -85,6 +85,12 @@ impl<'a> Search<'a> {
         {
             reasons.push(reason);
         }
+    }
+
+    /// Checks the node's cordon, taints and labels, and whether it can have the pod's volumes.
+    pub(super) fn filter_node_and_volumes(&self, node: &NodeSpec) -> Option<FilterReason<'static>> {
+        filter_node(&self.pod.constraints, node)
+            .or_else(|| self.pod.volumes.filter(self.cluster, &node.object))
     }
 
     /// Returns the rank of a node, or `None` if the pod does not fit.
@@ -209,15 +215,16 @@ impl<'a> Search<'a> {
     /// Returns a pool that contains every node that fits, or `None` for all nodes.
     fn required_pool(&self) -> Option<Pool<'a>> {
         let affinity = &self.pod.constraints.affinity;
-        let any_term = affinity.terms.as_ref().and_then(|terms| {
-            terms.iter().map(|term| self.term_pool(term)).collect::<Option<Vec<_>>>()
-        });
+        let any_term = |affinity: &'a NodeAffinity| {
+            let pools = affinity.terms.as_ref()?.iter().map(|term| self.term_pool(term));
+            Some(pools.collect::<Option<Vec<_>>>()?.concat())
+        };
         let near_pods = self
             .topology
             .required_domains()
             .filter(|(_, counts)| counts.domains().len() <= self.pool_labels_max())
             .map(|(key, counts)| counts.domains().map(|domain| (key, domain)).collect());
-        let any_term = any_term.map(|pools| pools.concat());
+        let any_term = self.pod.volumes.required.iter().chain([affinity]).filter_map(any_term);
         self.smallest(selector_pools(&affinity.selector).chain(any_term).chain(near_pods))
     }
 
@@ -248,6 +255,7 @@ impl<'a> Search<'a> {
             needs_other_pods: [FilterReason::PodAffinity, FilterReason::TopologySpread]
                 .iter()
                 .any(|reason| counts.contains_key(reason)),
+            note: self.pod.volumes.note.clone(),
             summary: summarize(counts),
         }
     }
@@ -268,6 +276,8 @@ pub(super) struct FitError {
     /// Whether placing other pods could help.
     pub(super) needs_other_pods: bool,
     summary: String,
+    /// Empty, or a sentence about the pod's volumes with a leading space.
+    note: String,
 }
 
 impl std::fmt::Display for FitError {
@@ -275,7 +285,7 @@ impl std::fmt::Display for FitError {
         if self.nodes == 0 {
             return f.write_str("no nodes available to schedule pods");
         }
-        write!(f, "0/{} nodes are available: {}.", self.nodes, self.summary)
+        write!(f, "0/{} nodes are available: {}.{}", self.nodes, self.summary, self.note)
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each binding, condition and preemption is written under a work queue key of its own, so a write
 //! that is slow or rejected delays no other pod.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -11,6 +11,7 @@ use super::{
     SCHEDULER_NAME, Scheduler, cycle_key,
     groups::group_of,
     queue::{State, Trigger},
+    volumes::{Choice, Progress},
 };
 use crate::{
     cache::snapshot::Snapshot,
@@ -25,6 +26,11 @@ const BINDING_PREFIX: &str = "binding/";
 /// Attempts to set a victim's `DisruptionTarget` condition before it is deleted without one.
 const CONDITION_ATTEMPTS_MAX: u32 = 3;
 
+/// How long a pod keeps its place on a node while its claims are not bound.
+const VOLUME_BINDING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which such a binding notices that its pod, node or volume is gone.
+const VOLUME_BINDING_RECHECK: Duration = Duration::from_secs(2);
+
 pub(super) fn binding_key(namespace: &str, number: u64) -> Key {
     Key::new(namespace, &format!("{BINDING_PREFIX}{number}"))
 }
@@ -37,7 +43,35 @@ pub(super) fn binding_number(key: &Key) -> Option<u64> {
 #[derive(Debug)]
 pub(super) struct Binding {
     pub(super) pods: Vec<(Arc<Object>, Arc<str>)>,
+    /// The claims to bind first.
+    pub(super) choices: Vec<Choice>,
+    /// On the monotonic clock.
+    pub(super) assumed_at: Duration,
     pub(super) is_sent: bool,
+}
+
+impl Binding {
+    /// Returns the plan that advances the binding of the claims, or `None` once all are bound.
+    fn bind_claims(&mut self, snapshot: &Snapshot, now: Now) -> Result<Option<Plan>, String> {
+        let is_late = now.monotonic >= self.assumed_at + VOLUME_BINDING_TIMEOUT;
+        let (mut plan, mut seen) = (None::<Plan>, BTreeSet::new());
+        // Members of a group may share a claim.
+        for choice in self.choices.iter_mut().filter(|it| seen.insert(it.claim.key.clone())) {
+            let reason = match choice.advance(snapshot) {
+                Progress::Bound => continue,
+                Progress::Failed(reason) => reason,
+                Progress::Waiting(_) if is_late => "was not bound in time; see its Events",
+                Progress::Waiting(write) => {
+                    let plan = plan.get_or_insert_default();
+                    plan.extend(write);
+                    plan.requeue_after(VOLUME_BINDING_RECHECK);
+                    continue;
+                }
+            };
+            return Err(format!("persistentvolumeclaim {:?} {reason}", choice.claim.key.name));
+        }
+        Ok(plan)
+    }
 }
 
 /// The status to write to an unschedulable pod.
@@ -63,16 +97,28 @@ impl Preemption {
 }
 
 impl Scheduler {
-    /// Writes a binding. The next call comes after the outcome has been observed, and ends it.
-    pub(super) fn bind(&mut self, namespace: &str, number: u64, now: Now) -> Plan {
+    /// Binds the claims, then the pods. The call after that has observed the outcome, and ends
+    /// the binding.
+    pub(super) fn bind(
+        &mut self,
+        namespace: &str,
+        number: u64,
+        snapshot: &Snapshot,
+        now: Now,
+    ) -> Plan {
         let Some(binding) = self.bindings.get_mut(&number) else { return Plan::default() };
         let is_current = |(pod, node): &(Arc<Object>, Arc<str>)| {
             let node = self.cluster.node_id(node).map(|id| self.cluster.node(id));
             self.queue.get(&pod.key).is_some_and(|(_, state)| *state == State::Assumed(number))
                 && node.is_some_and(|node| node.spec.is_some())
         };
-        if std::mem::replace(&mut binding.is_sent, true) || !binding.pods.iter().all(is_current) {
+        if binding.is_sent || !binding.pods.iter().all(is_current) {
             return self.end_binding(number, None, now);
+        }
+        match binding.bind_claims(snapshot, now) {
+            Ok(None) => binding.is_sent = true,
+            Ok(Some(plan)) => return plan,
+            Err(reason) => return self.end_binding(number, Some(&reason), now),
         }
         let write = match binding.pods.as_slice() {
             [(pod, node)] => Write::Bind {
@@ -98,6 +144,13 @@ impl Scheduler {
     pub(super) fn end_binding(&mut self, number: u64, error: Option<&str>, now: Now) -> Plan {
         let mut plan = Plan::default();
         let Some(binding) = self.bindings.remove(&number) else { return plan };
+        self.release_volumes(&binding.choices);
+        for choice in &binding.choices {
+            self.awaited_claims.remove(&(choice.claim.key.clone(), number));
+            if choice.volume.is_some() && !binding.is_sent {
+                self.fired.insert(Trigger::ClassChanged(Arc::clone(&choice.class)));
+            }
+        }
         for (pod, node) in &binding.pods {
             if self.queue.get(&pod.key).is_some_and(|(_, state)| *state == State::Assumed(number)) {
                 self.metrics.errors.inc();

@@ -4,79 +4,22 @@
 //! mode and one label. A volume is in every bucket that it fits, and a claim looks in only one.
 //! A volume that is picked for a claim is set aside, so that concurrent claims do not conflict.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
-use k8s_openapi::{
-    api::core::v1::{PersistentVolume, PersistentVolumeClaim},
-    apimachinery::pkg::api::resource,
-};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tripod_kube_api::quantity::Quantity;
 
-use super::{Claim, Volume, claim_ref};
 use crate::{
-    cache::snapshot::Snapshot, controllers::workload::ownership::is_selected, object::Key,
-    runtime::controller::label_selector,
+    cache::snapshot::Snapshot,
+    object::Key,
+    storage::{
+        Claim, Volume, capacity, claim_class, claim_modes, is_free, matcher, request, volume_class,
+        volume_modes,
+    },
 };
 
-/// The storage class and volume mode, which must be equal.
-type Class<'a> = [&'a str; 2];
-
-fn volume_class(volume: &PersistentVolume) -> Class<'_> {
-    let fields = volume.spec.as_ref().map(|spec| [&spec.storage_class_name, &spec.volume_mode]);
-    fields.map_or([""; 2], |fields| fields.map(|field| field.as_deref().unwrap_or_default()))
-}
-
-fn claim_class(claim: &PersistentVolumeClaim) -> Class<'_> {
-    let fields = claim.spec.as_ref().map(|spec| [&spec.storage_class_name, &spec.volume_mode]);
-    fields.map_or([""; 2], |fields| fields.map(|field| field.as_deref().unwrap_or_default()))
-}
-
-fn volume_modes(volume: &PersistentVolume) -> &[String] {
-    volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default()
-}
-
-fn claim_modes(claim: &PersistentVolumeClaim) -> &[String] {
-    claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default()
-}
-
-fn storage(resources: Option<&BTreeMap<String, resource::Quantity>>) -> Quantity {
-    resources.and_then(|list| Quantity::parse(&list.get("storage")?.0)).unwrap_or_default()
-}
-
-fn capacity(volume: &PersistentVolume) -> Quantity {
-    storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
-}
-
-fn request(claim: &PersistentVolumeClaim) -> Quantity {
-    storage(claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()))
-}
-
-pub(super) fn is_free(volume: &Volume) -> bool {
-    claim_ref(volume).is_none() && !volume.object().is_terminating
-}
-
-/// Returns whether a volume has the size and modes that a claim needs. A reservation needs no more.
-pub(super) fn is_large_enough(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let offered: BTreeSet<_> = volume_modes(volume).iter().collect();
-    capacity(volume) >= request(claim)
-        && volume_class(volume)[1] == claim_class(claim)[1]
-        && claim_modes(claim).iter().all(|mode| offered.contains(mode))
-}
-
-/// Returns whether a claim can bind to a volume that it names.
-pub(super) fn is_compatible(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    volume_class(volume) == claim_class(claim) && is_large_enough(volume, claim)
-}
-
-fn is_match(volume: &Volume, claim: &Claim) -> bool {
-    let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    is_compatible(volume, claim)
-        && (selector.is_none()
-            || label_selector(selector).is_some_and(|terms| is_selected(&terms, volume.object())))
-}
-
 fn bucket(
-    [class, volume_mode]: Class<'_>,
+    [class, volume_mode]: [&str; 2],
     access_mode: &str,
     (key, value): (&str, &str),
 ) -> String {
@@ -174,10 +117,10 @@ impl Matcher {
         let smallest =
             buckets.rev().min_by_key(|name| self.free.sorted.get(name).map(BTreeSet::len))?;
         let (size, volumes) = (request(claim), snapshot.lister::<PersistentVolume>());
+        let is_match = matcher(claim);
         let found = self.free.sorted.get(&smallest).and_then(|free| {
             let mut candidates = free.range((size, Key::new("", ""))..);
-            candidates
-                .find_map(|(_, key)| volumes.get(key).filter(|volume| is_match(volume, claim)))
+            candidates.find_map(|(_, key)| volumes.get(key).filter(&is_match))
         });
         match &found {
             Some(volume) => self.set_aside(&volume.object().key, &claim.object().key),
@@ -193,7 +136,7 @@ impl Matcher {
         let too_large = (size.saturating_add(Quantity::from_milli(1)), Key::new("", ""));
         let best = buckets.iter().filter_map(|bucket| {
             let mut fitting = self.waiting.sorted.get(bucket)?.range(..&too_large);
-            fitting.rfind(|(_, key)| claims.get(key).is_some_and(|claim| is_match(volume, &claim)))
+            fitting.rfind(|(_, key)| claims.get(key).is_some_and(|claim| matcher(&claim)(volume)))
         });
         let claim = best.max()?.1.clone();
         self.set_aside(&volume.object().key, &claim);
