@@ -15,6 +15,7 @@
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
 //! | `node` | node registration, status and heartbeat |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
+//! | `local_volumes` | the directories of provisioned persistent volumes |
 //! | `network` | addresses, routes, services, DNS |
 //! | `ingress` | the HTTP reverse proxy that serves Ingresses |
 //! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
@@ -29,6 +30,7 @@ mod identity;
 mod images;
 mod informer;
 mod ingress;
+mod local_volumes;
 mod log_files;
 mod logs;
 mod network;
@@ -210,6 +212,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         () = network.run() => Ok(()),
         () = Box::pin(ingress::run(&agent)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),
+        () = Box::pin(local_volumes::run(&agent)) => Ok(()),
         () = images::garbage_collect(&agent) => Ok(()),
         () = identity::rotate_certificate(&agent.client, &agent.options, &*tls) => Ok(()),
     }

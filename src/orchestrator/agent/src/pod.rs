@@ -350,7 +350,7 @@ impl Worker {
 
     /// Cleans up a stopped pod and deletes its API object. Returns `false` if this must be retried.
     async fn finish(&self, pod: Option<&Value>) -> bool {
-        if let Err(error) = volumes::unmount(&self.agent, &self.uid) {
+        if let Err(error) = volumes::unmount(&self.agent, &self.uid).await {
             tracing::warn!(%error, uid = self.uid, "failed to remove pod directory");
         }
         log_files::remove_all(&pod_log_dir(&self.agent, &self.uid));

@@ -355,7 +355,7 @@ impl Worker {
         let mut mounts = vec![mount(text(container, "terminationMessagePath"), &termination_log)];
         let mounts_hosts = items(container, "volumeMounts")
             .any(|volume_mount| text(volume_mount, "mountPath") == "/etc/hosts");
-        if pod["spec"]["hostNetwork"] != true && !mounts_hosts {
+        if !mounts_hosts {
             let hosts = pod_dir(&self.agent, &self.uid).join("hosts");
             fs::write(&hosts, volumes::hosts(pod, address))?;
             mounts.push(mount("/etc/hosts", &hosts));

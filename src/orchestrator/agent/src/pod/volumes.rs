@@ -1,373 +1,208 @@
-//! Pod volumes.
+//! Pod volumes, and the mounts that expose them to containers.
 //!
-//! Volumes backed by API objects are updated atomically, as by the kubelet: the files are written
-//! to a new directory and a symlink is switched to it.
+//! Volumes that end with the pod are in `volumes/` of its directory. For a claim, `claims/` has a
+//! symlink to the persistent data, so removing the pod's directory never reaches that data.
+
+mod atomic_writer;
+mod claims;
+mod ownership;
+mod projection;
 
 use std::{
-    collections::BTreeMap,
+    fmt::Write as _,
     fs, io,
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
-    path::{Component, Path, PathBuf},
+    os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde_json::{Value, json};
+use rustix::mount::MountFlags;
+use serde_json::Value;
 use tripod_kube_api::{
     meta::{items, text},
     quantity::Quantity,
 };
 
+use self::atomic_writer::{DATA_LINK, write_atomically};
 use super::{environment, pod_dir, subpaths};
-use crate::{AgentContext, cri::proto};
+use crate::{AgentContext, cri::proto, local_volumes};
 
-/// Name of the symlink to the current data directory.
-const DATA_LINK: &str = "..data";
-/// File mode used if the volume specifies none.
-const FILE_MODE_DEFAULT: i64 = 0o644;
-/// Mode bits added to every file when `fsGroup` is set.
-const GROUP_READ_MODE: u32 = 0o440;
-/// A token is refreshed when this percentage of its lifetime remains.
-const TOKEN_REFRESH_PERCENT: i64 = 50;
+/// Maximum number of failed volumes of a pod that are reported at once.
+const FAILURES_MAX: usize = 8;
 
-/// Files by their path in the volume, with their modes.
-type Files = BTreeMap<String, (Vec<u8>, i64)>;
-
-fn volumes_dir(agent: &AgentContext, uid: &str) -> PathBuf {
-    pod_dir(agent, uid).join("volumes")
+fn volume_dir(agent: &AgentContext, pod: &Value, volume: &Value) -> PathBuf {
+    let parent = if is_claim(volume) { "claims" } else { "volumes" };
+    pod_dir(agent, text(pod, "metadata.uid")).join(parent).join(text(volume, "name"))
 }
 
-/// Creates or refreshes all volumes of a pod.
+fn is_claim(volume: &Value) -> bool {
+    volume.get("persistentVolumeClaim").or(volume.get("ephemeral")).is_some()
+}
+
+fn fs_group(pod: &Value) -> Option<u32> {
+    u32::try_from(pod["spec"]["securityContext"]["fsGroup"].as_u64()?).ok()
+}
+
+/// Creates or refreshes each volume of a pod, whether or not others fail. A volume that cannot be
+/// refreshed keeps its files. Failures are recorded as `FailedMount` Events.
 ///
 /// # Errors
-/// Returns a kubelet-style message if a volume cannot be set up.
+/// Returns the kubelet-style messages of the volumes that could not be set up.
 pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), String> {
-    let uid = text(pod, "metadata.uid");
+    let (mut failures, mut bytes_left) = (Vec::new(), projection::POD_BYTES_MAX);
     for volume in items(pod, "spec.volumes") {
-        let name = text(volume, "name");
-        let volume_dir = volumes_dir(agent, uid).join(name);
-        let io_error =
-            |error: io::Error| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
-        let setup_error =
-            |error: String| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
-        let group = pod["spec"]["securityContext"]["fsGroup"].as_u64();
-        let group = group.and_then(|group| u32::try_from(group).ok());
-        // Keep the permissions of an existing emptyDir: the application may have restricted them.
-        let is_new =
-            volume.get("emptyDir").is_none_or(|source| !is_empty_dir_ready(&volume_dir, source));
-        if let Some(source) = volume.get("emptyDir") {
-            set_up_empty_dir(&volume_dir, source).map_err(io_error)?;
-        } else if let Some(source) = volume.get("hostPath") {
-            check_host_path(source).map_err(setup_error)?;
-        } else {
-            let files =
-                collect_files(agent, pod, volume, &volume_dir).await.map_err(setup_error)?;
-            write_atomically(&volume_dir, &files, group).map_err(io_error)?;
-        }
-        if let Some(group) = group
-            && volume.get("hostPath").is_none()
-            && is_new
+        if let Err(reason) = set_up(agent, pod, volume, &mut bytes_left).await
+            && failures.len() < FAILURES_MAX
         {
-            let _ = std::os::unix::fs::chown(&volume_dir, None, Some(group));
-            let _ = fs::set_permissions(&volume_dir, fs::Permissions::from_mode(0o2775));
+            let name = text(volume, "name");
+            let message = format!("MountVolume.SetUp failed for volume \"{name}\": {reason}");
+            agent.client.record_event(pod, true, "FailedMount", &message, &agent.options.name);
+            failures.push(message);
         }
     }
-    Ok(())
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
 }
 
-/// Returns whether an emptyDir is set up. After a reboot, a tmpfs mount point exists but is not
-/// mounted.
-fn is_empty_dir_ready(volume_dir: &Path, source: &Value) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    let is_mounted =
-        || volume_dir.parent().is_some_and(|parent| device(parent) != device(volume_dir));
-    volume_dir.exists() && (text(source, "medium") != "Memory" || is_mounted())
-}
-
-fn set_up_empty_dir(volume_dir: &Path, source: &Value) -> io::Result<()> {
-    if is_empty_dir_ready(volume_dir, source) {
-        return Ok(());
-    }
-    fs::DirBuilder::new().recursive(true).create(volume_dir)?;
-    if text(source, "medium") == "Memory" {
-        let size = source["sizeLimit"]
-            .as_str()
-            .and_then(Quantity::parse)
-            .map(|size| format!("size={}", size.value()));
-        let options = std::ffi::CString::new(size.unwrap_or_default()).unwrap_or_default();
-        rustix::mount::mount(
-            "tmpfs",
-            volume_dir,
-            "tmpfs",
-            rustix::mount::MountFlags::empty(),
-            Some(&*options),
-        )?;
-    }
-    fs::set_permissions(volume_dir, fs::Permissions::from_mode(0o777))
-}
-
-/// Checks the type of a hostPath, creating it for the `*OrCreate` types.
-fn check_host_path(source: &Value) -> Result<(), String> {
-    let path = Path::new(text(source, "path"));
-    let display_path = path.display();
-    let describe = |error: io::Error| format!("{display_path}: {error}");
-    match text(source, "type") {
-        "DirectoryOrCreate" => {
-            fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(describe)
-        }
-        "FileOrCreate" if !path.exists() => fs::write(path, "").map_err(describe),
-        "Directory" if !path.is_dir() => {
-            Err(format!("hostPath type check failed: {display_path} is not a directory"))
-        }
-        "File" | "FileOrCreate" if !path.is_file() => {
-            Err(format!("hostPath type check failed: {display_path} is not a file"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Returns the files of a ConfigMap, Secret, downward API or projected volume.
-async fn collect_files(
+async fn set_up(
     agent: &AgentContext,
     pod: &Value,
     volume: &Value,
-    volume_dir: &Path,
-) -> Result<Files, String> {
-    let mut files = Files::new();
-    for (kind, is_secret) in [("configMap", false), ("secret", true)] {
-        if let Some(source) = volume.get(kind) {
-            let name = if is_secret { text(source, "secretName") } else { text(source, "name") };
-            let mode = source["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT);
-            add_object_files(agent, pod, is_secret, name, source, mode, &mut files).await?;
-        }
-    }
-    if let Some(source) = volume.get("downwardAPI") {
-        add_downward_api_files(
-            pod,
-            source,
-            source["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT),
-            &mut files,
-        );
-    }
-    let projected = &volume["projected"];
-    let mode = projected["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT);
-    for source in items(projected, "sources") {
-        for (kind, is_secret) in [("configMap", false), ("secret", true)] {
-            if let Some(source) = source.get(kind) {
-                add_object_files(
-                    agent,
-                    pod,
-                    is_secret,
-                    text(source, "name"),
-                    source,
-                    mode,
-                    &mut files,
-                )
-                .await?;
-            }
-        }
-        if let Some(source) = source.get("downwardAPI") {
-            add_downward_api_files(pod, source, mode, &mut files);
-        }
-        if let Some(source) = source.get("serviceAccountToken") {
-            let path = text(source, "path");
-            let token = token(agent, pod, source, &volume_dir.join(path)).await?;
-            files.insert(path.to_owned(), (token.into_bytes(), mode));
-        }
-    }
-    if files.is_empty()
-        && projected.is_null()
-        && volume.get("configMap").or(volume.get("secret")).is_none()
-        && volume.get("downwardAPI").is_none()
-    {
-        return Err("this kind of volume is not supported yet".to_owned());
-    }
-    Ok(files)
-}
-
-/// Adds all keys of a ConfigMap or Secret to `files`, or only those in `items`.
-async fn add_object_files(
-    agent: &AgentContext,
-    pod: &Value,
-    is_secret: bool,
-    name: &str,
-    source: &Value,
-    mode: i64,
-    files: &mut Files,
+    bytes_left: &mut usize,
 ) -> Result<(), String> {
-    let namespace = text(pod, "metadata.namespace");
-    let kind = if is_secret { "secrets" } else { "configmaps" };
-    let is_optional = source["optional"] == true;
-    let object =
-        match agent.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
-            Err(error) if is_optional && error.is_not_found() => return Ok(()),
-            object => object.map_err(|error| error.message)?,
-        };
-    let mut data: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
-    for (field, is_encoded) in [("data", is_secret), ("binaryData", true)] {
-        for (key, value) in object[field].as_object().into_iter().flatten() {
-            let value = value.as_str().unwrap_or_default();
-            let bytes = if is_encoded {
-                STANDARD.decode(value).unwrap_or_default()
-            } else {
-                value.as_bytes().to_vec()
-            };
-            data.insert(key, bytes);
+    let (dir, group) = (volume_dir(agent, pod, volume), fs_group(pod));
+    let mut fields = volume.as_object().into_iter().flatten();
+    let (kind, source) = fields.find(|(field, _)| *field != "name").ok_or("it has no source")?;
+    let result = match kind.as_str() {
+        "emptyDir" => set_up_empty_dir(&dir, source, group),
+        "hostPath" => {
+            return check_host_path(Path::new(text(source, "path")), text(source, "type"));
         }
-    }
-    if source["items"].is_null() {
-        files.extend(data.into_iter().map(|(key, bytes)| (key.to_owned(), (bytes, mode))));
-        return Ok(());
-    }
-    for item in items(source, "items") {
-        let (key, path) = (text(item, "key"), text(item, "path"));
-        match data.get(key) {
-            Some(bytes) => {
-                files.insert(
-                    path.to_owned(),
-                    (bytes.clone(), item["mode"].as_i64().unwrap_or(mode)),
-                );
-            }
-            None if is_optional => {}
-            None => return Err(format!("references non-existent config key: {key}")),
+        "persistentVolumeClaim" | "ephemeral" => {
+            return set_up_claim(agent, pod, volume, &dir).await;
         }
-    }
-    Ok(())
+        kind if projection::KINDS.contains(&kind) => {
+            let files = projection::collect(agent, pod, (kind, source), &dir, bytes_left).await?;
+            let is_secret = matches!(kind, "secret" | "projected");
+            prepare_for_files(&dir, is_secret, group)
+                .and_then(|()| write_atomically(&dir, &files, group))
+        }
+        other => return Err(format!("volumes of type {other} are not supported")),
+    };
+    result.map_err(|error| error.to_string())
 }
 
-fn add_downward_api_files(pod: &Value, source: &Value, mode: i64, files: &mut Files) {
-    for item in items(source, "items") {
-        let value = if item["fieldRef"].is_object() {
-            environment::field(pod, text(item, "fieldRef.fieldPath"))
-        } else {
-            environment::resource(pod, &Value::Null, &item["resourceFieldRef"])
-        };
-        let mode = item["mode"].as_i64().unwrap_or(mode);
-        files.insert(text(item, "path").to_owned(), (value.into_bytes(), mode));
-    }
-}
-
-/// Returns a service account token, reusing the existing one until it is due for refresh.
-async fn token(
+/// Links a claim's directory into the pod's. The link comes last and marks the volume as ready, so
+/// refreshes and reboots neither read the API nor apply `fsGroup` again.
+async fn set_up_claim(
     agent: &AgentContext,
     pod: &Value,
-    source: &Value,
-    token_path: &Path,
-) -> Result<String, String> {
-    if let Ok(token) = fs::read_to_string(token_path)
-        && let Some(claims) = token.split('.').nth(1)
-        && let Ok(claims) = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(claims)
-        && let Ok(claims) = serde_json::from_slice::<Value>(&claims)
-        && let (Some(issued), Some(expires)) = (claims["iat"].as_i64(), claims["exp"].as_i64())
-        && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_REFRESH_PERCENT
-    {
-        return Ok(token);
+    volume: &Value,
+    link: &Path,
+) -> Result<(), String> {
+    if link.is_symlink() {
+        return claim_target(link).map(drop);
     }
-    let (namespace, account) =
-        (text(pod, "metadata.namespace"), text(pod, "spec.serviceAccountName"));
-    let audiences: Vec<&str> =
-        [text(source, "audience")].into_iter().filter(|audience| !audience.is_empty()).collect();
-    let request = json!({
-        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
-        "spec": {
-            "audiences": audiences, "expirationSeconds": source["expirationSeconds"],
-            "boundObjectRef": { "kind": "Pod", "apiVersion": "v1", "name": text(pod, "metadata.name"), "uid": text(pod, "metadata.uid") },
-        },
-    });
-    let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
-    let response = agent.client.create(&path, &request).await.map_err(|error| error.message)?;
-    Ok(text(&response, "status.token").to_owned())
+    let claims::HostDirectory { path, takes_group } = claims::resolve(agent, pod, volume).await?;
+    if let Some(group) = fs_group(pod).filter(|_| takes_group && is_writable(volume)) {
+        let trusts_root = text(pod, "spec.securityContext.fsGroupChangePolicy") == "OnRootMismatch";
+        let root = path.clone();
+        let task = tokio::task::spawn_blocking(move || ownership::apply(&root, group, trusts_root));
+        let result = task.await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| format!("failed to apply fsGroup: {error}"))?;
+    }
+    let linked = link.parent().map_or(Ok(()), fs::create_dir_all);
+    linked.and_then(|()| std::os::unix::fs::symlink(path, link)).map_err(|error| error.to_string())
 }
 
-/// Counts the files under `dir` recursively.
-fn count_files(dir: &Path) -> io::Result<usize> {
-    let mut count = 0;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        count += if entry.file_type()?.is_dir() { count_files(&entry.path())? } else { 1 };
-    }
-    Ok(count)
+/// Returns the directory of a claim. Fails if it is gone: the runtime would create an empty one.
+fn claim_target(link: &Path) -> Result<PathBuf, String> {
+    let path = fs::read_link(link).map_err(|error| format!("volume is not set up: {error}"))?;
+    if path.exists() { Ok(path) } else { Err(local_volumes::missing_data(&path)) }
 }
 
-/// Atomically replaces the volume's files if any has changed. If `group` is set, it gets read
-/// access regardless of the file modes.
-fn write_atomically(volume_dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
-    let is_unchanged = files.iter().all(|(path, (bytes, _))| {
-        fs::read(volume_dir.join(path)).is_ok_and(|current| current == *bytes)
-    });
-    let link = volume_dir.join(DATA_LINK);
-    // Only trust a link that points to a sibling data directory.
-    let is_data_dir = |target: &PathBuf| {
-        let mut components = target.components();
-        matches!(components.next(), Some(Component::Normal(_)))
-            && components.next().is_none()
-            && target.to_string_lossy().starts_with("..")
-    };
-    let previous = fs::read_link(&link).ok().filter(is_data_dir);
-    if let Some(previous) = &previous
-        && is_unchanged
-        && count_files(&volume_dir.join(previous))? == files.len()
-    {
+/// Returns whether something is mounted on `dir`. After a reboot, only the mount point is left.
+fn is_mounted(dir: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    dir.exists() && dir.parent().is_some_and(|parent| device(parent) != device(dir))
+}
+
+fn mount_tmpfs(dir: &Path, flags: MountFlags, options: String) -> io::Result<()> {
+    let options = std::ffi::CString::new(options)?;
+    Ok(rustix::mount::mount("tmpfs", dir, "tmpfs", flags, Some(&*options))?)
+}
+
+/// Sets the mode of a volume's root. With a group, new files inherit it.
+fn set_root_mode(dir: &Path, mode: u32, group: Option<u32>) -> io::Result<()> {
+    std::os::unix::fs::chown(dir, None, group)?;
+    let added = if group.is_some() { 0o2070 } else { 0 };
+    fs::set_permissions(dir, fs::Permissions::from_mode(mode | added))
+}
+
+/// Creates the root of a volume whose files the agent writes, in memory if they are secret.
+fn prepare_for_files(dir: &Path, is_secret: bool, group: Option<u32>) -> io::Result<()> {
+    // An older agent may have put the files on disk. Running containers would not see a new mount.
+    if dir.join(DATA_LINK).is_symlink() {
         return Ok(());
     }
-    fs::DirBuilder::new().recursive(true).mode(0o755).create(volume_dir)?;
-    let timestamp = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let data_dir = format!("..{timestamp}");
-    for (path, (bytes, mode)) in files {
-        if path.split('/').any(|part| part == ".." || part.is_empty()) {
-            return Err(io::Error::other(format!("path {path} escapes the volume")));
-        }
-        let file = volume_dir.join(&data_dir).join(path);
-        if let Some(parent) = file.parent() {
-            fs::create_dir_all(parent)?;
-        }
-        fs::write(&file, bytes)?;
-        let mut mode = u32::try_from(*mode).unwrap_or(0o644);
-        if group.is_some() {
-            std::os::unix::fs::chown(&file, None, group)?;
-            mode |= GROUP_READ_MODE;
-        }
-        fs::set_permissions(&file, fs::Permissions::from_mode(mode))?;
+    fs::create_dir_all(dir)?;
+    if is_secret && !is_mounted(dir) {
+        mount_tmpfs(dir, MountFlags::NOSUID | MountFlags::NODEV, String::new())?;
     }
-    fs::create_dir_all(volume_dir.join(&data_dir))?;
-    let temp_link = volume_dir.join("..data_tmp");
-    let _ = fs::remove_file(&temp_link);
-    std::os::unix::fs::symlink(&data_dir, &temp_link)?;
-    fs::rename(&temp_link, &link)?;
-    for path in files.keys() {
-        let first = path.split('/').next().unwrap_or(path);
-        let visible_link = volume_dir.join(first);
-        if visible_link.symlink_metadata().is_err() {
-            std::os::unix::fs::symlink(Path::new(DATA_LINK).join(first), visible_link)?;
-        }
+    set_root_mode(dir, 0o755, group)
+}
+
+fn set_up_empty_dir(dir: &Path, source: &Value, group: Option<u32>) -> io::Result<()> {
+    let is_in_memory = match text(source, "medium") {
+        "" => false,
+        "Memory" => true,
+        other => return Err(io::Error::other(format!("medium {other} is not supported"))),
+    };
+    // Keep the permissions of an existing emptyDir: the application may have restricted them.
+    if dir.exists() && (!is_in_memory || is_mounted(dir)) {
+        return Ok(());
     }
-    // Remove symlinks to deleted files.
-    for entry in fs::read_dir(volume_dir)?.flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let is_expected = name.starts_with("..")
-            || files.keys().any(|path| path.split('/').next() == Some(&*name));
-        if !is_expected {
-            fs::remove_file(entry.path())?;
-        }
+    fs::create_dir_all(dir)?;
+    if is_in_memory {
+        let size = source["sizeLimit"].as_str().and_then(Quantity::parse);
+        let options = size.map(|size| format!("size={}", size.value()));
+        mount_tmpfs(dir, MountFlags::empty(), options.unwrap_or_default())?;
     }
-    if let Some(previous) = previous {
-        let _ = fs::remove_dir_all(volume_dir.join(previous));
+    set_root_mode(dir, 0o777, group)
+}
+
+/// Checks the type of a hostPath, creating it for the `*OrCreate` types.
+fn check_host_path(path: &Path, kind: &str) -> Result<(), String> {
+    let created = match kind {
+        _ if path.exists() => Ok(()),
+        "DirectoryOrCreate" => fs::DirBuilder::new().recursive(true).mode(0o755).create(path),
+        "FileOrCreate" => fs::write(path, ""),
+        _ => Ok(()),
+    };
+    created.map_err(|error| format!("failed to create {}: {error}", path.display()))?;
+    let (has_type, expected): (fn(&fs::FileType) -> bool, _) = match kind {
+        "Directory" | "DirectoryOrCreate" => (fs::FileType::is_dir, "directory"),
+        "File" | "FileOrCreate" => (fs::FileType::is_file, "file"),
+        "Socket" => (fs::FileType::is_socket, "socket file"),
+        "CharDevice" => (fs::FileType::is_char_device, "character device"),
+        "BlockDevice" => (fs::FileType::is_block_device, "block device"),
+        _ => return Ok(()),
+    };
+    if fs::metadata(path).is_ok_and(|metadata| has_type(&metadata.file_type())) {
+        return Ok(());
     }
-    Ok(())
+    Err(format!("hostPath type check failed: {} is not a {expected}", path.display()))
 }
 
 /// Unmounts a pod's volumes and removes its directory.
-pub(crate) fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
+pub(crate) async fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
     let dir = pod_dir(agent, uid);
     subpaths::unmount_all(&dir)?;
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    local_volumes::remove_tree(&dir).await
 }
 
 /// Returns whether containers may write to the volume.
 fn is_writable(volume: &Value) -> bool {
     volume.get("emptyDir").or(volume.get("hostPath")).is_some()
+        || is_claim(volume) && volume["persistentVolumeClaim"]["readOnly"] != true
 }
 
 /// Returns a container's volume mounts.
@@ -378,6 +213,9 @@ pub(super) fn mounts(
     variables: &[(String, String)],
 ) -> Result<Vec<proto::Mount>, String> {
     let uid = text(pod, "metadata.uid");
+    if items(container, "volumeDevices").next().is_some() {
+        return Err("volumeDevices are not supported".to_owned());
+    }
     let mut mounts = Vec::new();
     for (index, mount) in items(container, "volumeMounts").enumerate() {
         let name = text(mount, "name");
@@ -385,8 +223,12 @@ pub(super) fn mounts(
         let volume = volume.ok_or_else(|| format!("volume {name} not found"))?;
         let mut path = match volume.get("hostPath") {
             Some(source) => PathBuf::from(text(source, "path")),
-            None => volumes_dir(agent, uid).join(name),
+            None if is_claim(volume) => claim_target(&volume_dir(agent, pod, volume))?,
+            None => volume_dir(agent, pod, volume),
         };
+        if text(mount, "recursiveReadOnly") == "Enabled" {
+            return Err(format!("volume {name}: recursiveReadOnly Enabled is not supported"));
+        }
         let subpath = environment::expand(text(mount, "subPathExpr"), variables);
         let subpath = if subpath.is_empty() { text(mount, "subPath").to_owned() } else { subpath };
         if !subpath.is_empty() {
@@ -416,68 +258,62 @@ pub(super) fn mounts(
     Ok(mounts)
 }
 
-/// Renders a pod's `/etc/hosts`.
+/// Renders a pod's `/etc/hosts` in the kubelet's format.
 pub(super) fn hosts(pod: &Value, address: &str) -> String {
-    use std::fmt::Write as _;
-    let mut text =
-        "# Managed by Tripod.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
-            .to_owned();
-    let (name, subdomain) =
-        (super::config::hostname(pod), tripod_kube_api::meta::text(pod, "spec.subdomain"));
-    let fqdn = format!(
-        "{name}.{subdomain}.{}.svc.cluster.local\t",
-        tripod_kube_api::meta::text(pod, "metadata.namespace")
-    );
-    let _ = writeln!(text, "{address}\t{}{name}", if subdomain.is_empty() { "" } else { &fqdn });
-    for alias in items(pod, "spec.hostAliases") {
-        let names: Vec<&str> = items(alias, "hostnames").filter_map(Value::as_str).collect();
+    let mut file = String::new();
+    if pod["spec"]["hostNetwork"] == true {
+        file += "# Kubernetes-managed hosts file (host network).\n";
+        file += &fs::read_to_string("/etc/hosts").unwrap_or_default();
+    } else {
+        file += "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n\
+                 ::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
+                 fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n";
+        let (name, subdomain) = (super::config::hostname(pod), text(pod, "spec.subdomain"));
+        let fqdn =
+            format!("{name}.{subdomain}.{}.svc.cluster.local\t", text(pod, "metadata.namespace"));
         let _ =
-            writeln!(text, "{}\t{}", tripod_kube_api::meta::text(alias, "ip"), names.join("\t"));
+            writeln!(file, "{address}\t{}{name}", if subdomain.is_empty() { "" } else { &fqdn });
     }
-    text
+    for (index, alias) in items(pod, "spec.hostAliases").enumerate() {
+        if index == 0 {
+            file += "\n# Entries added by HostAliases.\n";
+        }
+        let names: Vec<&str> = items(alias, "hostnames").filter_map(Value::as_str).collect();
+        let _ = writeln!(file, "{}\t{}", text(alias, "ip"), names.join("\t"));
+    }
+    file
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    fn file(text: &str) -> (Vec<u8>, i64) {
-        (text.as_bytes().to_vec(), 0o600)
+    #[test]
+    fn host_path_must_have_its_type() {
+        let dir = tempfile::tempdir().unwrap();
+        for (path, kind, is_accepted) in [
+            (dir.path().join("new"), "Directory", false),
+            (dir.path().join("new"), "DirectoryOrCreate", true),
+            (dir.path().join("new"), "FileOrCreate", false),
+            ("/dev/null".into(), "CharDevice", true),
+            ("/dev/null".into(), "BlockDevice", false),
+            ("/dev/null".into(), "Socket", false),
+        ] {
+            assert_eq!(check_host_path(&path, kind).is_ok(), is_accepted, "{kind}");
+        }
     }
 
     #[test]
-    fn updates_files_atomically() {
-        let dir = tempfile::tempdir().unwrap();
-        let volume_dir = dir.path().join("v");
-        let files = Files::from([("a".into(), file("1")), ("b/c".into(), file("2"))]);
-        write_atomically(&volume_dir, &files, None).unwrap();
-        assert_eq!(fs::read_to_string(volume_dir.join("b/c")).unwrap(), "2");
-        let first = fs::read_link(volume_dir.join(DATA_LINK)).unwrap();
-        write_atomically(&volume_dir, &Files::from([("a".into(), file("3"))]), None).unwrap();
-        assert_eq!(fs::read_to_string(volume_dir.join("a")).unwrap(), "3");
-        assert!(!volume_dir.join("b").exists() && !volume_dir.join(first).exists());
-        write_atomically(
-            &volume_dir,
-            &Files::from([("a".into(), file("3")), ("b".into(), file("4"))]),
-            None,
-        )
-        .unwrap();
-        write_atomically(&volume_dir, &Files::from([("a".into(), file("3"))]), None).unwrap();
-        assert!(!volume_dir.join("b").exists(), "a removal alone must trigger an update");
-        // A symlink planted by a container must not be followed.
-        let outside = dir.path().join("elsewhere");
-        fs::create_dir(&outside).unwrap();
-        fs::remove_file(volume_dir.join(DATA_LINK)).unwrap();
-        std::os::unix::fs::symlink(&outside, volume_dir.join(DATA_LINK)).unwrap();
-        write_atomically(&volume_dir, &Files::from([("a".into(), file("5"))]), None).unwrap();
-        assert!(outside.exists());
-        let mode = || fs::metadata(volume_dir.join("a")).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode(), 0o600);
-        let gid = fs::metadata(&volume_dir).unwrap().gid();
-        write_atomically(&volume_dir, &Files::from([("a".into(), file("4"))]), Some(gid)).unwrap();
-        assert_eq!(mode(), 0o640, "fsGroup gets read access");
-        assert!(
-            write_atomically(&volume_dir, &Files::from([("../x".into(), file(""))]), None).is_err()
-        );
+    fn hosts_file_has_aliases_on_either_network() {
+        let aliases = json!([{ "ip": "192.0.2.1", "hostnames": ["a", "b"] }]);
+        for (is_on_host, header) in [(false, "file.\n"), (true, "file (host network).\n")] {
+            let spec = json!({ "hostNetwork": is_on_host, "hostAliases": aliases });
+            let file = hosts(&json!({ "metadata": { "name": "p" }, "spec": spec }), "192.0.2.7");
+            assert!(file.starts_with(&format!("# Kubernetes-managed hosts {header}")), "{file}");
+            assert!(file.ends_with("HostAliases.\n192.0.2.1\ta\tb\n"), "{file}");
+            assert_eq!(file.contains("192.0.2.7\tp\n"), !is_on_host);
+        }
     }
 }
