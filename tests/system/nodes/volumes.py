@@ -1,0 +1,186 @@
+"""Volume checks: persistent volumes, their isolation, and volumes that the agent writes."""
+
+import contextlib
+import json
+import os
+import shutil
+
+from lab import CENTERS, wait_for
+from tools import assert_contains, assert_equal, check, exec_in
+
+CLAIM_SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+# Selects everything that these checks create.
+LABELS = {"check": "volumes"}
+TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"
+
+
+def create(lab, *objects):
+    lab.kubectl("create", "-f", "-", input="\n".join(map(json.dumps, objects)))
+
+
+def manifest(kind, name, **fields):
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "labels": LABELS}, **fields}
+
+
+def claim(name, **spec):
+    return manifest("PersistentVolumeClaim", name, spec={**CLAIM_SPEC, **spec})
+
+
+def pod(name, volumes, **spec):
+    """Returns a pod that mounts each of `volumes`, a map from names to sources, at /NAME."""
+    mounts = [{"name": volume, "mountPath": f"/{volume}"} for volume in volumes]
+    container = {"name": "main", "image": "lab.test/web:1", "command": ["sleep", "1000"], "volumeMounts": mounts}
+    sources = [{"name": volume, **source} for volume, source in volumes.items()]
+    return manifest("Pod", name, spec={"terminationGracePeriodSeconds": 1, "containers": [container], "volumes": sources, **spec})
+
+
+def use(name, **options):
+    return {"persistentVolumeClaim": {"claimName": name, **options}}
+
+
+def on(node):
+    return {"kubernetes.io/hostname": node}
+
+
+def field(lab, resource, path):
+    return lab.kubectl("get", resource, "-o", f"jsonpath={{{path}}}")
+
+
+def wait_until_ready(lab, *names):
+    lab.kubectl("wait", "--for=condition=Ready", "--timeout=90s", *(f"pod/{name}" for name in names))
+
+
+def wait_until_refused(lab, name, reason):
+    """Waits for an Event of the current pod with this name, and checks that the pod has not started."""
+    selector = f"--field-selector=involvedObject.uid={field(lab, f'pod/{name}', '.metadata.uid')}"
+    wait_for(lambda: reason in lab.kubectl("get", "events", selector), f"{reason!r} for {name}")
+    assert_equal(field(lab, f"pod/{name}", ".status.phase"), "Pending")
+
+
+@contextlib.contextmanager
+def cleanup(lab):
+    try:
+        yield
+    finally:
+        lab.kubectl("delete", "pods,pvc,pv,secrets,configmaps", "-l", "check=volumes", "--wait=false")
+
+
+@check
+def provisioned_volumes(lab):
+    """A claim gets a directory that outlives its pod, is closed to other claims and nodes, and is deleted with the claim."""
+    with cleanup(lab):
+        scratch = {"ephemeral": {"volumeClaimTemplate": {"spec": CLAIM_SPEC}}}
+        create(lab, claim("kept"), pod("writer", {"data": use("kept"), "scratch": scratch}, nodeSelector=on("b")))
+        wait_until_ready(lab, "writer")
+        exec_in(lab, "writer", "sh", "-c", "umask 077; echo precious > /data/note; touch /scratch/file")
+        kept, scratch = (lab.machines["b"].dir / "node/volumes" / field(lab, f"pvc/{name}", ".spec.volumeName") for name in ("kept", "writer-scratch"))
+        assert_equal(os.listdir(scratch), ["file"])
+        lab.kubectl("delete", "pod", "writer")
+        create(lab, pod("reader", {"data": use("kept")}, securityContext={"runAsUser": 1000, "fsGroup": 2000}),
+               pod("viewer", {"data": use("kept", readOnly=True)}), pod("astray", {"data": use("kept")}, nodeName="a"),
+               claim("stolen", volumeName=kept.name, storageClassName="tripod-local"), pod("thief", {"data": use("stolen")}, nodeName="b"))
+        wait_until_ready(lab, "reader", "viewer")
+        assert_equal(exec_in(lab, "reader", "sh", "-c", "cat /data/note; stat -c '%a %g' /data/note"), "precious\n660 2000\n")
+        assert_contains(exec_in(lab, "viewer", "sh", "-c", "touch /data/new 2>&1 || true"), "Read-only file system")
+        wait_until_refused(lab, "astray", "is on node b")
+        wait_until_refused(lab, "thief", "claim stolen is not bound")
+    wait_for(lambda: not any(path.exists() or path.name in lab.kubectl("get", "pv") for path in (kept, scratch)), "both volumes to be reclaimed")
+
+
+@check
+def static_volumes(lab):
+    """Claims bind to hostPath and local volumes without a class, which place their pods and are retained."""
+    affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["b"]}]}]}}
+    disk = lab.dir / "disk"
+
+    def volume(name, size, **source):
+        spec = {"capacity": {"storage": size}, "accessModes": ["ReadWriteOnce"], "nodeAffinity": affinity, **source}
+        return manifest("PersistentVolume", name, spec=spec)
+
+    with cleanup(lab):
+        create(lab, volume("disk", "1Gi", hostPath={"path": str(disk), "type": "DirectoryOrCreate"}),
+               volume("absent", "2Gi", local={"path": str(lab.dir / "absent")}), claim("disk"), claim("absent", volumeName="absent"),
+               pod("store", {"data": use("disk")}), pod("misplaced", {"data": use("disk")}, nodeName="a"), pod("diskless", {"data": use("absent")}))
+        wait_until_ready(lab, "store")
+        assert_equal(field(lab, "pod/store", ".spec.nodeName"), "b")
+        exec_in(lab, "store", "sh", "-c", "echo precious > /data/note")
+        wait_until_refused(lab, "misplaced", "does not match the node affinity")
+        wait_until_refused(lab, "diskless", "is not a directory")
+        lab.kubectl("delete", "pod/store", "pod/misplaced", "pvc/disk")
+        wait_for(lambda: field(lab, "pv/disk", ".status.phase") == "Released", "the volume to be released")
+        assert_equal((disk / "note").read_text(), "precious\n")
+
+
+@check
+def volume_on_a_lost_node(lab):
+    """Data survives a power loss. While its node is lost, or once it is wiped, a pod stays Pending and says why."""
+    def boot():
+        wait_for(lambda: "to-v@" not in lab.machines["lan"].sh("ip link"), "the old link to disappear")
+        lab.boot("v", "192.168.77.8")
+        lab.start_agent("v")
+
+    def read_note():
+        return wait_for(lambda: exec_in(lab, "keeper", "sh", "-c", f"test -s {TOKEN} && cat /data/note"), "the pod to run", 90)
+
+    CENTERS["v"] = CENTERS["a"]
+    boot()
+    try:
+        with cleanup(lab):
+            create(lab, claim("home"), pod("keeper", {"data": use("home")}, nodeSelector=on("v")))
+            wait_until_ready(lab, "keeper")
+            exec_in(lab, "keeper", "sh", "-c", "echo precious > /data/note")
+            directory = lab.machines["v"].dir / "node/volumes" / field(lab, "pvc/home", ".spec.volumeName")
+            lab.machines["v"].kill()
+            boot()
+            assert_equal(read_note(), "precious\n")
+
+            lab.machines["v"].kill()
+            lab.kubectl("delete", "node/v", "pod/keeper", "--force", "--grace-period=0", "--ignore-not-found")
+            create(lab, pod("keeper", {"data": use("home")}))
+            wait_until_refused(lab, "keeper", 'claim "home" is only on node "v"')
+            shutil.rmtree(directory.parent)
+            boot()
+            wait_until_refused(lab, "keeper", "the data of the volume is missing")
+            assert_equal(directory.exists(), False)
+    finally:
+        lab.machines.pop("v").kill()
+        del CENTERS["v"], lab.agents["v"]
+        lab.kubectl("delete", "node", "v", "--ignore-not-found")
+        lab.kubectl("delete", "pod", "keeper", "--force", "--grace-period=0", "--ignore-not-found")
+
+
+@check
+def projected_volumes(lab):
+    """Secrets and tokens are in memory and private, limits default to the node's, and a broken volume blocks no other."""
+    limit = {"path": "memory", "resourceFieldRef": {"containerName": "main", "resource": "limits.memory", "divisor": "1Ki"}}
+    secret = {"secret": {"secretName": "vault"}}
+    with cleanup(lab):
+        create(lab, manifest("Secret", "vault", stringData={"key": "hunter2"}),
+               pod("private", {"vault": secret, "about": {"downwardAPI": {"items": [limit]}}}, nodeName="a", securityContext={"runAsUser": 1000}),
+               pod("shared", {"empty": {"emptyDir": {}}}, nodeName="a", securityContext={"fsGroup": 2000}),
+               pod("broken", {"lost": {"configMap": {"name": "none-such"}}, "vault": secret}, nodeName="a"))
+        wait_until_ready(lab, "private", "shared")
+        assert_equal(exec_in(lab, "private", "stat", "-f", "-c", "%T", "/vault", TOKEN).split(), ["tmpfs", "tmpfs"])
+        assert_equal(exec_in(lab, "private", "stat", "-L", "-c", "%a %u", TOKEN), "600 1000\n")
+        assert_equal(exec_in(lab, "private", "cat", "/about/memory") + "Ki", field(lab, "node/a", ".status.allocatable.memory"))
+        assert_equal(exec_in(lab, "shared", "stat", "-L", "-c", "%a %g", "/empty", TOKEN), "2777 2000\n640 2000\n")
+        wait_until_refused(lab, "broken", 'failed for volume "lost"')
+        key = lab.machines["a"].dir / "node/pods" / field(lab, "pod/broken", ".metadata.uid") / "volumes/vault/key"
+        wait_for(lambda: lab.machines["a"].run("cat", key).stdout == "hunter2", "the volume after the broken one")
+
+
+def token_beside_a_lost_volume(lab):
+    """A token is renewed although the ConfigMap of an earlier volume was deleted."""
+    token = {"projected": {"sources": [{"serviceAccountToken": {"path": "token", "expirationSeconds": 600}}]}}
+    with cleanup(lab):
+        create(lab, manifest("ConfigMap", "old", data={"a": "b"}), pod("token", {"config": {"configMap": {"name": "old"}}, "token": token}))
+        wait_until_ready(lab, "token")
+        first = exec_in(lab, "token", "cat", "/token/token")
+        lab.kubectl("delete", "configmap", "old")
+        wait_for(lambda: exec_in(lab, "token", "sh", "-c", "sleep 5; cat /token/token") != first, "a new token", 550)
+        assert_equal(exec_in(lab, "token", "cat", "/config/a"), "b")
+
+
+# Takes half the lifetime of the shortest token, which is five minutes.
+if os.environ.get("TRIPOD_LIMITS") == "full":
+    check(token_beside_a_lost_volume)
