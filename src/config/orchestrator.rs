@@ -29,6 +29,8 @@ pub struct Orchestrator {
     pub safe_mode: bool,
     /// Creates the default StorageClass `tripod-local`, whose volumes are directories on one node.
     pub default_storage_class: bool,
+    /// Serves the built-in `metrics.k8s.io` API.
+    pub enable_metrics_api: bool,
     /// Lets unauthenticated etcd clients manage members and users, through which they can read
     /// all Secrets.
     pub allow_anonymous_admin: bool,
@@ -48,6 +50,7 @@ impl Default for Orchestrator {
             namespace_storage_bytes: 0,
             safe_mode: false,
             default_storage_class: true,
+            enable_metrics_api: true,
             allow_anonymous_admin: false,
             is_demo: false,
         }

@@ -51,6 +51,7 @@ use tripod_control_plane::{
     sim::{NodeSimulator, SimulatedNode},
     store::Source as _,
     tunnels::Tunnels,
+    usage::UsageStore,
 };
 use tripod_raft::LeaderState;
 
@@ -238,13 +239,14 @@ pub(super) async fn start(
     let simulated = simulated_nodes(&config.orchestrator);
     let (client, name) = (client.clone(), config.name.clone());
     lost::register_handler(client.node());
-    let metrics = Arc::clone(&registry.metrics);
+    let (metrics, usage) = (Arc::clone(&registry.metrics), registry.usage.clone());
     let controllers = move |client: &Client, lost_centers: LostCenters| {
         let mut all = builtin_controllers(
             client,
             &bootstrap,
             &simulated,
             &metrics,
+            &usage,
             &signing_ca,
             lost_centers,
         );
@@ -276,6 +278,7 @@ fn settings(config: &Orchestrator) -> Result<Settings, StartError> {
         namespace_storage_bytes: (limit != 0).then(|| u64::try_from(limit).unwrap_or(u64::MAX)),
         safe_mode: config.safe_mode,
         has_default_storage_class: config.default_storage_class,
+        enable_metrics_api: config.enable_metrics_api,
         ..Settings::default()
     })
 }
@@ -451,6 +454,7 @@ fn builtin_controllers(
     bootstrap: &BootstrapController,
     simulated: &NodeSimulator,
     metrics: &Metrics,
+    usage: &UsageStore,
     ca: &ClusterCa,
     lost_centers: LostCenters,
 ) -> Vec<Box<dyn Controller>> {
@@ -460,6 +464,7 @@ fn builtin_controllers(
         BootstrapController { fork_revision, ..bootstrap.clone() },
         settings,
         &ca.certificate,
+        usage,
     );
     all.push(Box::new(CsrSigner(ca.clone())));
     all.push(Box::new(TokenSecretController(ca.clone())));

@@ -56,7 +56,7 @@ pub(super) static GROUPS: [Group; 9] = [
 ];
 
 #[rustfmt::skip]
-static MEMBER: [Flag; 41] = [
+static MEMBER: [Flag; 42] = [
     set(&["name"], "name", Str, "default", "Name of this member, unique in the cluster."),
     set(&["data-dir"], "data-dir", Str, "${name}.etcd", "Data directory."),
     set(&["wal-dir"], "wal-dir", Str, "", "Dedicated WAL directory; by default the WAL is in the data directory."),
@@ -95,6 +95,7 @@ static MEMBER: [Flag; 41] = [
     set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),
     set(&["default-storage-class"], "orchestrator.default-storage-class", Bool, "true", "Create the default StorageClass tripod-local, whose volumes are directories on one node."),
     set(&["safe-mode"], "orchestrator.safe-mode", Bool, "false", "Serve the Kubernetes API without running the controllers and the scheduler on this member."),
+    set(&["enable-metrics-api"], "orchestrator.enable-metrics-api", Bool, "true", "Serve the built-in metrics.k8s.io API, which kubectl top uses."),
     set(&["allow-anonymous-admin"], "orchestrator.allow-anonymous-admin", Bool, "false", "Let unauthenticated clients manage members and users although the Kubernetes API is enabled."),
     set(&["enable-v2"], "enable-v2", Bool, "true", "Serve the v2 keys API."),
     set(&["feature-gates"], "feature-gates", Str, "", "Comma-separated NAME=true|false feature gates."),

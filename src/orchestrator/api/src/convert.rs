@@ -87,6 +87,9 @@ fn rename_event_fields(
     }
 }
 
+/// The only metric in the status of a v1 autoscaler.
+const CURRENT_CPU_FIELD: &str = "currentCPUUtilizationPercentage";
+
 /// Returns the CPU utilization target, the only metric that v1 can represent.
 fn cpu_utilization(metric: &Value) -> Option<i64> {
     let is_cpu = text(metric, "type") == "Resource" && text(metric, "resource.name") == "cpu";
@@ -105,7 +108,11 @@ pub(crate) fn hpa_to_v1(object: &mut Value) {
         utilization
             .map(|utilization| ("targetCPUUtilizationPercentage".to_owned(), utilization.into())),
     );
+    let current = items(object, "status.currentMetrics")
+        .filter(|metric| text(metric, "resource.name") == "cpu")
+        .find_map(|metric| metric["resource"]["current"]["averageUtilization"].as_i64());
     let status = child_object_mut(object, "status");
+    status.extend(current.map(|current| (CURRENT_CPU_FIELD.to_owned(), current.into())));
     status.remove("conditions");
     status.remove("currentMetrics");
     // Optional in v2, and required in v1.
@@ -122,6 +129,13 @@ pub(crate) fn hpa_to_v1(object: &mut Value) {
 }
 
 pub(crate) fn hpa_to_v2(object: &mut Value) {
+    if let Some(utilization) = object["status"][CURRENT_CPU_FIELD].as_i64() {
+        let resource = json!({ "name": "cpu", "current": { "averageUtilization": utilization } });
+        let status = child_object_mut(object, "status");
+        status.remove(CURRENT_CPU_FIELD);
+        let metrics = json!([{ "type": "Resource", "resource": resource }]);
+        status.insert("currentMetrics".to_owned(), metrics);
+    }
     if object["status"]["currentReplicas"] == 0 {
         child_object_mut(object, "status").remove("currentReplicas");
     }

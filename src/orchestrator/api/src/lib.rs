@@ -24,6 +24,7 @@
 //! | `local_volume` | labels and annotations of node-local persistent volumes |
 //! | `meta` | accessors for common fields |
 //! | `openapi` | OpenAPI documents |
+//! | `usage` | the resource usage that agents report |
 //!
 //! Objects are JSON values, because they are stored as JSON and fields unknown to this version must
 //! be preserved.
@@ -58,6 +59,7 @@ pub mod structural;
 pub mod support;
 pub mod table;
 pub mod time;
+pub mod usage;
 pub mod validate;
 
 pub use serde_json::{Map, Value, json};

@@ -8,6 +8,7 @@
 //! | `body`, `response` | request decoding; encoding of tables, lists and errors |
 //! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
 //! | `monitoring` | health checks and `/metrics` |
+//! | `resource_metrics` | `metrics.k8s.io` and `/metrics/resource` |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
 //! | `custom` | conversion of custom resources for lists and watches |
@@ -35,6 +36,7 @@ mod monitoring;
 mod openapi;
 mod proxy;
 mod read;
+mod resource_metrics;
 mod response;
 mod reviews;
 mod seat;
@@ -157,6 +159,8 @@ enum Route {
     Agent,
     Remote(Box<RemoteApi>),
     Resource(Box<Target>),
+    /// The resource metrics of the nodes or pods that the target names.
+    Metrics(Box<Target>),
     NonResource,
     Invalid(Status),
 }
@@ -176,7 +180,11 @@ impl ApiServer {
         if let Some(api) = self.remote_api(path) {
             return Route::Remote(Box::new(api));
         }
-        match Target::parse(&self.registry.cache.catalog(), path) {
+        let catalog = self.registry.cache.catalog();
+        if let Some(target) = self.metrics_target(&catalog, path) {
+            return Route::Metrics(Box::new(target));
+        }
+        match Target::parse(&catalog, path) {
             Some(Ok(target)) => Route::Resource(Box::new(target)),
             Some(Err(status)) => Route::Invalid(status),
             None => Route::NonResource,
@@ -195,6 +203,7 @@ impl ApiServer {
             Route::Remote(api) => {
                 return Box::pin(self.forward_to_remote_api(api, path, ctx)).await;
             }
+            Route::Metrics(target) => return self.resource_metrics(target, &ctx),
             Route::NonResource => return self.handle_non_resource(path, &ctx).await,
             Route::Invalid(status) => return Err(status.clone()),
             Route::Resource(target) => Target::clone(target),
@@ -256,6 +265,17 @@ impl ApiServer {
         Err(Status::forbidden(&target.resource, &target.name, &reason))
     }
 
+    /// Authorizes an action on a resource that the catalog does not know.
+    fn authorize_uncataloged(&self, user: &User, action: &Action<'_>) -> Result<(), Status> {
+        self.shared.authorizer.check(&self.registry.cache, user, action).map_err(|reason| {
+            let Action { group, resource, name, .. } = *action;
+            let object = if name.is_empty() { String::new() } else { format!(" {name:?}") };
+            let message = format!("{resource}.{group}{object} is forbidden: {reason}");
+            let details = serde_json::json!({ "group": group, "kind": resource });
+            Status { code: 403, reason: "Forbidden", message, details }
+        })
+    }
+
     /// Handles non-resource URLs.
     async fn handle_non_resource(&self, path: &str, ctx: &RequestContext) -> Result<Reply, Status> {
         let verb = ctx.method.as_str().to_lowercase();
@@ -270,6 +290,7 @@ impl ApiServer {
                 self.health(endpoint, check, ctx).await
             }
             ("metrics", "") => Ok(self.metrics()),
+            ("metrics", "resource") => Ok(self.resource_series(None)),
             (".well-known", "openid-configuration") => Ok(ca::openid_configuration().into()),
             ("openid", "v1/jwks") => Ok(self.shared.authenticator.key_set().into()),
             _ => self.discovery(path, ctx).await,

@@ -44,7 +44,7 @@ pub use node_lifecycle::{
 pub use token_secret::TokenSecretController;
 pub use workload::template::template_hash;
 
-use crate::{runtime::controller::Controller, settings::Settings};
+use crate::{runtime::controller::Controller, settings::Settings, usage::UsageStore};
 
 /// Returns all controllers except the scheduler, the simulated nodes, [`NodeLifecycleController`],
 /// [`CsrSigner`] and [`TokenSecretController`], which need additional dependencies. `root_ca` is
@@ -54,6 +54,7 @@ pub fn all(
     bootstrap: BootstrapController,
     settings: &Settings,
     root_ca: &str,
+    usage: &UsageStore,
 ) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(bootstrap),
@@ -73,7 +74,7 @@ pub fn all(
         Box::new(ingress::IngressController::default()),
         Box::new(role_aggregation::RoleAggregationController),
         Box::new(disruption::DisruptionController::default()),
-        Box::new(autoscaler::HpaController),
+        Box::new(autoscaler::HpaController::new(usage.clone())),
         Box::new(volume_binder::VolumeBinder::default()),
         Box::new(volume_protection::VolumeProtectionController),
         Box::new(volume_provisioner::LocalProvisioner),

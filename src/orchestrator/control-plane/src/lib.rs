@@ -22,6 +22,7 @@
 //! | `aggregation` | availability of aggregated API servers |
 //! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
 //! | `tunnels` | reverse tunnels to node agents |
+//! | `usage` | CPU and memory usage of nodes and pods |
 //! | `metrics` | counters, gauges and histograms |
 //! | `center_stats` | node and pod counts per center |
 //!
@@ -55,6 +56,7 @@ pub mod strategy;
 #[cfg(test)]
 mod testing;
 pub mod tunnels;
+pub mod usage;
 
 pub use k8s_openapi;
 pub use tripod_kube_api as objects;

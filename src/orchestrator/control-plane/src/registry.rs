@@ -53,6 +53,7 @@ use crate::{
     outbound,
     settings::{Environment, Settings},
     store::{Store, WriteDurability, object_key},
+    usage::UsageStore,
 };
 
 /// Maximum attempts of a write that conflicts with concurrent writes.
@@ -76,6 +77,8 @@ pub struct Registry {
     pub metrics: Arc<Metrics>,
     /// The client for webhooks, aggregated API servers and proxy targets.
     pub outbound: Arc<outbound::Client>,
+    /// The resource usage that the agents report to this member.
+    pub usage: UsageStore,
     term: Option<u64>,
     /// Durability of writes, or `None` for the default.
     durability: Option<WriteDurability>,
@@ -167,6 +170,7 @@ impl Registry {
             settings,
             ca_certificate,
             metrics: Arc::default(),
+            usage: UsageStore::default(),
             term: None,
             durability: None,
             key_locks,

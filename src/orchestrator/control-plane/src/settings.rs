@@ -181,6 +181,8 @@ pub struct Settings {
     pub safe_mode: bool,
     /// Whether the built-in default StorageClass is created.
     pub has_default_storage_class: bool,
+    /// Whether the member serves the built-in `metrics.k8s.io` API.
+    pub enable_metrics_api: bool,
 }
 
 impl Default for Settings {
@@ -195,6 +197,7 @@ impl Default for Settings {
             namespace_storage_bytes: None,
             safe_mode: false,
             has_default_storage_class: true,
+            enable_metrics_api: true,
         }
     }
 }

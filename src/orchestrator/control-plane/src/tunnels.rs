@@ -2,7 +2,8 @@
 //!
 //! Each agent keeps one tunnel connection to every member. A member sends a request over it as a
 //! JSON line with an ID. The agent then opens a new connection with that ID, sends a one-line
-//! response, and uses the connection as a raw byte stream.
+//! response, and uses the connection as a raw byte stream. In the other direction, the tunnel
+//! carries the agent's usage reports.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +23,7 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     time::timeout,
 };
-use tripod_kube_api::meta::text;
+use tripod_kube_api::{meta::text, usage::REPORT_BYTES_MAX};
 
 /// Interval between keepalives. An agent considers a tunnel without them broken.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,6 +33,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long to wait for an agent to dial back and respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Least time between two usage reports of a node, which bounds the work that it can cause.
+const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of queued requests per tunnel.
 const REQUESTS_MAX: usize = 64;
 /// Maximum length of an agent's response line.
@@ -133,8 +136,14 @@ impl Drop for PendingGuard<'_> {
 }
 
 impl Tunnels {
-    /// Forwards requests over a node's tunnel until it fails or is replaced.
-    pub async fn serve(&self, node: &str, io: impl AsyncRead + AsyncWrite + Unpin) {
+    /// Forwards requests over a node's tunnel until it fails or is replaced. Calls `on_report` with
+    /// each line that the agent sends.
+    pub async fn serve(
+        &self,
+        node: &str,
+        io: impl AsyncRead + AsyncWrite + Unpin,
+        mut on_report: impl FnMut(&[u8]),
+    ) {
         let (sender, mut requests) = mpsc::channel::<String>(REQUESTS_MAX);
         let mut generation = 0;
         self.generations.send_modify(|generations| {
@@ -145,7 +154,23 @@ impl Tunnels {
         // Dropped before `requests`, so a registered tunnel always has an open channel.
         let _registration = Registration { tunnels: self, node, generation };
         tracing::debug!(node, "node tunnel connected");
-        let (mut reader, mut writer) = tokio::io::split(io);
+        let (reader, mut writer) = tokio::io::split(io);
+        let reading = async {
+            let mut reader = BufReader::new(reader);
+            loop {
+                let mut line = Vec::new();
+                let mut limited = (&mut reader).take(REPORT_BYTES_MAX as u64);
+                if limited.read_until(b'\n', &mut line).await.is_err() || !line.ends_with(b"\n") {
+                    return;
+                }
+                on_report(&line);
+                // A closed tunnel must be noticed at once, so only more data waits.
+                let earliest = tokio::time::Instant::now() + REPORT_INTERVAL_MIN;
+                if reader.fill_buf().await.is_ok_and(|more| !more.is_empty()) {
+                    tokio::time::sleep_until(earliest).await;
+                }
+            }
+        };
         let writing = async {
             loop {
                 let line = match timeout(KEEPALIVE_INTERVAL, requests.recv()).await {
@@ -164,8 +189,7 @@ impl Tunnels {
         };
         tokio::select! {
             () = writing => {}
-            // Agents never write to the tunnel, so any read result means that it is closed.
-            _ = reader.read_u8() => {}
+            () = reading => {}
         }
     }
 
@@ -289,7 +313,7 @@ pub(crate) mod tests {
     pub(crate) fn connect(tunnels: &Arc<Tunnels>, node: &'static str, handshake: &'static str) {
         let (local, remote) = duplex(1024);
         let server = Arc::clone(tunnels);
-        tokio::spawn(async move { server.serve(node, remote).await });
+        tokio::spawn(async move { server.serve(node, remote, |_| {}).await });
         tokio::spawn(agent(Arc::clone(tunnels), node, local, handshake));
     }
 
@@ -348,7 +372,7 @@ pub(crate) mod tests {
         let tunnels = Arc::<Tunnels>::default();
         let (_agent_io, old) = duplex(64);
         let server = Arc::clone(&tunnels);
-        let old = tokio::spawn(async move { server.serve("n", old).await });
+        let old = tokio::spawn(async move { server.serve("n", old, |_| {}).await });
         tunnels.wait_for_tunnel("n").await;
         connect(&tunnels, "n", "{}\n");
         old.await.unwrap();
@@ -360,7 +384,7 @@ pub(crate) mod tests {
         let tunnels = Arc::<Tunnels>::default();
         let (mut agent_io, remote) = duplex(1024);
         let server = Arc::clone(&tunnels);
-        tokio::spawn(async move { server.serve("n", remote).await });
+        tokio::spawn(async move { server.serve("n", remote, |_| {}).await });
         let client = Arc::clone(&tunnels);
         tokio::spawn(async move { client.open("n", "1", json!({})).await });
         assert_eq!(agent_io.read_u8().await.unwrap(), b'{');

@@ -75,15 +75,15 @@ pub(crate) fn class(object: &Value, now: i64) -> Vec<Value> {
 }
 
 /// Formats an autoscaler metric as `current/target`.
-fn format_metric(metric: &Value, object: &Value) -> String {
-    let target = &metric["resource"]["target"];
-    let resource = text(metric, "resource.name");
+fn format_metric(metric: &Value, index: usize, object: &Value) -> String {
+    let source = if metric["resource"].is_object() { "resource" } else { "containerResource" };
+    let (target, resource) = (&metric[source]["target"], text(&metric[source], "name"));
     if resource.is_empty() {
         return "<unknown>".to_owned();
     }
-    let mut status = items(object, "status.currentMetrics")
-        .filter(|entry| text(entry, "resource.name") == resource);
-    let status = status.next().map(|entry| &entry["resource"]["current"]);
+    let status = object["status"]["currentMetrics"][index].get(source);
+    let status =
+        status.filter(|status| status["name"] == resource).map(|status| &status["current"]);
     if let Some(utilization) = target["averageUtilization"].as_i64() {
         let current = status.and_then(|status| status["averageUtilization"].as_i64());
         let current =
@@ -96,10 +96,15 @@ fn format_metric(metric: &Value, object: &Value) -> String {
 
 pub(crate) fn autoscaler(object: &Value, now: i64) -> Vec<Value> {
     let scale_target = &object["spec"]["scaleTargetRef"];
-    let mut targets: Vec<String> =
-        items(object, "spec.metrics").map(|metric| format_metric(metric, object)).collect();
+    let mut targets: Vec<String> = items(object, "spec.metrics")
+        .enumerate()
+        .map(|(index, metric)| format_metric(metric, index, object))
+        .collect();
     if let Some(utilization) = object["spec"]["targetCPUUtilizationPercentage"].as_i64() {
-        targets.push(format!("cpu: <unknown>/{utilization}%"));
+        let current = object["status"]["currentCPUUtilizationPercentage"].as_i64();
+        let current =
+            current.map_or_else(|| "<unknown>".to_owned(), |current| format!("{current}%"));
+        targets.push(format!("cpu: {current}/{utilization}%"));
     }
     let targets = if targets.is_empty() { "<none>".to_owned() } else { targets.join(", ") };
     vec![

@@ -158,12 +158,7 @@ impl ApiServer {
             field_selector,
             label_selector: ctx.query.get("labelSelector"),
         };
-        authorizer.check(cache, &ctx.user, &action).map_err(|reason| {
-            let object = if name.is_empty() { String::new() } else { format!(" {name:?}") };
-            let message = format!("{resource}.{}{object} is forbidden: {reason}", api.group);
-            let details = json!({ "group": api.group, "kind": resource });
-            Status { code: 403, reason: "Forbidden", message, details }
-        })
+        self.authorize_uncataloged(&ctx.user, &action)
     }
 
     /// Returns one `APIVersionDiscovery` per server. A server that does not respond is `Stale`.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tripod_kube_api::{catalog::Catalog, kinds::Resource, status::Status};
 
 use super::{
-    ApiServer, RequestContext,
+    ApiServer, RequestContext, resource_metrics,
     response::{Content, Reply},
 };
 
@@ -51,6 +51,9 @@ impl ApiServer {
             ["apis", group, version] if !group.is_empty() && catalog.versions(group).contains(version) => {
                 resource_list(&catalog, group, version).into()
             }
+            ["apis", resource_metrics::GROUP, resource_metrics::VERSION] if self.serves_metrics_api(&catalog) => {
+                resource_metrics::resource_list().into()
+            }
             ["version"] => version_info(&self.shared.version).into(),
             ["openapi", rest @ ..] => self.shared.openapi.handle(catalog, rest, accept, &ctx.headers).await?,
             [""] => {
@@ -68,6 +71,9 @@ impl ApiServer {
         let remote = self.remote_apis();
         let mut groups: Vec<(&str, Vec<&str>)> =
             catalog.groups().skip(1).map(|group| (group, catalog.versions(group))).collect();
+        if self.serves_metrics_api(catalog) {
+            groups.push((resource_metrics::GROUP, vec![resource_metrics::VERSION]));
+        }
         for api in &remote {
             match groups.iter_mut().find(|(group, _)| *group == api.group) {
                 Some((_, versions)) if versions.contains(&api.version.as_str()) => {}
@@ -83,6 +89,7 @@ impl ApiServer {
         let remote = self.remote_apis();
         let mut groups: Vec<Value> =
             catalog.groups().skip(1).map(|group| aggregated_group(catalog, group)).collect();
+        groups.extend(self.serves_metrics_api(catalog).then(resource_metrics::group_discovery));
         for (api, version) in remote.iter().zip(self.discover_remote_apis(&remote).await) {
             let group = groups.iter_mut().find(|group| group["metadata"]["name"] == api.group);
             match group.and_then(|group| group["versions"].as_array_mut()) {

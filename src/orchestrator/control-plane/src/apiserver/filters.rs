@@ -99,7 +99,9 @@ struct RequestInfo {
 impl RequestInfo {
     fn new(route: Route, ctx: &RequestContext) -> Self {
         let (subresource, is_collection) = match &route {
-            Route::Resource(target) => (target.subresource.as_str(), target.name.is_empty()),
+            Route::Resource(target) | Route::Metrics(target) => {
+                (target.subresource.as_str(), target.name.is_empty())
+            }
             _ => ("", false),
         };
         let verb = match ctx.method {
@@ -434,7 +436,7 @@ fn contain_stream(
     StreamBody::new(futures::StreamExt::fuse(frames)).boxed_unsync()
 }
 
-fn check_selectors(query: &Query) -> Result<(), Status> {
+pub(super) fn check_selectors(query: &Query) -> Result<(), Status> {
     for parameter in ["labelSelector", "fieldSelector"] {
         let selector = query.get(parameter);
         // Commas within parentheses separate the values of one requirement.

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     outbound::{self, Endpoint, Tls, Trust},
-    resources::pods,
+    resources::{nodes, pods},
 };
 
 /// Default ports of the store, Raft and the Kubernetes API, which other members may use.
@@ -66,6 +66,12 @@ impl ApiServer {
         name.clone_into(&mut target.name);
         self.admit_connect(&target, &ctx).await?;
         let object = self.registry.get(&target.resource, &target.namespace, name).await?;
+        if target.resource.is(nodes())
+            && port.is_empty()
+            && target.proxy_path == "/metrics/resource"
+        {
+            return Ok(self.resource_series(Some(name)));
+        }
         let endpoints = match target.resource.builtin_kind() {
             "Pod" => vec![self.pod_endpoint(&object, port)?],
             "Service" => self.service_endpoints(&object, port)?,

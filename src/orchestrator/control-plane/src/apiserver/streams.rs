@@ -29,6 +29,7 @@ use tokio::{io::AsyncReadExt as _, sync::mpsc};
 use tripod_kube_api::{
     meta::{items, text},
     status::{FieldError, Status},
+    usage::ACCEPT_HEADER,
 };
 
 use super::{
@@ -223,14 +224,20 @@ impl ApiServer {
         }
         let (tunnels, name, stream) =
             (Arc::clone(&self.shared.tunnels), name.to_owned(), stream.map(str::to_owned));
+        let (usage, env) = (self.registry.usage.clone(), Arc::clone(&self.registry.env));
         let response_headers =
-            vec![("upgrade", "tripod-tunnel".to_owned()), ("connection", "Upgrade".to_owned())];
+            [("upgrade", "tripod-tunnel"), ("connection", "Upgrade"), (ACCEPT_HEADER, "1")];
+        let response_headers =
+            response_headers.map(|(name, value)| (name, value.to_owned())).into();
         // A tunnel never ends, so shutdown must not wait for it.
         accept_upgrade(ctx, response_headers, stream.is_none(), |io| {
             Box::pin(async move {
                 match stream {
                     Some(id) => tunnels.deliver(&name, &id, io).await,
-                    None => tunnels.serve(&name, io).await,
+                    None => {
+                        tunnels.serve(&name, io, |line| usage.insert(&name, line, env.now())).await;
+                        usage.prune(env.now());
+                    }
                 }
             })
         })

@@ -1,5 +1,7 @@
 //! Tests the request filters on an in-memory store.
 
+mod resource_metrics;
+
 use std::{io, net::SocketAddr, pin::pin, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture, stream};

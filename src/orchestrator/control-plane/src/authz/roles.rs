@@ -54,7 +54,7 @@ const EDITABLE_RESOURCES: [(&str, &[&str]); 9] = [
 
 /// Resources that the `edit` role can only read. Write access to endpoints would allow forwarding
 /// traffic across namespaces (CVE-2021-25740).
-const READ_ONLY_RESOURCES: [(&str, &[&str]); 8] = [
+const READ_ONLY_RESOURCES: [(&str, &[&str]); 9] = [
     (
         "",
         &[
@@ -85,6 +85,7 @@ const READ_ONLY_RESOURCES: [(&str, &[&str]); 8] = [
     ("autoscaling", &["horizontalpodautoscalers/status"]),
     ("batch", &["cronjobs/status", "jobs/status"]),
     ("discovery.k8s.io", &["endpointslices"]),
+    ("metrics.k8s.io", &["nodes", "pods"]),
     ("networking.k8s.io", &["ingresses/status"]),
     ("policy", &["poddisruptionbudgets/status"]),
     ("resource.k8s.io", &["resourceclaims/status"]),
@@ -173,7 +174,7 @@ fn system_roles() -> Vec<(&'static str, Vec<Value>)> {
     let self_reviews = authorization(&["selfsubjectaccessreviews", "selfsubjectrulesreviews"]);
     let public = ["/healthz", "/livez", "/readyz", "/version", "/version/"];
     let discovery = ["/api", "/api/*", "/apis", "/apis/*", "/openapi", "/openapi/*"];
-    let monitoring = ["/healthz/*", "/livez/*", "/metrics", "/readyz/*"];
+    let monitoring = ["/healthz/*", "/livez/*", "/metrics", "/metrics/resource", "/readyz/*"];
     let issuer = ["/.well-known/openid-configuration", "/openid/v1/jwks"];
     vec![
         (

@@ -1,30 +1,49 @@
-//! The HorizontalPodAutoscaler controller. Pod metrics are not available yet, so it only enforces
-//! `minReplicas` and `maxReplicas` and reports the missing metrics in a condition.
+//! The HorizontalPodAutoscaler controller, for CPU and memory.
 //!
 //! A rescale takes three plans, so that each reports only what has happened: the status announces
 //! the new size, the target is scaled, and the status and an Event confirm it.
+//!
+//! Metrics are evaluated more often than in Kubernetes, which shortens the reaction time. The
+//! rescales that they cause and the status writes are as far apart as there.
 
-use std::time::Duration;
+mod behavior;
+mod metrics;
+mod replicas;
+
+use std::{collections::HashMap, time::Duration};
 
 use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition,
     HorizontalPodAutoscalerStatus,
 };
-use tripod_kube_api::status::Status;
+use tripod_kube_api::{meta::text, selector::Selector, status::Status};
 
+use self::{
+    behavior::{Condition, History},
+    metrics::{Failure, recommend},
+    replicas::Replica,
+};
 use super::workload::{
     omit_zero,
     scale::{desired_replicas, scalable, scale_to},
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::Key,
-    runtime::controller::{Controller, Index, Now, Plan, Typed, Watches},
+    object::{Key, Object},
+    resources::pods,
+    runtime::controller::{Controller, Index, Now, Plan, Typed, Watches, unix_seconds},
+    scale,
+    usage::UsageStore,
 };
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 /// Delay before a target is looked up again. Its kind may gain a `scale` subresource.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between evaluations. With two report intervals, it adds up to less than 15 s.
+const SYNC_INTERVAL: Duration = Duration::from_secs(4);
+/// Seconds after a rescale in which metrics are ignored, because they predate its effect. Also the
+/// least time between status writes that only update the metrics.
+const SETTLE_S: u64 = 15;
 
 /// Autoscalers by the object that they scale.
 static BY_TARGET: Index = Index::new::<HorizontalPodAutoscaler>("target", |object| {
@@ -53,8 +72,152 @@ fn autoscalers_of(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
     snapshot.indexed(&BY_TARGET, &entry).map(|hpa| hpa.key.clone()).collect()
 }
 
+/// What the leader remembers about one autoscaler.
 #[derive(Debug)]
-pub(super) struct HpaController;
+struct State {
+    uid: Box<str>,
+    history: History,
+    /// The cause of the announced rescale, until that is confirmed.
+    cause: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HpaController {
+    usage: UsageStore,
+    states: HashMap<Key, State>,
+}
+
+/// One reconcile of an autoscaler whose target exists.
+struct Evaluation<'a> {
+    hpa: &'a Typed<HorizontalPodAutoscaler>,
+    target: &'a Object,
+    /// The target's desired replica count.
+    current: i32,
+    snapshot: &'a Snapshot,
+    usage: &'a UsageStore,
+    now: Now,
+    state: &'a mut State,
+    status: &'a mut HorizontalPodAutoscalerStatus,
+    plan: &'a mut Plan,
+}
+
+impl Evaluation<'_> {
+    fn set(&mut self, condition: Condition<'_>) {
+        set_condition(self.status, condition, self.now);
+    }
+
+    /// Updates the status, and returns the size that the target must be given now, if any.
+    fn run(mut self) -> Option<i32> {
+        let (current, announced) = (self.current, announced_rescale(self.status));
+        let desired = match announced {
+            Some((from, to)) if to == current => {
+                self.confirm_rescale(from);
+                current
+            }
+            _ => self.desired_size(),
+        };
+        (self.status.current_replicas, self.status.desired_replicas) =
+            (omit_zero(current), desired);
+        (announced == Some((current, desired))).then_some(desired)
+    }
+
+    fn confirm_rescale(&mut self, from: i32) {
+        let (size, cause) = (self.current, self.state.cause.take());
+        if cause.is_some() {
+            self.state.history.record_rescale(from, size, self.now.monotonic);
+        }
+        let message = format!("the HPA controller was able to update the target scale to {size}");
+        self.set(["AbleToScale", "True", "SucceededRescale", &message]);
+        self.status.last_scale_time = Some(self.now.time());
+        let message = describe_rescale(size, cause.as_deref());
+        self.plan.event(self.hpa.normal_event(COMPONENT, "SuccessfulRescale", message));
+    }
+
+    fn desired_size(&mut self) -> i32 {
+        let (spec, current) = (&self.hpa.spec, self.current);
+        let bounded = current.min(spec.max_replicas).max(spec.min_replicas.unwrap_or(1));
+        let is_settling = (self.status.last_scale_time.as_ref())
+            .is_some_and(|time| self.now.seconds.abs_diff(unix_seconds(time)) < SETTLE_S);
+        if current != 0 && current == bounded && is_settling {
+            return current;
+        }
+        let message = "the HPA controller was able to get the target's current scale";
+        self.set(["AbleToScale", "True", "SucceededGetScale", message]);
+        if current == 0 {
+            let message = "scaling is disabled since the replica count of the target is zero";
+            self.set(["ScalingActive", "False", "ScalingDisabled", message]);
+            self.status.current_metrics = None;
+            return 0;
+        }
+        if current != bounded {
+            let bound =
+                if current > bounded { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
+            self.state.cause = Some(format!("Current number of replicas {bound}"));
+            return bounded;
+        }
+        self.size_from_metrics().unwrap_or_else(|Failure { reason, message }| {
+            let mut conditions = self.status.conditions.iter().flatten();
+            if !conditions.any(|known| known.reason.as_deref() == Some(reason)) {
+                self.plan.event(self.hpa.warning_event(COMPONENT, reason, message.clone()));
+            }
+            self.set(["ScalingActive", "False", reason, &message]);
+            current
+        })
+    }
+
+    fn size_from_metrics(&mut self) -> Result<i32, Failure> {
+        let (hpa, current, now) = (self.hpa, self.current, self.now);
+        self.status.current_metrics = None;
+        let selected =
+            self.snapshot.matching(pods(), &self.target.key.namespace, &self.selector()?);
+        let replicas: Vec<Replica<'_>> =
+            selected.map(|pod| Replica::new(pod, self.usage.pod(pod, now.seconds))).collect();
+        let (recommendation, statuses) = recommend(&hpa.spec, &replicas, current, now.seconds);
+        let has_value = statuses.iter().any(|status| !status.type_.is_empty());
+        self.status.current_metrics = has_value.then_some(statuses);
+        let recommendation = recommendation?;
+        let metric = &recommendation.metric;
+        let message =
+            format!("the HPA was able to successfully calculate a replica count from {metric}");
+        self.set(["ScalingActive", "True", "ValidMetricFound", &message]);
+        let history = &mut self.state.history;
+        let (stable, able) =
+            history.stabilize(&hpa.spec, current, recommendation.replicas, now.monotonic);
+        let (desired, limited) = history.limit(&hpa.spec, current, stable, now.monotonic);
+        self.set(able);
+        self.set(limited);
+        self.state.cause = match desired.cmp(&current) {
+            std::cmp::Ordering::Greater => Some(format!("{metric} above target")),
+            std::cmp::Ordering::Less => Some("All metrics below target".to_owned()),
+            std::cmp::Ordering::Equal => None,
+        };
+        Ok(desired)
+    }
+
+    /// Returns the selector of the target's pods.
+    fn selector(&self) -> Result<Selector, Failure> {
+        let Object { resource, key, .. } = self.target;
+        let entry = target_entry(&resource.group, &resource.kind, key);
+        if self.snapshot.indexed_count(&BY_TARGET, &entry) > 1 {
+            return Err(Failure::new(
+                "AmbiguousSelector",
+                "its target is controlled by multiple HPAs",
+            ));
+        }
+        let scale = scalable(self.target, self.snapshot)
+            .map(|resource| scale::from_parent(resource, &self.target.value()));
+        let selector = Selector::parse(text(&scale.unwrap_or_default(), "status.selector"));
+        let missing =
+            || Failure::new("InvalidSelector", "the target's scale has no valid selector");
+        selector.ok().filter(|selector| !selector.is_empty()).ok_or_else(missing)
+    }
+}
+
+impl HpaController {
+    pub(super) fn new(usage: UsageStore) -> Self {
+        Self { usage, states: HashMap::new() }
+    }
+}
 
 impl Controller for HpaController {
     fn name(&self) -> &'static str {
@@ -68,8 +231,9 @@ impl Controller for HpaController {
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
         let hpa = snapshot.lister::<HorizontalPodAutoscaler>().get(key);
+        let state = self.states.remove(key);
         let Some(hpa) = hpa.filter(|hpa| !hpa.object().is_terminating) else { return plan };
-        let (spec, reference) = (&hpa.spec, &hpa.spec.scale_target_ref);
+        let reference = &hpa.spec.scale_target_ref;
         let resource = snapshot.catalog().find_group_kind(group(reference), &reference.kind);
         let target_key = Key::new(&key.namespace, &reference.name);
         let target = resource.and_then(|resource| snapshot.get(resource, &target_key));
@@ -78,18 +242,30 @@ impl Controller for HpaController {
         if let Some(target) = target
             && let Some(current) = desired_replicas(target, snapshot)
         {
-            let min = spec.min_replicas.unwrap_or(1);
-            let desired = if current == 0 { 0 } else { current.min(spec.max_replicas).max(min) };
-            match announced_rescale(&status) {
-                Some(sizes) if sizes == (current, desired) => {
-                    return scale_to(target, desired, snapshot).into();
-                }
-                Some((from, to)) if to == current => {
-                    confirm_rescale(&hpa, from > to, &mut status, now, &mut plan);
-                }
-                _ => set_observed_conditions(&mut status, desired, now),
+            plan.requeue_after(SYNC_INTERVAL);
+            let uid = &hpa.object().uid;
+            let mut state = state.filter(|state| state.uid == *uid).unwrap_or_else(|| State {
+                uid: uid.clone(),
+                history: History::new(current, now.monotonic),
+                cause: None,
+            });
+            let evaluation = Evaluation {
+                hpa: &hpa,
+                target,
+                current,
+                snapshot,
+                usage: &self.usage,
+                now,
+                state: &mut state,
+                status: &mut status,
+                plan: &mut plan,
+            };
+            let size = evaluation.run();
+            self.states.insert(key.clone(), state);
+            if let Some(size) = size {
+                plan.push(scale_to(target, size, snapshot));
+                return plan;
             }
-            (status.current_replicas, status.desired_replicas) = (omit_zero(current), desired);
         } else {
             plan.requeue_after(RETRY_INTERVAL);
             if let Some((current, _)) = announced_rescale(&status) {
@@ -102,7 +278,11 @@ impl Controller for HpaController {
             );
             set_condition(&mut status, ["AbleToScale", "False", "FailedGetScale", &message], now);
         }
-        plan.push(hpa.update_status(|hpa| hpa.status = Some(status)));
+        if now.monotonic.saturating_sub(hpa.object().observed_at).as_secs() >= SETTLE_S
+            || differs_beyond_metrics(hpa.status.as_ref(), &status)
+        {
+            plan.push(hpa.update_status(|hpa| hpa.status = Some(status)));
+        }
         plan
     }
 
@@ -116,8 +296,9 @@ impl Controller for HpaController {
         let mut plan = Plan::default();
         let Some(hpa) = snapshot.lister::<HorizontalPodAutoscaler>().get(key) else { return plan };
         let mut status = hpa.status.clone().unwrap_or_default();
-        let Some((from, to)) = announced_rescale(&status) else { return plan };
-        let message = format!("{}; error: {error}", describe_rescale(from > to, to));
+        let Some((_, size)) = announced_rescale(&status) else { return plan };
+        let cause = self.states.get(key).and_then(|state| state.cause.as_deref());
+        let message = format!("{}; error: {error}", describe_rescale(size, cause));
         plan.event(hpa.warning_event(COMPONENT, "FailedRescale", message));
         let message = format!("the HPA controller was unable to update the target scale: {error}");
         set_condition(&mut status, ["AbleToScale", "False", "FailedUpdateScale", &message], now);
@@ -132,42 +313,25 @@ fn announced_rescale(status: &HorizontalPodAutoscalerStatus) -> Option<(i32, i32
     (current != status.desired_replicas).then_some((current, status.desired_replicas))
 }
 
-fn describe_rescale(is_down: bool, size: i32) -> String {
-    let bound = if is_down { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
-    format!("New size: {size}; reason: Current number of replicas {bound}")
+/// A new leader does not know the cause of a rescale that its predecessor announced.
+fn describe_rescale(size: i32, cause: Option<&str>) -> String {
+    format!("New size: {size}; reason: {}", cause.unwrap_or("unknown"))
 }
 
-/// Reports that the target has reached the size that `status` announced.
-fn confirm_rescale(
-    hpa: &Typed<HorizontalPodAutoscaler>,
-    is_down: bool,
-    status: &mut HorizontalPodAutoscalerStatus,
-    now: Now,
-    plan: &mut Plan,
-) {
-    let size = status.desired_replicas;
-    let message = format!("the HPA controller was able to update the target scale to {size}");
-    set_condition(status, ["AbleToScale", "True", "SucceededRescale", &message], now);
-    status.last_scale_time = Some(now.time());
-    plan.event(hpa.normal_event(COMPONENT, "SuccessfulRescale", describe_rescale(is_down, size)));
-}
-
-/// Sets the conditions for a target whose size was read.
-fn set_observed_conditions(status: &mut HorizontalPodAutoscalerStatus, desired: i32, now: Now) {
-    let message = "the HPA controller was able to get the target's current scale";
-    set_condition(status, ["AbleToScale", "True", "SucceededGetScale", message], now);
-    let (reason, message) = if desired == 0 {
-        ("ScalingDisabled", "scaling is disabled since the replica count of the target is zero")
-    } else {
-        let message = "the HPA was unable to compute the replica count: no metrics are served in this cluster";
-        ("FailedGetResourceMetric", message)
+fn differs_beyond_metrics(
+    old: Option<&HorizontalPodAutoscalerStatus>,
+    new: &HorizontalPodAutoscalerStatus,
+) -> bool {
+    let without_metrics = |status: &HorizontalPodAutoscalerStatus| HorizontalPodAutoscalerStatus {
+        current_metrics: None,
+        ..status.clone()
     };
-    set_condition(status, ["ScalingActive", "False", reason, message], now);
+    old.map(without_metrics) != Some(without_metrics(new))
 }
 
 fn set_condition(
     status: &mut HorizontalPodAutoscalerStatus,
-    [type_, state, reason, message]: [&str; 4],
+    [type_, state, reason, message]: Condition<'_>,
     now: Now,
 ) {
     let conditions = status.conditions.get_or_insert_default();

@@ -24,6 +24,7 @@ use crate::{
     testing::TestCluster,
 };
 
+mod autoscaler;
 mod deletion;
 mod disruption;
 mod housekeeping;

@@ -31,7 +31,7 @@ use crate::{
 fn cluster() -> TestCluster {
     TestCluster::new(vec![
         Box::new(DisruptionController::default()),
-        Box::new(HpaController),
+        Box::new(HpaController::default()),
         Box::new(DeploymentController::default()),
         Box::new(ReplicaSetController::for_replica_sets()),
         Box::new(JobController::default()),
@@ -128,7 +128,7 @@ fn autoscaler_keeps_its_target_within_bounds() {
 
 #[test]
 fn autoscaler_reports_a_rescale_only_after_it_happened() {
-    let mut cluster = TestCluster::new(vec![Box::new(HpaController)]);
+    let mut cluster = TestCluster::new(vec![Box::new(HpaController::default())]);
     create(&mut cluster, deployments(), json!({ "replicas": 9 }));
     let target = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": "w" });
     let spec = json!({ "scaleTargetRef": target, "maxReplicas": 3 });
@@ -139,7 +139,12 @@ fn autoscaler_reports_a_rescale_only_after_it_happened() {
         let (_, mut plan) = cluster.reconcile_next(0).unwrap();
         events += &format!("{:?}", plan.events);
         if matches!(&plan.writes[0], Write::Update { resource, .. } if resource.is(deployments())) {
-            plan = HpaController.on_write_rejected(&key, &cluster.snapshot, cluster.now, &error);
+            plan = HpaController::default().on_write_rejected(
+                &key,
+                &cluster.snapshot,
+                cluster.now,
+                &error,
+            );
             events += &format!("{:?}", plan.events);
         }
         plan.writes.into_iter().for_each(|write| cluster.write(write).unwrap());

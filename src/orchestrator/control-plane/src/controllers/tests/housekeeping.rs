@@ -35,7 +35,7 @@ fn all_controllers() -> Vec<Box<dyn Controller>> {
     let local_address = "10.0.0.1:6443".parse().ok();
     let bootstrap =
         BootstrapController { settings: settings.clone(), local_address, fork_revision: 0 };
-    controllers::all(bootstrap, &settings, ROOT_CA)
+    controllers::all(bootstrap, &settings, ROOT_CA, &Default::default())
 }
 
 /// Returns a bootstrapped cluster with all controllers, the node `n` and the namespace `team`.

@@ -35,7 +35,7 @@ fn cluster() -> TestCluster {
         Box::new(JobController::default()),
         Box::new(CronJobController),
         Box::new(DisruptionController::default()),
-        Box::new(HpaController),
+        Box::new(HpaController::default()),
         Box::new(VolumeBinder::default()),
         Box::new(VolumeProtectionController),
     ])
