@@ -17,6 +17,13 @@ pub const CENTER_LOST_TAINT: &str = "tripod.io/center-lost";
 /// Value of the `out-of-service` taints that the controller sets, and therefore may remove.
 const SITE_LOST: &str = "site-lost";
 
+/// Node conditions, and the `NoSchedule` taint that a node has while one is true.
+const PRESSURE_TAINTS: [(&str, &str); 3] = [
+    ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
+    ("DiskPressure", "node.kubernetes.io/disk-pressure"),
+    ("PIDPressure", "node.kubernetes.io/pid-pressure"),
+];
+
 /// The facts that determine a node's taints. The default is a healthy node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TaintState {
@@ -50,12 +57,19 @@ pub(super) fn sync_taints(node: &Typed<Node>, state: TaintState, now: Now) -> Op
         (CENTER_LOST_TAINT, "NoSchedule", state.is_center_lost),
         (OUT_OF_SERVICE_TAINT, "NoExecute", state.is_fenced),
     ];
-    let required = || required.iter().filter(|(_, _, is_required)| *is_required);
+    let pressures = PRESSURE_TAINTS.map(|(type_, key)| {
+        let mut conditions = node.status.iter().flat_map(|status| &status.conditions).flatten();
+        (key, "NoSchedule", conditions.any(|found| found.type_ == type_ && found.status == "True"))
+    });
+    let required = || required.iter().chain(&pressures).filter(|(_, _, is_required)| *is_required);
     let is = |taint: &Taint, key: &str, effect: &str| taint.key == key && taint.effect == effect;
     let is_managed = |taint: &Taint| match taint.key.as_str() {
         // The fence outlasts failback. It ends when the agent reports the node's status.
         OUT_OF_SERVICE_TAINT => {
             taint.value.as_deref() == Some(SITE_LOST) && state.health_taint != Some(UNREACHABLE)
+        }
+        key if PRESSURE_TAINTS.iter().any(|(_, known)| *known == key) => {
+            taint.effect == "NoSchedule"
         }
         key => [NOT_READY, UNREACHABLE, UNSCHEDULABLE, CENTER_LOST_TAINT].contains(&key),
     };

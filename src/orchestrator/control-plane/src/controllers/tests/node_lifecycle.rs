@@ -192,6 +192,21 @@ fn reschedules_lost_center_pods_by_priority() {
 }
 
 #[test]
+fn pressure_conditions_taint_the_node_while_they_are_true() {
+    let mut cluster = TestCluster::new(vec![node_controller()]);
+    let key = node(&mut cluster, "n", json!([]));
+    for (status, expected) in [("True", &["node.kubernetes.io/disk-pressure"][..]), ("False", &[])]
+    {
+        let object = cluster.snapshot.get(nodes(), &key).unwrap().clone();
+        let mut value = object.value();
+        value["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }, { "type": "DiskPressure", "status": status }]);
+        cluster.write(Write::status(&object, value)).unwrap();
+        heartbeat(&mut cluster, "n");
+        assert_eq!(taint_keys(&cluster, "n"), expected);
+    }
+}
+
+#[test]
 fn deletes_pods_of_deleted_node() {
     let mut cluster = TestCluster::new(vec![Box::new(PodGcController)]);
     for name in ["gone", "there"] {
