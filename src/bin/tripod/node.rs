@@ -9,7 +9,9 @@ use tripod::{
     config::{LogFormat, LogLevel, LogOutputs, duration},
     net::tls::{Connector, Settings, Trust},
 };
-use tripod_agent::{CertificateRequest, ClientConfig, IngressPorts, Options, Stream, TlsProvider};
+use tripod_agent::{
+    CertificateRequest, ClientConfig, EvictionThresholds, IngressPorts, Options, Stream, TlsProvider,
+};
 use tripod_control_plane::ca;
 
 use super::{EXIT_FAILURE, logging, signals::StopSignals};
@@ -79,6 +81,13 @@ pub(crate) struct NodeArgs {
     /// Minimum time an unused image is kept before it is garbage-collected
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse)]
     minimum_image_ttl_duration: Duration,
+    /// Free resources below which pods are evicted, e.g. 'memory.available<500Mi,nodefs.available<10%';
+    /// empty for none [default: 100Mi of memory, 5% of inodes, 10% of the disk but at most 1Gi]
+    #[arg(long, value_name = "THRESHOLDS")]
+    eviction_hard: Option<EvictionThresholds>,
+    /// Time for which a pressure condition stays true after the shortage has ended
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
+    eviction_pressure_transition_period: Duration,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
@@ -165,6 +174,8 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         labels: args.labels,
         image_gc_threshold_percent: args.image_gc_high_threshold,
         image_gc_min_age: args.minimum_image_ttl_duration,
+        eviction_thresholds: args.eviction_hard.unwrap_or_default(),
+        pressure_transition_period: args.eviction_pressure_transition_period,
         client_config,
     })
 }

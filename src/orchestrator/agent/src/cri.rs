@@ -97,6 +97,7 @@ impl CriClient {
         remove_container(RemoveContainerRequest) -> RemoveContainerResponse;
         list_containers(ListContainersRequest) -> ListContainersResponse;
         container_status(ContainerStatusRequest) -> ContainerStatusResponse;
+        list_container_stats(ListContainerStatsRequest) -> ListContainerStatsResponse;
         attach(AttachRequest) -> AttachResponse;
         reopen_container_log(ReopenContainerLogRequest) -> ReopenContainerLogResponse;
     }

@@ -14,6 +14,7 @@
 //! | `informer` | typed caches of API objects, one shared watch for each kind |
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
 //! | `node` | node registration, status and heartbeat |
+//! | `stats`, `eviction` | resource usage; node pressure and storage limits |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
 //! | `local_volumes` | the directories of provisioned persistent volumes |
 //! | `network` | addresses, routes, services, DNS |
@@ -26,6 +27,7 @@
 mod client;
 mod containerd;
 mod cri;
+mod eviction;
 mod identity;
 mod images;
 mod informer;
@@ -37,6 +39,7 @@ mod network;
 mod node;
 mod pod;
 mod pods;
+mod stats;
 mod streams;
 
 use std::{
@@ -54,6 +57,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use client::{ApiError, Client};
+pub use eviction::EvictionThresholds;
 pub use identity::ClientConfig;
 pub use ingress::IngressPorts;
 
@@ -118,6 +122,10 @@ pub struct Options {
     pub image_gc_threshold_percent: u64,
     /// Minimum time an image must be unused before it is garbage-collected.
     pub image_gc_min_age: Duration,
+    /// Levels of free resources below which pods are evicted.
+    pub eviction_thresholds: EvictionThresholds,
+    /// How long a pressure condition stays true after its shortage has ended.
+    pub pressure_transition_period: Duration,
     /// Bootstrap API server addresses and credentials.
     pub client_config: ClientConfig,
 }
@@ -165,6 +173,8 @@ pub(crate) struct AgentContext {
     pub(crate) client: Client,
     pub(crate) informers: informer::Informers,
     pub(crate) runtime: cri::CriClient,
+    pub(crate) usage: stats::UsageReporter,
+    pub(crate) evictions: eviction::Evictions,
     /// The node address advertised to other nodes.
     pub(crate) address: Ipv4Addr,
 }
@@ -200,7 +210,15 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         containerd::import_images(&options.socket, archive).await?;
     }
     let informers = informer::Informers::new(client.clone());
-    let agent = AgentContext { options: Arc::new(options), client, informers, runtime, address };
+    let agent = AgentContext {
+        options: Arc::new(options),
+        client,
+        informers,
+        runtime,
+        usage: stats::UsageReporter::default(),
+        evictions: eviction::Evictions::default(),
+        address,
+    };
     let node = node::register(&agent, "").await?;
     let network = network::Network::start(&agent, &node).await?;
     tracing::info!(name = agent.options.name, %address, pod_cidr = network.pod_cidr(), "node registered");
@@ -213,6 +231,8 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         () = Box::pin(ingress::run(&agent)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),
         () = Box::pin(local_volumes::run(&agent)) => Ok(()),
+        () = agent.usage.run(&agent.runtime) => Ok(()),
+        () = Box::pin(eviction::run(&agent)) => Ok(()),
         () = images::garbage_collect(&agent) => Ok(()),
         () = identity::rotate_certificate(&agent.client, &agent.options, &*tls) => Ok(()),
     }

@@ -1,11 +1,11 @@
 //! Node registration, status and heartbeat.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tripod_kube_api::{
-    meta::{items, text},
+    meta::{condition, items, set_condition, text},
     time::{format, format_micro},
 };
 
@@ -20,6 +20,30 @@ const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Memory reserved for the system and excluded from allocatable.
 const RESERVED_BYTES: u64 = 256 << 20;
 const PODS_MAX: &str = "110";
+/// Each pressure condition with the kubelet's reason and message for `False` and for `True`.
+const PRESSURE_CONDITIONS: [(&str, [(&str, &str); 2]); 3] = [
+    (
+        "MemoryPressure",
+        [
+            ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+            ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
+        ],
+    ),
+    (
+        "DiskPressure",
+        [
+            ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
+            ("KubeletHasDiskPressure", "kubelet has disk pressure"),
+        ],
+    ),
+    (
+        "PIDPressure",
+        [
+            ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+            ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
+        ],
+    ),
+];
 
 /// Returns the source address of the route to the API server. Sends no packets.
 pub(crate) fn detect_address(client: &Client) -> Option<Ipv4Addr> {
@@ -39,16 +63,24 @@ pub(crate) fn detect_address(client: &Client) -> Option<Ipv4Addr> {
     })
 }
 
-fn read_trimmed(path: &str) -> String {
+/// Returns the trimmed contents of a file, or an empty string if it cannot be read.
+pub(crate) fn read_trimmed(path: &str) -> String {
     std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
-/// Returns the total memory in bytes, from `/proc/meminfo`.
-pub(crate) fn total_memory() -> u64 {
+/// Returns fields of `/proc/meminfo` in bytes, or zero for those that are missing.
+pub(crate) fn meminfo_bytes<const N: usize>(fields: [&str; N]) -> [u64; N] {
     let info = read_trimmed("/proc/meminfo");
-    let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = line.and_then(|line| line.trim().split(' ').next()?.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+    fields.map(|field| {
+        let line = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let kib = line.and_then(|line| line.trim().split(' ').next()?.parse::<u64>().ok());
+        kib.unwrap_or(0) * 1024
+    })
+}
+
+/// Returns the total memory in bytes.
+pub(crate) fn total_memory() -> u64 {
+    meminfo_bytes(["MemTotal"])[0]
 }
 
 pub(crate) fn capacity_and_allocatable(options: &crate::Options) -> [Value; 2] {
@@ -93,6 +125,13 @@ async fn status(agent: &AgentContext) -> Value {
             &format!("{}: {}", failing.r#type, failing.message),
         ),
     };
+    let pressure = agent.evictions.pressure().borrow().clone();
+    let conditions = PRESSURE_CONDITIONS.iter().map(|(condition_type, texts)| {
+        let is_true = pressure.contains(condition_type);
+        let (reason, message) = texts[usize::from(is_true)];
+        condition(condition_type, if is_true { "True" } else { "False" }, reason, message)
+    });
+    let conditions: Vec<Value> = conditions.chain([ready]).collect();
     let [capacity, allocatable] = capacity_and_allocatable(&agent.options);
     let system = rustix::system::uname();
     let release = read_trimmed("/etc/os-release");
@@ -103,12 +142,7 @@ async fn status(agent: &AgentContext) -> Value {
         .trim_matches('"');
     json!({
         "capacity": capacity, "allocatable": allocatable,
-        "conditions": [
-            condition("MemoryPressure", "False", "KubeletHasSufficientMemory", "sufficient memory available"),
-            condition("DiskPressure", "False", "KubeletHasNoDiskPressure", "no disk pressure"),
-            condition("PIDPressure", "False", "KubeletHasSufficientPID", "sufficient PIDs available"),
-            ready,
-        ],
+        "conditions": conditions,
         "addresses": [
             { "type": "InternalIP", "address": agent.address.to_string() },
             { "type": "Hostname", "address": agent.options.name },
@@ -207,8 +241,12 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
     let mut ticker = interval(HEARTBEAT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut reported_at, mut last) = (None::<Instant>, Value::Null);
+    let mut pressure = agent.evictions.pressure();
     loop {
-        ticker.tick().await;
+        tokio::select! {
+            _ = ticker.tick() => {}
+            Ok(()) = pressure.changed() => {}
+        }
         let timestamp = format_micro(now() * 1_000_000);
         let lease = json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": name },
@@ -233,20 +271,18 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
         }
         let status = status(agent).await;
         let stripped = strip_timestamps(&status);
-        if stripped == last
-            && reported_at.is_some_and(|instant| instant.elapsed() < STATUS_REPORT_INTERVAL)
-        {
-            // If the leader marked the node not ready after missed heartbeats, correct that now.
-            let current = agent.client.get(&format!("/api/v1/nodes/{name}")).await;
-            if current.is_ok_and(|node| tripod_kube_api::meta::is_condition_true(&node, "Ready")) {
-                continue;
+        let is_due = stripped != last
+            || reported_at.is_none_or(|instant| instant.elapsed() >= STATUS_REPORT_INTERVAL);
+        let path = format!("/api/v1/nodes/{name}");
+        let reported = match agent.client.get(&path).await {
+            Ok(node) if !is_due && is_current(&node, &status) => continue,
+            Ok(node) => {
+                let patch = status_patch(&node, status);
+                agent.client.merge_patch(&format!("{path}/status"), &patch).await
             }
-        }
-        match agent
-            .client
-            .merge_patch(&format!("/api/v1/nodes/{name}/status"), &json!({ "status": status }))
-            .await
-        {
+            Err(error) => Err(error),
+        };
+        match reported {
             Ok(_) => (reported_at, last) = (Some(Instant::now()), stripped),
             Err(error) if error.is_not_found() => match register(agent, pod_cidr).await {
                 Ok(node) if text(&node, "spec.podCIDR") == pod_cidr => {}
@@ -259,9 +295,44 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
                 }
                 Err(error) => return error,
             },
+            Err(error) if error.is_conflict() => ticker.reset_after(RETRY_INTERVAL),
             Err(error) => tracing::warn!(%error, "failed to update node status"),
         }
     }
+}
+
+/// Returns the changes to `allocatable` that make it follow the extended resources, which others
+/// add to `capacity`. A null value removes a resource.
+fn extended_resource_changes(node: &Value) -> BTreeMap<&str, &Value> {
+    let (capacity, allocatable) = (&node["status"]["capacity"], &node["status"]["allocatable"]);
+    let lists = [capacity, allocatable].into_iter().filter_map(Value::as_object);
+    let names = lists.flat_map(|list| list.keys()).map(String::as_str);
+    let changed = names.filter(|name| name.contains('/') && capacity[*name] != allocatable[*name]);
+    changed.map(|name| (name, &capacity[name])).collect()
+}
+
+/// Returns whether the changes that others made to `node` need no response. For example, the leader
+/// marks the conditions as unknown after missed heartbeats.
+fn is_current(node: &Value, status: &Value) -> bool {
+    let is_stored = |own: &Value| {
+        condition(node, text(own, "type")).is_some_and(|stored| stored["status"] == own["status"])
+    };
+    items(status, "conditions").all(is_stored) && extended_resource_changes(node).is_empty()
+}
+
+/// Returns the merge patch that writes `status` to `node`. It keeps transition times, and the
+/// conditions of others such as a node problem detector.
+fn status_patch(node: &Value, mut status: Value) -> Value {
+    let stored: Vec<&Value> = items(node, "status.conditions").collect();
+    let mut merged = json!({ "status": { "conditions": stored } });
+    for own in items(&status, "conditions") {
+        set_condition(&mut merged, own.clone());
+    }
+    status["conditions"] = merged["status"]["conditions"].take();
+    for (name, amount) in extended_resource_changes(node) {
+        status["allocatable"][name] = amount.clone();
+    }
+    json!({ "metadata": { "resourceVersion": node["metadata"]["resourceVersion"] }, "status": status })
 }
 
 /// Returns the status without condition timestamps, for comparison.
@@ -273,4 +344,38 @@ fn strip_timestamps(status: &Value) -> Value {
         }
     }
     stripped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn own_status() -> Value {
+        let ready = json!({ "type": "Ready", "status": "True", "lastTransitionTime": "new" });
+        json!({ "allocatable": { "memory": "1" }, "conditions": [ready] })
+    }
+
+    #[test]
+    fn extended_resources_become_allocatable_until_they_are_removed() {
+        let mut node = json!({ "status": own_status() });
+        node["status"]["capacity"] = json!({ "memory": "2" });
+        assert!(is_current(&node, &own_status()));
+        node["status"]["capacity"]["a.test/added"] = "3".into();
+        node["status"]["allocatable"]["a.test/removed"] = "1".into();
+        assert!(!is_current(&node, &own_status()));
+        let expected = json!({ "memory": "1", "a.test/added": "3", "a.test/removed": null });
+        assert_eq!(status_patch(&node, own_status())["status"]["allocatable"], expected);
+    }
+
+    #[test]
+    fn report_keeps_foreign_conditions_and_transition_times() {
+        for (stored, since) in [("True", "old"), ("Unknown", "new")] {
+            let ready = json!({ "type": "Ready", "status": stored, "lastTransitionTime": "old" });
+            let node = json!({ "status": { "conditions": [{ "type": "KernelDeadlock" }, ready] } });
+            assert_eq!(is_current(&node, &own_status()), stored == "True");
+            let patch = status_patch(&node, own_status());
+            assert!(condition(&patch, "KernelDeadlock").is_some());
+            assert_eq!(condition(&patch, "Ready").unwrap()["lastTransitionTime"], since);
+        }
+    }
 }

@@ -89,7 +89,7 @@ impl Worker {
         let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
         let (mut previous, mut refreshed_at) = (None::<Arc<Value>>, Instant::now());
         loop {
-            let pod = self.latest_pod(&reported);
+            let pod = self.latest_pod(&reported).and_then(|pod| self.agent.evictions.overlay(pod));
             let observed = match self.observe(pod.as_deref(), &mut worker_state).await {
                 Ok(observed) => observed,
                 Err(error) => {

@@ -17,13 +17,14 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::{
     io::{
-        AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional,
+        AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
+        copy_bidirectional,
     },
     net::TcpStream,
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use tripod_kube_api::meta::text;
+use tripod_kube_api::{meta::text, usage::ACCEPT_HEADER};
 
 use crate::{AgentContext, Stream, cri::proto, logs, pod::POD_UID_LABEL};
 
@@ -54,8 +55,13 @@ pub(crate) async fn serve(agent: &AgentContext) {
     tokio::join!(maintain, logs::rotate(agent));
 }
 
-/// Opens a connection to a member and upgrades it at `path`.
-async fn upgrade(agent: &AgentContext, server: &str, path: &str) -> io::Result<Box<dyn Stream>> {
+/// Opens a connection to a member and upgrades it at `path`. Also returns whether the member
+/// accepts usage reports.
+async fn upgrade(
+    agent: &AgentContext,
+    server: &str,
+    path: &str,
+) -> io::Result<(Box<dyn Stream>, bool)> {
     let stream = timeout(IDLE_TIMEOUT, agent.client.dial(server)).await??;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -73,21 +79,30 @@ async fn upgrade(agent: &AgentContext, server: &str, path: &str) -> io::Result<B
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!("{path}: {}", response.status())));
     }
+    let accepts_usage = response.headers().contains_key(ACCEPT_HEADER);
     let upgraded = hyper::upgrade::on(response).await.map_err(io::Error::other)?;
-    Ok(Box::new(TokioIo::new(upgraded)))
+    Ok((Box::new(TokioIo::new(upgraded)), accepts_usage))
 }
 
-/// Receives requests from one member until the tunnel fails.
+/// Receives requests from one member, and reports resource usage to it, until the tunnel fails.
 async fn run_tunnel(agent: AgentContext, server: String) {
     let path = format!("/tripod.io/nodes/{}/tunnel", agent.options.name);
-    let stream = match upgrade(&agent, &server, &path).await {
-        Ok(stream) => stream,
+    let (stream, accepts_usage) = match upgrade(&agent, &server, &path).await {
+        Ok(upgraded) => upgraded,
         Err(error) => {
             tracing::debug!(%error, server, "failed to open tunnel to member");
             return;
         }
     };
-    let mut lines = BufReader::new(stream);
+    let (reader, writer) = tokio::io::split(stream);
+    tokio::select! {
+        () = receive_requests(&agent, &server, reader) => {}
+        _ = agent.usage.send(writer), if accepts_usage => {}
+    }
+}
+
+async fn receive_requests(agent: &AgentContext, server: &str, tunnel: impl AsyncRead + Unpin) {
+    let mut lines = BufReader::new(tunnel);
     let mut line = String::new();
     loop {
         line.clear();
@@ -100,7 +115,7 @@ async fn run_tunnel(agent: AgentContext, server: String) {
             continue;
         }
         let Ok(request) = serde_json::from_str::<Value>(&line) else { return };
-        let (agent, server) = (agent.clone(), server.clone());
+        let (agent, server) = (agent.clone(), server.to_owned());
         tokio::spawn(async move {
             if let Err(error) = handle_request(&agent, &server, &request).await {
                 tracing::debug!(%error, kind = text(&request, "kind"), "stream failed");
@@ -112,7 +127,7 @@ async fn run_tunnel(agent: AgentContext, server: String) {
 /// Serves one request on a new connection.
 async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> io::Result<()> {
     let path = format!("/tripod.io/nodes/{}/streams/{}", agent.options.name, text(request, "id"));
-    let mut stream = upgrade(agent, server, &path).await?;
+    let (mut stream, _) = upgrade(agent, server, &path).await?;
     let (uid, container) = (text(request, "uid"), text(request, "container"));
     let error_line = |reason: String| format!("{}\n", json!({ "error": reason }));
     const OK_LINE: &str = "{}\n";

@@ -1,0 +1,286 @@
+//! Node pressure, and the eviction of pods under pressure or above their storage limits.
+//!
+//! Invariants:
+//! - an evicted pod is stopped and stays stopped, even while no member is reachable;
+//! - its volumes, logs and containers are removed once its final status is stored;
+//! - a shortage evicts one pod at a time, and is measured again before the next.
+
+mod measure;
+mod policy;
+mod thresholds;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+pub use thresholds::EvictionThresholds;
+use thresholds::{Shortage, Signal};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tripod_kube_api::{
+    meta::{is_terminating, items, set_condition, text},
+    time,
+};
+
+use crate::{
+    AgentContext,
+    cri::proto,
+    informer::{Informer, key_of},
+    pod::{POD_UID_LABEL, pod_dir},
+};
+
+const REASON: &str = "Evicted";
+/// Interval between measurements of the node's free resources, which are cheap.
+const PRESSURE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between checks of storage limits, which walk directories.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long an eviction waits for the API server before it stops the pod regardless.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a disk shortage waits for the files of its last victim to be removed.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Grace period of an evicted pod. As with the kubelet's hard thresholds, its own is ignored.
+const GRACE_PERIOD_S: i64 = 1;
+
+/// Why and when a pod was evicted.
+#[derive(Clone, Debug)]
+struct Eviction {
+    message: String,
+    /// Whether the node is at fault, which a Job's pod failure policy can tell from a condition.
+    is_disruption: bool,
+    /// Unix time in seconds.
+    at: i64,
+}
+
+impl Eviction {
+    fn apply(&self, pod: &mut Value) {
+        pod["status"]["phase"] = "Failed".into();
+        pod["status"]["reason"] = REASON.into();
+        pod["status"]["message"] = self.message.as_str().into();
+        if self.is_disruption {
+            let condition = json!({
+                "type": "DisruptionTarget", "status": "True", "reason": "TerminationByKubelet",
+                "message": self.message, "lastTransitionTime": time::format(self.at),
+            });
+            set_condition(pod, condition);
+        }
+    }
+}
+
+/// The node's pressure conditions and evicted pods. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Evictions {
+    /// The pods that this process has evicted and that still exist, by UID.
+    evicted: Arc<Mutex<BTreeMap<String, Eviction>>>,
+    pressure: watch::Sender<BTreeSet<&'static str>>,
+}
+
+impl Evictions {
+    fn evicted(&self) -> MutexGuard<'_, BTreeMap<String, Eviction>> {
+        self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the types of the pressure conditions that are true.
+    pub(crate) fn pressure(&self) -> watch::Receiver<BTreeSet<&'static str>> {
+        self.pressure.subscribe()
+    }
+
+    /// Returns the pod as its worker must see it: failed from the moment of its eviction, and
+    /// `None`, which frees its storage, once the API server has its final status.
+    pub(crate) fn overlay(&self, pod: Arc<Value>) -> Option<Arc<Value>> {
+        if text(&pod, "status.reason") == REASON && text(&pod, "status.phase") == "Failed" {
+            let lists = ["status.initContainerStatuses", "status.containerStatuses"];
+            let is_running = |status: &Value| status["state"]["running"].is_object();
+            let is_stopping = lists.iter().any(|list| items(&pod, list).any(is_running));
+            return (is_stopping || is_terminating(&pod)).then_some(pod);
+        }
+        let eviction = self.evicted().get(text(&pod, "metadata.uid")).cloned();
+        let Some(eviction) = eviction else { return Some(pod) };
+        let mut pod = Arc::unwrap_or_clone(pod);
+        eviction.apply(&mut pod);
+        Some(Arc::new(pod))
+    }
+}
+
+/// Monitors the node's resources and the storage limits of its pods. Never returns.
+pub(crate) async fn run(agent: &AgentContext) {
+    let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", agent.options.name);
+    let manager = Manager { agent, pods: Informer::start(&agent.client, &path) };
+    // Separate loops, so that a large volume does not delay the reaction to low memory.
+    tokio::join!(manager.relieve_pressure(), manager.enforce_limits());
+}
+
+struct Manager<'a> {
+    agent: &'a AgentContext,
+    pods: Informer<Pod>,
+}
+
+fn uid(pod: &Pod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
+}
+
+impl Manager<'_> {
+    fn candidates(&self) -> Vec<Arc<Pod>> {
+        let mut pods: Vec<_> = self.pods.store().iter().cloned().collect();
+        let evicted = self.agent.evictions.evicted();
+        pods.retain(|pod| policy::is_evictable(pod) && !evicted.contains_key(uid(pod)));
+        pods
+    }
+
+    async fn relieve_pressure(&self) {
+        let options = &self.agent.options;
+        let mut last_seen: BTreeMap<&'static str, Instant> = BTreeMap::new();
+        let mut last_victim: Option<(String, Instant)> = None;
+        loop {
+            let observe = |signal| measure::observe(signal, &options.dir);
+            let shortages = options.eviction_thresholds.shortages(observe);
+            // A condition outlasts its shortage, so that it does not flap.
+            last_seen.retain(|_, seen| seen.elapsed() < options.pressure_transition_period);
+            last_seen.extend(shortages.iter().map(|low| (low.signal.condition(), Instant::now())));
+            let conditions: BTreeSet<_> = last_seen.keys().copied().collect();
+            if *self.agent.evictions.pressure.borrow() != conditions {
+                tracing::warn!(?conditions, ?shortages, "node pressure changed");
+                self.agent.evictions.pressure.send_replace(conditions);
+            }
+            let is_cleaning_up = last_victim.as_ref().is_some_and(|(uid, at)| {
+                at.elapsed() < CLEANUP_TIMEOUT && pod_dir(self.agent, uid).exists()
+            });
+            // The runtime frees a victim's layers in the background.
+            let is_settled =
+                last_victim.as_ref().is_none_or(|(_, at)| at.elapsed() >= LIMIT_INTERVAL);
+            let is_due =
+                |low: &&Shortage| low.signal == Signal::Memory || is_settled && !is_cleaning_up;
+            if let Some(shortage) = shortages.iter().find(is_due)
+                && let Some(uid) = self.evict_one(*shortage).await
+            {
+                last_victim = Some((uid, Instant::now()));
+            }
+            sleep(PRESSURE_INTERVAL).await;
+        }
+    }
+
+    /// Evicts the pod that ranks first for a shortage, and returns its UID.
+    async fn evict_one(&self, shortage: Shortage) -> Option<String> {
+        let pods = Some(self.candidates()).filter(|pods| !pods.is_empty())?;
+        let with_disk = matches!(shortage.signal, Signal::Disk | Signal::Inodes);
+        let usage = measure::pod_usage(self.agent, &pods, with_disk).await;
+        let victim =
+            policy::choose_victim(shortage.signal, pods.iter().map(Arc::as_ref).zip(&usage))?;
+        self.evict(victim, policy::shortage_message(shortage), true).await;
+        Some(uid(victim).to_owned())
+    }
+
+    async fn enforce_limits(&self) {
+        loop {
+            sleep(LIMIT_INTERVAL).await;
+            self.retry_reports().await;
+            let mut pods = self.candidates();
+            pods.retain(|pod| pod.spec.as_ref().is_some_and(policy::has_storage_limit));
+            if pods.is_empty() {
+                continue;
+            }
+            let usage = measure::pod_usage(self.agent, &pods, true).await;
+            for (pod, usage) in pods.iter().zip(&usage) {
+                let message =
+                    pod.spec.as_ref().and_then(|spec| policy::exceeded_limit(spec, usage));
+                if let Some(message) = message {
+                    self.evict(pod, message, false).await;
+                }
+            }
+        }
+    }
+
+    /// Fails a pod and waits until its containers have stopped.
+    async fn evict(&self, pod: &Pod, message: String, is_disruption: bool) {
+        let (agent, (namespace, name)) = (self.agent, key_of(pod));
+        tracing::warn!(namespace, name, reason = message, "evicting pod");
+        let eviction = Eviction { message, is_disruption, at: crate::client::now() };
+        if let Ok(object) = serde_json::to_value(pod) {
+            agent.client.record_event(
+                &object,
+                true,
+                REASON,
+                &eviction.message,
+                &agent.options.name,
+            );
+        }
+        // First, so that the phase does not usually become visible without its reason.
+        self.report(pod, &eviction).await;
+        agent.evictions.evicted().insert(uid(pod).to_owned(), eviction);
+        // The worker would wait for the pod's grace period. It also takes over after an error.
+        let listed = agent.runtime.list_containers(proto::ListContainersRequest {}).await;
+        let mut containers = listed.map(|list| list.containers).unwrap_or_default();
+        containers.retain(|found| found.labels.get(POD_UID_LABEL).is_some_and(|id| id == uid(pod)));
+        join_all(
+            containers.iter().map(|own| agent.runtime.stop_container(&own.id, GRACE_PERIOD_S)),
+        )
+        .await;
+    }
+
+    /// Writes an eviction to the pod's status, unless the pod has changed.
+    async fn report(&self, pod: &Pod, eviction: &Eviction) {
+        let (namespace, name) = key_of(pod);
+        let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
+        let mut patch = json!({
+            "metadata": { "uid": uid(pod), "resourceVersion": pod.metadata.resource_version },
+            "status": { "conditions": conditions.map_or(&[][..], Vec::as_slice) },
+        });
+        eviction.apply(&mut patch);
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
+        let outcome = timeout(REPORT_TIMEOUT, self.agent.client.merge_patch(&path, &patch)).await;
+        if !matches!(outcome, Ok(Ok(_))) {
+            tracing::debug!(namespace, name, ?outcome, "failed to report eviction; retrying");
+        }
+    }
+
+    /// Reports the evictions that the API server lacks, and forgets those of deleted pods.
+    async fn retry_reports(&self) {
+        let pods: Vec<_> = self.pods.store().iter().cloned().collect();
+        self.agent.evictions.evicted().retain(|id, _| pods.iter().any(|pod| uid(pod) == id));
+        for pod in &pods {
+            let is_pending = pod.status.as_ref().is_none_or(|status| {
+                status.reason.as_deref() != Some(REASON)
+                    && status.phase.as_deref() != Some("Succeeded")
+            });
+            let eviction = self.agent.evictions.evicted().get(uid(pod)).cloned();
+            if let Some(eviction) = eviction.filter(|_| is_pending) {
+                self.report(pod, &eviction).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_sees_an_evicted_pod_as_failed_and_then_as_gone() {
+        let evictions = Evictions::default();
+        let overlay =
+            |pod: &Value| evictions.overlay(Arc::new(pod.clone())).map(Arc::unwrap_or_clone);
+        let running = json!([{ "state": { "running": {} } }]);
+        let pod = json!({
+            "metadata": { "uid": "u" }, "status": { "phase": "Running", "containerStatuses": running },
+        });
+        assert_eq!(overlay(&pod).as_ref(), Some(&pod));
+
+        let eviction = Eviction { message: "low".to_owned(), is_disruption: true, at: 0 };
+        evictions.evicted().insert("u".to_owned(), eviction);
+        let mut failed = overlay(&pod).unwrap();
+        assert_eq!(failed["status"]["phase"], "Failed");
+        assert_eq!(failed["status"]["conditions"][0]["type"], "DisruptionTarget");
+        assert!(overlay(&failed).is_some(), "its containers have yet to be reported as stopped");
+
+        failed["status"]["containerStatuses"][0]["state"] = json!({ "terminated": {} });
+        assert_eq!(overlay(&failed), None);
+        failed["metadata"]["deletionTimestamp"] = time::format(0).into();
+        assert!(overlay(&failed).is_some(), "the worker must confirm the deletion");
+    }
+}
