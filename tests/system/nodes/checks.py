@@ -24,6 +24,7 @@ import containers  # noqa: F401, its checks register themselves
 import ingress  # noqa: F401
 import pod_lifecycle  # noqa: F401
 import volumes  # noqa: F401
+import resources  # noqa: F401
 from lab import EXTERNAL_IP, MEMBERS, NODES, PRIVATE_REGISTRY, Lab, wait_for
 from tools import CHECKS, assert_contains, assert_equal, check, exec_in, http_get, pods
 

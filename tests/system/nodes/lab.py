@@ -192,6 +192,8 @@ class Lab:
         self.agents[name] = machine.start(
             "agent", self.tripod, "node", *(join_args or ["--kubeconfig", self.kubeconfig]), "--name", name, "--data-dir", machine.dir / "node",
             "--containerd", machine.dir / "c.sock", "--registries", machine.dir / "certs.d",
+            # The nodes share the host's disk and memory, which must not get their pods evicted.
+            "--eviction-hard=",
             "--label", f"topology.kubernetes.io/zone={CENTERS[name]}")
 
     def kubectl(self, *args, member=None, check=True, **options):
