@@ -10,7 +10,8 @@ use tripod::{
     net::tls::{Connector, Settings, Trust},
 };
 use tripod_agent::{
-    CertificateRequest, ClientConfig, EvictionThresholds, IngressPorts, Options, Stream, TlsProvider,
+    CertificateRequest, ClientConfig, EvictionThresholds, IngressPorts, Options, Stream,
+    TlsProvider,
 };
 use tripod_control_plane::ca;
 
