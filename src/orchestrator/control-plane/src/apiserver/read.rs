@@ -22,6 +22,7 @@ use tripod_storage::{KeyValue, Revision, command::Range};
 use super::{
     ApiServer, RequestContext,
     custom::convert_objects,
+    network_view,
     response::{Accepts, Content, Format, Reply, partial_metadata, render, row},
     target::{Query, Target},
 };
@@ -160,7 +161,7 @@ impl ApiServer {
             }
         }
         let resource = &target.resource;
-        let format = Accepts::from_headers(&ctx.headers).format;
+        let format = network_view::negotiate(target, ctx);
         let list = |kind: &str, api_version: &str| json!({ "kind": kind, "apiVersion": api_version, "metadata": metadata });
         let (head, field) = match format {
             Format::Unsupported => return Err(Status::not_acceptable()),
@@ -175,7 +176,9 @@ impl ApiServer {
                 let content_type = protobuf::MEDIA_TYPE;
                 return Ok(Reply::new(Content::Bytes { content_type, bytes, is_gzipped: false }));
             }
-            Format::Full => (list(&resource.list_kind, &resource.api_version()), "items"),
+            Format::Full | Format::NetworkView => {
+                (list(&resource.list_kind, &resource.api_version()), "items")
+            }
             Format::Metadata => (list("PartialObjectMetadataList", "meta.k8s.io/v1"), "items"),
             Format::Table => {
                 let mut head = list("Table", "meta.k8s.io/v1");
@@ -189,6 +192,7 @@ impl ApiServer {
             let item = match format {
                 Format::Table => row(resource, &object.value(), now, with_object),
                 Format::Metadata => partial_metadata(&object.value()),
+                Format::NetworkView => network_view::render(&object.value()),
                 _ if convert::needs_conversion(resource) => {
                     convert::from_storage(resource, object.value())
                 }

@@ -32,6 +32,8 @@ pub(super) enum Format {
     Table,
     /// Only `metadata`.
     Metadata,
+    /// What NetworkPolicies need to know about a pod. Not selected by `Accept`.
+    NetworkView,
     /// The complete object in protobuf. Objects are stored as JSON, so this is chosen only if the
     /// client accepts no JSON.
     Protobuf,
@@ -250,7 +252,7 @@ pub(super) fn error(status: &Status) -> ApiResponse {
 /// Renders an object in the requested format.
 pub(super) fn render(resource: &Resource, object: Value, format: Format, now: i64) -> Value {
     match format {
-        Format::Full | Format::Protobuf | Format::Unsupported => object,
+        Format::Full | Format::Protobuf | Format::NetworkView | Format::Unsupported => object,
         Format::Metadata => partial_metadata(&object),
         Format::Table => {
             let revision = object["metadata"]["resourceVersion"].clone();

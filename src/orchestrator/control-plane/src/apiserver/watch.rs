@@ -21,8 +21,9 @@ use tripod_storage::Revision;
 use super::{
     ApiServer, RequestContext,
     custom::convert_changes,
+    network_view,
     read::Filter,
-    response::{Accepts, Content, Format, Reply, build_table, partial_metadata, row},
+    response::{Content, Format, Reply, build_table, partial_metadata, row},
     target::{Query, Target},
 };
 use crate::{
@@ -81,14 +82,14 @@ impl ApiServer {
     ) -> Result<Reply, Status> {
         let query = &ctx.query;
         let filter = Filter::from_request(target, query)?;
-        let accepts = Accepts::from_headers(&ctx.headers);
-        if accepts.format == Format::Unsupported {
+        let format = network_view::negotiate(target, ctx);
+        if format == Format::Unsupported {
             return Err(Status::not_acceptable());
         }
-        let is_protobuf = accepts.format == Format::Protobuf;
+        let is_protobuf = format == Format::Protobuf;
         let encoder = EventEncoder {
             resource: target.resource.clone(),
-            format: if is_protobuf { Format::Full } else { accepts.format },
+            format: if is_protobuf { Format::Full } else { format },
             with_object: query.get("includeObject") == "Object",
             env: Arc::clone(&self.registry.env),
             columns_sent: false,
@@ -292,6 +293,8 @@ impl EventEncoder {
             value
         } else if self.format == Format::Metadata {
             partial_metadata(&value)
+        } else if self.format == Format::NetworkView {
+            network_view::render(&value)
         } else {
             let columns = self.columns();
             let rows = vec![row(&self.resource, &value, self.env.now(), self.with_object)];

@@ -51,10 +51,11 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
     let volume = || cache.object(volumes(), "", name);
     let is_own_volume = || volume().is_some_and(|volume| volume.label(NODE_LABEL) == Some(node));
     match (group, resource, subresource, verb) {
-        // The agent programs routes to other nodes and the rules of all Services.
+        // The agent programs routes to other nodes and the rules of all Services and policies.
         ("", "nodes" | "services" | "endpoints" | "namespaces", "", "get" | "list" | "watch")
         | ("discovery.k8s.io", "endpointslices", "", "get" | "list" | "watch")
         | ("networking.k8s.io", "ingresses" | "ingressclasses", "", "list" | "watch")
+        | ("networking.k8s.io", "networkpolicies", "", "list" | "watch")
         | ("node.k8s.io", "runtimeclasses", "", "get" | "list" | "watch")
         | ("", "nodes", "", "create")
         | ("" | "events.k8s.io", "events", "", "create" | "update" | "patch")
