@@ -27,6 +27,7 @@ cc gcc
 chromium chromium
 containerd containerd
 curl curl
+dig bind9-dnsutils
 docker-registry docker-registry
 git git
 ip iproute2

@@ -99,7 +99,7 @@ fn check_overlay_ignores_outsiders(guide: &Guide) -> Result<()> {
         received()
     };
     ensure!(send()? == before, "the overlay accepted a packet from outside the cluster");
-    // The agent restores the filter when the first Service is created.
+    // The agent restores the filter at every resync.
     eventually_blocking("the packet is accepted without the filter", TIMEOUT, || {
         guide.sh("ip netns exec tripod-city-p1 nft flush chain ip tripod overlay_in")?;
         ensure!(send()? != before, "it was not counted");

@@ -62,6 +62,15 @@ pub(crate) struct NodeArgs {
     /// Apply the RuntimeDefault seccomp profile to containers that specify none
     #[arg(long)]
     seccomp_default: bool,
+    /// Leave NetworkPolicies to another program
+    #[arg(long)]
+    disable_network_policy: bool,
+    /// Leave Services to another program, such as kube-proxy
+    #[arg(long)]
+    disable_service_proxy: bool,
+    /// Name server for pods, instead of the built-in cluster DNS
+    #[arg(long, value_name = "IPv4")]
+    cluster_dns: Option<Ipv4Addr>,
     /// Directory for the agent's state
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tripod-node")]
     data_dir: PathBuf,
@@ -173,6 +182,9 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         allowed_unsafe_sysctls: args.allowed_unsafe_sysctls,
         seccomp_default: args.seccomp_default,
         labels: args.labels,
+        enforces_network_policy: !args.disable_network_policy,
+        proxies_services: !args.disable_service_proxy,
+        cluster_dns: args.cluster_dns,
         image_gc_threshold_percent: args.image_gc_high_threshold,
         image_gc_min_age: args.minimum_image_ttl_duration,
         eviction_thresholds: args.eviction_hard.unwrap_or_default(),

@@ -25,6 +25,7 @@ import ingress  # noqa: F401
 import pod_lifecycle  # noqa: F401
 import volumes  # noqa: F401
 import resources  # noqa: F401
+import networking  # noqa: F401
 from lab import EXTERNAL_IP, MEMBERS, NODES, PRIVATE_REGISTRY, Lab, wait_for
 from tools import CHECKS, assert_contains, assert_equal, check, exec_in, http_get, pods
 
@@ -103,12 +104,11 @@ def external_services(lab):
     spec = {"selector": selector, "ports": [{"port": 80, "targetPort": "http"}], "externalIPs": [ip], "sessionAffinity": "ClientIP"}
     lab.kubectl("create", "-f", "-", input=json.dumps({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "outer"}, "spec": spec}))
     responding_pods = lambda: set(re.findall(r"pod=(\S+)", http_get(lab.machines["lan"], f"http://{ip}/cgi-bin/who")))
-    backends = set()
     for via in NODES.values():
         lab.machines["lan"].sh(f"ip route replace {ip}/32 via {via}")
         wait_for(responding_pods, f"a response through {via}", 10)
-        backends |= set.union(*(responding_pods() for _ in range(8)))
-    assert_equal(len(backends), 1)
+        # As with kube-proxy, each node remembers its own clients.
+        assert_equal(len(set.union(*(responding_pods() for _ in range(8)))), 1)
     lab.machines["lan"].sh(f"ip route delete {ip}/32")
     lab.kubectl("delete", "service", "outer")
     lab.kubectl("create", "service", "externalname", "elsewhere", "--external-name=www.example.com")

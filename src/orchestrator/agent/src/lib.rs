@@ -17,7 +17,7 @@
 //! | `stats`, `eviction` | resource usage; node pressure and storage limits |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
 //! | `local_volumes` | the directories of provisioned persistent volumes |
-//! | `network` | addresses, routes, services, DNS |
+//! | `network` | addresses, routes, Services, NetworkPolicies, DNS |
 //! | `ingress` | the HTTP reverse proxy that serves Ingresses |
 //! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
 //!
@@ -126,6 +126,12 @@ pub struct Options {
     pub eviction_thresholds: EvictionThresholds,
     /// How long a pressure condition stays true after its shortage has ended.
     pub pressure_transition_period: Duration,
+    /// Whether to enforce NetworkPolicies.
+    pub enforces_network_policy: bool,
+    /// Whether to forward traffic for Services, as kube-proxy does.
+    pub proxies_services: bool,
+    /// The name server of pods. If `None`, the agent serves cluster DNS itself.
+    pub cluster_dns: Option<Ipv4Addr>,
     /// Bootstrap API server addresses and credentials.
     pub client_config: ClientConfig,
 }

@@ -1,33 +1,41 @@
-//! Pod networking on this node: the pod bridge, routes to other nodes' pods, an nftables table for
-//! Services, and cluster DNS.
+//! Pod networking on this node: the pod bridge, routes to other nodes' pods, Services,
+//! NetworkPolicies and cluster DNS.
 //!
-//! The configuration is derived from the current Services, EndpointSlices and Nodes and applied as
-//! a whole. A periodic resync repairs external changes.
+//! The desired state is derived from the current objects, and the difference is applied. A periodic
+//! resync repairs external changes. Routes and rules stay in the kernel while the agent is stopped.
 
+mod conntrack;
 mod dns;
+mod nftables;
+mod objects;
+mod policy;
 mod proxy;
 mod routes;
 mod services;
+mod sync;
 
-use std::{
-    collections::BTreeMap,
-    net::Ipv4Addr,
-    process::Stdio,
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{net::Ipv4Addr, process::Stdio, sync::Arc, time::Duration};
 
 use ipnet::Ipv4Net;
+use k8s_openapi::api::{
+    core::v1::{Service, ServicePort},
+    discovery::v1::EndpointSlice,
+};
 use serde_json::{Value, json};
 use tokio::{
     io::AsyncWriteExt as _,
     process::Command,
-    time::{Instant, sleep_until},
+    sync::{Mutex, mpsc},
+    time::{Interval, MissedTickBehavior},
 };
 use tripod_kube_api::meta::{items, text};
 
+use self::objects::list;
 use crate::{
-    AgentContext, Error, client::WatchEvent, containerd::cni_config_dir, identity, io_error,
+    AgentContext, Error,
+    containerd::cni_config_dir,
+    informer::{Informer, key_of},
+    io_error,
 };
 
 /// The bridge of this node's pods.
@@ -50,50 +58,15 @@ pub(crate) struct DnsSettings {
     pub(crate) host_resolv_conf: String,
 }
 
-/// The cluster objects that determine the network configuration.
-#[derive(Debug, Default)]
-pub(crate) struct State {
-    /// Keyed by `namespace/name`.
-    services: BTreeMap<String, Value>,
-    slices: BTreeMap<String, Value>,
-    nodes: BTreeMap<String, Value>,
-}
-
-impl State {
-    fn objects_mut(&mut self, kind: usize) -> &mut BTreeMap<String, Value> {
-        match kind {
-            0 => &mut self.services,
-            1 => &mut self.slices,
-            _ => &mut self.nodes,
-        }
-    }
-
-    fn apply_event(&mut self, kind: usize, event: WatchEvent) {
-        let key = |object: &Value| {
-            format!("{}/{}", text(object, "metadata.namespace"), text(object, "metadata.name"))
-        };
-        match event {
-            WatchEvent::Listed(objects) => {
-                *self.objects_mut(kind) =
-                    objects.into_iter().map(|object| (key(&object), object)).collect()
-            }
-            WatchEvent::Changed(object) => {
-                drop(self.objects_mut(kind).insert(key(&object), object))
-            }
-            WatchEvent::Deleted(object) => drop(self.objects_mut(kind).remove(&key(&object))),
-        }
-    }
-}
-
 /// Network settings that are fixed for the agent's lifetime.
 #[derive(Clone, Debug)]
 struct NetworkConfig {
     /// This node's pod CIDR.
-    node_cidr: String,
+    node_cidr: Ipv4Net,
     /// The cluster-wide pod CIDR.
-    cluster_cidr: String,
+    cluster_cidr: Ipv4Net,
     /// The range of Service cluster IPs.
-    service_cidr: String,
+    service_cidr: Ipv4Net,
     /// Address of the DNS server and the API server proxy.
     dns: Ipv4Addr,
     domain: String,
@@ -104,14 +77,21 @@ struct NetworkConfig {
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     agent: AgentContext,
-    state: Arc<RwLock<State>>,
+    services: Informer<Service>,
+    slices: Informer<EndpointSlice>,
     config: Arc<NetworkConfig>,
+    /// The node's pod CIDR as its Node object spells it.
+    pod_cidr: Arc<str>,
+    gate: policy::Gate,
+    /// The other end of `gate`, which [`Self::run`] locks.
+    starts: Arc<Mutex<mpsc::Receiver<policy::Start>>>,
 }
 
 /// Runs a command and returns its stdout, or its stderr on failure.
 async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
     let mut child = Command::new(program)
         .args(arguments)
+        .kill_on_drop(true)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -147,18 +127,27 @@ fn set_sysctl(path: &str, value: &str) -> bool {
         || std::fs::read_to_string(path).is_ok_and(|current| current.trim() == value)
 }
 
-/// Returns the CIDR with prefix length `bits` that contains `address`.
-fn enclosing_cidr(address: Ipv4Addr, bits: u8) -> String {
-    Ipv4Net::new_assert(address, bits).trunc().to_string()
+/// Makes netfilter see bridged traffic of one family, `iptables` or `ip6tables`. Returns whether it
+/// does.
+fn enable_bridge_netfilter(family: &str) -> bool {
+    set_sysctl(&format!("/proc/sys/net/bridge/bridge-nf-call-{family}"), "1")
+}
+
+/// Returns a timer that ticks at once, and then whenever a resync is due.
+fn resync_timer() -> Interval {
+    let mut timer = tokio::time::interval(RESYNC_INTERVAL);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
 }
 
 impl Network {
     /// Prepares the host: CNI configuration, IP forwarding and the DNS address.
     pub(crate) async fn start(agent: &AgentContext, node: &Value) -> Result<Self, Error> {
-        let node_cidr = text(node, "spec.podCIDR").to_owned();
-        let base: Ipv4Addr = node_cidr.parse().map(|cidr: Ipv4Net| cidr.addr()).map_err(|_| {
-            Error::Preflight(format!("node has an invalid pod CIDR: {node_cidr:?}"))
-        })?;
+        let pod_cidr = text(node, "spec.podCIDR");
+        let node_cidr = pod_cidr
+            .parse()
+            .map(|cidr: Ipv4Net| cidr.trunc())
+            .map_err(|_| Error::Preflight(format!("node has an invalid pod CIDR: {pod_cidr:?}")))?;
         // The `kubernetes` Service has the first address of the Service CIDR.
         let service = agent.client.get("/api/v1/namespaces/default/services/kubernetes").await?;
         let api_address: Ipv4Addr = text(&service, "spec.clusterIP").parse().map_err(|_| {
@@ -171,15 +160,16 @@ impl Network {
         // Older clusters lack the annotations and always use a /16.
         let annotated_cidr = |name: &str, fallback_address| {
             let annotation = node["metadata"]["annotations"][name].as_str();
-            annotation.map_or_else(|| enclosing_cidr(fallback_address, 16), str::to_owned)
+            let cidr = annotation.and_then(|cidr| cidr.parse().ok());
+            cidr.unwrap_or(Ipv4Net::new_assert(fallback_address, 16)).trunc()
         };
         // With `-4`, the output would lack the link types.
         let links = ip_json(&["address", "show"]).await.map_err(Error::Preflight)?;
         let config = NetworkConfig {
             underlay: routes::Underlay::find(&links, agent.address),
-            cluster_cidr: annotated_cidr("tripod.io/pod-network", base),
+            cluster_cidr: annotated_cidr("tripod.io/pod-network", node_cidr.addr()),
             service_cidr: annotated_cidr("tripod.io/service-network", api_address),
-            node_cidr: node_cidr.clone(),
+            node_cidr,
             dns,
             domain: "cluster.local".to_owned(),
         };
@@ -191,7 +181,7 @@ impl Network {
             "cniVersion": "1.0.0", "name": "tripod", "plugins": [
                 { "type": "bridge", "bridge": BRIDGE, "isDefaultGateway": true, "ipMasq": false, "hairpinMode": true,
                   "mtu": config.underlay.pod_mtu(),
-                  "ipam": { "type": "host-local", "ranges": [[{ "subnet": node_cidr }]],
+                  "ipam": { "type": "host-local", "ranges": [[{ "subnet": pod_cidr }]],
                             "dataDir": agent.options.dir.join("addresses").display().to_string() } },
                 { "type": "portmap", "capabilities": { "portMappings": true } },
             ],
@@ -205,23 +195,30 @@ impl Network {
             ));
         }
         let _ = run_command("modprobe", &["br_netfilter"], "").await;
-        let network =
-            Self { agent: agent.clone(), state: Arc::default(), config: Arc::new(config) };
         let address = format!("{dns}/32");
         run_command("ip", &["address", "replace", &address, "dev", "lo"], "")
             .await
             .map_err(Error::Preflight)?;
-        Ok(network)
+        let (gate, starts) = policy::Gate::new();
+        Ok(Self {
+            agent: agent.clone(),
+            services: agent.informers.all(),
+            slices: agent.informers.all(),
+            config: Arc::new(config),
+            pod_cidr: pod_cidr.into(),
+            gate,
+            starts: Arc::new(Mutex::new(starts)),
+        })
     }
 
     pub(crate) fn pod_cidr(&self) -> &str {
-        &self.config.node_cidr
+        &self.pod_cidr
     }
 
     /// Returns the DNS settings for pods on this node.
     pub(crate) fn dns_settings(&self) -> DnsSettings {
         DnsSettings {
-            server: self.config.dns.to_string(),
+            server: self.agent.options.cluster_dns.unwrap_or(self.config.dns).to_string(),
             domain: self.config.domain.clone(),
             host_resolv_conf: std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
         }
@@ -229,154 +226,51 @@ impl Network {
 
     /// Returns the environment variables that describe the current Services to a pod.
     pub(crate) fn service_env(&self, pod: &Value) -> Vec<(String, String)> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.services.store();
         let namespace = text(pod, "metadata.namespace");
         let links = pod["spec"]["enableServiceLinks"] != false;
-        let is_linked = |service: &&Value| {
-            let is_api = text(service, "metadata.namespace") == "default"
-                && text(service, "metadata.name") == "kubernetes";
-            is_api || links && text(service, "metadata.namespace") == namespace
-        };
-        state.services.values().filter(is_linked).flat_map(service_env_vars).collect()
+        let linked = services.in_namespace(namespace).filter(|_| links);
+        let api =
+            services.get("default", "kubernetes").filter(|_| !links || namespace != "default");
+        api.into_iter().chain(linked).flat_map(|service| service_env_vars(service)).collect()
+    }
+
+    /// Waits until the NetworkPolicies that select a pod are in force for its sandbox's `address`.
+    /// Must be called before each of its containers starts.
+    ///
+    /// # Errors
+    /// Fails if the policies cannot be read or applied. The container must not start then.
+    pub(crate) async fn enforce_policies(&self, pod: &Value, address: &str) -> Result<(), String> {
+        if !self.agent.options.enforces_network_policy || pod["spec"]["hostNetwork"] == true {
+            return Ok(());
+        }
+        let passed = self.gate.pass(&self.agent, pod, address).await;
+        passed.map_err(|cause| format!("failed to enforce NetworkPolicies: {cause}"))
     }
 
     /// Watches the cluster and reconciles the host network. Never returns.
     pub(crate) async fn run(&self) {
-        let client = &self.agent.client;
-        let mut watches = [
-            client.watch("/api/v1/services"),
-            client.watch("/apis/discovery.k8s.io/v1/endpointslices"),
-            client.watch("/api/v1/nodes"),
-        ];
-        let [services, slices, nodes] = &mut watches;
-        let (mut applied_rules, mut synced) = (String::new(), [false; 3]);
-        let mut router = routes::Router::default();
-        let sync_loop = async {
-            let mut next_sync = Instant::now() + RESYNC_INTERVAL;
-            loop {
-                let (kind, event) = tokio::select! {
-                    event = services.next() => (0, event),
-                    event = slices.next() => (1, event),
-                    event = nodes.next() => (2, event),
-                    () = sleep_until(next_sync) => {
-                        if synced == [true; 3] {
-                            self.apply(&mut applied_rules, &mut router).await;
-                        }
-                        self.discover_servers();
-                        next_sync = Instant::now() + RESYNC_INTERVAL;
-                        continue;
-                    }
-                };
-                synced[kind] = true;
-                self.state.write().unwrap_or_else(PoisonError::into_inner).apply_event(kind, event);
-                self.discover_servers();
-                next_sync = next_sync.min(Instant::now() + DEBOUNCE);
+        let options = &self.agent.options;
+        let policies = async {
+            if options.enforces_network_policy {
+                policy::run(&self.agent, &self.config, &mut *self.starts.lock().await).await;
+            } else {
+                policy::remove_table().await;
             }
         };
-        tokio::select! {
-            () = sync_loop => {}
-            () = dns::serve(self) => {}
-            () = proxy::serve(self) => {}
-        }
-    }
-
-    /// Discovers other members from the endpoints of the `kubernetes` Service.
-    fn discover_servers(&self) {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let is_api = |slice: &&Value| {
-            text(slice, "metadata.namespace") == "default"
-                && slice["metadata"]["labels"]["kubernetes.io/service-name"] == "kubernetes"
-        };
-        let servers = state.slices.values().filter(is_api).flat_map(|slice| {
-            let port = items(slice, "ports").find_map(|port| port["port"].as_u64()).unwrap_or(6443);
-            let addresses = items(slice, "endpoints")
-                .flat_map(|endpoint| items(endpoint, "addresses"))
-                .filter_map(Value::as_str);
-            addresses.map(move |address| format!("{address}:{port}"))
-        });
-        let servers: Vec<String> = servers.collect();
-        drop(state);
-        if self.agent.client.add_servers(&servers) {
-            identity::save_members(
-                &self.agent.options,
-                &servers,
-                &self.agent.client.config().servers,
-            );
-        }
-    }
-
-    /// Applies the rules and routes that have changed.
-    async fn apply(&self, applied_rules: &mut String, router: &mut routes::Router) {
-        // Without this sysctl, bridged traffic bypasses netfilter.
-        let has_bridge_netfilter = set_sysctl("/proc/sys/net/bridge/bridge-nf-call-iptables", "1");
-        let (rules, peers) = {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            let peers = routes::peers(&state, &self.agent.options.name, &self.config);
-            let input = services::RulesetInput {
-                peers: &peers,
-                state: &state,
-                config: &self.config,
-                node_ip: self.agent.address,
-                node_name: &self.agent.options.name,
-                has_bridge_netfilter,
-            };
-            (services::render_table(&input), peers)
-        };
-        let table_exists =
-            run_command("nft", &["list", "chain", "ip", "tripod", "services"], "").await.is_ok();
-        if rules != *applied_rules || !table_exists {
-            match run_command("nft", &["-f", "-"], &rules).await {
-                Ok(_) => *applied_rules = rules,
-                Err(reason) => {
-                    tracing::error!(error = reason, "failed to apply nftables rules for services");
-                    applied_rules.clear();
-                }
+        let dns = async {
+            if options.cluster_dns.is_none() {
+                dns::serve(self).await;
             }
-        }
-        self.allow_forwarding().await;
-        router.apply(peers, &self.config).await;
-        let route_table = run_command("ip", &["-4", "route", "show"], "").await.unwrap_or_default();
-        if !route_table.contains("default ") && !route_table.contains(&self.config.service_cidr) {
-            // Without a route, packets to Services are dropped before DNAT.
-            let _ = run_command(
-                "ip",
-                &["route", "replace", &self.config.service_cidr, "dev", "lo"],
-                "",
-            )
-            .await;
-        }
-    }
-
-    /// Accepts pod traffic in the FORWARD chain, which Docker and others set to drop by default.
-    async fn allow_forwarding(&self) {
-        let Ok(chain) = run_command("nft", &["list", "chain", "ip", "filter", "FORWARD"], "").await
-        else {
-            return;
         };
-        for (direction, comment) in [("saddr", "tripod-out"), ("daddr", "tripod-in")] {
-            if !chain.contains(comment) {
-                let rule = format!(
-                    "insert rule ip filter FORWARD ip {direction} {} accept comment \"{comment}\"\n",
-                    self.config.cluster_cidr
-                );
-                if let Err(reason) = run_command("nft", &["-f", "-"], &rule).await {
-                    tracing::warn!(
-                        error = reason,
-                        "failed to allow pod traffic in the FORWARD chain; cross-node \
-                         traffic may be dropped"
-                    );
-                }
-            }
-        }
+        tokio::join!(Box::pin(sync::run(self)), Box::pin(policies), dns, proxy::serve(self));
     }
 }
 
 /// Fails if the pod or Service CIDR overlaps a host network.
 fn check_cidr_overlap(config: &NetworkConfig, links: &[Value]) -> Result<(), Error> {
-    let overlaps = |a: &str, b: &str| {
-        let (Ok(a), Ok(b)) = (a.parse::<Ipv4Net>(), b.parse::<Ipv4Net>()) else { return false };
-        a.contains(&b) || b.contains(&a)
-    };
+    let overlaps =
+        |a: &str, b: &Ipv4Net| a.parse::<Ipv4Net>().is_ok_and(|a| a.contains(b) || b.contains(&a));
     for link in links {
         let name = text(link, "ifname");
         if [BRIDGE, routes::VXLAN_DEVICE, "lo"].contains(&name) {
@@ -405,34 +299,34 @@ fn check_cidr_overlap(config: &NetworkConfig, links: &[Value]) -> Result<(), Err
 }
 
 /// Returns `<NAME>_SERVICE_HOST` and the related Docker link variables for a Service.
-fn service_env_vars(service: &Value) -> Vec<(String, String)> {
-    let address = text(service, "spec.clusterIP");
-    let Some(first) =
-        items(service, "spec.ports").next().filter(|_| address != "None" && !address.is_empty())
-    else {
+fn service_env_vars(service: &Service) -> Vec<(String, String)> {
+    let Some(spec) = &service.spec else { return Vec::new() };
+    let (address, ports) = (spec.cluster_ip.as_deref().unwrap_or_default(), list(&spec.ports));
+    let Some(first) = ports.first().filter(|_| address != "None" && !address.is_empty()) else {
         return Vec::new();
     };
-    let name = text(service, "metadata.name").to_uppercase().replace('-', "_");
-    let number = |port: &Value| port["port"].as_i64().unwrap_or(0);
+    let name = key_of(service).1.to_uppercase().replace('-', "_");
     let mut variables = vec![
         (format!("{name}_SERVICE_HOST"), address.to_owned()),
-        (format!("{name}_SERVICE_PORT"), number(first).to_string()),
+        (format!("{name}_SERVICE_PORT"), first.port.to_string()),
     ];
-    for port in items(service, "spec.ports").filter(|port| !text(port, "name").is_empty()) {
-        let port_name = text(port, "name").to_uppercase().replace('-', "_");
-        variables.push((format!("{name}_SERVICE_PORT_{port_name}"), number(port).to_string()));
+    for port in ports {
+        if let Some(port_name) = port.name.as_ref().filter(|name| !name.is_empty()) {
+            let port_name = port_name.to_uppercase().replace('-', "_");
+            variables.push((format!("{name}_SERVICE_PORT_{port_name}"), port.port.to_string()));
+        }
     }
-    let url = |port: &Value| {
-        format!("{}://{address}:{}", text(port, "protocol").to_lowercase(), number(port))
-    };
+    let protocol = |port: &ServicePort| port.protocol.as_deref().unwrap_or("TCP").to_owned();
+    let url =
+        |port: &ServicePort| format!("{}://{address}:{}", protocol(port).to_lowercase(), port.port);
     variables.push((format!("{name}_PORT"), url(first)));
-    for port in items(service, "spec.ports") {
-        let protocol = text(port, "protocol");
-        let prefix = format!("{name}_PORT_{}_{protocol}", number(port));
+    for port in ports {
+        let protocol = protocol(port);
+        let prefix = format!("{name}_PORT_{}_{protocol}", port.port);
         variables.extend([
             (prefix.clone(), url(port)),
             (format!("{prefix}_PROTO"), protocol.to_lowercase()),
-            (format!("{prefix}_PORT"), number(port).to_string()),
+            (format!("{prefix}_PORT"), port.port.to_string()),
             (format!("{prefix}_ADDR"), address.to_owned()),
         ]);
     }
@@ -448,9 +342,9 @@ mod tests {
         let addresses = json!([{ "local": "192.168.0.1", "prefixlen": 24 }]);
         let link = json!({ "link_type": "ether", "mtu": 1500, "addr_info": addresses });
         NetworkConfig {
-            node_cidr: "10.244.1.0/24".into(),
-            cluster_cidr: "10.244.0.0/16".into(),
-            service_cidr: "10.96.0.0/16".into(),
+            node_cidr: "10.244.1.0/24".parse().unwrap(),
+            cluster_cidr: "10.244.0.0/16".parse().unwrap(),
+            service_cidr: "10.96.0.0/16".parse().unwrap(),
             dns: Ipv4Addr::new(10, 96, 0, 10),
             domain: "cluster.local".into(),
             underlay: routes::Underlay::find(&[link], Ipv4Addr::new(192, 168, 0, 1)),
@@ -460,7 +354,7 @@ mod tests {
     #[test]
     fn builds_service_env_vars() {
         let service = json!({"metadata": {"name": "my-web"}, "spec": {"clusterIP": "10.96.0.7", "ports": [{"port": 80, "protocol": "TCP", "name": "http"}]}});
-        let variables = service_env_vars(&service);
+        let variables = service_env_vars(&serde_json::from_value(service).unwrap());
         let value = |name: &str| {
             variables.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
         };
@@ -468,6 +362,6 @@ mod tests {
         assert_eq!(value("MY_WEB_SERVICE_PORT_HTTP"), Some("80"));
         assert_eq!(value("MY_WEB_PORT_80_TCP"), Some("tcp://10.96.0.7:80"));
         let headless = json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "None", "ports": [{"port": 1}]}});
-        assert!(service_env_vars(&headless).is_empty());
+        assert!(service_env_vars(&serde_json::from_value(headless).unwrap()).is_empty());
     }
 }

@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(
             kinds.join(" "),
             "CSIDriver CSINode CSIStorageCapacity DeviceClass FlowSchema IPAddress \
-             MutatingAdmissionPolicy MutatingAdmissionPolicyBinding NetworkPolicy \
+             MutatingAdmissionPolicy MutatingAdmissionPolicyBinding \
              PriorityLevelConfiguration ResourceClaim ResourceClaimTemplate ResourceSlice \
              ServiceCIDR ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding \
              VolumeAttachment VolumeAttributesClass"

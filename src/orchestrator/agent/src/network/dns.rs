@@ -1,181 +1,71 @@
-//! Cluster DNS server, which forwards all other names upstream.
-//!
-//! `resolve` is a pure function of Services and EndpointSlices; the rest of the module is I/O.
+//! Cluster DNS server, which forwards all other names upstream. The records are in [`zone`].
+
+mod zone;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
-use serde_json::Value;
 use simple_dns::{
     CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE,
-    rdata::{A, CNAME, PTR, RData, SRV},
+    rdata::{OPT, RData},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
+    sync::Semaphore,
     time::{sleep, timeout},
 };
-use tripod_kube_api::meta::{items, text};
 
-use super::{Network, State};
+use self::zone::{Lookup, TTL_S, Zone, owned_name, start_of_authority};
+use super::{BRIDGE, Network, NetworkConfig, nftables::Ruleset, objects::Catalog, routes::Peer};
 
-/// TTL of cluster records, in seconds.
-const TTL_S: u32 = 5;
 /// Timeout for a query to an upstream server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a UDP message.
-const MESSAGE_BYTES_MAX: usize = 4096;
+const MESSAGE_BYTES_MAX: u16 = 4096;
 /// Size of the DNS header.
 const HEADER_BYTES: usize = 12;
 /// Maximum UDP response size for clients without EDNS.
-const UDP_BYTES_MAX: usize = 512;
+const UDP_BYTES_MAX: u16 = 512;
+/// Maximum number of CNAME records that are followed within the cluster.
+const ALIASES_MAX: usize = 8;
+/// Maximum number of SRV records whose targets' addresses are added to a response.
+const ADDITIONAL_TARGETS_MAX: usize = 32;
+/// Number of nodes that answer for this one while its agent is not running.
+const STANDBYS_MAX: usize = 3;
+/// Bound the queries that wait for an upstream server, the UDP queries in progress and the TCP
+/// connections.
+static FORWARDS: Semaphore = Semaphore::const_new(256);
+static QUERIES: Semaphore = Semaphore::const_new(1024);
+static CONNECTIONS: Semaphore = Semaphore::const_new(256);
 
-/// Result of looking up a name in the cluster.
-#[derive(Debug, PartialEq)]
-enum Lookup {
-    /// The matching records. Empty if the name has none of the requested type.
-    Records(Vec<RData<'static>>),
-    /// No such name.
-    NxDomain,
-    /// The name is outside the cluster domain.
-    Forward,
-}
-
-/// Returns a Service's ready endpoints as (address, hostname, slice).
-fn endpoints<'a>(
-    state: &'a State,
-    namespace: &'a str,
-    name: &'a str,
-) -> impl Iterator<Item = (Ipv4Addr, String, &'a Value)> {
-    let belongs_to_service = move |slice: &&Value| {
-        text(slice, "metadata.namespace") == namespace
-            && slice["metadata"]["labels"]["kubernetes.io/service-name"] == name
-    };
-    state.slices.values().filter(belongs_to_service).flat_map(move |slice| {
-        let ready =
-            items(slice, "endpoints").filter(|endpoint| endpoint["conditions"]["ready"] != false);
-        ready.flat_map(move |endpoint| {
-            items(endpoint, "addresses").filter_map(Value::as_str).filter_map(move |address| {
-                let parsed: Ipv4Addr = address.parse().ok()?;
-                let host = text(endpoint, "hostname");
-                let host =
-                    if host.is_empty() { address.replace('.', "-") } else { host.to_owned() };
-                Some((parsed, host, slice))
-            })
-        })
-    })
-}
-
-/// Parses a domain name into an owned `Name`.
-fn owned_name(name: &str) -> Option<Name<'static>> {
-    Name::new(name.trim_end_matches('.')).ok().map(Name::into_owned)
-}
-
-/// Resolves a lowercase name without a trailing dot.
-fn resolve(state: &State, domain: &str, name: &str, qtype: QTYPE) -> Lookup {
-    if let Some(reversed) = name.strip_suffix(".in-addr.arpa") {
-        return reverse(state, domain, reversed);
+/// Returns the rules that keep DNS working while the agent restarts: if no socket is bound to the
+/// DNS address, queries of pods go to other nodes, at the first address of their pod CIDR.
+pub(super) fn standby_rules(config: &NetworkConfig, peers: &[Peer]) -> Ruleset {
+    let NetworkConfig { dns, node_cidr, cluster_cidr, .. } = config;
+    let is_dns = "meta l4proto { tcp, udp } th dport 53";
+    let own = node_cidr.network();
+    let from_pod = format!("iifname \"{BRIDGE}\" ip daddr {dns} {is_dns}");
+    let mut rules = vec![
+        format!("ip saddr {cluster_cidr} ip daddr {own} {is_dns} dnat to {dns}"),
+        format!("{from_pod} socket wildcard 0 accept"),
+    ];
+    let mut standbys: Vec<&Peer> = peers.iter().filter(|peer| peer.is_ready).collect();
+    // Near nodes first, and different ones for each node.
+    standbys.sort_by_key(|peer| {
+        (peer.is_tunneled, peer.pod_cidr.network().to_bits().wrapping_sub(own.to_bits()))
+    });
+    standbys.truncate(STANDBYS_MAX);
+    for (index, peer) in standbys.iter().enumerate() {
+        let (remaining, standby) = (standbys.len() - index, peer.pod_cidr.network());
+        rules.push(format!("{from_pod} numgen random mod {remaining} == 0 dnat to {standby}"));
     }
-    let Some(relative_name) = name.strip_suffix(domain).and_then(|prefix| prefix.strip_suffix('.'))
-    else {
-        return Lookup::Forward;
-    };
-    let labels: Vec<&str> = relative_name.split('.').collect();
-    let filter_by_type = |records: Vec<RData<'static>>| {
-        let is_requested = |record: &RData<'_>| {
-            matches!(record, RData::CNAME(_)) || QTYPE::TYPE(record.type_code()) == qtype
-        };
-        Lookup::Records(records.into_iter().filter(is_requested).collect())
-    };
-    match labels.as_slice() {
-        [prefix @ .., service, namespace, "svc"] => {
-            let Some(object) = state.services.get(&format!("{namespace}/{service}")) else {
-                return Lookup::NxDomain;
-            };
-            let fqdn = format!("{service}.{namespace}.svc.{domain}");
-            let address = text(object, "spec.clusterIP");
-            let addresses = || match address.parse::<Ipv4Addr>() {
-                Ok(address) => vec![(address, None)],
-                Err(_) => endpoints(state, namespace, service)
-                    .map(|(address, host, _)| (address, Some(host)))
-                    .collect(),
-            };
-            match prefix {
-                [] if text(object, "spec.type") == "ExternalName" => {
-                    match owned_name(text(object, "spec.externalName")) {
-                        Some(name) => filter_by_type(vec![RData::CNAME(CNAME(name))]),
-                        None => Lookup::NxDomain,
-                    }
-                }
-                [] => filter_by_type(
-                    addresses()
-                        .into_iter()
-                        .map(|(address, _)| RData::A(A::from(address)))
-                        .collect(),
-                ),
-                // One pod of a headless service.
-                [host] => {
-                    let pods = endpoints(state, namespace, service)
-                        .filter(|(_, hostname, _)| hostname == host);
-                    let records: Vec<RData<'static>> =
-                        pods.map(|(address, _, _)| RData::A(A::from(address))).collect();
-                    if records.is_empty() { Lookup::NxDomain } else { filter_by_type(records) }
-                }
-                [port, protocol] => {
-                    let is_match = |service_port: &&Value| {
-                        format!("_{}", text(service_port, "name")) == **port
-                            && format!("_{}", text(service_port, "protocol").to_lowercase())
-                                == **protocol
-                    };
-                    let Some(port) = items(object, "spec.ports").find(is_match) else {
-                        return Lookup::NxDomain;
-                    };
-                    let number = port["port"]
-                        .as_u64()
-                        .and_then(|port| u16::try_from(port).ok())
-                        .unwrap_or(0);
-                    let target = |host: Option<String>| {
-                        owned_name(&host.map_or(fqdn.clone(), |host| format!("{host}.{fqdn}")))
-                    };
-                    let records = addresses().into_iter().filter_map(|(_, host)| {
-                        let target = target(host)?;
-                        Some(RData::SRV(SRV { priority: 0, weight: 100, port: number, target }))
-                    });
-                    filter_by_type(records.collect())
-                }
-                _ => Lookup::NxDomain,
-            }
-        }
-        // A pod by its address: 10-244-1-2.default.pod
-        [address, _, "pod"] => match address.replace('-', ".").parse::<Ipv4Addr>() {
-            Ok(address) => filter_by_type(vec![RData::A(A::from(address))]),
-            Err(_) => Lookup::NxDomain,
-        },
-        ["svc" | "pod"] => Lookup::Records(Vec::new()),
-        [_, "svc" | "pod"] => Lookup::Records(Vec::new()),
-        _ => Lookup::NxDomain,
-    }
-}
-
-fn reverse(state: &State, domain: &str, reversed: &str) -> Lookup {
-    let mut labels: Vec<&str> = reversed.split('.').collect();
-    labels.reverse();
-    let address = labels.join(".");
-    let service =
-        state.services.values().find(|service| text(service, "spec.clusterIP") == address);
-    let Some(service) = service else { return Lookup::Forward };
-    let name = format!(
-        "{}.{}.svc.{domain}",
-        text(service, "metadata.name"),
-        text(service, "metadata.namespace")
-    );
-    match owned_name(&name) {
-        Some(name) => Lookup::Records(vec![RData::PTR(PTR(name))]),
-        None => Lookup::NxDomain,
-    }
+    let mut ruleset = Ruleset::default();
+    ruleset.base_chain("standby", "type nat hook prerouting priority -99", rules);
+    ruleset
 }
 
 /// Replaces a query type that `simple_dns` cannot parse with NULL, and returns its offset and
@@ -203,94 +93,144 @@ fn mask_unknown_qtype(question: &mut [u8]) -> Option<(usize, [u8; 2])> {
 async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
     let mut question = bytes.to_vec();
     let masked = mask_unknown_qtype(&mut question);
-    let request = Packet::parse(&question).ok()?;
-    let encode = |response: &Packet<'_>| {
-        let mut bytes = response.build_bytes_vec_compressed().ok()?;
-        if let Some((offset, original)) = masked {
-            // The response repeats the question at the same offset.
-            bytes.get_mut(offset..offset + 2)?.copy_from_slice(&original);
-        }
-        Some(bytes)
-    };
+    let request = Packet::parse(&question).ok();
+    let request = request.filter(|request| !request.has_flags(PacketFlag::RESPONSE))?;
     let query = request.questions.first()?.clone();
-    let (name, qtype) = (query.qname.clone(), query.qtype);
-    let lookup = look_up(network, &name, qtype);
-    let (code, records) = match lookup {
-        Lookup::Forward => {
-            if let Some(response) = forward(network, bytes, is_udp).await {
-                return Some(response);
-            }
-            (RCODE::ServerFailure, Vec::new())
-        }
-        Lookup::NxDomain => (RCODE::NameError, Vec::new()),
-        Lookup::Records(records) => (RCODE::NoError, records),
-    };
     let mut response = Packet::new_reply(request.id());
     response.set_flags(PacketFlag::RECURSION_AVAILABLE);
     if request.has_flags(PacketFlag::RECURSION_DESIRED) {
         response.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    if code != RCODE::ServerFailure {
-        response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+    match look_up(network, &query.qname, query.qtype) {
+        Lookup::Forward => match forward(network, bytes, is_udp).await {
+            Some(forwarded) => return Some(forwarded),
+            None => *response.rcode_mut() = RCODE::ServerFailure,
+        },
+        lookup => answer(network, &query, lookup, &mut response).await,
     }
-    *response.rcode_mut() = code;
     response.questions.push(query);
-    for data in records {
-        // Stub resolvers do not follow CNAMEs, so include the target's records.
-        let target_records = match &data {
-            RData::CNAME(target) if qtype != QTYPE::TYPE(TYPE::CNAME) => {
-                resolve_cname(network, &target.0, qtype, request.id()).await
-            }
-            _ => Vec::new(),
-        };
-        response.answers.push(ResourceRecord::new(name.clone(), CLASS::IN, TTL_S, data));
-        response.answers.extend(target_records);
+    let mut size_max = if is_udp { UDP_BYTES_MAX } else { u16::MAX };
+    if let Some(options) = request.opt() {
+        size_max = size_max.max(options.udp_packet_size.min(MESSAGE_BYTES_MAX));
+        let udp_packet_size = MESSAGE_BYTES_MAX;
+        *response.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
     }
-    let encoded = encode(&response)?;
-    let size_max = if request.opt().is_some() { MESSAGE_BYTES_MAX } else { UDP_BYTES_MAX };
-    if !is_udp || encoded.len() <= size_max {
-        return Some(encoded);
+    let mut encoded = encode(response, size_max.into())?;
+    if let Some((offset, original)) = masked {
+        // The response repeats the question at the same offset.
+        encoded.get_mut(offset..offset + 2)?.copy_from_slice(&original);
     }
-    // Too large for UDP: set TC so that the client retries over TCP.
-    response.answers.clear();
-    response.set_flags(PacketFlag::TRUNCATION);
-    encode(&response)
+    Some(encoded)
 }
 
-/// Resolves a name against the current cluster state.
-fn look_up(network: &Network, name: &Name<'_>, qtype: QTYPE) -> Lookup {
-    let state = network.state.read().unwrap_or_else(PoisonError::into_inner);
-    resolve(&state, &network.config.domain, &name.to_string().to_lowercase(), qtype)
+/// Encodes a response. If answers must be left out, sets TC so that the client retries over TCP.
+fn encode(mut response: Packet<'_>, size_max: usize) -> Option<Vec<u8>> {
+    loop {
+        let encoded = response.build_bytes_vec_compressed().ok()?;
+        let count = response.answers.len();
+        if encoded.len() <= size_max || count == 0 {
+            return Some(encoded);
+        }
+        if response.additional_records.is_empty() {
+            response.answers.truncate(count * size_max / encoded.len());
+            response.set_flags(PacketFlag::TRUNCATION);
+        }
+        response.additional_records.clear();
+    }
 }
 
-/// Returns the records of a CNAME target.
-async fn resolve_cname(
+/// Fills in the response for a name in the cluster.
+async fn answer(
     network: &Network,
-    name: &Name<'static>,
+    query: &Question<'_>,
+    mut lookup: Lookup,
+    response: &mut Packet<'_>,
+) {
+    let record = |name: &Name<'static>, data: RData<'static>| {
+        ResourceRecord::new(name.clone(), CLASS::IN, TTL_S, data)
+    };
+    let (mut name, qtype) = (query.qname.clone().into_owned(), query.qtype);
+    response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+    if lookup == Lookup::NxDomain {
+        *response.rcode_mut() = RCODE::NameError;
+    }
+    // Stub resolvers do not follow CNAMEs, so include the target's records.
+    for _ in 0..ALIASES_MAX {
+        let mut records = match lookup {
+            Lookup::Records(records) => records,
+            Lookup::NxDomain => break,
+            Lookup::Forward => {
+                let records = resolve_upstream(network, name, qtype, response.id()).await;
+                response.answers.extend(records);
+                break;
+            }
+        };
+        // Many clients use only the first address, so vary it.
+        let first = usize::from(response.id()).checked_rem(records.len()).unwrap_or(0);
+        records.rotate_left(first);
+        let alias = match records.first() {
+            Some(RData::CNAME(to)) if qtype != TYPE::CNAME.into() => Some(to.0.clone()),
+            _ => None,
+        };
+        for (index, data) in records.into_iter().enumerate() {
+            if let RData::SRV(service) = &data
+                && index < ADDITIONAL_TARGETS_MAX
+                && let Lookup::Records(found) = look_up(network, &service.target, QTYPE::ANY)
+            {
+                for address in found.into_iter().map(|data| record(&service.target, data)) {
+                    if !response.additional_records.contains(&address) {
+                        response.additional_records.push(address);
+                    }
+                }
+            }
+            response.answers.push(record(&name, data));
+        }
+        let Some(alias) = alias else { break };
+        (lookup, name) = (look_up(network, &alias, qtype), alias);
+    }
+    let domain = &network.config.domain;
+    if response.answers.is_empty()
+        && let Some((apex, data)) = owned_name(domain).zip(start_of_authority(domain))
+    {
+        response.name_servers.push(record(&apex, data));
+    }
+}
+
+/// Returns the current records of a name that answer a query of this type.
+fn look_up(network: &Network, name: &Name<'_>, qtype: QTYPE) -> Lookup {
+    let (services, slices) = (network.services.store(), network.slices.store());
+    let catalog = Catalog { services: &services, slices: &slices };
+    let zone = Zone { catalog, domain: &network.config.domain, server: network.config.dns };
+    let mut lookup = zone.resolve(&name.to_string().to_lowercase(), qtype == TYPE::SRV.into());
+    if let Lookup::Records(records) = &mut lookup {
+        records.retain(|record| {
+            matches!(record, RData::CNAME(_))
+                || [QTYPE::ANY, QTYPE::TYPE(record.type_code())].contains(&qtype)
+        });
+    }
+    lookup
+}
+
+/// Returns the records of a CNAME target outside the cluster.
+async fn resolve_upstream(
+    network: &Network,
+    name: Name<'static>,
     qtype: QTYPE,
     id: u16,
 ) -> Vec<ResourceRecord<'static>> {
-    match look_up(network, name, qtype) {
-        Lookup::Records(records) => {
-            let record = |data| ResourceRecord::new(name.clone(), CLASS::IN, TTL_S, data);
-            records.into_iter().map(record).collect()
-        }
-        Lookup::NxDomain => Vec::new(),
-        Lookup::Forward => {
-            let mut question = Packet::new_query(id);
-            question.set_flags(PacketFlag::RECURSION_DESIRED);
-            question.questions.push(Question::new(name.clone(), qtype, CLASS::IN.into(), false));
-            let Ok(bytes) = question.build_bytes_vec() else { return Vec::new() };
-            let response = forward(network, &bytes, true).await.unwrap_or_default();
-            let records =
-                Packet::parse(&response).map(|response| response.answers).unwrap_or_default();
-            records.into_iter().map(ResourceRecord::into_owned).collect()
-        }
-    }
+    let mut question = Packet::new_query(id);
+    question.set_flags(PacketFlag::RECURSION_DESIRED);
+    question.questions.push(Question::new(name, qtype, CLASS::IN.into(), false));
+    let Ok(bytes) = question.build_bytes_vec() else { return Vec::new() };
+    let response = forward(network, &bytes, true).await.unwrap_or_default();
+    let records = Packet::parse(&response).map(|response| response.answers).unwrap_or_default();
+    records.into_iter().map(ResourceRecord::into_owned).collect()
 }
 
 /// Forwards a query to the host's name servers.
 async fn forward(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+    // Without a permit the query fails at once, so a slow upstream never delays cluster names.
+    let _permit = FORWARDS.try_acquire().ok()?;
     let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let servers = config.lines().filter_map(|line| {
         line.trim().strip_prefix("nameserver ")?.trim().parse::<Ipv4Addr>().ok()
@@ -305,7 +245,7 @@ async fn forward(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8
             let socket = UdpSocket::bind(("0.0.0.0", 0)).await.ok()?;
             socket.connect(address).await.ok()?;
             socket.send(bytes).await.ok()?;
-            let mut response = vec![0; MESSAGE_BYTES_MAX];
+            let mut response = vec![0; MESSAGE_BYTES_MAX.into()];
             let length = socket.recv(&mut response).await.ok()?;
             response.truncate(length);
             Some(response)
@@ -327,6 +267,14 @@ async fn exchange(socket: &mut TcpStream, bytes: &[u8]) -> Option<Vec<u8>> {
 
 /// Serves DNS over UDP and TCP. Never returns.
 pub(super) async fn serve(network: &Network) {
+    // An empty cache would deny that names exist. Until the socket is bound, other nodes answer.
+    let (mut services, mut slices) = (network.services.clone(), network.slices.clone());
+    while !services.is_synced() {
+        services.changed().await;
+    }
+    while !slices.is_synced() {
+        slices.changed().await;
+    }
     let address = (network.config.dns, 53);
     let (udp, tcp) = loop {
         match (UdpSocket::bind(address).await, TcpListener::bind(address).await) {
@@ -338,12 +286,14 @@ pub(super) async fn serve(network: &Network) {
         }
     };
     let serve_udp = async {
-        let mut bytes = vec![0; MESSAGE_BYTES_MAX];
+        let mut bytes = vec![0; MESSAGE_BYTES_MAX.into()];
         loop {
             let Ok((length, peer)) = udp.recv_from(&mut bytes).await else { continue };
+            let Ok(permit) = QUERIES.try_acquire() else { continue };
             let (socket, network, question) =
                 (Arc::clone(&udp), network.clone(), bytes[..length].to_vec());
             tokio::spawn(async move {
+                let _permit = permit;
                 if let Some(response) = respond(&network, &question, true).await {
                     let _ = socket.send_to(&response, peer).await;
                 }
@@ -352,9 +302,14 @@ pub(super) async fn serve(network: &Network) {
     };
     let serve_tcp = async {
         loop {
-            let Ok((mut socket, _)) = tcp.accept().await else { continue };
+            let Ok((mut socket, _)) = tcp.accept().await else {
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            let Ok(permit) = CONNECTIONS.try_acquire() else { continue };
             let network = network.clone();
             tokio::spawn(timeout(UPSTREAM_TIMEOUT * 5, async move {
+                let _permit = permit;
                 while let Ok(length) = socket.read_u16().await {
                     let mut question = vec![0; usize::from(length)];
                     socket.read_exact(&mut question).await.ok()?;
@@ -371,7 +326,7 @@ pub(super) async fn serve(network: &Network) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use simple_dns::rdata::A;
 
     use super::*;
 
@@ -396,30 +351,23 @@ mod tests {
     }
 
     #[test]
-    fn resolves_services_pods_and_ports() {
-        let mut state = State::default();
-        let service = |name: &str, address: &str| json!({"metadata": {"namespace": "shop", "name": name}, "spec": {"clusterIP": address, "ports": [{"name": "http", "port": 80, "protocol": "TCP"}]}});
-        state.services.insert("shop/web".into(), service("web", "10.96.0.7"));
-        state.services.insert("shop/db".into(), service("db", "None"));
-        state.slices.insert("shop/db-1".into(), json!({"metadata": {"namespace": "shop", "labels": {"kubernetes.io/service-name": "db"}},
-            "endpoints": [{"addresses": ["10.244.1.2"], "hostname": "db-0", "conditions": {"ready": true}}]}));
-        let query = |name: &str, qtype| resolve(&state, "cluster.local", name, QTYPE::TYPE(qtype));
-        let a = |address: &str| {
-            Lookup::Records(vec![RData::A(A::from(address.parse::<Ipv4Addr>().unwrap()))])
+    fn oversized_response_loses_additional_records_before_answers() {
+        let encoded = |answers: u32, additional: u32| {
+            let record = |address| {
+                let name = owned_name("db.shop.svc.cluster.local").unwrap();
+                ResourceRecord::new(name, CLASS::IN, TTL_S, RData::A(A { address }))
+            };
+            let mut response = Packet::new_reply(7);
+            response.answers = (0..answers).map(record).collect();
+            response.additional_records = (0..additional).map(record).collect();
+            let bytes = encode(response, 512).unwrap();
+            assert!(bytes.len() <= 512);
+            let parsed = Packet::parse(&bytes).unwrap();
+            let is_truncated = parsed.has_flags(PacketFlag::TRUNCATION);
+            (parsed.answers.len(), parsed.additional_records.len(), is_truncated)
         };
-        assert_eq!(query("web.shop.svc.cluster.local", TYPE::A), a("10.96.0.7"));
-        assert_eq!(query("web.shop.svc.cluster.local", TYPE::AAAA), Lookup::Records(vec![]));
-        assert_eq!(query("db.shop.svc.cluster.local", TYPE::A), a("10.244.1.2"));
-        assert_eq!(query("db-0.db.shop.svc.cluster.local", TYPE::A), a("10.244.1.2"));
-        assert_eq!(query("gone.shop.svc.cluster.local", TYPE::A), Lookup::NxDomain);
-        assert_eq!(query("example.com", TYPE::A), Lookup::Forward);
-        let Lookup::Records(ports) = query("_http._tcp.web.shop.svc.cluster.local", TYPE::SRV)
-        else {
-            panic!("expected SRV records")
-        };
-        assert_eq!(ports.len(), 1);
-        assert!(
-            matches!(query("7.0.96.10.in-addr.arpa", TYPE::PTR), Lookup::Records(records) if records.len() == 1)
-        );
+        assert_eq!(encoded(10, 10), (10, 10, false));
+        assert_eq!(encoded(20, 20), (20, 0, false));
+        assert_eq!(encoded(100, 0), (29, 0, true));
     }
 }

@@ -1,6 +1,6 @@
 //! TCP proxy from pods to the first reachable API server.
 //!
-//! It lets pods reach members that listen only on loopback, and fails over when a member is down.
+//! It lets pods reach members that the kernel cannot forward to: those on loopback or known by name.
 
 use std::time::Duration;
 

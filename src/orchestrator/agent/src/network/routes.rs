@@ -9,10 +9,12 @@
 use std::{collections::BTreeSet, fmt::Write as _, net::Ipv4Addr};
 
 use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
 use tripod_kube_api::meta::{items, text};
 
-use super::{NetworkConfig, State, ip_json, run_command};
+use super::{NetworkConfig, ip_json, objects::list, run_command};
+use crate::informer::{Store, key_of};
 
 /// Name of the VXLAN device. It is created when the first node in another subnet appears.
 pub(super) const VXLAN_DEVICE: &str = "tripod-vxlan";
@@ -60,9 +62,10 @@ impl Underlay {
 /// Another node and the path to its pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Peer {
-    pod_cidr: Ipv4Net,
+    pub(super) pod_cidr: Ipv4Net,
     pub(super) address: Ipv4Addr,
     pub(super) is_tunneled: bool,
+    pub(super) is_ready: bool,
 }
 
 impl Peer {
@@ -73,27 +76,30 @@ impl Peer {
 }
 
 /// Returns the other nodes that have a valid pod CIDR and an IPv4 address.
-pub(super) fn peers(state: &State, node_name: &str, config: &NetworkConfig) -> Vec<Peer> {
-    let peer = |node: &Value| {
-        let pod_cidr = parse_peer_cidr(text(node, "spec.podCIDR"), config)?;
-        let address = items(node, "status.addresses")
-            .filter(|address| text(address, "type") == "InternalIP")
-            .find_map(|address| text(address, "address").parse::<Ipv4Addr>().ok())?;
-        Some(Peer { pod_cidr, address, is_tunneled: !config.underlay.subnet.contains(&address) })
+pub(super) fn peers(nodes: &Store<Node>, node_name: &str, config: &NetworkConfig) -> Vec<Peer> {
+    let peer = |node: &Node| {
+        let name = key_of(node).1;
+        let status = node.status.as_ref();
+        let status = status.filter(|_| name != node_name && !name.starts_with("simulated-"))?;
+        let pod_cidr = parse_peer_cidr(node.spec.as_ref()?.pod_cidr.as_ref()?, config)?;
+        let address = list(&status.addresses)
+            .iter()
+            .filter(|address| address.type_ == "InternalIP")
+            .find_map(|address| address.address.parse::<Ipv4Addr>().ok())?;
+        let is_tunneled = !config.underlay.subnet.contains(&address);
+        let is_ready = list(&status.conditions)
+            .iter()
+            .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+        Some(Peer { pod_cidr, address, is_tunneled, is_ready })
     };
-    let is_other = |node: &&Value| {
-        let name = text(node, "metadata.name");
-        name != node_name && !name.starts_with("simulated-")
-    };
-    state.nodes.values().filter(is_other).filter_map(peer).collect()
+    nodes.iter().filter_map(|node| peer(node)).collect()
 }
 
 /// Parses another node's pod CIDR. Agents write their own Node objects, so the range must be a
 /// strict subset of the cluster CIDR and must not overlap this node's.
 fn parse_peer_cidr(cidr: &str, config: &NetworkConfig) -> Option<Ipv4Net> {
-    let parse = |cidr: &str| cidr.parse().ok().map(|cidr: Ipv4Net| cidr.trunc());
-    let (peer, cluster, local) =
-        (parse(cidr)?, parse(&config.cluster_cidr)?, parse(&config.node_cidr)?);
+    let peer = cidr.parse::<Ipv4Net>().ok()?.trunc();
+    let (cluster, local) = (config.cluster_cidr, config.node_cidr);
     (cluster.contains(&peer) && !peer.contains(&local) && !local.contains(&peer)).then_some(peer)
 }
 
@@ -188,7 +194,7 @@ enum Device {
 
 /// Creates the VXLAN device, or replaces one that an earlier agent configured differently.
 async fn ensure_device(config: &NetworkConfig) -> Result<Device, String> {
-    let pod_cidr: Ipv4Net = config.node_cidr.parse().map_err(|_| "invalid pod CIDR")?;
+    let pod_cidr = config.node_cidr;
     let (mac, mtu) = (tunnel_mac(pod_cidr), config.underlay.pod_mtu());
     let local = config.underlay.subnet.addr().to_string();
     let existing = ip_json(&["-details", "link", "show", "dev", VXLAN_DEVICE]).await;
@@ -227,10 +233,9 @@ mod tests {
     fn peers_of(nodes: &[(&str, &str)]) -> Vec<Peer> {
         let node = |(cidr, address): &(&str, &str)| {
             let status = json!({ "addresses": [{ "type": "InternalIP", "address": address }] });
-            ((*cidr).to_owned(), json!({ "spec": { "podCIDR": cidr }, "status": status }))
+            json!({ "metadata": { "name": cidr }, "spec": { "podCIDR": cidr }, "status": status })
         };
-        let state = State { nodes: nodes.iter().map(node).collect(), ..State::default() };
-        peers(&state, "a", &config())
+        peers(&Store::from_json(nodes.iter().map(node)), "a", &config())
     }
 
     #[test]

@@ -1,324 +1,489 @@
-//! Renders the nftables ruleset for Services, which the kernel applies atomically.
+//! Turns Services and their endpoints into nftables rules, with the semantics of kube-proxy.
+//!
+//! Invariants:
+//! - no text from an object enters a rule, only parsed addresses and numbers;
+//! - a Service that is invalid or too large is left out and reported, and affects no other;
+//! - chains and sets are named after addresses, so a change to one Service touches only its own.
+//!
+//! Pure. Source: <https://kubernetes.io/docs/reference/networking/virtual-ips/>.
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddrV4},
+    sync::Arc,
 };
 
-use serde_json::Value;
-use tripod_kube_api::meta::{items, text};
+use ipnet::Ipv4Net;
+use k8s_openapi::api::{
+    core::v1::{Service, ServicePort, ServiceSpec},
+    discovery::v1::{Endpoint, EndpointSlice},
+};
 
 use super::{
-    BRIDGE, NetworkConfig, State, proxy,
+    BRIDGE, NetworkConfig,
+    conntrack::Frontends,
+    nftables::Ruleset,
+    objects::{Catalog, Problem, Protocol, is_ready, list, port_number},
     routes::{Peer, VXLAN_DEVICE, VXLAN_ID, VXLAN_PORT},
 };
+use crate::informer::key_of;
 
 /// Marks packets to masquerade so that replies return through this node. The mark is cleared on
 /// use, because the enclosing VXLAN packet would inherit it.
 const MASQUERADE_MARK: &str = "0x4000";
+/// Limits on the size of one Service and of all in a namespace. See [`size`].
+const SERVICE_SIZE_MAX: usize = 20_000;
+const NAMESPACE_SIZE_MAX: usize = 100_000;
+/// With session affinity an endpoint also needs a set, which costs the kernel more than a rule.
+const AFFINITY_WEIGHT: usize = 10;
+/// The default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
+const AFFINITY_TIMEOUT_DEFAULT_S: i32 = 10_800;
+/// The store's client and peer ports, which no Service may take on a member's address.
+const STORE_PORTS: [u16; 2] = [2379, 2380];
 
 /// Inputs to the ruleset.
 pub(super) struct RulesetInput<'a> {
-    pub(super) state: &'a State,
+    pub(super) catalog: Catalog<'a>,
     pub(super) config: &'a NetworkConfig,
     /// The other nodes.
     pub(super) peers: &'a [Peer],
-    /// This node's address.
-    pub(super) node_ip: Ipv4Addr,
-    /// This node's name.
+    /// This node's name and zone.
     pub(super) node_name: &'a str,
+    pub(super) zone: Option<&'a str>,
+    /// Where the `kubernetes` Service leads.
+    pub(super) api_server: SocketAddrV4,
+    /// The API addresses of all members.
+    pub(super) members: &'a [SocketAddrV4],
     /// Whether netfilter sees traffic between pods on the same bridge.
     pub(super) has_bridge_netfilter: bool,
 }
 
-/// Address and port of a Service backend.
-type Endpoint = (Ipv4Addr, u64);
-
-/// Parses a list of IPv4 addresses, skipping anything else. The values are user-controlled, so this
-/// prevents rule injection.
-fn addresses<'a>(object: &'a Value, path: &'a str) -> impl Iterator<Item = Ipv4Addr> + 'a {
-    items(object, path).filter_map(|address| address.as_str()?.parse().ok())
+/// What the node must do for the current Services.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) ruleset: Ruleset,
+    pub(super) udp: Frontends,
+    pub(super) problems: BTreeSet<Problem>,
+    /// The addresses that are taken. A node port has the address 0.0.0.0.
+    claimed: BTreeSet<(SocketAddrV4, Protocol)>,
 }
 
-/// Returns the backends of a Service port, restricted to this node if `local_only` is set.
-fn endpoints(
-    input: &RulesetInput<'_>,
-    service: &Value,
-    port: &Value,
-    local_only: bool,
-) -> Vec<Endpoint> {
-    let (namespace, name) = (text(service, "metadata.namespace"), text(service, "metadata.name"));
-    if namespace == "default" && name == "kubernetes" {
-        return vec![(input.config.dns, u64::from(proxy::PORT))];
-    }
-    let belongs_to_service = |slice: &&Value| {
-        text(slice, "metadata.namespace") == namespace
-            && slice["metadata"]["labels"]["kubernetes.io/service-name"] == name
-            && text(slice, "addressType") != "IPv6"
-    };
-    let select = |is_usable: fn(&Value) -> bool| {
-        let mut targets = Vec::new();
-        for slice in input.state.slices.values().filter(belongs_to_service) {
-            let slice_port = items(slice, "ports")
-                .find(|slice_port| text(slice_port, "name") == text(port, "name"));
-            let Some(target_port) = slice_port.and_then(|slice_port| slice_port["port"].as_u64())
-            else {
-                continue;
-            };
-            for endpoint in items(slice, "endpoints") {
-                let is_local = text(endpoint, "nodeName") == input.node_name;
-                // Simulated pods have no containers.
-                let is_simulated = text(endpoint, "nodeName").starts_with("simulated-");
-                if is_usable(&endpoint["conditions"]) && !is_simulated && (is_local || !local_only)
-                {
-                    targets.extend(
-                        addresses(endpoint, "addresses").map(|address| (address, target_port)),
-                    );
-                }
-            }
+/// A Service that has a cluster IP, with its IPv4 EndpointSlices.
+struct Proxied<'a> {
+    service: &'a Service,
+    spec: &'a ServiceSpec,
+    cluster_ip: Ipv4Addr,
+    slices: Vec<&'a Arc<EndpointSlice>>,
+}
+
+impl<'a> Proxied<'a> {
+    fn new(service: &'a Service, catalog: Catalog<'a>) -> Option<Self> {
+        // As for kube-proxy, either label opts out.
+        let opt_outs =
+            ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
+        let labels = service.metadata.labels.as_ref();
+        if labels.is_some_and(|labels| opt_outs.iter().any(|label| labels.contains_key(*label))) {
+            return None;
         }
-        targets.sort();
-        targets.dedup();
-        targets
-    };
-    let ready = select(|conditions| conditions["ready"] != false);
-    if !ready.is_empty() {
-        return ready;
+        let spec = service.spec.as_ref()?;
+        let cluster_ip = spec.cluster_ip.as_ref()?.parse().ok()?;
+        let (namespace, name) = key_of(service);
+        let mut slices = catalog.slices.of_service(namespace, name);
+        slices.retain(|slice| slice.address_type == "IPv4");
+        Some(Self { service, spec, cluster_ip, slices })
     }
-    // With no ready endpoints, fall back to terminating ones that are still serving.
-    select(|conditions| conditions["serving"] == true && conditions["terminating"] == true)
+
+    fn is_api(&self) -> bool {
+        key_of(self.service) == ("default", "kubernetes")
+    }
+
+    fn affinity_timeout_s(&self) -> Option<i32> {
+        let config = self.spec.session_affinity_config.as_ref();
+        let timeout_s = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
+        let timeout_s = timeout_s.unwrap_or(AFFINITY_TIMEOUT_DEFAULT_S).clamp(1, 86_400);
+        (self.spec.session_affinity.as_deref() == Some("ClientIP")).then_some(timeout_s)
+    }
+
+    /// Returns the addresses at which a load balancer delivers packets without translating them.
+    fn load_balancer_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
+        let status = self.service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+        let status = status.filter(|_| self.spec.type_.as_deref() == Some("LoadBalancer"));
+        let entries = status.into_iter().flat_map(|status| list(&status.ingress));
+        let direct = entries.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
+        direct.filter_map(|entry| entry.ip.as_ref()?.parse().ok())
+    }
 }
 
-/// Returns whether the agent implements a Service. As for kube-proxy, either label opts out.
-fn is_proxied(service: &Value) -> bool {
-    let labels = &service["metadata"]["labels"];
-    ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"]
-        .iter()
-        .all(|label| labels[*label].is_null())
+/// Returns a measure of the work and the rules that a Service needs: its ports times its addresses,
+/// source ranges and endpoints.
+fn size(proxied: &Proxied<'_>) -> usize {
+    let spec = proxied.spec;
+    let weight = if proxied.affinity_timeout_s().is_some() { AFFINITY_WEIGHT } else { 1 };
+    let endpoints = proxied.slices.iter().flat_map(|slice| list(&slice.endpoints));
+    let per_port = 1
+        + list(&spec.external_ips).len()
+        + proxied.load_balancer_ips().count()
+        + list(&spec.load_balancer_source_ranges).len()
+        + proxied.slices.len()
+        + endpoints.count() * weight;
+    list(&spec.ports).len().saturating_mul(per_port)
 }
 
-/// Renders a script that replaces the whole table.
-pub(super) fn render_table(input: &RulesetInput<'_>) -> String {
-    let (mut ports, mut chains, mut rejected) = (String::new(), String::new(), String::new());
-    let cluster_ip = |service: &Value| text(service, "spec.clusterIP").parse::<Ipv4Addr>().ok();
-    let cluster_ips: BTreeSet<Ipv4Addr> =
-        input.state.services.values().filter_map(cluster_ip).collect();
-    // Map keys must be unique. If several Services claim an external IP and port, the first one
-    // wins.
-    let mut services = BTreeMap::new();
-    let mut chain_id = 0;
-    for service in input.state.services.values().filter(|service| is_proxied(service)) {
-        let Some(address) = cluster_ip(service) else { continue };
-        let has_affinity = text(service, "spec.sessionAffinity") == "ClientIP";
-        for port in items(service, "spec.ports") {
-            let (protocol, port_number) =
-                (text(port, "protocol").to_lowercase(), port["port"].as_u64().unwrap_or(0));
-            let node_port = port["nodePort"].as_u64().filter(|port| *port > 0);
-            let is_local = |field: &str| text(&service["spec"], field) == "Local";
-            let targets = endpoints(input, service, port, is_local("internalTrafficPolicy"));
-            if targets.is_empty() {
-                let _ = write!(rejected, "{address} . {protocol} . {port_number}, ");
-                if let Some(node_port) = node_port {
-                    let _ = write!(rejected, "{} . {protocol} . {node_port}, ", input.node_ip);
-                }
-                continue;
-            }
-            chain_id += 1;
-            write_chain(&mut chains, &format!("s{chain_id}"), &protocol, &targets, has_affinity);
-            services.insert((address, protocol.clone(), port_number), format!("s{chain_id}"));
-            let external_ips =
-                addresses(service, "spec.externalIPs").filter(|ip| !cluster_ips.contains(ip));
-            let external_ips: Vec<Ipv4Addr> = external_ips.collect();
-            if node_port.is_none() && external_ips.is_empty() {
-                continue;
-            }
-            let external_chain = if is_local("externalTrafficPolicy") {
-                // Pods and the host reach all endpoints. External clients reach only local ones and
-                // keep their source IP.
-                let local_targets = endpoints(input, service, port, true);
-                let local_rule = if local_targets.is_empty() {
-                    String::new()
-                } else {
-                    write_chain(
-                        &mut chains,
-                        &format!("l{chain_id}"),
-                        &protocol,
-                        &local_targets,
-                        has_affinity,
-                    );
-                    format!(" goto l{chain_id}\n")
-                };
-                let _ = write!(
-                    chains,
-                    "chain f{chain_id} {{\n ip saddr {} goto s{chain_id}\n fib saddr type local goto s{chain_id}\n{local_rule}}}\n",
-                    input.config.cluster_cidr
-                );
-                format!("f{chain_id}")
-            } else {
-                // The reply must return through this node.
-                let _ = write!(
-                    chains,
-                    "chain n{chain_id} {{\n meta mark set meta mark or {MASQUERADE_MARK}\n goto s{chain_id}\n}}\n"
-                );
-                format!("n{chain_id}")
-            };
-            for address in external_ips {
-                let key = (address, protocol.clone(), port_number);
-                services.entry(key).or_insert_with(|| external_chain.clone());
-            }
-            if let Some(node_port) = node_port {
-                let _ = write!(ports, "{protocol} . {node_port} : goto {external_chain}, ");
+/// An endpoint of one Service port that is ready, or terminating and still serving.
+struct Backend<'a> {
+    address: SocketAddrV4,
+    endpoint: &'a Endpoint,
+}
+
+/// Returns the backends of a Service port, and whether some endpoints had an invalid port.
+fn backends<'a>(proxied: &Proxied<'a>, port: &ServicePort) -> (Vec<Backend<'a>>, bool) {
+    let (mut backends, mut has_invalid) = (Vec::new(), false);
+    let name = port.name.as_deref().unwrap_or_default();
+    for &slice in &proxied.slices {
+        let mut ports = list(&slice.ports).iter();
+        let target = ports.find(|target| target.name.as_deref().unwrap_or_default() == name);
+        let Some(number) = target.and_then(|target| target.port) else { continue };
+        let Some(number) = port_number(number) else {
+            has_invalid = true;
+            continue;
+        };
+        for endpoint in list(&slice.endpoints) {
+            let is_draining = endpoint.conditions.as_ref().is_some_and(|conditions| {
+                conditions.serving == Some(true) && conditions.terminating == Some(true)
+            });
+            // Simulated pods have no containers.
+            let is_simulated =
+                endpoint.node_name.as_ref().is_some_and(|node| node.starts_with("simulated-"));
+            // The API gives no meaning to further addresses.
+            let ip = endpoint.addresses.first().and_then(|address| address.parse().ok());
+            if let Some(ip) = ip.filter(|_| (is_ready(endpoint) || is_draining) && !is_simulated) {
+                backends.push(Backend { address: SocketAddrV4::new(ip, number), endpoint });
             }
         }
     }
-    let services: String = services
-        .iter()
-        .map(|((address, protocol, port), chain)| {
-            format!("{address} . {protocol} . {port} : goto {chain}, ")
-        })
-        .collect();
-    chains += &overlay_chains(input);
-    let elements = |list: &str| {
-        if list.is_empty() { String::new() } else { format!("elements = {{ {list} }}\n") }
-    };
-    let (cluster_cidr, dns) = (&input.config.cluster_cidr, input.config.dns);
-    let hook = " ip daddr . meta l4proto . th dport vmap @services\n fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @ports\n}\n";
-    // Without bridge netfilter, replies between pods on one bridge would bypass reverse NAT.
-    let same_bridge = if input.has_bridge_netfilter {
-        String::new()
-    } else {
-        format!(
-            " ct status dnat ip saddr {} ip daddr {} masquerade\n",
-            input.config.node_cidr, input.config.node_cidr
-        )
-    };
-    format!(
-        "table ip tripod\ndelete table ip tripod\ntable ip tripod {{\n\
-         map services {{\n type ipv4_addr . inet_proto . inet_service : verdict\n {}}}\n\
-         map ports {{\n type inet_proto . inet_service : verdict\n {}}}\n\
-         set closed {{\n type ipv4_addr . inet_proto . inet_service\n {}}}\n\
-         {chains}\
-         chain services {{\n type nat hook prerouting priority -100;\n{hook}\
-         chain own {{\n type nat hook output priority -100;\n{hook}\
-         chain leave {{\n type nat hook postrouting priority 100;\n meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK} meta mark set meta mark xor {MASQUERADE_MARK} masquerade\n{same_bridge}\
-         \x20ip saddr {cluster_cidr} ip daddr != {cluster_cidr} ip daddr != {dns} oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade\n}}\n\
-         chain refuse {{\n type filter hook forward priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
-         chain refuse_own {{\n type filter hook output priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
-         chain refuse_in {{\n type filter hook input priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n}}\n",
-        elements(&services),
-        elements(&ports),
-        elements(&rejected),
-    )
+    (backends, has_invalid)
 }
 
-/// Writes a chain that picks an endpoint at random, or by client IP for session affinity.
-fn write_chain(
-    chains: &mut String,
-    name: &str,
-    protocol: &str,
-    targets: &[Endpoint],
-    has_affinity: bool,
-) {
-    for (index, (address, port)) in targets.iter().enumerate() {
-        let _ = write!(
-            chains,
-            "chain {name}e{index} {{\n ip saddr {address} meta mark set meta mark or {MASQUERADE_MARK}\n \
-             meta l4proto {protocol} dnat to {address}:{port}\n}}\n"
+/// The addresses among which a chain chooses.
+type Targets = BTreeSet<SocketAddrV4>;
+
+/// Returns the targets for cluster-wide and for node-local traffic. Each is the first of its
+/// preferences that is not empty, and terminating endpoints are the last.
+fn targets(input: &RulesetInput<'_>, spec: &ServiceSpec, all: &[Backend<'_>]) -> [Targets; 2] {
+    let on_node = |endpoint: &Endpoint| endpoint.node_name.as_deref() == Some(input.node_name);
+    let in_zone =
+        |endpoint: &Endpoint| input.zone.is_some() && endpoint.zone.as_deref() == input.zone;
+    let first_of = |preferences: &[&dyn Fn(&Endpoint) -> bool]| {
+        let mut choices = preferences.iter().map(|is_wanted| {
+            let wanted = all.iter().filter(|backend| is_wanted(backend.endpoint));
+            wanted.map(|backend| backend.address).collect::<Targets>()
+        });
+        choices.find(|targets| !targets.is_empty()).unwrap_or_default()
+    };
+    let (prefers_node, prefers_zone) = match spec.traffic_distribution.as_deref() {
+        Some("PreferSameNode") => (true, true),
+        Some("PreferSameZone" | "PreferClose") => (false, true),
+        _ => (false, false),
+    };
+    let cluster = first_of(&[
+        &|endpoint| prefers_node && is_ready(endpoint) && on_node(endpoint),
+        &|endpoint| prefers_zone && is_ready(endpoint) && in_zone(endpoint),
+        &is_ready,
+        &|_| true,
+    ]);
+    [cluster, first_of(&[&|endpoint| is_ready(endpoint) && on_node(endpoint), &on_node])]
+}
+
+/// One port of a Service.
+struct Port {
+    /// The suffix of the names of its chains and sets.
+    id: String,
+    protocol: Protocol,
+    /// The endpoints that can serve it. If there are none, connections are rejected.
+    serving: Targets,
+}
+
+fn mark_for_masquerade() -> String {
+    format!("meta mark set meta mark or {MASQUERADE_MARK}")
+}
+
+/// Returns the contents of the table `ip tripod`.
+pub(super) fn plan(input: &RulesetInput<'_>) -> Plan {
+    let mut plan = Plan::default();
+    add_base_chains(&mut plan.ruleset, input);
+    add_overlay_chains(&mut plan.ruleset, input);
+    let services = input.catalog.services.iter();
+    let mut services: Vec<Proxied<'_>> =
+        services.filter_map(|service| Proxied::new(service, input.catalog)).collect();
+    // Older Services go first, so that a new one cannot displace them.
+    services.sort_by_key(|proxied| {
+        let created = proxied.service.metadata.creation_timestamp.as_ref();
+        (!proxied.is_api(), created.map(|time| time.0))
+    });
+    let mut used: BTreeMap<&str, usize> = BTreeMap::new();
+    for proxied in &services {
+        let (size, used) = (size(proxied), used.entry(key_of(proxied.service).0).or_default());
+        let exceeded = if size > SERVICE_SIZE_MAX {
+            format!("exceed {SERVICE_SIZE_MAX}; use fewer ports, addresses or endpoints")
+        } else if *used + size > NAMESPACE_SIZE_MAX {
+            format!("exceed {NAMESPACE_SIZE_MAX} for the namespace; remove other Services")
+        } else {
+            *used += size;
+            for port in list(&proxied.spec.ports) {
+                plan.add_port(input, proxied, port);
+            }
+            continue;
+        };
+        let message = format!(
+            "Service is not served: its ports times its addresses and endpoints {exceeded}"
         );
+        plan.problems.insert(Problem::new(proxied.service, "ServiceTooLarge", &message));
     }
-    let choices: Vec<String> =
-        (0..targets.len()).map(|index| format!("{index} : goto {name}e{index}")).collect();
-    // A fixed seed keeps the mapping stable across reloads and identical on all nodes.
-    let (choice, seed) =
-        if has_affinity { ("jhash ip saddr", " seed 0x7473") } else { ("numgen random", "") };
-    let _ = write!(
-        chains,
-        "chain {name} {{\n {choice} mod {}{seed} vmap {{ {} }}\n}}\n",
-        targets.len(),
-        choices.join(", ")
-    );
+    plan
 }
 
-/// Renders the rules for the overlay, if any node needs it.
+impl Plan {
+    fn add_port(&mut self, input: &RulesetInput<'_>, proxied: &Proxied<'_>, field: &ServicePort) {
+        let Proxied { service, spec, cluster_ip, .. } = *proxied;
+        let (protocol, number) = (Protocol::parse(field.protocol.as_deref()), field.port);
+        let Some((protocol, number)) = protocol.zip(port_number(number)) else {
+            return self.report(service, "InvalidPort", "A port or its protocol is invalid");
+        };
+        let address = SocketAddrV4::new(cluster_ip, number);
+        if self.claimed.contains(&(address, protocol)) {
+            return self.report(service, "AddressInUse", "Another Service has its cluster IP");
+        }
+        let (backends, has_invalid) = backends(proxied, field);
+        if has_invalid {
+            self.report(service, "InvalidPort", "An EndpointSlice has a port outside 1 to 65535");
+        }
+        let id = format!("{cluster_ip}-{protocol}-{number}");
+        let serving = backends.iter().map(|backend| backend.address).collect();
+        let mut port = Port { id, protocol, serving };
+        if proxied.is_api() {
+            let (chain, target) = (format!("cluster-{}", port.id), input.api_server);
+            let rule = format!("{} meta l4proto tcp dnat to {target}", mark_for_masquerade());
+            self.ruleset.chain(&chain, vec![rule]);
+            port.serving = [target].into();
+            return self.add_frontend(service, &port, address, &chain);
+        }
+        let [cluster, local] = targets(input, spec, &backends);
+        for target in port.serving.iter().map(SocketAddrV4::ip) {
+            if input.config.node_cidr.contains(target) {
+                self.ruleset.element("hairpin", format!("{target} . {target}"), String::new());
+            }
+        }
+        let cluster = self.add_balancer(proxied, &port, "cluster", &cluster);
+        let policies = [&spec.internal_traffic_policy, &spec.external_traffic_policy];
+        let [is_internal_local, is_external_local] =
+            policies.map(|policy| policy.as_deref() == Some("Local"));
+        let local = if is_internal_local || is_external_local {
+            self.add_balancer(proxied, &port, "local", &local)
+        } else {
+            String::new()
+        };
+        let internal = if is_internal_local { &local } else { &cluster };
+        self.add_frontend(service, &port, address, internal);
+        let masquerade = format!("{} goto {cluster}", mark_for_masquerade());
+        let external = if is_external_local {
+            // Pods and the host reach all endpoints. External clients reach only local ones and
+            // keep their source IP.
+            vec![
+                format!("ip saddr {} goto {cluster}", input.config.cluster_cidr),
+                format!("fib saddr type local {masquerade}"),
+                format!("goto {local}"),
+            ]
+        } else {
+            // The reply must return through this node.
+            vec![masquerade]
+        };
+        self.add_external(input, proxied, &port, (number, field.node_port), external);
+    }
+
+    /// Adds the node port, external IPs and load balancer addresses of a port, which run `rules`.
+    fn add_external(
+        &mut self,
+        input: &RulesetInput<'_>,
+        proxied: &Proxied<'_>,
+        port: &Port,
+        (number, node_port): (u16, Option<i32>),
+        rules: Vec<String>,
+    ) {
+        let Proxied { service, spec, .. } = *proxied;
+        let (external, firewall) = (format!("external-{}", port.id), format!("lb-{}", port.id));
+        let ranges = list(&spec.load_balancer_source_ranges);
+        let balanced = if ranges.is_empty() { &external } else { &firewall };
+        let external_ips = list(&spec.external_ips).iter().filter_map(|ip| ip.parse().ok());
+        // Load balancer addresses go first, so that `externalIPs` cannot lift their source ranges.
+        let mut addresses: Vec<(Ipv4Addr, &String)> =
+            proxied.load_balancer_ips().map(|ip| (ip, balanced)).collect();
+        addresses.extend(external_ips.map(|ip| (ip, &external)));
+        let node_port = node_port.and_then(port_number);
+        if addresses.is_empty() && node_port.is_none() {
+            return;
+        }
+        self.ruleset.chain(&external, rules);
+        if !ranges.is_empty() {
+            let allowed = ranges.iter().filter_map(|range| range.trim().parse::<Ipv4Net>().ok());
+            let allow = |range: Ipv4Net| format!("ip saddr {} goto {external}", range.trunc());
+            self.ruleset.chain(&firewall, allowed.map(allow).chain(["drop".to_owned()]).collect());
+        }
+        if let Some(node_port) = node_port {
+            let address = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, node_port);
+            self.add_frontend(service, port, address, &external);
+        }
+        let mut seen = BTreeSet::new();
+        for (ip, chain) in addresses.into_iter().filter(|(ip, _)| seen.insert(*ip)) {
+            let address = SocketAddrV4::new(ip, number);
+            if is_reserved(input, address) {
+                let message = "An external address belongs to the pods, Services or members";
+                self.report(service, "AddressReserved", message);
+            } else {
+                self.add_frontend(service, port, address, chain);
+            }
+        }
+    }
+
+    /// Sends new connections for an address to `chain`, or rejects them if there is no endpoint.
+    fn add_frontend(&mut self, service: &Service, port: &Port, address: SocketAddrV4, chain: &str) {
+        let (protocol, number) = (port.protocol, address.port());
+        if !self.claimed.insert((address, protocol)) {
+            let message = "An older Service has one of its external addresses or node ports";
+            return self.report(service, "AddressInUse", message);
+        }
+        let (open, closed, key) = match address.ip() {
+            ip if ip.is_unspecified() => {
+                ("ports", "closed_ports", format!("{protocol} . {number}"))
+            }
+            ip => ("services", "closed", format!("{ip} . {protocol} . {number}")),
+        };
+        if port.serving.is_empty() {
+            self.ruleset.element(closed, key, String::new());
+        } else {
+            self.ruleset.element(open, key, format!("goto {chain}"));
+        }
+        if protocol == Protocol::Udp {
+            self.udp.insert(address, port.serving.clone());
+        }
+    }
+
+    /// Adds a chain that picks one of `targets` at random, or drops the packet if there is none,
+    /// and returns its name. With session affinity, each target has a set of its recent clients.
+    fn add_balancer(
+        &mut self,
+        proxied: &Proxied<'_>,
+        port: &Port,
+        scope: &str,
+        targets: &Targets,
+    ) -> String {
+        let (mut returning, mut new) = (Vec::new(), Vec::new());
+        let dnat =
+            |target: &SocketAddrV4| format!("meta l4proto {} dnat to {target}", port.protocol);
+        for (index, target) in targets.iter().enumerate() {
+            let mut action = dnat(target);
+            if let Some(timeout_s) = proxied.affinity_timeout_s() {
+                let clients = format!("clients-{}-{}-{}", port.id, target.ip(), target.port());
+                self.ruleset.set(&clients, "type ipv4_addr; flags dynamic, timeout");
+                action = format!("update @{clients} {{ ip saddr timeout {timeout_s}s }} {action}");
+                returning.push(format!("ip saddr @{clients} {action}"));
+            }
+            // One of n, then one of the remaining n - 1, is a uniform choice. Unlike a map for each
+            // Service, it keeps the time to load the table linear.
+            new.push(match targets.len() - index {
+                1 => action,
+                remaining => format!("numgen random mod {remaining} == 0 {action}"),
+            });
+        }
+        match targets.first() {
+            None => new.push("drop".to_owned()),
+            // A rule does not match if its set is full.
+            Some(target) if !returning.is_empty() => new.push(dnat(target)),
+            Some(_) => {}
+        }
+        let name = format!("{scope}-{}", port.id);
+        returning.append(&mut new);
+        self.ruleset.chain(&name, returning);
+        name
+    }
+
+    fn report(&mut self, service: &Service, reason: &'static str, cause: &str) {
+        let message = format!("{cause}, so that part of the Service is not served");
+        self.problems.insert(Problem::new(service, reason, &message));
+    }
+}
+
+/// Returns whether an external address would capture the cluster's own traffic. Admission rejects
+/// such `externalIPs`, but not a load balancer's status or the address of a later member.
+fn is_reserved(input: &RulesetInput<'_>, address: SocketAddrV4) -> bool {
+    let ip = address.ip();
+    let is_member = |member: &SocketAddrV4| {
+        *member == address || member.ip() == ip && STORE_PORTS.contains(&address.port())
+    };
+    ip.is_unspecified()
+        || ip.is_loopback()
+        || input.config.service_cidr.contains(ip)
+        || input.config.cluster_cidr.contains(ip)
+        || input.members.iter().any(is_member)
+}
+
+fn add_base_chains(ruleset: &mut Ruleset, input: &RulesetInput<'_>) {
+    let NetworkConfig { cluster_cidr, node_cidr, dns, .. } = input.config;
+    ruleset.map("services", "type ipv4_addr . inet_proto . inet_service : verdict");
+    ruleset.map("ports", "type inet_proto . inet_service : verdict");
+    ruleset.set("closed", "type ipv4_addr . inet_proto . inet_service");
+    ruleset.set("closed_ports", "type inet_proto . inet_service");
+    ruleset.set("hairpin", "type ipv4_addr . ipv4_addr");
+    let address = "ip daddr . meta l4proto . th dport";
+    let node_port = "fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport";
+    let translate = vec![format!("{address} vmap @services"), format!("{node_port} vmap @ports")];
+    ruleset.base_chain("services", "type nat hook prerouting priority -100", translate.clone());
+    ruleset.base_chain("own", "type nat hook output priority -100", translate);
+    let mark = MASQUERADE_MARK;
+    let mut leave = vec![
+        format!("meta mark & {mark} == {mark} meta mark set meta mark xor {mark} masquerade"),
+        // A pod that reaches itself through a Service would otherwise reply to itself directly.
+        "ct status dnat ip saddr . ip daddr @hairpin masquerade".to_owned(),
+        format!(
+            "ip saddr {cluster_cidr} ip daddr != {cluster_cidr} ip daddr != {dns} \
+             oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade"
+        ),
+    ];
+    if !input.has_bridge_netfilter {
+        // Replies between pods on one bridge would bypass reverse NAT.
+        leave.push(format!("ct status dnat ip saddr {node_cidr} ip daddr {node_cidr} masquerade"));
+    }
+    ruleset.base_chain("leave", "type nat hook postrouting priority 100", leave);
+    let refuse = format!("ct state new {address} @closed reject");
+    let refuse_in = vec![refuse.clone(), format!("ct state new {node_port} @closed_ports reject")];
+    ruleset.base_chain("refuse", "type filter hook forward priority 0", vec![refuse.clone()]);
+    ruleset.base_chain("refuse_own", "type filter hook output priority 0", vec![refuse]);
+    ruleset.base_chain("refuse_in", "type filter hook input priority 0", refuse_in);
+}
+
+/// Adds the rules for the overlay, if any node needs it.
 ///
 /// VXLAN has no authentication, so only other nodes may send it. Pods may not, because masquerading
 /// would give their packets a node's address. Traffic from the host itself enters the tunnel with
 /// the tunnel's address, so that the reply comes back the same way.
-fn overlay_chains(input: &RulesetInput<'_>) -> String {
+fn add_overlay_chains(ruleset: &mut Ruleset, input: &RulesetInput<'_>) {
     let tunneled = input.peers.iter().filter(|peer| peer.is_tunneled);
     let senders: BTreeSet<String> = tunneled.map(|peer| peer.address.to_string()).collect();
     if senders.is_empty() {
-        return String::new();
+        return;
     }
     let senders = Vec::from_iter(senders).join(", ");
     // The network identifier is the 24 bits that start 12 bytes into the UDP datagram.
     let is_overlay = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");
-    format!(
-        "chain overlay_in {{\n type filter hook input priority 0;\n {is_overlay} ip saddr != {{ {senders} }} drop\n}}\n\
-         chain overlay_forward {{\n type filter hook forward priority 0;\n iifname \"{BRIDGE}\" {is_overlay} drop\n}}\n\
-         chain overlay_out {{\n type nat hook postrouting priority 101;\n \
-         oifname \"{VXLAN_DEVICE}\" ip saddr != {} fib saddr type local masquerade\n}}\n",
+    let rule = format!("{is_overlay} ip saddr != {{ {senders} }} drop");
+    ruleset.base_chain("overlay_in", "type filter hook input priority 0", vec![rule]);
+    let rule = format!("iifname \"{BRIDGE}\" {is_overlay} drop");
+    ruleset.base_chain("overlay_forward", "type filter hook forward priority 0", vec![rule]);
+    let rule = format!(
+        "oifname \"{VXLAN_DEVICE}\" ip saddr != {} fib saddr type local masquerade",
         input.config.cluster_cidr
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::network::tests::config;
-
-    #[test]
-    fn routes_to_ready_endpoints_or_rejects() {
-        let service = |name: &str, address: &str| {
-            json!({"metadata": {"namespace": "default", "name": name}, "spec": {"clusterIP": address,
-                "ports": [{"port": 80, "protocol": "TCP", "nodePort": 30080}]}})
-        };
-        let mut state = State::default();
-        state.services.insert("default/web".into(), service("web", "10.96.0.7"));
-        state.services.insert("default/none".into(), service("none", "10.96.0.8"));
-        let mut external = service("web", "10.96.0.9");
-        external["spec"]["externalIPs"] = json!([
-            "1.2.3.4",
-            "10.96.0.7",
-            "10.96.0.8",
-            "::1",
-            "1.1.1.1 } } table ip evil { chain c {"
-        ]);
-        for name in ["web2", "web3"] {
-            state.services.insert(format!("default/{name}"), external.clone());
-        }
-        for label in ["service-proxy-name", "headless"] {
-            let mut ignored = service(label, "10.96.0.99");
-            ignored["metadata"]["labels"] = json!({ format!("service.kubernetes.io/{label}"): "" });
-            state.services.insert(format!("default/{label}"), ignored);
-        }
-        let slice = json!({"metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
-            "ports": [{"name": "", "port": 8080}],
-            "endpoints": [{"addresses": ["10.244.1.2", "x } evil {"], "conditions": {"ready": true}}, {"addresses": ["10.244.2.2"], "conditions": {"ready": false}}]});
-        state.slices.insert("default/web-1".into(), slice);
-        let config = config();
-        let input = RulesetInput {
-            state: &state,
-            config: &config,
-            peers: &[],
-            node_ip: Ipv4Addr::new(192, 168, 0, 1),
-            node_name: "a",
-            has_bridge_netfilter: true,
-        };
-        let text = render_table(&input);
-        assert!(text.contains("10.96.0.7 . tcp . 80 : goto s1"), "{text}");
-        assert!(text.contains("dnat to 10.244.1.2:8080") && !text.contains("10.244.2.2"), "{text}");
-        assert!(text.contains("elements = { 10.96.0.8 . tcp . 80, "), "{text}");
-        assert!(text.contains("1.2.3.4 . tcp . 80 : goto n2"), "{text}");
-        assert_eq!(text.matches("1.2.3.4 . tcp").count(), 1, "map keys must be unique: {text}");
-        assert!(
-            !text.contains("10.96.0.8 . tcp . 80 : goto"),
-            "an external IP must not take over a cluster IP: {text}"
-        );
-        assert!(!text.contains("10.96.0.99"), "Services may opt out: {text}");
-        assert!(!text.contains("evil") && !text.contains("::1"), "{text}");
-    }
+    );
+    ruleset.base_chain("overlay_out", "type nat hook postrouting priority 101", vec![rule]);
 }

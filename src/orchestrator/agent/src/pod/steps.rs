@@ -171,6 +171,8 @@ impl Worker {
         support::check_container(container).map_err(config_error)?;
         let image = self.pull_image(pod, container, worker_state).await?;
         config::verify_non_root(pod, container, &image).map_err(config_error)?;
+        let enforced = self.network.enforce_policies(pod, &sandbox.ip).await;
+        enforced.map_err(|message| ("NetworkNotReady", message))?;
         let sources =
             environment::Sources::read(&self.agent, pod, container).await.map_err(config_error)?;
         let host_ip = self.agent.address.to_string();

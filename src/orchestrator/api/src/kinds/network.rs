@@ -72,7 +72,6 @@ pub(super) fn kinds() -> Vec<Kind> {
             .rules(validate::network::NETWORK_POLICY)
             .short_names(&["netpol"])
             .generation()
-            .warnings(|_| vec!["NetworkPolicies are stored and not enforced yet".to_owned()])
             .table("Name|Pod-Selector|Age", |object, now| {
                 vec![
                     name(object),

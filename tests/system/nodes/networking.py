@@ -1,0 +1,263 @@
+"""Network checks: NetworkPolicy, DNS, Service options, and what keeps working without the agent."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+from lab import LAN_IP, MEMBERS, NODES, wait_for
+from tools import assert_contains, assert_equal, check
+
+SERVE = "httpd -p 81 -h /www; httpd -p 82 -h /www; exec httpd -f -p 80 -h /www"
+# Sends numbered datagrams from one socket for at most two minutes.
+UDP_SENDER = """
+import socket, sys, time
+sock = socket.socket(type=socket.SOCK_DGRAM)
+for number in range(1200):
+    sock.sendto(b"%d" % number, (sys.argv[1], 8125))
+    time.sleep(0.1)
+"""
+UDP_RECEIVER = """
+import socket
+sock = socket.socket(type=socket.SOCK_DGRAM)
+sock.bind(("", 8125))
+sock.settimeout(30)
+sock.recv(99)
+"""
+
+
+class Tenant:
+    """A namespace, and access to the network namespaces of its pods."""
+
+    def __init__(self, lab, name):
+        self.lab, self.name, self.pods = lab, name, {}
+
+    def kubectl(self, *args, **options):
+        return self.lab.kubectl("--namespace", self.name, *args, **options)
+
+    def apply(self, *objects):
+        self.kubectl("apply", "-f", "-", input=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+
+    def run(self, *objects):
+        """Applies the objects and waits until all pods are ready."""
+        self.apply(*objects)
+        def are_ready():
+            self.pods = {item["metadata"]["name"]: item for item in json.loads(self.kubectl("get", "pods", "-o", "json"))["items"]}
+            return all(item["status"].get("containerStatuses", [{}])[0].get("ready") for item in self.pods.values())
+        wait_for(are_ready, "the pods")
+
+    def ip(self, name):
+        return self.pods[name]["status"]["podIP"]
+
+    def cluster_ip(self, name):
+        return self.kubectl("get", "service", name, "-o", "jsonpath={.spec.clusterIP}")
+
+    def enter(self, name):
+        """Returns the prefix of a command that runs in a pod's network namespace. It needs no agent."""
+        item = self.pods[name]
+        if "enter" not in item:
+            machine = self.lab.machines[item["spec"]["nodeName"]]
+            find = f"grep -ls 'POD_UID={item['metadata']['uid']}' /proc/[0-9]*/environ | head -1 | cut -d/ -f3"
+            item["enter"] = machine.command("nsenter", "-n", "-t", wait_for(lambda: machine.sh(find).strip(), "the container"))
+        return item["enter"]
+
+    def output(self, name, *command):
+        return subprocess.run([*self.enter(name), *command], capture_output=True, text=True, timeout=60).stdout
+
+    def get(self, name, address, seconds=10):
+        """Returns the response of a web server to a pod, or an empty string."""
+        return self.output(name, "curl", "-s", "--noproxy", "*", "--connect-timeout", str(seconds), f"http://{address}/cgi-bin/who")
+
+    def dig(self, name, *query):
+        return self.output(name, "dig", "@10.96.0.10", "+short", "+tries=1", "+time=2", *query)
+
+    def expect(self, allowed, denied):
+        """Waits until exactly the `allowed` ones of these connections from a pod to an address succeed."""
+        def is_enforced():
+            with ThreadPoolExecutor(16) as pool:
+                attempts = [*allowed, *denied]
+                responses = pool.map(lambda attempt: self.get(*attempt, seconds=1), attempts)
+                wrong = [attempt for attempt, response in zip(attempts, responses) if bool(response) != (attempt in allowed)]
+            if wrong:
+                raise RuntimeError(f"wrong outcome for {wrong}")
+            return True
+        wait_for(is_enforced, "the policies", 40)
+
+
+@contextlib.contextmanager
+def tenant(lab, name):
+    lab.kubectl("create", "namespace", name)
+    try:
+        wait_for(lambda: lab.kubectl("get", "serviceaccount", "default", "--namespace", name), "the service account")
+        yield Tenant(lab, name)
+    finally:
+        lab.kubectl("delete", "namespace", name, "--wait=false")
+
+
+def pod(name, node, role, script=SERVE, **spec):
+    container = {
+        "name": "main", "image": "lab.test/web:1", "command": ["sh", "-c", script], "ports": [{"name": "http", "containerPort": 80}],
+        "env": [{"name": "POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}]}
+    spec = {"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [container], **spec}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"role": role}}, "spec": spec}
+
+
+def service(name, role, **spec):
+    spec = {"selector": {"role": role}, "ports": [{"port": 80}], **spec}
+    return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
+
+
+def selecting(role):
+    return {"podSelector": {"matchLabels": {"role": role}}}
+
+
+def policy(name, role, **rules):
+    spec = {**selecting(role), "policyTypes": [direction.title() for direction in rules], **rules}
+    return {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name}, "spec": spec}
+
+
+def responder(response):
+    return "".join(re.findall(r"pod=(\S+)", response))
+
+
+@check
+def network_policy(lab):
+    """NetworkPolicies filter ingress and egress within a node, between nodes and through Services, from a pod's first packet."""
+    with tenant(lab, "policies") as t:
+        t.run(pod("db", "a", "db"), pod("near", "a", "client"), pod("far", "b", "client"), pod("stranger", "a", "stranger"), service("db", "db"))
+        db, virtual, far = t.ip("db"), t.cluster_ip("db"), t.ip("far")
+        paths = [(client, address) for client in ("near", "far", "stranger") for address in (db, virtual)]
+        t.expect(paths, [])
+        t.apply(policy("db", "db", ingress=[
+            {"from": [selecting("client")], "ports": [{"port": "http"}]},
+            {"from": [{"ipBlock": {"cidr": "10.244.0.0/16", "except": [f"{far}/32"]}}], "ports": [{"port": 82, "endPort": 90}]}]))
+        t.expect([*paths[:4], ("stranger", f"{db}:82"), ("db", virtual), ("db", far)], [*paths[4:], ("near", f"{db}:81"), ("far", f"{db}:82")])
+        # The pod's node reaches it for probes.
+        assert_contains(lab.machines["a"].sh(f"curl -s --noproxy '*' -m 10 http://{db}:81/cgi-bin/who"), "pod=db")
+        t.kubectl("label", "pod", "far", "role=former", "--overwrite")
+        to_dns = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}}
+        t.apply(policy("client", "client", egress=[{"to": [selecting("db")]}, {"to": [to_dns], "ports": [{"port": 53, "protocol": "UDP"}]}]))
+        t.expect(paths[:2], [("far", db), ("near", far), ("near", t.ip("stranger"))])
+        wait_for(lambda: virtual in t.dig("near", "db.policies.svc.cluster.local"), "DNS over UDP", 20)
+        # Whatever is not listed is denied, also on the pod's own node and outside the cluster.
+        connects = lambda client, address, port: t.output(client, "sh", "-c", f"busybox nc -w 1 {address} {port} -e true && echo open") != ""
+        for address, port in (("10.96.0.10", 53), (LAN_IP, 5000)):
+            wait_for(lambda: connects("stranger", address, port), f"a connection to {address}", 20)
+            assert_equal(connects("near", address, port), False)
+        # The policy is created just before its pods, whose first action is to connect.
+        first = lambda role: pod(role, "b", role, f"nc -w {2 if role == 'locked' else 20} {LAN_IP} 5000 -e true && echo open || echo closed; sleep 1000")
+        t.apply(policy("locked", "locked", egress=[]), first("locked"), first("free"))
+        assert_equal([wait_for(lambda: t.kubectl("logs", name), "the first attempt") for name in ("locked", "free")], ["closed\n", "open\n"])
+        t.kubectl("delete", "networkpolicy", "--all")
+        t.expect(paths, [])
+        wait_for(lambda: all("tripod-policy" not in lab.machines[name].sh("nft list tables") for name in NODES), "removal of the tables", 20)
+
+
+@check
+def node_view_of_pods(lab):
+    """A node reads only the labels, addresses and named ports of other nodes' pods."""
+    directory = next(lab.machines["a"].dir.rglob("node.crt")).parent
+    def get(path, accept="application/json"):
+        credentials = ["--cert", directory / "node.crt", "--key", directory / "node.key", "--cacert", lab.dir / "m1.etcd/kubernetes/ca.crt"]
+        return lab.machines["lan"].run("curl", "-sS", "--noproxy", "*", *credentials, "-H", f"Accept: {accept}", f"https://{MEMBERS['m1']}:6443/api/v1/{path}").stdout
+    remote = next(item for item in json.loads(get("pods?view=network"))["items"] if item["spec"].get("nodeName") == "b" and item["metadata"].get("labels", {}).get("app") == "web")
+    assert_equal(remote["spec"]["containers"], [{"name": "web", "ports": [{"name": "http", "containerPort": 80, "protocol": "TCP"}]}])
+    name = remote["metadata"]["name"]
+    for path, accept in (("includeObject=Object", "application/json;as=Table;g=meta.k8s.io;v=v1"), ("", "application/vnd.kubernetes.protobuf"),
+                         ("watch=1&timeoutSeconds=1", "application/json")):
+        response = get(f"pods?view=network&{path}", accept)
+        assert_equal((name in response, re.findall('"image"|"envFrom"|"annotations"|"managedFields"', response)), (True, []))
+    for path in ("pods", "secrets?view=network", f"namespaces/default/pods/{name}?view=network", f"namespaces/default/pods/{name}/log?view=network"):
+        assert_equal(json.loads(get(path))["code"], 403)
+
+
+@check
+def service_options(lab):
+    """Services honor session affinity and its timeout, traffic policies and source ranges; UDP flows follow their endpoints;
+    an oversized Service is left out; DNS has the records of a headless Service's pods."""
+    with tenant(lab, "balancing") as t:
+        affinity = lambda seconds: {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}}}
+        ports = [{"name": f"p{port}", "port": port} for port in range(1, 501)]
+        ranges = [f"203.0.113.{host}/32" for host in range(50)]
+        t.run(*(pod(f"on-{node}", node, "server", hostname=f"on-{node}", subdomain="peers") for node in NODES), pod("client", "a", "client"),
+              service("huge", "none", type="LoadBalancer", allocateLoadBalancerNodePorts=False, ports=ports, loadBalancerSourceRanges=ranges),
+              service("any", "server"), service("sticky", "server", **affinity(600)), service("brief", "server", **affinity(1)),
+              service("local", "server", internalTrafficPolicy="Local"), service("close", "server", trafficDistribution="PreferSameZone"),
+              service("peers", "server", clusterIP="None", ports=[{"name": "main", "port": 8080, "targetPort": 80}]),
+              service("outer", "server", type="LoadBalancer", externalTrafficPolicy="Local", loadBalancerSourceRanges=[f"{LAN_IP}/32"]))
+        def responders(name, count=12):
+            address = t.cluster_ip(name)
+            return {responder(t.get("client", address)) for _ in range(count)}
+        wait_for(lambda: responders("any") == {"on-a", "on-b"}, "both endpoints")
+        for name in ("local", "close"):
+            wait_for(lambda: responders(name) == {"on-a"}, f"only the near endpoint of {name}", 20)
+        wait_for(lambda: "ServiceTooLarge" in t.kubectl("events", "--for", "service/huge"), "the Event", 20)
+        wait_for(lambda: responders("sticky", 1) != {""} and responders("brief", 1) != {""}, "the Services with affinity", 20)
+        chosen = responders("sticky")
+        assert_equal(len(chosen), 1)
+        def remembers_client(name):
+            address = t.cluster_ip(name)
+            sets = [item["set"] for item in json.loads(lab.machines["a"].sh("nft -j list table ip tripod"))["nftables"] if "set" in item]
+            return any(item.get("elem") for item in sets if item["name"].startswith(f"clients-{address}-"))
+        wait_for(lambda: not remembers_client("brief"), "the affinity to expire", 20)
+
+        # A load balancer's address keeps the client's address and admits only the source ranges.
+        lan, address = lab.machines["lan"], "198.51.100.8"
+        t.kubectl("patch", "service", "outer", "--subresource=status", "--type=merge", "-p", json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": address}]}}}))
+        fetch = lambda source: lan.run("curl", "-s", "--noproxy", "*", "--connect-timeout", "1", "--interface", source, f"http://{address}/cgi-bin/who", check=False).stdout
+        lan.sh(f"ip route add {address}/32 via {NODES['b']}")
+        try:
+            assert_contains(wait_for(lambda: fetch(LAN_IP), "the load balancer's address", 20), "pod=on-b", LAN_IP)
+            assert_equal(fetch(MEMBERS["m1"]), "")
+        finally:
+            lan.sh(f"ip route delete {address}/32")
+
+        name = "peers.balancing.svc.cluster.local"
+        peers = {f"0 100 80 on-{node}.{name}." for node in NODES}
+        for query in (name, f"_main._tcp.{name}"):
+            wait_for(lambda: set(t.dig("client", query, "SRV").splitlines()) == peers, f"the SRV records of {query}", 20)
+        for query, *parts in ((["-x", t.ip("on-b")], f"on-b.{name}."), (["dns-version.cluster.local", "TXT", "+tcp"], '"1.1.0"'),
+                              ([name, "SRV", "+noshort"], "ADDITIONAL SECTION", t.ip("on-b")), ([f"none.{name}", "+noshort"], "NXDOMAIN", "SOA")):
+            wait_for(lambda: all(part in t.dig("client", *query) for part in parts), f"{parts} for {query}", 20)
+
+        # One socket keeps sending while the endpoint is replaced.
+        sink = lambda node: service("sink", "server", selector={"sink": node}, ports=[{"port": 8125, "protocol": "UDP"}])
+        t.apply(sink("none"))
+        sender = subprocess.Popen([*t.enter("client"), "python3", "-c", UDP_SENDER, t.cluster_ip("sink")], start_new_session=True)
+        try:
+            for node in NODES:
+                t.kubectl("label", "pod", f"on-{node}", f"sink={node}")
+                t.apply(sink(node))
+                subprocess.run([*t.enter(f"on-{node}"), "python3", "-c", UDP_RECEIVER], check=True, timeout=60)
+        finally:
+            os.killpg(sender.pid, signal.SIGKILL)
+            sender.wait()
+        # Affinity has survived those updates of the table.
+        assert_equal((remembers_client("sticky"), responders("sticky", 3)), (True, chosen))
+
+
+@check
+def agent_is_away(lab):
+    """Pods keep DNS, API access and their NetworkPolicies while their node's agent is not running, and afterwards."""
+    with tenant(lab, "away") as t:
+        t.run(policy("db", "db", ingress=[{"from": [selecting("client")]}]), pod("db", "a", "db"), pod("client", "a", "client"), pod("stranger", "a", "stranger"))
+        def everything_works():
+            t.expect([("client", t.ip("db"))], [("stranger", t.ip("db"))])
+            for transport in ("+notcp", "+tcp"):
+                wait_for(lambda: t.dig("client", transport, "kubernetes.default.svc.cluster.local") == "10.96.0.1\n", "DNS", 20)
+            assert_equal(t.output("client", "curl", "-sk", "--noproxy", "*", "-m", "20", "https://10.96.0.1/livez"), "ok")
+        everything_works()
+        machine = lab.machines["a"]
+        is_listening = lambda: "10.96.0.10:53" in machine.sh("ss -Hlun")
+        machine.run("pkill", "-9", "-f", "tripod node")
+        try:
+            wait_for(lambda: not is_listening(), "the agent to stop")
+            everything_works()
+        finally:
+            lab.start_agent("a")
+        wait_for(is_listening, "the agent's DNS server")
+        wait_for(lambda: t.kubectl("exec", "db", "--", "hostname"), "exec through the new agent")
+        everything_works()
