@@ -38,10 +38,10 @@ def get_raw_paths(kube):
     assert_contains(kube.expect_error("get", "widgets"), 'the server doesn\'t have a resource type "widgets"')
 
 
-def top_handles_missing_metrics_api(kube):
-    """top either succeeds or reports that the Metrics API is unavailable."""
+def top_handles_missing_metrics(kube):
+    """top either succeeds or, with simulated nodes, reports that there are no metrics."""
     result = kube.run("top", "nodes")
-    assert result.returncode == 0 or "Metrics API not available" in result.stderr, result
+    assert result.returncode == 0 or "metrics not available yet" in result.stderr, result
 
 
 def describe_common_kinds(kube):
