@@ -84,28 +84,7 @@ def check_metrics(lab, pod):
     assert_contains(lab.kubectl("get", "--raw", f"/api/v1/nodes/{node}/proxy/metrics/resource"), series + "} ")
 
 
-@check
-def metrics_and_autoscaling(lab):
-    """kubectl top shows a busy pod, and an autoscaler adds a replica and removes it after the load."""
-    replicas = lambda: get(lab, "deployment", "elastic")["spec"]["replicas"]
-    try:
-        lab.kubectl("apply", "-f", "-", input=AUTOSCALED)
-        lab.kubectl("rollout", "status", "deployment/elastic", "--timeout=60s")
-        pod = get(lab, "pods", "-l", "app=elastic")["items"][0]["metadata"]["name"]
-        exec_in(lab, pod, "touch", "/tmp/busy")
-        wait_for(lambda: replicas() == 2, "the second replica", 90)
-        check_metrics(lab, pod)
-        for version in ("v1", "v2"):
-            assert re.search(r"cpu: \d+%/100%", lab.kubectl("get", f"horizontalpodautoscalers.{version}.autoscaling", "elastic"))
-        exec_in(lab, pod, "rm", "/tmp/busy")
-        wait_for(lambda: replicas() == 1, "the removal of the second replica", 90)
-        wait_for_events(lab, "hpa/elastic", "New size: 2; reason: cpu resource utilization", "New size: 1; reason: All metrics below target")
-    finally:
-        lab.kubectl("delete", "--ignore-not-found", "hpa/elastic", "deployment/elastic", "rolebinding/watcher")
-
-
-@check
-def storage_limits_and_extended_resources(lab):
+def check_storage_limits_and_extended_resources(lab):
     """Pods above a storage limit are evicted and their files removed; extended resources become allocatable."""
     def set_capacity(amount):
         patch = json.dumps({"status": {"capacity": {EXTENDED_RESOURCE: amount}}})
@@ -127,6 +106,28 @@ def storage_limits_and_extended_resources(lab):
     finally:
         set_capacity(None)
         delete_pods(lab)
+
+
+@check
+def metrics_autoscaling_and_limits(lab):
+    """kubectl top shows a busy pod, and an autoscaler follows its load, and storage limits are enforced."""
+    replicas = lambda: get(lab, "deployment", "elastic")["spec"]["replicas"]
+    try:
+        lab.kubectl("apply", "-f", "-", input=AUTOSCALED)
+        lab.kubectl("rollout", "status", "deployment/elastic", "--timeout=60s")
+        pod = get(lab, "pods", "-l", "app=elastic")["items"][0]["metadata"]["name"]
+        exec_in(lab, pod, "touch", "/tmp/busy")
+        wait_for(lambda: replicas() == 2, "the second replica", 90)
+        check_metrics(lab, pod)
+        for version in ("v1", "v2"):
+            assert re.search(r"cpu: \d+%/100%", lab.kubectl("get", f"horizontalpodautoscalers.{version}.autoscaling", "elastic"))
+        exec_in(lab, pod, "rm", "/tmp/busy")
+        # Unrelated, but it fills the 15 s that must pass between two rescales.
+        check_storage_limits_and_extended_resources(lab)
+        wait_for(lambda: replicas() == 1, "the removal of the second replica", 90)
+        wait_for_events(lab, "hpa/elastic", "New size: 2; reason: cpu resource utilization", "New size: 1; reason: All metrics below target")
+    finally:
+        lab.kubectl("delete", "--ignore-not-found", "hpa/elastic", "deployment/elastic", "rolebinding/watcher")
 
 
 @check
