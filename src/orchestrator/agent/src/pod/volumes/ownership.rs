@@ -54,7 +54,7 @@ fn visit(entry: &File, group: u32, depth: usize) -> io::Result<()> {
     let added = if metadata.is_dir() { DIRECTORY_MODE } else { FILE_MODE };
     if metadata.gid() != group || metadata.mode() & added != added {
         chown(&path, None, Some(group))?;
-        fs::set_permissions(&path, Permissions::from_mode(metadata.mode() & 0o7777 | added))?;
+        fs::set_permissions(&path, Permissions::from_mode((metadata.mode() & 0o7777) | added))?;
     }
     Ok(())
 }
