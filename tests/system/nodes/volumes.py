@@ -75,6 +75,8 @@ def provisioned_volumes(lab):
         exec_in(lab, "writer", "sh", "-c", "umask 077; echo precious > /data/note; touch /scratch/file")
         kept, scratch = (lab.machines["b"].dir / "node/volumes" / field(lab, f"pvc/{name}", ".spec.volumeName") for name in ("kept", "writer-scratch"))
         assert_equal(os.listdir(scratch), ["file"])
+        larger = json.dumps({"spec": {"resources": {"requests": {"storage": "2Gi"}}}})
+        assert_contains(lab.kubectl("patch", "pvc/kept", "-p", larger, check=False).stderr, "must support resize")
         lab.kubectl("delete", "pod", "writer")
         create(lab, pod("reader", {"data": use("kept")}, securityContext={"runAsUser": 1000, "fsGroup": 2000}),
                pod("viewer", {"data": use("kept", readOnly=True)}), pod("astray", {"data": use("kept")}, nodeName="a"),

@@ -4,6 +4,7 @@
 //! is listed in [`MUTATING`] or [`VALIDATING`]. The registry runs the mutating plugins and webhooks
 //! before validation, and the validating ones after it. Quota comes last.
 
+mod claim_resize;
 mod defaults;
 mod external_ips;
 mod ingress;
@@ -59,6 +60,7 @@ const VALIDATING: &[Validator] = &[
     limit_ranger::validate,
     pod_security::validate,
     priority::validate,
+    claim_resize::validate,
     runtime_class::validate,
     external_ips::validate,
     ingress::validate,
