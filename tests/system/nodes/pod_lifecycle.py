@@ -114,12 +114,12 @@ def node_admission(lab):
         }
         for reason, spec in rejected.items():
             create(lab, reason.lower(), **spec)
-        assert_contains(create(lab, "selinux", securityContext={"seLinuxOptions": {"level": "s0"}}), "the pod will not start")
+        assert_contains(create(lab, "strict", securityContext={"supplementalGroupsPolicy": "Strict"}), "the pod will not start")
         doubling = [{"name": "A", "value": "x"}] + [{"name": "A", "value": "$(A)$(A)"}] * 24
         create(lab, "bomb", containers=[container("main", env=doubling)])
         for reason in rejected:
             assert_equal(wait_for_status(lab, reason.lower(), lambda status: status["phase"] != "Pending").get("reason"), reason)
-        for name, message in (("selinux", "spec.securityContext.seLinuxOptions"), ("bomb", "variable A is too long")):
+        for name, message in (("strict", "spec.securityContext.supplementalGroupsPolicy"), ("bomb", "variable A is too long")):
             status = wait_for_status(lab, name, lambda status: main_status(status)["state"]["waiting"]["reason"] == "CreateContainerConfigError")
             assert_contains(main_status(status)["state"]["waiting"]["message"], message)
         assert_equal(list(lab.machines["a"].dir.glob("node/start-client-*")), [])

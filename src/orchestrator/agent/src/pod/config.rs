@@ -425,6 +425,22 @@ pub(crate) fn container(
     })
 }
 
+/// Fails if a container asks for SELinux labels on a node that would enforce them, because the agent
+/// sets none. Other nodes ignore the labels, as the kubelet does.
+pub(super) fn verify_no_labels(
+    pod: &Value,
+    container: &Value,
+    has_selinux: bool,
+) -> Result<(), String> {
+    let has_labels = |holder: &Value| {
+        holder["securityContext"]["seLinuxOptions"].as_object().is_some_and(|it| !it.is_empty())
+    };
+    if has_selinux && (has_labels(&pod["spec"]) || has_labels(container)) {
+        return Err("seLinuxOptions are not supported on a node with SELinux".to_owned());
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -507,5 +523,15 @@ mod tests {
         let both = build(json!({ "seccompProfile": profile, "appArmorProfile": profile }), false);
         assert_eq!(both.seccomp.unwrap().localhost_ref, "/s/p");
         assert_eq!(both.apparmor.unwrap().localhost_ref, "p");
+    }
+
+    #[test]
+    fn labels_stop_a_pod_only_on_a_node_with_selinux() {
+        let labeled = json!({ "securityContext": { "seLinuxOptions": { "level": "s0" } } });
+        let pod = json!({ "spec": labeled });
+        assert!(verify_no_labels(&pod, &labeled, false).is_ok());
+        assert!(verify_no_labels(&Value::Null, &Value::Null, true).is_ok());
+        assert!(verify_no_labels(&pod, &Value::Null, true).is_err());
+        assert!(verify_no_labels(&Value::Null, &labeled, true).is_err());
     }
 }

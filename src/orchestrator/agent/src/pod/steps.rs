@@ -169,6 +169,8 @@ impl Worker {
         let config_error = |message: String| ("CreateContainerConfigError", message);
         // An ephemeral container is added after the pod has been checked.
         support::check_container(container).map_err(config_error)?;
+        let has_selinux = std::path::Path::new("/sys/fs/selinux/enforce").exists();
+        config::verify_no_labels(pod, container, has_selinux).map_err(config_error)?;
         let image = self.pull_image(pod, container, worker_state).await?;
         config::verify_non_root(pod, container, &image).map_err(config_error)?;
         let enforced = self.network.enforce_policies(pod, &sandbox.ip).await;

@@ -24,6 +24,8 @@ impl Row {
 
 const NO_DEVICES: &str = "dynamic resource allocation is not supported";
 const NO_SELINUX: &str = "SELinux labels are not supported";
+const NO_LABELS: &str =
+    "has no effect on a node without SELinux, and stops the pod on a node with it";
 const NO_WINDOWS: &str = "has no effect, because all nodes run Linux";
 const NO_BLOCK: &str = "raw block volumes are not supported";
 const NO_ADDRESS: &str =
@@ -132,7 +134,7 @@ pub(super) const TABLE: &[Row] = &[
          seccompProfile supplementalGroups sysctls",
     ),
     warns("PodSecurityContext", "seLinuxChangePolicy", NO_SELINUX),
-    stops("PodSecurityContext", "seLinuxOptions", NO_SELINUX),
+    warns("PodSecurityContext", "seLinuxOptions", NO_LABELS),
     stops(
         "PodSecurityContext",
         "supplementalGroupsPolicy",
@@ -148,7 +150,7 @@ pub(super) const TABLE: &[Row] = &[
     ),
     stops("SecurityContext", "procMount", "requires user namespaces, which are not supported")
         .when("Unmasked"),
-    stops("SecurityContext", "seLinuxOptions", NO_SELINUX),
+    warns("SecurityContext", "seLinuxOptions", NO_LABELS),
     warns("SecurityContext", "windowsOptions", NO_WINDOWS),
     works("Sysctl", "name value"),
     // Volumes.

@@ -99,7 +99,8 @@ fn only_fields_that_stop_the_pod_fail_the_check() {
         (json!({ "hostUsers": true, "resources": { "limits": { "cpu": "1" } } }), true),
         (json!({ "hostUsers": false }), false),
         (context(json!({ "seLinuxOptions": {}, "procMount": "Default" })), true),
-        (context(json!({ "seLinuxOptions": { "level": "s0" } })), false),
+        (context(json!({ "seLinuxOptions": { "level": "s0" } })), true),
+        (context(json!({ "procMount": "Unmasked" })), false),
         (json!({ "volumes": [{ "emptyDir": { "medium": "Memory" } }] }), true),
         (json!({ "volumes": [{ "emptyDir": { "medium": "HugePages-2Mi" } }] }), false),
     ] {
