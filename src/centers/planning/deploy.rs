@@ -219,7 +219,7 @@ pub fn node_arguments(center: &Center, member: &Member) -> Vec<String> {
     let Member { name, address, .. } = member;
     let node_ip = if address.is_ipv4() { format!("--node-ip {address}") } else { String::new() };
     let line = format!(
-        "node --kubeconfig {KUBECONFIG_FILE} --name {name} {node_ip} \
+        "node --kubeconfig {KUBECONFIG_FILE} --name {name} {node_ip} --seccomp-default \
          --label topology.kubernetes.io/region={} --label topology.kubernetes.io/zone={}",
         center.site, center.name
     );
@@ -366,6 +366,7 @@ mod tests {
         assert!(config.contains("  pod-security-level: baseline\n"), "{config}");
         let zone = "--label topology.kubernetes.io/zone=recovery\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(zone));
+        assert!(file(machine, NODE_UNIT_FILE).contains(" --seccomp-default "));
         let order = "\nAfter=network-online.target\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(order), "must not wait for the member");
         assert!(file(machine, INSTALL_FILE).contains("enable tripod tripod-node\n"));
