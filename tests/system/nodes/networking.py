@@ -148,7 +148,7 @@ def network_policy(lab):
             wait_for(lambda: connects("stranger", address, port), f"a connection to {address}", 20)
             assert_equal(connects("near", address, port), False)
         # The policy is created just before its pods, whose first action is to connect.
-        first = lambda role: pod(role, "b", role, f"nc -w {2 if role == 'locked' else 20} {LAN_IP} 5000 -e true && echo open || echo closed; sleep 1000")
+        first = lambda role: pod(role, "b", role, f"nc -w {2 if role == 'locked' else 20} {LAN_IP} 5000 -e true 2>/dev/null && echo open || echo closed; sleep 1000")
         t.apply(policy("locked", "locked", egress=[]), first("locked"), first("free"))
         assert_equal([wait_for(lambda: t.kubectl("logs", name), "the first attempt") for name in ("locked", "free")], ["closed\n", "open\n"])
         t.kubectl("delete", "networkpolicy", "--all")
@@ -176,8 +176,7 @@ def node_view_of_pods(lab):
 
 @check
 def service_options(lab):
-    """Services honor session affinity and its timeout, traffic policies and source ranges; UDP flows follow their endpoints;
-    an oversized Service is left out; DNS has the records of a headless Service's pods."""
+    """Services honor affinity, traffic policies, source ranges and size limits, UDP flows follow endpoints, and DNS lists peers."""
     with tenant(lab, "balancing") as t:
         affinity = lambda seconds: {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}}}
         ports = [{"name": f"p{port}", "port": port} for port in range(1, 501)]
@@ -220,7 +219,7 @@ def service_options(lab):
         for query in (name, f"_main._tcp.{name}"):
             wait_for(lambda: set(t.dig("client", query, "SRV").splitlines()) == peers, f"the SRV records of {query}", 20)
         for query, *parts in ((["-x", t.ip("on-b")], f"on-b.{name}."), (["dns-version.cluster.local", "TXT", "+tcp"], '"1.1.0"'),
-                              ([name, "SRV", "+noshort"], "ADDITIONAL SECTION", t.ip("on-b")), ([f"none.{name}", "+noshort"], "NXDOMAIN", "SOA")):
+                              ([name, "SRV", "+noshort", "+all"], "ADDITIONAL SECTION", t.ip("on-b")), ([f"none.{name}", "+noshort", "+all"], "NXDOMAIN", "SOA")):
             wait_for(lambda: all(part in t.dig("client", *query) for part in parts), f"{parts} for {query}", 20)
 
         # One socket keeps sending while the endpoint is replaced.
