@@ -27,6 +27,8 @@ use self::projection::Projection;
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 /// Finalizer that protects a volume while it is bound. Added on create.
 pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
+/// Annotation that marks a default StorageClass.
+pub(crate) const DEFAULT_STORAGE_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
 /// Node label that names the node's data center.
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";

@@ -24,8 +24,6 @@ use crate::{
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Marks a reference that the control plane set, as opposed to a user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Annotation that marks a default StorageClass.
-pub(crate) const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// The provisioner of a class whose volumes are all created by hand.
 pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 /// The node label by which volumes usually name their node.

@@ -10,9 +10,8 @@ use tripod_kube_api::{
 
 use super::{Attributes, Operation};
 use crate::{
-    object::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
+    object::{DEFAULT_STORAGE_CLASS, PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
     resources::{claims, kind, nodes, pods, volumes},
-    storage::DEFAULT_CLASS,
 };
 
 const NOT_READY_TAINT: &str = "node.kubernetes.io/not-ready";
@@ -73,7 +72,7 @@ pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<()
             "ingressClassName",
         ),
         "PersistentVolumeClaim" => {
-            (kind("storage.k8s.io/v1", "StorageClass"), DEFAULT_CLASS, "storageClassName")
+            (kind("storage.k8s.io/v1", "StorageClass"), DEFAULT_STORAGE_CLASS, "storageClassName")
         }
         _ => return Ok(()),
     };

@@ -1,7 +1,6 @@
 //! The node authorizer. An agent may manage its own node and pods, and read the objects that they
 //! use.
 
-use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 use tripod_kube_api::{
     local_volume::NODE_LABEL,
@@ -13,7 +12,6 @@ use crate::{
     authn::{NODES_GROUP, User},
     cache::WatchCache,
     resources::{pods, volumes},
-    storage::claim_key,
 };
 
 /// Prefix of node user names, followed by the node name.
@@ -79,8 +77,12 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
         ("", "persistentvolumeclaims", "", "get") => uses_claim(namespace, name),
         ("", "persistentvolumes", "", "get") => {
             // Tenants can name any volume in a claim, so only the volume's own reference counts.
-            let claim = volume().and_then(|it| claim_key(&*it.typed::<PersistentVolume>()?));
-            is_own_volume() || claim.is_some_and(|claim| uses_claim(&claim.namespace, &claim.name))
+            let value = volume().map(|volume| volume.value()).unwrap_or_default();
+            let claim = &value["spec"]["claimRef"];
+            is_own_volume()
+                || claim["name"]
+                    .as_str()
+                    .is_some_and(|name| uses_claim(text(claim, "namespace"), name))
         }
         ("", "persistentvolumes", "", "list" | "watch") => {
             action.label_selector == format!("{NODE_LABEL}={node}")

@@ -28,7 +28,7 @@ use tripod_storage::Revision;
 use super::{endpoint_slices::SERVICE_NAME_LABEL, workload::omit_empty};
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::Key,
+    object::{DEFAULT_STORAGE_CLASS, Key},
     registry::{
         Registry,
         members::{BOOTSTRAP_CONTROLLER, LEASE_DURATION_S, advertised_address},
@@ -141,7 +141,7 @@ fn metadata(name: &str, labels: &[(&str, &str)]) -> ObjectMeta {
 }
 
 fn default_storage_class() -> StorageClass {
-    let annotations = Some([(storage::DEFAULT_CLASS.to_owned(), "true".to_owned())].into());
+    let annotations = Some([(DEFAULT_STORAGE_CLASS.to_owned(), "true".to_owned())].into());
     StorageClass {
         metadata: ObjectMeta { annotations, ..metadata(local_volume::CLASS, &[]) },
         provisioner: local_volume::PROVISIONER.to_owned(),

@@ -16,7 +16,7 @@ use self::matcher::Matcher;
 use super::workload::template::{annotation, set_annotation};
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::{Key, Object},
+    object::{DEFAULT_STORAGE_CLASS, Key, Object},
     runtime::controller::{Controller, Index, Now, Plan, Typed, Watches, Write},
     storage::{
         self, BOUND_BY_CONTROLLER, Claim, Volume, claim_key, claim_phase as phase, claim_uid,
@@ -51,7 +51,7 @@ pub(super) static UNBOUND_CLAIMS_BY_CLASS: Index =
     });
 static DEFAULT_CLASSES: Index = Index::new::<StorageClass>("default", |class| {
     let class = class.typed::<StorageClass>();
-    let mark = class.as_ref().and_then(|it| annotation(&it.metadata, storage::DEFAULT_CLASS));
+    let mark = class.as_ref().and_then(|it| annotation(&it.metadata, DEFAULT_STORAGE_CLASS));
     (mark == Some("true")).then(|| DEFAULT.to_owned()).into_iter().collect()
 });
 
