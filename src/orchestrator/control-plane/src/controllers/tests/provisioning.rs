@@ -28,7 +28,7 @@ use crate::{
 fn cluster_with(settings: Settings, node_names: &[&str]) -> TestCluster {
     let bootstrap =
         BootstrapController { settings: settings.clone(), local_address: None, fork_revision: 0 };
-    let mut all = controllers::all(bootstrap, &settings, "");
+    let mut all = controllers::all(bootstrap, &settings, "", &Default::default());
     all.push(Box::new(Scheduler::default()));
     let mut cluster = TestCluster::new(all);
     for name in node_names {
