@@ -111,11 +111,17 @@ fn measure_pod(
     if !with_disk {
         return usage;
     }
+    // Containers can also write to their termination logs and to `/etc/hosts` (CVE-2020-8557).
+    let dir = pod_dir(agent, uid);
     for (name, bytes) in &mut usage.container_bytes {
         *bytes += disk_usage(&pod_log_dir(agent, uid).join(name)).0;
+        *bytes += disk_usage(&dir.join("containers").join(name)).0;
+    }
+    if let Ok(hosts) = fs::metadata(dir.join("hosts")) {
+        usage.volume_bytes.insert("/etc/hosts".to_owned(), hosts.blocks().saturating_mul(512));
     }
     for (name, _) in pod.spec.iter().flat_map(disk_volumes) {
-        let (bytes, inodes) = disk_usage(&pod_dir(agent, uid).join("volumes").join(name));
+        let (bytes, inodes) = disk_usage(&dir.join("volumes").join(name));
         usage.volume_bytes.insert(name.to_owned(), bytes);
         usage.inodes += inodes;
     }

@@ -20,7 +20,7 @@ pub(super) struct PodUsage {
     pub(super) memory_bytes: u64,
     /// Bytes of the writable layer and the logs, by container name.
     pub(super) container_bytes: BTreeMap<String, u64>,
-    /// Bytes of each emptyDir on disk, by volume name.
+    /// Bytes of each emptyDir on disk, by volume name, and of `/etc/hosts`.
     pub(super) volume_bytes: BTreeMap<String, u64>,
     pub(super) inodes: u64,
 }
