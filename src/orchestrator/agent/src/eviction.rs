@@ -45,6 +45,8 @@ const LIMIT_INTERVAL: Duration = Duration::from_secs(10);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a disk shortage waits for the files of its last victim to be removed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a memory shortage, as in the kubelet. The victim's volumes may be in memory.
+const MEMORY_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Grace period of an evicted pod. As with the kubelet's hard thresholds, its own is ignored.
 const GRACE_PERIOD_S: i64 = 1;
 
@@ -151,11 +153,18 @@ impl Manager<'_> {
             let is_cleaning_up = last_victim.as_ref().is_some_and(|(uid, at)| {
                 at.elapsed() < CLEANUP_TIMEOUT && pod_dir(self.agent, uid).exists()
             });
+            let is_recent =
+                last_victim.as_ref().is_some_and(|(_, at)| at.elapsed() < MEMORY_CLEANUP_TIMEOUT);
             // The runtime frees a victim's layers in the background.
             let is_settled =
                 last_victim.as_ref().is_none_or(|(_, at)| at.elapsed() >= LIMIT_INTERVAL);
-            let is_due =
-                |low: &&Shortage| low.signal == Signal::Memory || is_settled && !is_cleaning_up;
+            let is_due = |low: &&Shortage| {
+                if low.signal == Signal::Memory {
+                    !(is_cleaning_up && is_recent)
+                } else {
+                    is_settled && !is_cleaning_up
+                }
+            };
             if let Some(shortage) = shortages.iter().find(is_due)
                 && let Some(uid) = self.evict_one(*shortage).await
             {
