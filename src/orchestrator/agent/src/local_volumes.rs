@@ -93,8 +93,11 @@ pub(crate) fn missing_data(path: &Path) -> String {
 
 /// Creates a directory that any container user can write to, so that it survives a power loss.
 fn create(path: &Path) -> io::Result<()> {
-    // The mode of the parent keeps the host's users out.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    // The mode of the parent keeps the host's users out. It may be the root of another disk.
+    if let Some(parent) = path.parent() {
+        fs::set_permissions(parent, Permissions::from_mode(0o700))?;
+    }
     fs::set_permissions(path, Permissions::from_mode(0o777))?;
     path.ancestors().take(3).try_for_each(|directory| File::open(directory)?.sync_all())
 }
