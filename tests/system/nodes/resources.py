@@ -120,7 +120,8 @@ def metrics_autoscaling_and_limits(lab):
         wait_for(lambda: replicas() == 2, "the second replica", 90)
         check_metrics(lab, pod)
         for version in ("v1", "v2"):
-            assert re.search(r"cpu: \d+%/100%", lab.kubectl("get", f"horizontalpodautoscalers.{version}.autoscaling", "elastic"))
+            table = lambda: lab.kubectl("get", f"horizontalpodautoscalers.{version}.autoscaling", "elastic")
+            wait_for(lambda: re.search(r"cpu: \d+%/100%", table()), f"the utilization in {version}")
         exec_in(lab, pod, "rm", "/tmp/busy")
         # Unrelated, but it fills the 15 s that must pass between two rescales.
         check_storage_limits_and_extended_resources(lab)
