@@ -87,9 +87,15 @@ fn conflict(attrs: &Attributes<'_>, ips: &BTreeSet<IpAddr>) -> Option<String> {
     let mut others = attrs.cache.objects(services(), "");
     others.retain(|other| *other.key.namespace != *attrs.namespace);
     let taken = others.iter().find_map(|other| {
-        // Parsing is the expensive part, and few Services have this field.
-        std::str::from_utf8(&other.raw).ok().filter(|raw| raw.contains("\"externalIPs\""))?;
-        external_ips(&other.value()).intersection(ips).next().copied()
+        // Parsing is the expensive part, and few Services have these fields.
+        let raw = std::str::from_utf8(&other.raw).ok()?;
+        if !raw.contains("\"externalIPs\"") && !raw.contains("\"ingress\"") {
+            return None;
+        }
+        let other = other.value();
+        let mut balanced = items(&other, "status.loadBalancer.ingress");
+        let shared = external_ips(&other).intersection(ips).next().copied();
+        shared.or_else(|| balanced.find_map(|entry| claimed(text(entry, "ip"))))
     });
     taken.map(|ip| format!("{ip} is used by a Service in another namespace"))
 }

@@ -332,6 +332,8 @@ fn external_ips_cannot_capture_cluster_traffic() {
         json!({ "status": { "addresses": [{ "address": "192.0.2.2" }] } }),
     );
     request.store(services(), "other", "s", service("192.0.2.3", 80));
+    let status = json!({ "loadBalancer": { "ingress": [{ "ip": "192.0.2.5" }] } });
+    request.store(services(), "other", "balanced", json!({ "status": status }));
     // The address and port, and whether a tenant and an administrator may use them.
     for (ip, port, expected) in [
         ("10.96.0.10", 53, [false, false]),
@@ -343,6 +345,7 @@ fn external_ips_cannot_capture_cluster_traffic() {
         ("192.0.2.2", 22, [false, true]),
         ("192.0.2.3", 80, [false, true]),
         ("192.0.2.4", 80, [true, true]),
+        ("192.0.2.5", 80, [false, true]),
     ] {
         let is_allowed = ["tenants", MASTERS_GROUP].map(|group| {
             request.user.groups = vec![group.to_owned()];
