@@ -271,8 +271,10 @@ impl Enforcer<'_> {
         self.local.refresh(&pods, node, now);
         let local = self.local.0.iter().map(|(address, local)| (*address, Arc::clone(&local.pod)));
         input.local = local.collect();
-        // The status of another node's pod must not give it the identity of an address here.
-        let is_remote = |address: &Ipv4Addr| !self.config.node_cidr.contains(address);
+        // The status of another node's pod must not give its identity to an address on this node
+        // or outside the pod network.
+        let (cluster, own) = (self.config.cluster_cidr, self.config.node_cidr);
+        let is_remote = |address: &Ipv4Addr| cluster.contains(address) && !own.contains(address);
         let remote = |pod: &Arc<Pod>| Some((address_of(pod).filter(is_remote)?, Arc::clone(pod)));
         input.remote = pods.iter().filter_map(remote).collect();
         input.namespaces = namespaces.iter().cloned().collect();
