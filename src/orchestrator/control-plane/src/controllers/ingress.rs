@@ -20,9 +20,9 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use tripod_kube_api::ingress::{
-    CONTROLLER, Classes, DEFAULT_CLASS_ANNOTATION, NODE_PORTS_ANNOTATION, Options, Owners,
-    SECRET_REVISIONS_ANNOTATION, TLS_SECRET_TYPE, annotation, backends, class_name, hosts,
-    is_default, secret_names, selects_port,
+    CONTROLLER, Classes, DEFAULT_CLASS_ANNOTATION, NODE_EXCLUSION_LABEL, NODE_PORTS_ANNOTATION,
+    Options, Owners, SECRET_REVISIONS_ANNOTATION, TLS_SECRET_TYPE, annotation, backends,
+    class_name, hosts, is_default, secret_names, selects_port,
 };
 
 use super::workload::omit_empty;
@@ -60,6 +60,10 @@ struct Proxy {
 fn proxy(object: &Arc<Object>) -> Option<Proxy> {
     // Simulated nodes are numerous and need not be decoded.
     std::str::from_utf8(&object.raw).ok().filter(|raw| raw.contains(NODE_PORTS_ANNOTATION))?;
+    // A node writes the annotation itself, but cannot remove the label.
+    if object.label(NODE_EXCLUSION_LABEL).is_some() {
+        return None;
+    }
     let node = object.typed::<Node>()?;
     let is_listening = !annotation(&node.metadata, NODE_PORTS_ANNOTATION)?.is_empty();
     let status = node.status.as_ref()?;
