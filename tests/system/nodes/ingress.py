@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import time
 
 from lab import NODES, wait_for
@@ -85,8 +86,8 @@ def ingress_routes(lab):
             lab.machines["b"].sh(f"kill $(cat {pid_file})")
         wait_for_addresses(lab, "web", "a", "b")
         for node in NODES:
-            wait_for_response(lab, node, url, "status=200")
-            assert_contains(curl(lab, node, url, *[url] * 7), *(f"pod={pod['metadata']['name']} " for pod in pods(lab)))
+            responding = lambda: set(re.findall(r"pod=(\S+)", curl(lab, node, url, *[url] * 7)))
+            wait_for(lambda: responding() == {pod["metadata"]["name"] for pod in pods(lab)}, "a response from every pod")
         assert_contains(curl(lab, "a", "http://other.lab.test/"), "status=404")
         create_ingress(lab, "canary", HOST, "--annotation=ingress.tripod.io/match-headers=X-Canary=yes", service="absent")
         wait_for_response(lab, "a", url, "status=503", "-H", "x-canary: yes")
@@ -123,7 +124,7 @@ def ingress_tls(lab):
         lab.kubectl("label", "node", "b", f"{NO_INGRESS_LABEL}=true")
         try:
             wait_for_addresses(lab, "web", "a")
-            assert_equal(can_read("first"), False)
+            wait_for(lambda: not can_read("first"), "the node to lose access to the Secret")
         finally:
             lab.kubectl("label", "node", "b", f"{NO_INGRESS_LABEL}-")
         lab.kubectl("delete", "secret", *hosts, "password")
