@@ -122,6 +122,10 @@ for version in 36.0.3 37.0.3; do
   fi
 done
 
+log "nginx and Redis images, for the shop example"
+pack() { examples/shop/images.sh $tools/shop-images; }
+[ -f $tools/shop-images/redis.tar ] || pack 2>/dev/null || { retry apt update; retry pack; }
+
 log "Node client"
 if [ ! -d $tools/node/node_modules/etcd3 ]; then
   mkdir -p $tools/node

@@ -12,6 +12,7 @@ mod nodes;
 mod overlapping_faults;
 mod power_loss;
 mod scenario;
+mod shop;
 mod site_loss;
 mod slow_disk;
 mod systemd;
