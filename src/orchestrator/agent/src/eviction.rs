@@ -73,6 +73,24 @@ impl Eviction {
             set_condition(pod, condition);
         }
     }
+
+    /// Returns the merge patch that reports the eviction, unless the pod has changed. Containers
+    /// that are waiting will never start, and no worker reports on a pod without containers.
+    fn status_patch(&self, pod: &Pod) -> Value {
+        let metadata = json!({ "uid": uid(pod), "resourceVersion": pod.metadata.resource_version });
+        let mut patch = json!({ "metadata": metadata, "status": pod.status });
+        for list in ["initContainerStatuses", "containerStatuses"] {
+            let statuses = patch["status"].get_mut(list).and_then(Value::as_array_mut);
+            for status in statuses.into_iter().flatten() {
+                if status["state"].get("waiting").is_some() {
+                    let state = json!({ "exitCode": 137, "reason": "ContainerStatusUnknown" });
+                    status["state"] = json!({ "terminated": state });
+                }
+            }
+        }
+        self.apply(&mut patch);
+        patch
+    }
 }
 
 /// The node's pressure conditions and evicted pods. Cheap to clone.
@@ -235,12 +253,7 @@ impl Manager<'_> {
     /// Writes an eviction to the pod's status, unless the pod has changed.
     async fn report(&self, pod: &Pod, eviction: &Eviction) {
         let (namespace, name) = key_of(pod);
-        let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-        let mut patch = json!({
-            "metadata": { "uid": uid(pod), "resourceVersion": pod.metadata.resource_version },
-            "status": { "conditions": conditions.map_or(&[][..], Vec::as_slice) },
-        });
-        eviction.apply(&mut patch);
+        let patch = eviction.status_patch(pod);
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
         let outcome = timeout(REPORT_TIMEOUT, self.agent.client.merge_patch(&path, &patch)).await;
         if !matches!(outcome, Ok(Ok(_))) {
@@ -268,6 +281,19 @@ impl Manager<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn report_ends_the_containers_that_have_not_started() {
+        let states = [json!({ "waiting": {} }), json!({ "running": {} })];
+        let statuses = states.map(|state| json!({ "state": state }));
+        let pod = json!({ "metadata": {}, "status": { "containerStatuses": statuses } });
+        let eviction = Eviction { message: "low".to_owned(), is_disruption: false, at: 0 };
+        let patch = eviction.status_patch(&serde_json::from_value(pod).unwrap());
+        let statuses = &patch["status"]["containerStatuses"];
+        assert_eq!(statuses[0]["state"]["terminated"]["reason"], "ContainerStatusUnknown");
+        assert!(statuses[1]["state"]["running"].is_object());
+        assert_eq!(patch["status"]["reason"], REASON);
+    }
 
     #[test]
     fn worker_sees_an_evicted_pod_as_failed_and_then_as_gone() {
