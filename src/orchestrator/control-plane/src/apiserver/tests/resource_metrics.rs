@@ -63,6 +63,18 @@ async fn rejects_other_requests() {
 }
 
 #[tokio::test]
+async fn can_be_turned_off() {
+    let mut fixture = reported().await;
+    let is_listed = |groups: Value| groups.to_string().contains("metrics.k8s.io");
+    assert!(is_listed(json_body(&fixture, "/apis").await));
+    let mut registry = fixture.api.registry.clone();
+    registry.settings = Arc::new(Settings { enable_metrics_api: false, ..Settings::default() });
+    fixture.api = ApiServer::new(registry, Arc::clone(&fixture.api.shared));
+    assert!(!is_listed(json_body(&fixture, "/apis").await));
+    assert_eq!(fixture.get("a", &format!("{API}/pods")).await.status(), 404);
+}
+
+#[tokio::test]
 async fn yields_to_an_api_service() {
     let fixture = reported().await;
     let mut api_service = named("v1beta1.metrics.k8s.io");
