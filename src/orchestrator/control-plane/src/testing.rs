@@ -67,6 +67,11 @@ impl TestCluster {
         cluster
     }
 
+    /// Restarts the sequence from which UIDs and generated names are taken.
+    pub(crate) fn reseed(&mut self, seed: u64) {
+        self.env = FakeEnvironment(AtomicU64::new(seed));
+    }
+
     /// Stores a new object and returns its key.
     pub(crate) fn create(
         &mut self,

@@ -332,6 +332,8 @@ fn work_per_change(size: usize) -> Vec<u64> {
         );
         cluster.run_until_idle();
     }
+    // The garbage collector works in the order of UIDs, which must be the same at every size.
+    cluster.reseed(1_000_000);
     let steps: [&dyn Fn(&mut TestCluster); 7] = [
         &|cluster| drop(cluster.create(services(), "team", service("web"))),
         &|cluster| drop(cluster.create(pods(), "team", backend("web", 0))),
