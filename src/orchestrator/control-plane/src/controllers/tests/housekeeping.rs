@@ -358,7 +358,5 @@ fn work_per_change(size: usize) -> Vec<u64> {
 
 #[test]
 fn work_per_change_does_not_grow_with_the_cluster() {
-    // A retry after a conflict costs a few units, depending on the order. A scan would add 90.
-    let (small, large) = (work_per_change(10), work_per_change(100));
-    assert!(small.iter().zip(&large).all(|(a, b)| a.abs_diff(*b) < 10), "{small:?}, {large:?}");
+    assert_eq!(work_per_change(10), work_per_change(100));
 }
