@@ -267,6 +267,9 @@ impl<'a> Cluster<'a> {
         survey.reports.retain(|member| member.cluster_id == self.leader.cluster_id);
         if let Some(leader) = survey.leader() {
             self.leader = leader.clone();
+        } else if let Some(former) = survey.reports.iter().find(|it| it.name == self.leader.name) {
+            // Its successor may be a member that it had not reached yet.
+            self.leader.peers.clone_from(&former.peers);
         }
         Ok(())
     }
