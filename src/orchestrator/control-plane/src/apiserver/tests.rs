@@ -66,7 +66,10 @@ impl Fixture {
         let transports = Some((Arc::new(NoNetwork) as Arc<dyn Network>, Arc::clone(&tunnels)));
         registry.outbound = Arc::new(outbound::Client::new(cache, env, transports));
         registry.create(namespaces(), "", named("default"), false).await.unwrap();
-        let rules = json!([{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }]);
+        let rules = json!([
+            { "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] },
+            { "nonResourceURLs": ["/apis"], "verbs": ["get"] },
+        ]);
         let role = json!({ "metadata": { "name": "all" }, "rules": rules });
         let binding = json!({
             "metadata": { "name": "all" }, "roleRef": { "kind": "ClusterRole", "name": "all" },
