@@ -59,8 +59,6 @@ const RELOCATE_BYTES: u64 = 256 << 10;
 const RELOCATE_STEP_BYTES: u64 = 1 << 20;
 /// Bytes relocated between syncs during defragmentation.
 const SYNC_BYTES: u64 = 64 << 20;
-/// Keys per batch when rebuilding the index.
-const INDEX_BATCH_KEYS: usize = 1 << 10;
 /// Maximum number of attempts to read a value that is being relocated concurrently.
 const LOOKUPS_MAX: usize = 1000;
 
@@ -186,9 +184,7 @@ impl DiskEngine {
         }
         let locations: Vec<IndexUpdate> =
             locations.into_iter().map(|(key, location)| (key, Some(location))).collect();
-        for locations in locations.chunks(INDEX_BATCH_KEYS) {
-            keyspace.index.write(locations)?;
-        }
+        keyspace.index.write(&locations)?;
         let keyspace = Arc::new(keyspace);
         let keyspaces = BTreeMap::from([(generation, keyspace.clone())]);
         let writer = Writer { log, usage, keyspaces, next_generation };
