@@ -24,6 +24,8 @@ use super::{BRIDGE, Network, NetworkConfig, nftables::Ruleset, objects::Catalog,
 
 /// Timeout for a query to an upstream server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay after a failed `accept`, such as when no file descriptor is left.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum size of a UDP message.
 const MESSAGE_BYTES_MAX: u16 = 4096;
 /// Size of the DNS header.
@@ -303,7 +305,7 @@ pub(super) async fn serve(network: &Network) {
     let serve_tcp = async {
         loop {
             let Ok((mut socket, _)) = tcp.accept().await else {
-                sleep(Duration::from_millis(100)).await;
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
             let Ok(permit) = CONNECTIONS.try_acquire() else { continue };
