@@ -68,7 +68,7 @@ def wait_for_eviction(lab, name, message):
 
 
 def check_metrics(lab, pod):
-    """Every member serves the usage of a busy pod, to those who may see it."""
+    """Every member serves the usage of a busy pod, to authorized users only."""
     for member in MEMBERS:
         top = lambda *args: lab.kubectl("top", *args, "--no-headers", member=member)
         wait_for(lambda: re.search(rf"{pod} +[1-9]\d+m +\d+Mi", top("pods", "-l", "app=elastic")), f"pod metrics on {member}")

@@ -1,6 +1,6 @@
 //! The Secrets that a node may read in order to serve Ingresses.
 //!
-//! Whoever can write an Ingress decides which Secrets it names, so the permission covers only TLS
+//! An Ingress can reference any Secret by name, so the permission covers only TLS
 //! Secrets of the same namespace. It covers only `get`, because a watch would outlive the Ingress
 //! and would deliver a later Secret of the same name and another type.
 
