@@ -164,14 +164,26 @@ class Lab:
         path.write_text(content)
         return path
 
+    def _subnet(self, ip):
+        """Returns the bridge and the gateway of the /24 of `ip`. `lan` routes between subnets, and knows no pod address."""
+        prefix = ip.rsplit(".", 1)[0]
+        gateway, number = f"{prefix}.9", int(prefix.rsplit(".", 1)[1])
+        if gateway == LAN_IP:
+            return "sw", gateway
+        self.machines["lan"].sh(f"""ip link show sw{number} && exit
+            ip link add sw{number} address 02:00:00:00:01:{number:02x} type bridge; ip link set sw{number} up
+            ip addr add {gateway}/24 dev sw{number}; sysctl -qw net.ipv4.ip_forward=1""")
+        return f"sw{number}", gateway
+
     def boot(self, name, ip=None):
-        """Creates a node's machine and connects it to the network, without starting the agent."""
+        """Creates a node's machine and connects it to the /24 of its address, without starting the agent."""
         machine = self.machines[name] = Machine(self, name)
         lan, ip = self.machines["lan"], ip or NODES[name]
+        switch, gateway = self._subnet(ip)
         # Keep the MAC address stable across restarts, because peers cache it.
         subprocess.run(["ip", "link", "add", "name", f"to-{name}", "netns", str(lan.pid), "type", "veth", "peer", "name",
                         "eth0", "address", f"02:00:00:00:00:0{ip[-1]}", "netns", str(machine.pid)], check=True)
-        lan.sh(f"ip link set dev to-{name} master sw up")
+        lan.sh(f"ip link set dev to-{name} master {switch} up")
         for host, address in (("lab.test", REGISTRY), (PRIVATE_REGISTRY, PRIVATE_REGISTRY)):
             directory = machine.dir / "certs.d" / host
             directory.mkdir(parents=True, exist_ok=True)
@@ -180,7 +192,7 @@ class Lab:
         (machine.dir / "resolv.conf").write_text(f"nameserver {LAN_IP}\n")
         for directory in ("cni", "log"):
             (machine.dir / directory).mkdir(exist_ok=True)
-        machine.sh(f"""ip addr add {ip}/24 dev eth0; ip link set eth0 up; ip route add default via {LAN_IP}
+        machine.sh(f"""ip addr add {ip}/24 dev eth0; ip link set eth0 up; ip route add default via {gateway}
             mkdir -p /var/lib/cni; mount --bind {machine.dir}/cni /var/lib/cni
             mount --bind {machine.dir}/resolv.conf /etc/resolv.conf
             mount --bind {machine.dir}/log /var/log
