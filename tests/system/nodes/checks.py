@@ -8,17 +8,11 @@ Two machines, simulated with namespaces, join the cluster with `tripod node`. A 
 and kubectl. The nodes' FORWARD policy is DROP, as on a Docker host. With --keep the machines run until Ctrl-C.
 """
 
-import argparse
 import json
 import os
 import re
-import shutil
-import signal
 import subprocess
-import sys
-import tempfile
 import time
-import traceback
 
 import containers  # noqa: F401, its checks register themselves
 import ingress  # noqa: F401
@@ -26,7 +20,8 @@ import pod_lifecycle  # noqa: F401
 import volumes  # noqa: F401
 import resources  # noqa: F401
 import networking  # noqa: F401
-from lab import EXTERNAL_IP, MEMBERS, NODES, PRIVATE_REGISTRY, Lab, wait_for
+import runner
+from lab import EXTERNAL_IP, MEMBERS, NODES, PRIVATE_REGISTRY, wait_for
 from tools import CHECKS, assert_contains, assert_equal, check, exec_in, http_get, pods
 
 WEB_MANIFEST = """
@@ -456,79 +451,6 @@ def center_failure(lab):
     lab.kubectl("wait", "--for=condition=Ready", "node/a", "--timeout=20s")
 
 
-def diagnostics(lab):
-    """Yields pod and Event diagnostics after a failed check."""
-    for args in (("get", "pods", "-o", "wide"), ("get", "events", "--sort-by=.lastTimestamp"), ("get", "pods", "--field-selector=status.phase!=Running", "-o", "yaml")):
-        try:
-            yield from lab.kubectl(*args).splitlines()[-60:]
-        except Exception as error:  # the API server may be the cause of the failure
-            yield f"{args}: {error}"
-    for member in lab.members:
-        try:
-            # Read from the member's watch cache, which is what the agents see.
-            cached = json.loads(lab.kubectl("get", "--raw", "/api/v1/pods?resourceVersion=0", member=member))
-            phases = [f"{pod['metadata']['name']} {pod['status'].get('phase')} on {pod['spec'].get('nodeName')}" for pod in cached["items"]]
-            yield f"{member} is at {cached['metadata']['resourceVersion']}: {', '.join(phases)}"
-        except Exception as error:  # the member may be down
-            yield f"{member}: {error}"
-
-
-def print_logs(lab):
-    for machine in lab.machines.values():
-        for log in machine.logs:
-            print(f"--- tail of {log.name} on {machine.name}", *log.read_text().splitlines()[-15:], sep="\n")
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tripod", required=True)
-    parser.add_argument("--kubectl", required=True)
-    parser.add_argument("--client", required=True, help="path to a test binary that uses a standard Kubernetes client")
-    parser.add_argument("--keep", action="store_true")
-    parser.add_argument("checks", nargs="*")
-    args = parser.parse_args()
-    # The other checks depend on the objects that apply_manifest creates.
-    ordered = sorted(CHECKS, key=lambda check_fn: check_fn is not apply_manifest)
-    selected = [check_fn for check_fn in ordered if not args.checks or check_fn.__name__ in args.checks or check_fn is apply_manifest]
-    # Keep the path short, because Unix socket paths have a length limit.
-    directory = tempfile.mkdtemp(prefix="tripod-nodes-")
-    lab, failed = Lab(directory + "/lab", args.tripod, args.kubectl, args.client), []
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # run the cleanup below to avoid leaking machines
-    try:
-        started = time.monotonic()
-        lab.up()
-        print(f"ok - two nodes joined [{time.monotonic() - started:.1f} s]", flush=True)
-        for check_fn in selected:
-            started = time.monotonic()
-            try:
-                check_fn(lab)
-                verdict = "ok"
-            except Exception as error:  # continue with the remaining checks
-                verdict = "FAILED"
-                # Report the failing line of the check and the error.
-                line = next(frame.lineno for frame in reversed(traceback.extract_tb(error.__traceback__)) if frame.name == check_fn.__name__)
-                failed.append(f"{check_fn.__name__}, line {line}: {''.join(traceback.format_exception_only(error))[:3000]}")
-                print(failed[-1], *diagnostics(lab), sep="\n", flush=True)
-            print(f"{verdict} - {check_fn.__doc__} [{check_fn.__name__}, {time.monotonic() - started:.1f} s]", flush=True)
-        if failed:
-            print_logs(lab)
-        if args.keep:
-            pids = {name: machine.pid for name, machine in lab.machines.items()}
-            print(f"{lab.dir} is kept until Ctrl-C; the machines are {pids}: nsenter -t PID -n -m -p", flush=True)
-            time.sleep(1e6)
-    except KeyboardInterrupt:
-        if not args.keep:
-            raise
-    except Exception:
-        print_logs(lab)
-        raise
-    finally:
-        lab.down()
-        shutil.rmtree(directory, ignore_errors=True)
-    # Print the summary last so that it appears in the tail of the log.
-    print(f"{len(selected) - len(failed)} of {len(selected)} checks passed", *failed, sep="\n", flush=True)
-    sys.exit(bool(failed))
-
-
 if __name__ == "__main__":
-    main()
+    # The other checks depend on the objects that apply_manifest creates.
+    runner.main(__doc__, CHECKS, always=[apply_manifest])

@@ -104,17 +104,24 @@ def wait_for(ready, description, seconds=60):
 
 
 class Lab:
-    """The test machines and their processes."""
+    """The test machines and their processes.
 
-    def __init__(self, directory, tripod, kubectl, client):
+    `members` and `nodes` are names from `MEMBERS` and `NODES`, or {name: address}; the members include `m1`.
+    `member_flags` and `agent_flags` are extra flags: a list for all, or {name: list}. They are read at every start.
+    """
+
+    def __init__(self, directory, tripod, kubectl, client=None, members=MEMBERS, nodes=NODES, member_flags=(), agent_flags=()):
         self.dir = pathlib.Path(directory).resolve()
-        self.tripod, self.kubectl_path, self.client_path = (pathlib.Path(path).resolve() for path in (tripod, kubectl, client))
+        self.tripod, self.kubectl_path, self.client_path = (path and pathlib.Path(path).resolve() for path in (tripod, kubectl, client))
+        self.member_ips = members if isinstance(members, dict) else {name: MEMBERS[name] for name in members}
+        self.node_ips = nodes if isinstance(nodes, dict) else {name: NODES[name] for name in nodes}
+        self.member_flags, self.agent_flags = member_flags, agent_flags
         self.machines, self.members, self.agents = {}, {}, {}
 
     def up(self):
         self.dir.mkdir(parents=True)
         lan = self.machines["lan"] = Machine(self, "lan")
-        addresses = "".join(f"ip addr add {ip}/24 dev sw;" for ip in [LAN_IP, *MEMBERS.values()])
+        addresses = "".join(f"ip addr add {ip}/24 dev sw;" for ip in [LAN_IP, *self.member_ips.values()])
         # Pin the MAC address. By default a bridge inherits one from a port, so it changes as ports are added or
         # removed.
         lan.sh(f"ip link add sw address 02:00:00:00:01:00 type bridge; ip link set sw up; {addresses}")
@@ -126,26 +133,35 @@ class Lab:
             config.write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": address}, **extra}))
             lan.start(name, "docker-registry", "serve", config)
         lan.start("dns", "python3", "-c", DNS_SERVER)
-        for name in MEMBERS:
+        for name in self.member_ips:
             self.start_member(name)
-        for name in NODES:
+        for name in self.node_ips:
             self.boot(name)
         wait_for(lambda: self._push(), "the registry")
         self.kubeconfig = self.kubeconfig_for("m1")
-        self.start_agent("a")
-        # This node joins with a token and garbage-collects images aggressively.
-        self.start_agent("b", ["--server", f"{MEMBERS['m1']}:6443", "--token", self._token(), "--ca", self.dir / "m1.etcd/kubernetes/ca.crt",
-                               "--image-gc-high-threshold", "0", "--minimum-image-ttl-duration", "3s"])
-        wait_for(lambda: self.kubectl("get", "nodes", "--no-headers").count(" Ready ") == len(NODES), "two nodes")
+        for name in self.node_ips:
+            self.join(name)
+        self.wait_for_nodes()
+
+    def join(self, name):
+        """Starts a node's agent for the first time. `b` joins with a token and garbage-collects images aggressively."""
+        if name != "b":
+            return self.start_agent(name)
+        self.start_agent(name, ["--server", f"{self.member_ips['m1']}:6443", "--token", self._token(), "--ca", self.dir / "m1.etcd/kubernetes/ca.crt",
+                                "--image-gc-high-threshold", "0", "--minimum-image-ttl-duration", "3s"])
+
+    def wait_for_nodes(self):
+        wait_for(lambda: self.kubectl("get", "nodes", "--no-headers").count(" Ready ") == len(self.node_ips), "the nodes to be ready", 120)
 
     def start_member(self, name):
-        ip = MEMBERS[name]
-        cluster = ",".join(f"{member}=http://{address}:2380" for member, address in MEMBERS.items())
+        ip = self.member_ips[name]
+        cluster = ",".join(f"{member}=http://{address}:2380" for member, address in self.member_ips.items())
         self.members[name] = self.machines["lan"].start(
             name, self.tripod, "serve", "--name", name, "--data-dir", self.dir / f"{name}.etcd",
             "--listen-client-urls", f"http://{ip}:2379", "--advertise-client-urls", f"http://{ip}:2379",
             "--listen-peer-urls", f"http://{ip}:2380", "--initial-advertise-peer-urls", f"http://{ip}:2380",
-            "--initial-cluster", cluster, "--orchestrator-listen", f"{ip}:6443", "--center", CENTERS[name])
+            "--initial-cluster", cluster, "--orchestrator-listen", f"{ip}:6443", "--center", CENTERS.get(name, "north"),
+            *flags_for(self.member_flags, name))
 
     def _token(self):
         """Returns a token that is only authorized to add nodes, as described in docs/orchestrator.md."""
@@ -178,7 +194,7 @@ class Lab:
     def boot(self, name, ip=None):
         """Creates a node's machine and connects it to the /24 of its address, without starting the agent."""
         machine = self.machines[name] = Machine(self, name)
-        lan, ip = self.machines["lan"], ip or NODES[name]
+        lan, ip = self.machines["lan"], ip or self.node_ips[name]
         switch, gateway = self._subnet(ip)
         # Keep the MAC address stable across restarts, because peers cache it.
         subprocess.run(["ip", "link", "add", "name", f"to-{name}", "netns", str(lan.pid), "type", "veth", "peer", "name",
@@ -206,7 +222,13 @@ class Lab:
             "--containerd", machine.dir / "c.sock", "--registries", machine.dir / "certs.d",
             # The nodes share the host's disk and memory, which must not get their pods evicted.
             "--eviction-hard=",
-            "--label", f"topology.kubernetes.io/zone={CENTERS[name]}")
+            "--label", f"topology.kubernetes.io/zone={CENTERS.get(name, 'north')}", *flags_for(self.agent_flags, name))
+
+    def stop_agent(self, name):
+        """Kills a node's agent, but not its containerd or containers."""
+        # The machine's PID namespace limits the match to this node.
+        self.machines[name].run("pkill", "-9", "-f", f"^{self.tripod} node ")
+        self.agents[name].wait()
 
     def kubectl(self, *args, member=None, check=True, **options):
         """Runs kubectl on `lan`. Returns stdout, or the completed process if `check` is false."""
@@ -230,6 +252,10 @@ class Lab:
         """Pushes the images to the registry from the `lan` network namespace."""
         script = "import sys; sys.path.insert(0, sys.argv[1]); import lab; lab.push_all()"
         return self.machines["lan"].run("python3", "-c", script, pathlib.Path(__file__).parent).returncode == 0
+
+
+def flags_for(flags, name):
+    return flags.get(name, ()) if isinstance(flags, dict) else flags
 
 
 def read(path):

@@ -20,8 +20,8 @@ import sys
 import tempfile
 import time
 
-from checks import print_logs
 from lab import NODES, Lab, wait_for
+from runner import print_logs
 from tools import assert_contains, assert_equal
 
 HERE = pathlib.Path(__file__).resolve().parent
