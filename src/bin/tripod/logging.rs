@@ -38,7 +38,9 @@ pub(crate) fn init(level: LogLevel, format: LogFormat, outputs: &LogOutputs) -> 
     // second. Tripod logs the events that matter to operators itself.
     let filter = Targets::new()
         .with_default(level_filter(level))
-        .with_target("openraft", only_at_debug(level));
+        .with_target("openraft", only_at_debug(level))
+        // kube logs the whole of a response that it cannot decode, which may be a Secret.
+        .with_target("kube_client", LevelFilter::OFF);
     let _ = tracing_subscriber::registry().with(filter).with(layer).try_init();
     Ok(())
 }

@@ -16,27 +16,27 @@ use std::{
 };
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{
+    ContainerState, ContainerStateTerminated, ContainerStatus, Pod, PodCondition, PodStatus,
+};
+use kube::api::{ObjectMeta, Patch, PatchParams};
 pub use thresholds::EvictionThresholds;
 use thresholds::{Shortage, Signal};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use tripod_kube_api::{
-    meta::{is_terminating, items, set_condition, text},
-    time,
-};
 
 use crate::{
     AgentContext,
+    client::{now, timestamp},
     cri::proto,
     informer::{Informer, key_of},
     pod::{POD_UID_LABEL, pod_dir},
 };
 
 const REASON: &str = "Evicted";
+const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// Interval between measurements of the node's free resources, which are cheap.
 const PRESSURE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between checks of storage limits, which walk directories.
@@ -61,35 +61,45 @@ struct Eviction {
 }
 
 impl Eviction {
-    fn apply(&self, pod: &mut Value) {
-        pod["status"]["phase"] = "Failed".into();
-        pod["status"]["reason"] = REASON.into();
-        pod["status"]["message"] = self.message.as_str().into();
+    fn apply(&self, status: &mut PodStatus) {
+        status.phase = Some("Failed".to_owned());
+        status.reason = Some(REASON.to_owned());
+        status.message = Some(self.message.clone());
         if self.is_disruption {
-            let condition = json!({
-                "type": "DisruptionTarget", "status": "True", "reason": "TerminationByKubelet",
-                "message": self.message, "lastTransitionTime": time::format(self.at),
+            let conditions = status.conditions.get_or_insert_default();
+            conditions.retain(|condition| condition.type_ != DISRUPTION_TARGET);
+            conditions.push(PodCondition {
+                type_: DISRUPTION_TARGET.to_owned(),
+                status: "True".to_owned(),
+                reason: Some("TerminationByKubelet".to_owned()),
+                message: Some(self.message.clone()),
+                last_transition_time: Some(timestamp(self.at)),
+                ..PodCondition::default()
             });
-            set_condition(pod, condition);
         }
     }
 
     /// Returns the merge patch that reports the eviction, unless the pod has changed. Containers
     /// that are waiting will never start, and no worker reports on a pod without containers.
-    fn status_patch(&self, pod: &Pod) -> Value {
-        let metadata = json!({ "uid": uid(pod), "resourceVersion": pod.metadata.resource_version });
-        let mut patch = json!({ "metadata": metadata, "status": pod.status });
-        for list in ["initContainerStatuses", "containerStatuses"] {
-            let statuses = patch["status"].get_mut(list).and_then(Value::as_array_mut);
-            for status in statuses.into_iter().flatten() {
-                if status["state"].get("waiting").is_some() {
-                    let state = json!({ "exitCode": 137, "reason": "ContainerStatusUnknown" });
-                    status["state"] = json!({ "terminated": state });
-                }
-            }
+    fn status_patch(&self, pod: &Pod) -> Pod {
+        let mut status = pod.status.clone().unwrap_or_default();
+        let lists = [&mut status.init_container_statuses, &mut status.container_statuses];
+        let states = lists.into_iter().flatten().flatten().filter_map(|it| it.state.as_mut());
+        for state in states.filter(|state| state.waiting.is_some()) {
+            let terminated = ContainerStateTerminated {
+                exit_code: 137,
+                reason: Some("ContainerStatusUnknown".to_owned()),
+                ..ContainerStateTerminated::default()
+            };
+            *state = ContainerState { terminated: Some(terminated), ..ContainerState::default() };
         }
-        self.apply(&mut patch);
-        patch
+        self.apply(&mut status);
+        let metadata = ObjectMeta {
+            uid: pod.metadata.uid.clone(),
+            resource_version: pod.metadata.resource_version.clone(),
+            ..ObjectMeta::default()
+        };
+        Pod { metadata, spec: None, status: Some(status) }
     }
 }
 
@@ -113,25 +123,29 @@ impl Evictions {
 
     /// Returns the pod as its worker must see it: failed from the moment of its eviction, and
     /// `None`, which frees its storage, once the API server has its final status.
-    pub(crate) fn overlay(&self, pod: Arc<Value>) -> Option<Arc<Value>> {
-        if text(&pod, "status.reason") == REASON && text(&pod, "status.phase") == "Failed" {
-            let lists = ["status.initContainerStatuses", "status.containerStatuses"];
-            let is_running = |status: &Value| status["state"]["running"].is_object();
-            let is_stopping = lists.iter().any(|list| items(&pod, list).any(is_running));
-            return (is_stopping || is_terminating(&pod)).then_some(pod);
+    pub(crate) fn overlay(&self, pod: Arc<Pod>) -> Option<Arc<Pod>> {
+        if let Some(status) = &pod.status
+            && status.reason.as_deref() == Some(REASON)
+            && status.phase.as_deref() == Some("Failed")
+        {
+            let lists = [&status.init_container_statuses, &status.container_statuses];
+            let is_running = |status: &ContainerStatus| {
+                status.state.as_ref().is_some_and(|state| state.running.is_some())
+            };
+            let is_stopping = lists.into_iter().flatten().flatten().any(is_running);
+            return (is_stopping || pod.metadata.deletion_timestamp.is_some()).then_some(pod);
         }
-        let eviction = self.evicted().get(text(&pod, "metadata.uid")).cloned();
+        let eviction = self.evicted().get(uid(&pod)).cloned();
         let Some(eviction) = eviction else { return Some(pod) };
         let mut pod = Arc::unwrap_or_clone(pod);
-        eviction.apply(&mut pod);
+        eviction.apply(pod.status.get_or_insert_default());
         Some(Arc::new(pod))
     }
 }
 
 /// Monitors the node's resources and the storage limits of its pods. Never returns.
 pub(crate) async fn run(agent: &AgentContext) {
-    let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", agent.options.name);
-    let manager = Manager { agent, pods: Informer::start(&agent.client, &path) };
+    let manager = Manager { agent, pods: agent.informers.local_pods() };
     // Separate loops, so that a large volume does not delay the reaction to low memory.
     tokio::join!(manager.relieve_pressure(), manager.enforce_limits());
 }
@@ -227,16 +241,8 @@ impl Manager<'_> {
     async fn evict(&self, pod: &Pod, message: String, is_disruption: bool) {
         let (agent, (namespace, name)) = (self.agent, key_of(pod));
         tracing::warn!(namespace, name, reason = message, "evicting pod");
-        let eviction = Eviction { message, is_disruption, at: crate::client::now() };
-        if let Ok(object) = serde_json::to_value(pod) {
-            agent.client.record_event(
-                &object,
-                true,
-                REASON,
-                &eviction.message,
-                &agent.options.name,
-            );
-        }
+        let eviction = Eviction { message, is_disruption, at: now() };
+        agent.record_event(pod, true, REASON, &eviction.message);
         // First, so that the phase does not usually become visible without its reason.
         self.report(pod, &eviction).await;
         agent.evictions.evicted().insert(uid(pod).to_owned(), eviction);
@@ -253,9 +259,10 @@ impl Manager<'_> {
     /// Writes an eviction to the pod's status, unless the pod has changed.
     async fn report(&self, pod: &Pod, eviction: &Eviction) {
         let (namespace, name) = key_of(pod);
-        let patch = eviction.status_patch(pod);
-        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-        let outcome = timeout(REPORT_TIMEOUT, self.agent.client.merge_patch(&path, &patch)).await;
+        let patch = Patch::Merge(Box::new(eviction.status_patch(pod)));
+        let (pods, params) =
+            (self.agent.client.namespaced::<Pod>(namespace), PatchParams::default());
+        let outcome = timeout(REPORT_TIMEOUT, pods.patch_status(name, &params, &patch)).await;
         if !matches!(outcome, Ok(Ok(_))) {
             tracing::debug!(namespace, name, ?outcome, "failed to report eviction; retrying");
         }
@@ -280,6 +287,8 @@ impl Manager<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -288,7 +297,7 @@ mod tests {
         let statuses = states.map(|state| json!({ "state": state }));
         let pod = json!({ "metadata": {}, "status": { "containerStatuses": statuses } });
         let eviction = Eviction { message: "low".to_owned(), is_disruption: false, at: 0 };
-        let patch = eviction.status_patch(&serde_json::from_value(pod).unwrap());
+        let patch = json!(eviction.status_patch(&serde_json::from_value(pod).unwrap()));
         let statuses = &patch["status"]["containerStatuses"];
         assert_eq!(statuses[0]["state"]["terminated"]["reason"], "ContainerStatusUnknown");
         assert!(statuses[1]["state"]["running"].is_object());
@@ -298,13 +307,13 @@ mod tests {
     #[test]
     fn worker_sees_an_evicted_pod_as_failed_and_then_as_gone() {
         let evictions = Evictions::default();
-        let overlay =
-            |pod: &Value| evictions.overlay(Arc::new(pod.clone())).map(Arc::unwrap_or_clone);
+        let typed = |pod: &Value| Arc::new(serde_json::from_value::<Pod>(pod.clone()).unwrap());
+        let overlay = |pod: &Value| evictions.overlay(typed(pod)).map(|pod| json!(pod));
         let running = json!([{ "state": { "running": {} } }]);
         let pod = json!({
             "metadata": { "uid": "u" }, "status": { "phase": "Running", "containerStatuses": running },
         });
-        assert_eq!(overlay(&pod).as_ref(), Some(&pod));
+        assert_eq!(overlay(&pod), Some(json!(typed(&pod))));
 
         let eviction = Eviction { message: "low".to_owned(), is_disruption: true, at: 0 };
         evictions.evicted().insert("u".to_owned(), eviction);
@@ -315,7 +324,7 @@ mod tests {
 
         failed["status"]["containerStatuses"][0]["state"] = json!({ "terminated": {} });
         assert_eq!(overlay(&failed), None);
-        failed["metadata"]["deletionTimestamp"] = time::format(0).into();
+        failed["metadata"]["deletionTimestamp"] = json!(timestamp(0));
         assert!(overlay(&failed).is_some(), "the worker must confirm the deletion");
     }
 }

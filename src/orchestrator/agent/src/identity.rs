@@ -6,8 +6,15 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde_json::{Value, json};
-use tripod_kube_api::meta::{items, text};
+use k8s_openapi::{
+    ByteString,
+    api::{
+        certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
+        core::v1::Node,
+    },
+};
+use kube::api::{ObjectMeta, PostParams};
+use serde::Deserialize;
 
 use crate::{ApiError, Client, Error, Options, RETRY_INTERVAL, TlsProvider, io_error, write_file};
 
@@ -24,6 +31,43 @@ pub struct ClientConfig {
     pub token: Option<String>,
 }
 
+/// The parts of a kubeconfig that the agent reads.
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Kubeconfig {
+    current_context: Option<String>,
+    contexts: Option<Vec<Named>>,
+    clusters: Option<Vec<Named>>,
+    users: Option<Vec<Named>>,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: Option<String>,
+    #[serde(alias = "cluster", alias = "user")]
+    context: Option<Entry>,
+}
+
+/// The fields of a context, a cluster or a user.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Entry {
+    cluster: Option<String>,
+    user: Option<String>,
+    server: Option<String>,
+    certificate_authority: Option<String>,
+    certificate_authority_data: Option<String>,
+    client_certificate: Option<String>,
+    client_certificate_data: Option<String>,
+    client_key: Option<String>,
+    client_key_data: Option<String>,
+    token: Option<String>,
+}
+
+fn find_entry(list: Option<Vec<Named>>, name: Option<String>) -> Option<Entry> {
+    Some(list?.into_iter().find(|entry| entry.name == name)?.context.unwrap_or_default())
+}
+
 impl ClientConfig {
     /// Loads a kubeconfig. Embedded certificates and keys are written to files in `dir`.
     ///
@@ -34,31 +78,29 @@ impl ClientConfig {
         let invalid = |reason: &str| Error::Preflight(format!("{display_path}: {reason}"));
         let content =
             std::fs::read_to_string(path).map_err(io_error(format!("read {display_path}")))?;
-        let config: Value =
+        let config: Kubeconfig =
             serde_saphyr::from_str(&content).map_err(|error| invalid(&error.to_string()))?;
-        let find_by_name = |list: &str, name: &str| {
-            items(&config, list).find(|entry| text(entry, "name") == name).cloned()
-        };
-        let context = find_by_name("contexts", text(&config, "current-context"))
+        let context = find_entry(config.contexts, config.current_context)
             .ok_or_else(|| invalid("current context not found"))?;
-        let cluster = find_by_name("clusters", text(&context, "context.cluster"))
+        let cluster = find_entry(config.clusters, context.cluster)
             .ok_or_else(|| invalid("cluster of the current context not found"))?;
-        let user = find_by_name("users", text(&context, "context.user"))
+        let user = find_entry(config.users, context.user)
             .ok_or_else(|| invalid("user of the current context not found"))?;
-        let (cluster, user) = (&cluster["cluster"], &user["user"]);
-        let server = text(cluster, "server")
+        let server = cluster
+            .server
+            .as_deref()
+            .unwrap_or_default()
             .strip_prefix("https://")
             .ok_or_else(|| invalid("server is not an https URL"))?;
         let server = server.trim_end_matches('/');
         let server = if server.contains(':') { server.to_owned() } else { format!("{server}:443") };
         std::fs::create_dir_all(dir).map_err(io_error(format!("create {}", dir.display())))?;
-        let file = |object: &Value, name: &str| -> Result<Option<PathBuf>, Error> {
-            let data = text(object, &format!("{name}-data"));
-            if data.is_empty() {
-                let file_name = text(object, name);
-                return Ok((!file_name.is_empty())
-                    .then(|| path.parent().unwrap_or(Path::new(".")).join(file_name)));
-            }
+        let non_empty = |field: Option<String>| field.filter(|text| !text.is_empty());
+        let file = |name: &str, file_name, data| -> Result<Option<PathBuf>, Error> {
+            let Some(data) = non_empty(data) else {
+                let parent = path.parent().unwrap_or(Path::new("."));
+                return Ok(non_empty(file_name).map(|file_name| parent.join(file_name)));
+            };
             let bytes =
                 STANDARD.decode(data).map_err(|error| invalid(&format!("{name}-data: {error}")))?;
             let target = bootstrap_file(dir, name);
@@ -66,10 +108,15 @@ impl ClientConfig {
                 .map_err(io_error(format!("write {}", target.display())))?;
             Ok(Some(target))
         };
-        let ca_file = file(cluster, "certificate-authority")?
+        let (ca_file, ca_data) =
+            (cluster.certificate_authority, cluster.certificate_authority_data);
+        let ca_file = file("certificate-authority", ca_file, ca_data)?
             .ok_or_else(|| invalid("certificate-authority is not set"))?;
-        let certificate = file(user, "client-certificate")?.zip(file(user, "client-key")?);
-        let token = Some(text(user, "token").to_owned()).filter(|token| !token.is_empty());
+        let certificate =
+            file("client-certificate", user.client_certificate, user.client_certificate_data)?;
+        let certificate =
+            certificate.zip(file("client-key", user.client_key, user.client_key_data)?);
+        let token = non_empty(user.token);
         if certificate.is_none() && token.is_none() {
             return Err(invalid("user has neither a client certificate nor a token"));
         }
@@ -143,8 +190,8 @@ pub(crate) async fn ensure_certificate(
     if certificate.exists() && key.exists() {
         let bootstrap_config = client.config();
         client.set_config(node_config.clone());
-        let path = format!("/api/v1/nodes/{}", options.name);
-        match retry_transient(|| client.get(&path)).await {
+        let nodes = client.api::<Node>();
+        match retry_transient(|| nodes.get(&options.name)).await {
             Ok(_) if needs_renewal(&certificate) => {
                 return request_certificate(client, options, tls, node_config).await;
             }
@@ -190,40 +237,39 @@ async fn request_certificate(
     let (certificate, key) = node_config.certificate.clone().unwrap_or_default();
     let user = format!("system:node:{}", options.name);
     let request = tls.generate_csr(&user, "system:nodes").map_err(io_error("generate a key"))?;
-    let object = json!({
-        "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
-        "metadata": { "generateName": "node-csr-" },
-        "spec": { "request": STANDARD.encode(&request.csr), "signerName": SIGNER,
-            "usages": ["digital signature", "client auth"] },
-    });
-    let collection = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-    let created = retry_transient(|| client.create(collection, &object)).await?;
-    let name = text(&created, "metadata.name").to_owned();
+    let object = CertificateSigningRequest {
+        metadata: ObjectMeta { generate_name: Some("node-csr-".to_owned()), ..Default::default() },
+        spec: CertificateSigningRequestSpec {
+            request: ByteString(request.csr.into_bytes()),
+            signer_name: SIGNER.to_owned(),
+            usages: Some(vec!["digital signature".to_owned(), "client auth".to_owned()]),
+            ..Default::default()
+        },
+        status: None,
+    };
+    let (api, params) = (client.api::<CertificateSigningRequest>(), PostParams::default());
+    let created = retry_transient(|| api.create(&params, &object)).await?;
+    let name = created.metadata.name.unwrap_or_default();
     let (mut polls_since_approval, mut polls) = (0, 0_u32);
     while polls_since_approval < CSR_POLLS_MAX {
-        let path = format!("{collection}/{name}");
-        let csr = retry_transient(|| client.get(&path)).await?;
-        let signed = text(&csr, "status.certificate");
-        if !signed.is_empty() {
-            let bytes =
-                STANDARD.decode(signed).map_err(|error| Error::Preflight(error.to_string()))?;
-            for (path, bytes) in [(&key, request.key.as_bytes()), (&certificate, &bytes)] {
+        let status = retry_transient(|| api.get(&name)).await?.status.unwrap_or_default();
+        if let Some(ByteString(signed)) = status.certificate.filter(|signed| !signed.0.is_empty()) {
+            for (path, bytes) in [(&key, request.key.as_bytes()), (&certificate, &signed)] {
                 write_file(path, bytes, 0o600)
                     .map_err(io_error(format!("write {}", path.display())))?;
             }
             client.set_config(node_config);
             return Ok(());
         }
-        let denial = items(&csr, "status.conditions")
-            .find(|condition| ["Denied", "Failed"].contains(&text(condition, "type")));
+        let conditions = status.conditions.unwrap_or_default();
+        let denial = conditions.iter().find(|it| matches!(it.type_.as_str(), "Denied" | "Failed"));
         if let Some(denial) = denial {
-            let reason = text(denial, "message");
+            let reason = denial.message.as_deref().unwrap_or_default();
             return Err(Error::Preflight(format!(
                 "node certificate signing request was denied or failed: {reason}"
             )));
         }
-        let is_approved =
-            items(&csr, "status.conditions").any(|condition| text(condition, "type") == "Approved");
+        let is_approved = conditions.iter().any(|condition| condition.type_ == "Approved");
         polls_since_approval += u32::from(is_approved);
         polls += 1;
         if !is_approved && polls.is_multiple_of(CSR_POLLS_MAX) {
@@ -240,17 +286,51 @@ async fn request_certificate(
 }
 
 /// Retries transient errors indefinitely, since the agent may start before the cluster.
-async fn retry_transient<F>(call: impl Fn() -> F) -> Result<Value, ApiError>
+async fn retry_transient<K, F>(call: impl Fn() -> F) -> Result<K, ApiError>
 where
-    F: Future<Output = Result<Value, ApiError>>,
+    F: Future<Output = kube::Result<K>>,
 {
     loop {
-        match call().await {
+        match call().await.map_err(ApiError::from) {
             Err(error) if error.is_transient() => {
-                tracing::info!(%error, "waiting for the API server");
-                tokio::time::sleep(RETRY_INTERVAL).await;
+                tracing::info!(%error, "waiting for the API server")
             }
             other => return other,
         }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubeconfig_yields_the_current_context_and_ignores_unknown_fields() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("kubeconfig");
+        let text = "
+current-context: 1
+preferences: {}
+contexts: [{name: 1, context: {cluster: c, user: u, namespace: n}}]
+clusters: [{name: c, cluster: {server: 'https://host/', certificate-authority: ca.crt}}]
+users:
+- {name: other, user: {exec: {command: login}}}
+- {name: empty, user: null}
+- {name: u, user: {client-certificate-data: YQ==, client-key: key.pem, token: ''}}";
+        std::fs::write(&path, text).unwrap();
+        let expected = ClientConfig {
+            servers: vec!["host:443".to_owned()],
+            ca_file: dir.path().join("ca.crt"),
+            certificate: Some((
+                bootstrap_file(dir.path(), "client-certificate"),
+                dir.path().join("key.pem"),
+            )),
+            token: None,
+        };
+        assert_eq!(ClientConfig::from_kubeconfig(&path, dir.path()).unwrap(), expected);
+        std::fs::write(&path, text.replace("user: u,", "user: empty,")).unwrap();
+        let error = ClientConfig::from_kubeconfig(&path, dir.path()).unwrap_err();
+        assert!(error.to_string().contains("neither a client certificate nor a token"), "{error}");
     }
 }

@@ -3,13 +3,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use k8s_openapi::api::core::v1::{Pod, Secret};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use tripod_kube_api::meta::{items, text};
+use tripod_kube_api::meta::text;
 
 use crate::{
-    AgentContext,
+    AgentContext, ApiError,
     cri::{CriError, proto},
+    informer::key_of,
 };
 
 /// Maximum interval between garbage collection passes.
@@ -38,9 +40,9 @@ fn registry_host(image: &str) -> &str {
 }
 
 /// Returns the pull secret's credentials for the image's registry.
-fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
-    let bytes = STANDARD.decode(secret["data"][".dockerconfigjson"].as_str()?).ok()?;
-    let config: Value = serde_json::from_slice(&bytes).ok()?;
+fn credentials(secret: &Secret, image: &str) -> Option<proto::AuthConfig> {
+    let bytes = &secret.data.as_ref()?.get(".dockerconfigjson")?.0;
+    let config: Value = serde_json::from_slice(bytes).ok()?;
     let registry = registry_host(image);
     let (_, entry) = config["auths"].as_object()?.iter().find(|(host, _)| {
         let host = host.trim_start_matches("https://").split('/').next().unwrap_or_default();
@@ -66,14 +68,15 @@ fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
 }
 
 /// Pulls an image, trying each matching pull secret and then anonymous access.
-pub(crate) async fn pull(agent: &AgentContext, pod: &Value, image: &str) -> Result<(), CriError> {
-    let namespace = text(pod, "metadata.namespace");
+pub(crate) async fn pull(agent: &AgentContext, pod: &Pod, image: &str) -> Result<(), CriError> {
+    let secrets = agent.client.namespaced::<Secret>(key_of(pod).0);
+    let references = pod.spec.as_ref().and_then(|spec| spec.image_pull_secrets.as_deref());
     let mut attempts = Vec::new();
-    for secret in items(pod, "spec.imagePullSecrets") {
-        let path = format!("/api/v1/namespaces/{namespace}/secrets/{}", text(secret, "name"));
-        match agent.client.get(&path).await {
+    for reference in references.unwrap_or_default() {
+        let name = &reference.name;
+        match secrets.get(name).await.map_err(ApiError::from) {
             Ok(secret) => attempts.extend(credentials(&secret, image).map(Some)),
-            Err(error) => tracing::debug!(%error, path, "failed to read pull secret"),
+            Err(error) => tracing::debug!(%error, name, "failed to read pull secret"),
         }
     }
     attempts.push(None);
@@ -164,6 +167,7 @@ mod tests {
         let config =
             json!({"auths": {"lab.test": {"auth": STANDARD.encode("me:secret")}}}).to_string();
         let secret = json!({"data": {".dockerconfigjson": STANDARD.encode(config)}});
+        let secret = serde_json::from_value(secret).unwrap();
         let auth = credentials(&secret, "lab.test/web:1").unwrap();
         assert_eq!((auth.username.as_str(), auth.password.as_str()), ("me", "secret"));
         assert!(

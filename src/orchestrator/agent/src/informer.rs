@@ -13,25 +13,21 @@ use std::{
 };
 
 use k8s_openapi::{
-    Metadata, api::discovery::v1::EndpointSlice, apimachinery::pkg::apis::meta::v1::ObjectMeta,
-    serde::de::DeserializeOwned,
+    api::{
+        core::v1::{PersistentVolume, Pod},
+        discovery::v1::EndpointSlice,
+    },
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
-use serde_json::Value;
+use kube::runtime::watcher::Config;
 use tokio::sync::watch;
-use tripod_kube_api::meta::text;
+use tripod_kube_api::local_volume::NODE_LABEL;
 
-use crate::client::{Client, WatchEvent};
+pub(crate) use crate::client::Object;
+use crate::client::{Client, Decoded, Update, pods_of_node};
 
 /// The label that assigns an EndpointSlice to a Service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-
-/// A built-in kind that can be cached.
-pub(crate) trait Object:
-    Metadata<Ty = ObjectMeta> + DeserializeOwned + Send + Sync + 'static
-{
-}
-
-impl<K: Metadata<Ty = ObjectMeta> + DeserializeOwned + Send + Sync + 'static> Object for K {}
 
 /// Returns the namespace (empty for a cluster-scoped kind) and the name of an object.
 pub(crate) fn key_of<K: Object>(object: &K) -> (&str, &str) {
@@ -62,12 +58,12 @@ impl<K> Default for Store<K> {
 }
 
 impl<K: Object> Store<K> {
-    /// Returns a synced store of the given objects.
-    pub(crate) fn from_json(objects: impl IntoIterator<Item = Value>) -> Self {
-        let mut store = Self { is_synced: true, ..Self::default() };
-        for object in objects {
-            store.insert(object);
-        }
+    /// Returns a synced store of the given objects, which must be valid.
+    #[cfg(test)]
+    pub(crate) fn from_json(objects: impl IntoIterator<Item = serde_json::Value>) -> Self {
+        let decode = |object| Ok(Arc::new(serde_json::from_value(object).unwrap()));
+        let mut store = Self::default();
+        store.apply(Update::Listed(objects.into_iter().map(decode).collect()));
         store
     }
 
@@ -92,31 +88,28 @@ impl<K: Object> Store<K> {
         from_first.take_while(move |(key, _)| key.0 == namespace).map(|(_, object)| object)
     }
 
-    fn apply(&mut self, event: WatchEvent) {
-        match event {
-            WatchEvent::Listed(objects) => *self = Self::from_json(objects),
-            WatchEvent::Changed(object) => self.insert(object),
-            WatchEvent::Deleted(object) => self.remove(&json_key(&object)),
+    fn apply(&mut self, update: Update<K>) {
+        match update {
+            Update::Listed(objects) => {
+                *self = Self { is_synced: true, ..Self::default() };
+                objects.into_iter().for_each(|object| self.insert(object));
+            }
+            Update::Changed(object) => self.insert(object),
+            Update::Deleted(metadata) => self.remove(&metadata_key(&metadata)),
         }
     }
 
-    fn insert(&mut self, object: Value) {
-        let key = json_key(&object);
+    fn insert(&mut self, object: Decoded<K>) {
+        let object = match object {
+            Ok(object) => object,
+            Err(metadata) => return self.remove(&metadata_key(&metadata)),
+        };
+        let key = metadata_key(object.metadata());
         self.remove(&key);
-        match serde_json::from_value::<K>(object) {
-            Ok(mut object) => {
-                // Often the larger part of an object, and of no use to a node.
-                object.metadata_mut().managed_fields = None;
-                if let Some(service) = service_key(&object) {
-                    self.by_service.entry(service).or_default().insert(key.1.clone());
-                }
-                self.objects.insert(key, Arc::new(object));
-            }
-            Err(error) => {
-                let (kind, (namespace, name)) = (K::KIND, key);
-                tracing::warn!(%error, kind, namespace, name, "failed to decode object; skipping");
-            }
+        if let Some(service) = service_key(&*object) {
+            self.by_service.entry(service).or_default().insert(key.1.clone());
         }
+        self.objects.insert(key, object);
     }
 
     fn remove(&mut self, key: &Key) {
@@ -140,8 +133,8 @@ impl Store<EndpointSlice> {
     }
 }
 
-fn json_key(object: &Value) -> Key {
-    key(text(object, "metadata.namespace"), text(object, "metadata.name"))
+fn metadata_key(ObjectMeta { namespace, name, .. }: &ObjectMeta) -> Key {
+    (namespace.clone().unwrap_or_default(), name.clone().unwrap_or_default())
 }
 
 fn service_key<K: Object>(object: &K) -> Option<Key> {
@@ -161,11 +154,10 @@ impl<K> Clone for Informer<K> {
 }
 
 impl<K: Object> Informer<K> {
-    /// Starts an unshared watch of the collection at `path`, which may have selectors in its query.
-    /// The watch ends when the last clone is dropped.
-    pub(crate) fn start(client: &Client, path: &str) -> Self {
+    /// Starts an unshared watch of the selected objects. It ends when the last clone is dropped.
+    pub(crate) fn watch(client: &Client, config: Config) -> Self {
         let (sender, receiver) = watch::channel(Store::<K>::default());
-        let mut events = client.watch(path);
+        let mut events = client.watch_objects(config);
         tokio::spawn(async move {
             loop {
                 tokio::select! {
@@ -197,33 +189,46 @@ impl<K: Object> Informer<K> {
     }
 }
 
+/// A kind with its field selector and label selector.
+type Selection = (TypeId, Option<String>, Option<String>);
+
 /// The informers that the components of the agent share. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Informers {
     client: Client,
-    started: Arc<Mutex<HashMap<TypeId, Box<dyn Any + Send>>>>,
+    node: Arc<str>,
+    started: Arc<Mutex<HashMap<Selection, Box<dyn Any + Send>>>>,
 }
 
 impl Informers {
-    pub(crate) fn new(client: Client) -> Self {
-        Self { client, started: Arc::default() }
+    pub(crate) fn new(client: Client, node: &str) -> Self {
+        Self { client, node: node.into(), started: Arc::default() }
     }
 
     /// Returns the informer for all objects of a kind. Its watch starts on first use and runs as
     /// long as the agent. The node needs permission to list and watch the kind.
     pub(crate) fn all<K: Object>(&self) -> Informer<K> {
+        self.shared(Config::default())
+    }
+
+    /// Returns the informer for the pods that are bound to this node.
+    pub(crate) fn local_pods(&self) -> Informer<Pod> {
+        self.shared(pods_of_node(&self.node))
+    }
+
+    /// Returns the informer for the provisioned volumes whose data is on this node.
+    pub(crate) fn local_volumes(&self) -> Informer<PersistentVolume> {
+        self.shared(Config::default().labels(&format!("{NODE_LABEL}={}", self.node)))
+    }
+
+    fn shared<K: Object>(&self, config: Config) -> Informer<K> {
+        let key = (TypeId::of::<K>(), config.field_selector.clone(), config.label_selector.clone());
         let mut started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
-        let informer = started.entry(TypeId::of::<K>()).or_insert_with(|| {
-            Box::new(Informer::<K>::start(&self.client, &collection_path::<K>()))
-        });
+        let informer = started
+            .entry(key)
+            .or_insert_with(|| Box::new(Informer::<K>::watch(&self.client, config)));
         informer.downcast_ref::<Informer<K>>().expect("entries are keyed by their kind").clone()
     }
-}
-
-/// Returns the API path of a kind's objects in all namespaces.
-pub(crate) fn collection_path<K: Object>() -> String {
-    let root = if K::GROUP.is_empty() { "api" } else { "apis" };
-    format!("/{root}/{}/{}", K::API_VERSION, K::URL_PATH_SEGMENT)
 }
 
 #[cfg(test)]
@@ -232,10 +237,15 @@ mod tests {
 
     use super::*;
 
-    fn slice(namespace: &str, name: &str, service: &str) -> Value {
+    fn slice(namespace: &str, name: &str, service: &str) -> Decoded<EndpointSlice> {
         let labels = json!({ SERVICE_NAME_LABEL: service });
         let metadata = json!({ "namespace": namespace, "name": name, "labels": labels });
-        json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": [] })
+        let slice = json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": [] });
+        Ok(Arc::new(serde_json::from_value(slice).unwrap()))
+    }
+
+    fn metadata(namespace: &str, name: &str) -> Box<ObjectMeta> {
+        serde_json::from_value(json!({ "namespace": namespace, "name": name })).unwrap()
     }
 
     fn names<'a>(slices: impl IntoIterator<Item = &'a Arc<EndpointSlice>>) -> Vec<&'a str> {
@@ -247,23 +257,24 @@ mod tests {
         let mut store = Store::<EndpointSlice>::default();
         assert!(!store.is_synced());
         let listed = vec![slice("a", "1", "web"), slice("a", "2", "web"), slice("ab", "3", "web")];
-        store.apply(WatchEvent::Listed(listed));
+        store.apply(Update::Listed(listed));
         assert!(store.is_synced());
         assert_eq!(names(store.of_service("a", "web")), ["1", "2"]);
         assert_eq!(names(store.in_namespace("a")), ["1", "2"]);
-        store.apply(WatchEvent::Changed(slice("a", "1", "db")));
-        store.apply(WatchEvent::Deleted(slice("a", "2", "web")));
+        store.apply(Update::Changed(slice("a", "1", "db")));
+        store.apply(Update::Deleted(metadata("a", "2")));
         assert!(store.of_service("a", "web").is_empty());
         assert_eq!(names(store.of_service("a", "db")), ["1"]);
-        store.apply(WatchEvent::Listed(Vec::new()));
+        store.apply(Update::Listed(Vec::new()));
         assert!(store.by_service.is_empty() && store.iter().next().is_none());
     }
 
     #[test]
     fn undecodable_object_is_skipped() {
-        let mut broken = slice("a", "1", "web");
-        broken["endpoints"] = json!("none");
-        let store = Store::<EndpointSlice>::from_json([broken, slice("a", "2", "web")]);
+        let mut store = Store::default();
+        store.apply(Update::Listed(vec![Err(metadata("a", "1")), slice("a", "2", "web")]));
         assert_eq!(names(store.iter()), ["2"]);
+        store.apply(Update::Changed(Err(metadata("a", "2"))));
+        assert!(store.by_service.is_empty() && store.iter().next().is_none());
     }
 }

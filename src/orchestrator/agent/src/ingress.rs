@@ -38,6 +38,7 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
     networking::v1::{Ingress, IngressClass},
 };
+use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tokio::{sync::watch, time::sleep};
 use tripod_kube_api::ingress::{Classes, NODE_EXCLUSION_LABEL, NODE_PORTS_ANNOTATION, annotation};
@@ -197,9 +198,9 @@ impl Listeners<'_> {
                     scheme.as_str()
                 );
                 let name = &self.agent.options.name;
-                let metadata = json!({ "name": name, "uid": name });
-                let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": metadata });
-                self.agent.client.record_event(&node, true, "FailedIngressPort", &message, name);
+                let mut node = Node::default();
+                (node.metadata.name, node.metadata.uid) = (Some(name.clone()), Some(name.clone()));
+                self.agent.record_event(&node, true, "FailedIngressPort", &message);
             }
             Err(_) => {}
         }
@@ -216,8 +217,10 @@ async fn annotate_node(agent: &AgentContext, mut reports: watch::Receiver<Report
         });
         if is_outdated {
             let patch = json!({ "metadata": { "annotations": { NODE_PORTS_ANNOTATION: report } } });
-            let path = format!("/api/v1/nodes/{name}");
-            if let Err(error) = agent.client.merge_patch(&path, &patch).await {
+            let api = agent.client.api::<Node>();
+            if let Err(error) =
+                api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await
+            {
                 tracing::debug!(%error, "failed to report the ingress ports; retrying");
                 sleep(RETRY_INTERVAL).await;
                 continue;

@@ -10,7 +10,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `client`, `identity` | API server client; node certificate |
+//! | `client`, `identity` | `kube` client with member failover; node certificate |
 //! | `informer` | typed caches of API objects, one shared watch for each kind |
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
 //! | `node` | node registration, status and heartbeat |
@@ -185,6 +185,19 @@ pub(crate) struct AgentContext {
     pub(crate) address: Ipv4Addr,
 }
 
+impl AgentContext {
+    /// Records an Event for `object` in the background.
+    pub(crate) fn record_event<K: kube::Resource<DynamicType = ()>>(
+        &self,
+        object: &K,
+        is_warning: bool,
+        reason: &str,
+        message: &str,
+    ) {
+        self.client.record(object.object_ref(&()), is_warning, reason, message, &self.options.name);
+    }
+}
+
 /// Delay before retrying a failed operation.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -215,7 +228,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     for archive in &options.image_archives {
         containerd::import_images(&options.socket, archive).await?;
     }
-    let informers = informer::Informers::new(client.clone());
+    let informers = informer::Informers::new(client.clone(), &options.name);
     let agent = AgentContext {
         options: Arc::new(options),
         client,
@@ -225,12 +238,13 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         evictions: eviction::Evictions::default(),
         address,
     };
-    let node = node::register(&agent, "").await?;
+    let node = Box::pin(node::register(&agent, "")).await?;
+    let node = serde_json::to_value(node).unwrap_or_default();
     let network = network::Network::start(&agent, &node).await?;
     tracing::info!(name = agent.options.name, %address, pod_cidr = network.pod_cidr(), "node registered");
     let pods = pods::Pods::new(agent.clone(), network.clone());
     tokio::select! {
-        error = node::heartbeat(&agent, network.pod_cidr()) => Err(error),
+        error = Box::pin(node::heartbeat(&agent, network.pod_cidr())) => Err(error),
         () = pods.run() => Ok(()),
         () = containerd::supervise(&agent.options, &agent.runtime, process) => Ok(()),
         () = network.run() => Ok(()),

@@ -14,17 +14,14 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use serde_json::json;
+use kube::api::{Patch, PatchParams};
+use serde_json::{Value, json};
 use tripod_kube_api::local_volume::{
     DIRECTORY_ANNOTATION, FINALIZER, NODE_LABEL, PROVISIONED_BY_ANNOTATION, PROVISIONER,
 };
 
-use crate::{
-    AgentContext,
-    informer::{Informer, key_of},
-};
+use crate::{AgentContext, ApiError, informer::key_of};
 
-const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
 /// Delay before a failed deletion is tried again.
 const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -43,9 +40,14 @@ pub(crate) fn is_provisioned(volume: &PersistentVolume) -> bool {
 
 /// Reads a volume from the API server.
 pub(crate) async fn get(agent: &AgentContext, name: &str) -> Result<PersistentVolume, String> {
-    let volume = agent.client.get(&format!("{VOLUMES_PATH}/{name}")).await;
-    let volume = volume.map_err(|error| format!("failed to get volume {name}: {error}"))?;
-    serde_json::from_value(volume).map_err(|error| format!("invalid volume {name}: {error}"))
+    let volume = agent.client.api::<PersistentVolume>().get(name).await;
+    volume.map_err(|error| format!("failed to get volume {name}: {}", ApiError::from(error)))
+}
+
+async fn merge_patch(agent: &AgentContext, name: &str, patch: &Value) -> Result<(), ApiError> {
+    let volumes = agent.client.api::<PersistentVolume>();
+    volumes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+    Ok(())
 }
 
 fn directory(agent: &AgentContext, name: &str) -> Result<PathBuf, String> {
@@ -76,7 +78,7 @@ pub(crate) async fn open(
         let annotations = json!({ DIRECTORY_ANNOTATION: path.display().to_string() });
         let patch =
             json!({ "metadata": { "uid": volume.metadata.uid, "annotations": annotations } });
-        let patched = agent.client.merge_patch(&format!("{VOLUMES_PATH}/{name}"), &patch).await;
+        let patched = merge_patch(agent, name, &patch).await;
         patched.map_err(|error| format!("failed to update volume {name}: {error}"))?;
     }
     if path.is_dir() { Ok(path) } else { Err(missing_data(&path)) }
@@ -137,7 +139,7 @@ async fn reclaim(agent: &AgentContext, name: &str) -> Result<(), String> {
     finalizers.retain(|name| name != FINALIZER);
     let version = volume.metadata.resource_version;
     let patch = json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } });
-    match agent.client.merge_patch(&format!("{VOLUMES_PATH}/{name}"), &patch).await {
+    match merge_patch(agent, name, &patch).await {
         // After a conflict, the watch delivers the new version.
         Err(error) if !error.is_conflict() => Err(error.message),
         _ => Ok(()),
@@ -147,8 +149,7 @@ async fn reclaim(agent: &AgentContext, name: &str) -> Result<(), String> {
 /// Deletes the data of reclaimed volumes. Never returns.
 pub(crate) async fn run(agent: &AgentContext) {
     let node = &agent.options.name;
-    let path = format!("{VOLUMES_PATH}?labelSelector={NODE_LABEL}%3D{node}");
-    let mut volumes = Informer::<PersistentVolume>::start(&agent.client, &path);
+    let mut volumes = agent.informers.local_volumes();
     loop {
         let _ = tokio::time::timeout(RECLAIM_RETRY_INTERVAL, volumes.changed()).await;
         let due: Vec<_> =
@@ -164,8 +165,6 @@ pub(crate) async fn run(agent: &AgentContext) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     #[test]

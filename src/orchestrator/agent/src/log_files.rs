@@ -7,8 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde_json::Value;
-use tripod_kube_api::meta::text;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::informer::key_of;
 
 /// The standard locations that log collectors scan.
 const POD_LOGS_DIR: &str = "/var/log/pods";
@@ -19,15 +20,13 @@ const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
 ///
 /// # Errors
 /// Fails if neither directory can be created.
-pub(crate) fn create_pod_dir(local_dir: &Path, pod: &Value) -> io::Result<PathBuf> {
+pub(crate) fn create_pod_dir(local_dir: &Path, pod: &Pod) -> io::Result<PathBuf> {
     if let Ok(existing) = fs::canonicalize(local_dir) {
         return Ok(existing);
     }
     local_dir.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let get = |field: &str| text(pod, field);
-    let (namespace, name) = (get("metadata.namespace"), get("metadata.name"));
-    let target =
-        Path::new(POD_LOGS_DIR).join(format!("{namespace}_{name}_{}", get("metadata.uid")));
+    let ((namespace, name), uid) = (key_of(pod), pod.metadata.uid.as_deref().unwrap_or_default());
+    let target = Path::new(POD_LOGS_DIR).join(format!("{namespace}_{name}_{uid}"));
     if fs::create_dir_all(&target).is_ok() {
         // Remove any dangling symlink.
         let _ = fs::remove_file(local_dir);
@@ -39,8 +38,8 @@ pub(crate) fn create_pod_dir(local_dir: &Path, pod: &Value) -> io::Result<PathBu
 }
 
 /// Symlinks a container's log under the name from which log collectors derive the pod.
-pub(crate) fn link_container_log(dir: &Path, pod: &Value, container: &str, attempt: u32, id: &str) {
-    let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
+pub(crate) fn link_container_log(dir: &Path, pod: &Pod, container: &str, attempt: u32, id: &str) {
+    let (namespace, name) = key_of(pod);
     let link =
         Path::new(CONTAINER_LOGS_DIR).join(format!("{name}_{namespace}_{container}-{id}.log"));
     let log = dir.join(container).join(format!("{attempt}.log"));

@@ -2,19 +2,34 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
+use k8s_openapi::{
+    api::{
+        coordination::v1::{Lease, LeaseSpec},
+        core::v1::{Node, NodeAddress, NodeCondition, NodeSpec, NodeStatus, NodeSystemInfo},
+    },
+    apimachinery::pkg::{
+        api::resource::Quantity,
+        apis::meta::v1::{MicroTime, Time},
+    },
+};
+use kube::{
+    Resource as _,
+    api::{ListParams, ObjectMeta, Patch, PatchParams, PostParams},
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tripod_kube_api::{
-    meta::{condition, items, set_condition, text},
-    time::{format, format_micro},
+
+use crate::{
+    AgentContext, ApiError, Client, Error, RETRY_INTERVAL,
+    client::{now, timestamp},
+    cri::proto,
 };
 
-use crate::{AgentContext, Client, Error, RETRY_INTERVAL, client::now, cri::proto};
-
+const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Interval between node Lease renewals.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// `leaseDurationSeconds` of the node Lease.
-const LEASE_DURATION_S: i64 = 40;
+const LEASE_DURATION_S: i32 = 40;
 /// Interval between status reports when nothing has changed.
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Memory reserved for the system and excluded from allocatable.
@@ -83,19 +98,24 @@ pub(crate) fn total_memory() -> u64 {
     meminfo_bytes(["MemTotal"])[0]
 }
 
-pub(crate) fn capacity_and_allocatable(options: &crate::Options) -> [Value; 2] {
+pub(crate) fn capacity_and_allocatable(
+    options: &crate::Options,
+) -> [BTreeMap<String, Quantity>; 2] {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
     let disk = rustix::fs::statvfs(&options.dir).map_or(0, |disk| disk.f_blocks * disk.f_frsize);
     [0, RESERVED_BYTES].map(|reserved| {
-        json!({
-            "cpu": cores.to_string(), "memory": format!("{}Ki", total_memory().saturating_sub(reserved) / 1024),
-            "ephemeral-storage": format!("{}Ki", disk / 1024), "pods": PODS_MAX,
-        })
+        let amounts = [
+            ("cpu", cores.to_string()),
+            ("memory", format!("{}Ki", total_memory().saturating_sub(reserved) / 1024)),
+            ("ephemeral-storage", format!("{}Ki", disk / 1024)),
+            ("pods", PODS_MAX.to_owned()),
+        ];
+        amounts.map(|(name, amount)| (name.to_owned(), Quantity(amount))).into()
     })
 }
 
-/// Builds the current node status.
-async fn status(agent: &AgentContext) -> Value {
+/// Builds the current node status. Its conditions have no timestamps.
+async fn status(agent: &AgentContext) -> NodeStatus {
     let version = agent.runtime.version(proto::VersionRequest { version: "v1".to_owned() }).await;
     let runtime = version.as_ref().map_or_else(
         |_| "containerd://unknown".to_owned(),
@@ -111,10 +131,12 @@ async fn status(agent: &AgentContext) -> Value {
         }],
     };
     let failing = conditions.iter().find(|condition| !condition.status);
-    let timestamp = format(now());
-    let condition = |condition_type: &str, status: &str, reason: &str, message: &str| {
-        json!({ "type": condition_type, "status": status, "reason": reason, "message": message, "lastHeartbeatTime": timestamp,
-                "lastTransitionTime": timestamp })
+    let condition = |type_: &str, status: &str, reason: &str, message: &str| NodeCondition {
+        type_: type_.to_owned(),
+        status: status.to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        ..NodeCondition::default()
     };
     let ready = match failing {
         None => condition("Ready", "True", "KubeletReady", "agent and container runtime are ready"),
@@ -131,29 +153,41 @@ async fn status(agent: &AgentContext) -> Value {
         let (reason, message) = texts[usize::from(is_true)];
         condition(condition_type, if is_true { "True" } else { "False" }, reason, message)
     });
-    let conditions: Vec<Value> = conditions.chain([ready]).collect();
+    let conditions: Vec<_> = conditions.chain([ready]).collect();
     let [capacity, allocatable] = capacity_and_allocatable(&agent.options);
-    let system = rustix::system::uname();
+    let addresses =
+        [("InternalIP", agent.address.to_string()), ("Hostname", agent.options.name.clone())];
+    let addresses =
+        addresses.map(|(type_, address)| NodeAddress { type_: type_.to_owned(), address });
+    NodeStatus {
+        capacity: Some(capacity),
+        allocatable: Some(allocatable),
+        conditions: Some(conditions),
+        addresses: Some(addresses.into()),
+        node_info: Some(system_info(runtime)),
+        ..NodeStatus::default()
+    }
+}
+
+fn system_info(container_runtime_version: String) -> NodeSystemInfo {
     let release = read_trimmed("/etc/os-release");
     let os_image = release
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="))
         .unwrap_or("Linux")
         .trim_matches('"');
-    json!({
-        "capacity": capacity, "allocatable": allocatable,
-        "conditions": conditions,
-        "addresses": [
-            { "type": "InternalIP", "address": agent.address.to_string() },
-            { "type": "Hostname", "address": agent.options.name },
-        ],
-        "nodeInfo": {
-            "machineID": read_trimmed("/etc/machine-id"), "systemUUID": read_trimmed("/sys/class/dmi/id/product_uuid"),
-            "bootID": read_trimmed("/proc/sys/kernel/random/boot_id"), "kernelVersion": system.release().to_string_lossy(),
-            "osImage": os_image, "containerRuntimeVersion": runtime, "kubeletVersion": concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")),
-            "kubeProxyVersion": "", "operatingSystem": "linux", "architecture": architecture(),
-        },
-    })
+    NodeSystemInfo {
+        machine_id: read_trimmed("/etc/machine-id"),
+        system_uuid: read_trimmed("/sys/class/dmi/id/product_uuid"),
+        boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
+        kernel_version: rustix::system::uname().release().to_string_lossy().into_owned(),
+        os_image: os_image.to_owned(),
+        container_runtime_version,
+        kubelet_version: concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")).to_owned(),
+        operating_system: "linux".to_owned(),
+        architecture: architecture().to_owned(),
+        ..NodeSystemInfo::default()
+    }
 }
 
 fn architecture() -> &'static str {
@@ -164,48 +198,31 @@ fn architecture() -> &'static str {
     }
 }
 
+fn pod_cidr_of(node: &Node) -> &str {
+    node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref()).unwrap_or_default()
+}
+
 /// Creates the Node or reuses the existing one, and waits until it has a pod CIDR. Reclaims
 /// `previous_cidr` if it is still free.
-pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Result<Value, Error> {
-    let name = &agent.options.name;
-    let mut labels = json!({
-        "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": architecture(),
-    });
-    for (key, value) in &agent.options.labels {
-        labels[key] = value.clone().into();
-    }
-    let path = format!("/api/v1/nodes/{name}");
+pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Result<Node, Error> {
+    let (name, nodes) = (&agent.options.name, agent.client.api::<Node>());
+    let labels = [("hostname", name.as_str()), ("os", "linux"), ("arch", architecture())];
+    let labels = labels.map(|(key, value)| (format!("kubernetes.io/{key}"), value.to_owned()));
+    let mut labels = BTreeMap::from(labels);
+    labels.extend(agent.options.labels.iter().cloned());
     loop {
-        let result = match agent.client.get(&path).await {
+        let result = match nodes.get(name).await.map_err(ApiError::from) {
             Err(error) if error.is_not_found() => {
-                let mut node = json!({
-                    "apiVersion": "v1", "kind": "Node", "metadata": { "name": name, "labels": labels },
-                    "status": status(agent).await,
-                });
-                let is_free = |nodes: Value| {
-                    items(&nodes, "items").all(|other| text(other, "spec.podCIDR") != previous_cidr)
-                };
-                // If the list fails, assume the CIDR is taken.
-                if !previous_cidr.is_empty()
-                    && agent.client.get("/api/v1/nodes").await.is_ok_and(is_free)
-                {
-                    node["spec"] = json!({ "podCIDR": previous_cidr, "podCIDRs": [previous_cidr] });
-                }
-                match agent.client.create("/api/v1/nodes", &node).await {
-                    // Admission refuses a CIDR that is no longer available.
-                    Err(error) if error.code == 403 && node["spec"].is_object() => {
-                        node["spec"] = json!({});
-                        agent.client.create("/api/v1/nodes", &node).await
-                    }
-                    result => result,
-                }
+                Box::pin(create(agent, &labels, previous_cidr)).await
             }
             result => result,
         };
         match result {
-            Ok(node) if !text(&node, "spec.podCIDR").is_empty() => {
+            Ok(node) if !pod_cidr_of(&node).is_empty() => {
                 let patch = json!({ "metadata": { "labels": labels } });
-                if let Err(error) = agent.client.merge_patch(&path, &patch).await {
+                let patched =
+                    nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
+                if let Err(error) = patched.map_err(ApiError::from) {
                     tracing::warn!(%error, "failed to update node labels");
                 }
                 return Ok(node);
@@ -220,72 +237,112 @@ pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Resul
     }
 }
 
+async fn create(
+    agent: &AgentContext,
+    labels: &BTreeMap<String, String>,
+    previous_cidr: &str,
+) -> Result<Node, ApiError> {
+    let (nodes, params) = (agent.client.api::<Node>(), PostParams::default());
+    let mut node = Node::default();
+    node.metadata.name = Some(agent.options.name.clone());
+    node.metadata.labels = Some(labels.clone());
+    let mut status = status(agent).await;
+    status.conditions = Some(merge_conditions(&node, &status, &timestamp(now())));
+    node.status = Some(status);
+    // If the list fails, assume the CIDR is taken.
+    if !previous_cidr.is_empty()
+        && let Ok(others) = nodes.list(&ListParams::default()).await
+        && others.iter().all(|other| pod_cidr_of(other) != previous_cidr)
+    {
+        node.spec = Some(NodeSpec {
+            pod_cidr: Some(previous_cidr.to_owned()),
+            pod_cidrs: Some(vec![previous_cidr.to_owned()]),
+            ..NodeSpec::default()
+        });
+    }
+    match nodes.create(&params, &node).await.map_err(ApiError::from) {
+        // Admission refuses a CIDR that is no longer available.
+        Err(error) if error.code == 403 && node.spec.is_some() => {
+            node.spec = Some(NodeSpec::default());
+            Ok(nodes.create(&params, &node).await?)
+        }
+        result => result,
+    }
+}
+
+async fn renew_lease(agent: &AgentContext) -> Result<(), ApiError> {
+    let (name, leases) = (&agent.options.name, agent.client.namespaced::<Lease>(LEASE_NAMESPACE));
+    let spec = LeaseSpec {
+        holder_identity: Some(name.clone()),
+        lease_duration_seconds: Some(LEASE_DURATION_S),
+        renew_time: Some(MicroTime(timestamp(now()).0)),
+        ..LeaseSpec::default()
+    };
+    let patch = json!({ "spec": spec });
+    let renewed = leases.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
+    let lease = match renewed.map_err(ApiError::from) {
+        Err(error) if error.is_not_found() => {
+            let metadata = ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() };
+            leases.create(&PostParams::default(), &Lease { metadata, spec: Some(spec) }).await?
+        }
+        renewed => renewed?,
+    };
+    if lease.metadata.owner_references.is_none()
+        && let Err(error) = set_lease_owner(agent).await
+    {
+        tracing::debug!(%error, "failed to set the owner of the node lease; retrying later");
+    }
+    Ok(())
+}
+
 /// Makes the Node the owner of its Lease, so that the Lease is deleted with it. A controller cannot
 /// do this, because every write to the Lease counts as a heartbeat.
-async fn set_lease_owner(agent: &AgentContext, lease_path: &str) -> Result<Value, crate::ApiError> {
-    let name = &agent.options.name;
-    let node = agent.client.get(&format!("/api/v1/nodes/{name}")).await?;
-    let owner =
-        json!({ "apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"] });
-    agent
-        .client
-        .merge_patch(lease_path, &json!({ "metadata": { "ownerReferences": [owner] } }))
-        .await
+async fn set_lease_owner(agent: &AgentContext) -> Result<(), ApiError> {
+    let (name, leases) = (&agent.options.name, agent.client.namespaced::<Lease>(LEASE_NAMESPACE));
+    let owner = agent.client.api::<Node>().get(name).await?.owner_ref(&());
+    let patch = json!({ "metadata": { "ownerReferences": owner.as_slice() } });
+    leases.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
+    Ok(())
+}
+
+/// Writes the status if it `is_due` or the stored one is outdated. Returns whether it wrote.
+async fn report(agent: &AgentContext, status: &NodeStatus, is_due: bool) -> Result<bool, ApiError> {
+    let (name, nodes) = (&agent.options.name, agent.client.api::<Node>());
+    let node = nodes.get(name).await?;
+    if !is_due && is_current(&node, status) {
+        return Ok(false);
+    }
+    let patch = status_patch(&node, status, &timestamp(now()));
+    nodes.patch_status(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
+    Ok(true)
 }
 
 /// Renews the node Lease and reports status. Returns only if the node was deleted and cannot
 /// re-register with `pod_cidr`.
 pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
-    let name = &agent.options.name;
-    let leases_path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
     let mut ticker = interval(HEARTBEAT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut reported_at, mut last) = (None::<Instant>, Value::Null);
+    let mut last: Option<(Instant, NodeStatus)> = None;
     let mut pressure = agent.evictions.pressure();
     loop {
         tokio::select! {
             _ = ticker.tick() => {}
             Ok(()) = pressure.changed() => {}
         }
-        let timestamp = format_micro(now() * 1_000_000);
-        let lease = json!({
-            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": name },
-            "spec": { "holderIdentity": name, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": timestamp },
-        });
-        let mut renewed = agent
-            .client
-            .merge_patch(&format!("{leases_path}/{name}"), &json!({ "spec": lease["spec"] }))
-            .await;
-        if renewed.as_ref().is_err_and(crate::ApiError::is_not_found) {
-            renewed = agent.client.create(leases_path, &lease).await;
-        }
-        if renewed.as_ref().is_ok_and(|lease| lease["metadata"]["ownerReferences"].is_null())
-            && let Err(error) = set_lease_owner(agent, &format!("{leases_path}/{name}")).await
-        {
-            tracing::debug!(%error, "failed to set the owner of the node lease; retrying later");
-        }
-        if let Err(error) = renewed {
+        if let Err(error) = renew_lease(agent).await {
             tracing::warn!(%error, "failed to renew node lease");
             ticker.reset_after(RETRY_INTERVAL);
             continue;
         }
         let status = status(agent).await;
-        let stripped = strip_timestamps(&status);
-        let is_due = stripped != last
-            || reported_at.is_none_or(|instant| instant.elapsed() >= STATUS_REPORT_INTERVAL);
-        let path = format!("/api/v1/nodes/{name}");
-        let reported = match agent.client.get(&path).await {
-            Ok(node) if !is_due && is_current(&node, &status) => continue,
-            Ok(node) => {
-                let patch = status_patch(&node, status);
-                agent.client.merge_patch(&format!("{path}/status"), &patch).await
-            }
-            Err(error) => Err(error),
-        };
-        match reported {
-            Ok(_) => (reported_at, last) = (Some(Instant::now()), stripped),
-            Err(error) if error.is_not_found() => match register(agent, pod_cidr).await {
-                Ok(node) if text(&node, "spec.podCIDR") == pod_cidr => {}
+        let is_due = last.as_ref().is_none_or(|(reported_at, reported)| {
+            *reported != status || reported_at.elapsed() >= STATUS_REPORT_INTERVAL
+        });
+        match report(agent, &status, is_due).await {
+            Ok(true) => last = Some((Instant::now(), status)),
+            Ok(false) => {}
+            Err(error) if error.is_not_found() => match Box::pin(register(agent, pod_cidr)).await {
+                Ok(node) if pod_cidr_of(&node) == pod_cidr => {}
                 Ok(_) => {
                     let message = format!(
                         "this node was deleted and its pod CIDR {pod_cidr} was reassigned: \
@@ -302,80 +359,104 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
 }
 
 /// Returns the changes to `allocatable` that make it follow the extended resources, which others
-/// add to `capacity`. A null value removes a resource.
-fn extended_resource_changes(node: &Value) -> BTreeMap<&str, &Value> {
-    let (capacity, allocatable) = (&node["status"]["capacity"], &node["status"]["allocatable"]);
-    let lists = [capacity, allocatable].into_iter().filter_map(Value::as_object);
-    let names = lists.flat_map(|list| list.keys()).map(String::as_str);
-    let changed = names.filter(|name| name.contains('/') && capacity[*name] != allocatable[*name]);
-    changed.map(|name| (name, &capacity[name])).collect()
+/// add to `capacity`. `None` removes a resource.
+fn extended_resource_changes(node: &Node) -> BTreeMap<&str, Option<&Quantity>> {
+    let Some(status) = &node.status else { return BTreeMap::new() };
+    let lists = [status.capacity.as_ref(), status.allocatable.as_ref()];
+    let names = lists.into_iter().flatten().flat_map(BTreeMap::keys);
+    let change = |name: &String| {
+        let [capacity, allocatable] = lists.map(|list| list?.get(name));
+        (name.contains('/') && capacity != allocatable).then_some(capacity)
+    };
+    names.filter_map(|name| Some((name.as_str(), change(name)?))).collect()
+}
+
+fn stored_conditions(node: &Node) -> &[NodeCondition] {
+    node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
 }
 
 /// Returns whether the changes that others made to `node` need no response. For example, the leader
 /// marks the conditions as unknown after missed heartbeats.
-fn is_current(node: &Value, status: &Value) -> bool {
-    let is_stored = |own: &Value| {
-        condition(node, text(own, "type")).is_some_and(|stored| stored["status"] == own["status"])
+fn is_current(node: &Node, status: &NodeStatus) -> bool {
+    let is_stored = |own: &NodeCondition| {
+        stored_conditions(node).iter().any(|it| it.type_ == own.type_ && it.status == own.status)
     };
-    items(status, "conditions").all(is_stored) && extended_resource_changes(node).is_empty()
+    status.conditions.iter().flatten().all(is_stored) && extended_resource_changes(node).is_empty()
 }
 
-/// Returns the merge patch that writes `status` to `node`. It keeps transition times, and the
-/// conditions of others such as a node problem detector.
-fn status_patch(node: &Value, mut status: Value) -> Value {
-    let stored: Vec<&Value> = items(node, "status.conditions").collect();
-    let mut merged = json!({ "status": { "conditions": stored } });
-    for own in items(&status, "conditions") {
-        set_condition(&mut merged, own.clone());
-    }
-    status["conditions"] = merged["status"]["conditions"].take();
-    for (name, amount) in extended_resource_changes(node) {
-        status["allocatable"][name] = amount.clone();
-    }
-    json!({ "metadata": { "resourceVersion": node["metadata"]["resourceVersion"] }, "status": status })
-}
-
-/// Returns the status without condition timestamps, for comparison.
-fn strip_timestamps(status: &Value) -> Value {
-    let mut stripped = status.clone();
-    for condition in stripped["conditions"].as_array_mut().into_iter().flatten() {
-        for field in ["lastHeartbeatTime", "lastTransitionTime"] {
-            condition[field] = Value::Null;
+/// Returns the conditions of `node`, updated with those of `status`. It keeps transition times, and
+/// the conditions of others such as a node problem detector.
+fn merge_conditions(node: &Node, status: &NodeStatus, now: &Time) -> Vec<NodeCondition> {
+    let mut merged = stored_conditions(node).to_vec();
+    for own in status.conditions.iter().flatten() {
+        let stored = merged.iter_mut().find(|stored| stored.type_ == own.type_);
+        let unchanged = stored.as_ref().filter(|stored| stored.status == own.status);
+        let since = unchanged.and_then(|stored| stored.last_transition_time.as_ref());
+        let updated = NodeCondition {
+            last_heartbeat_time: Some(now.clone()),
+            last_transition_time: Some(since.unwrap_or(now).clone()),
+            ..own.clone()
+        };
+        match stored {
+            Some(stored) => *stored = updated,
+            None => merged.push(updated),
         }
     }
-    stripped
+    merged
+}
+
+/// Returns the merge patch that writes `status` to `node`, unless that has changed.
+fn status_patch(node: &Node, status: &NodeStatus, now: &Time) -> Value {
+    let status =
+        NodeStatus { conditions: Some(merge_conditions(node, status, now)), ..status.clone() };
+    let metadata = json!({ "resourceVersion": node.metadata.resource_version });
+    let mut patch = json!({ "metadata": metadata, "status": status });
+    // A removal is a null, which the typed status cannot express.
+    for (name, amount) in extended_resource_changes(node) {
+        patch["status"]["allocatable"][name] = json!(amount);
+    }
+    patch
 }
 
 #[cfg(test)]
 mod tests {
+    use tripod_kube_api::meta::condition;
+
     use super::*;
 
-    fn own_status() -> Value {
-        let ready = json!({ "type": "Ready", "status": "True", "lastTransitionTime": "new" });
-        json!({ "allocatable": { "memory": "1" }, "conditions": [ready] })
+    fn own_status() -> NodeStatus {
+        let ready = json!({ "type": "Ready", "status": "True" });
+        let status = json!({ "allocatable": { "memory": "1" }, "conditions": [ready] });
+        serde_json::from_value(status).unwrap()
+    }
+
+    fn typed(node: &Value) -> Node {
+        serde_json::from_value(node.clone()).unwrap()
     }
 
     #[test]
     fn extended_resources_become_allocatable_until_they_are_removed() {
         let mut node = json!({ "status": own_status() });
         node["status"]["capacity"] = json!({ "memory": "2" });
-        assert!(is_current(&node, &own_status()));
+        assert!(is_current(&typed(&node), &own_status()));
         node["status"]["capacity"]["a.test/added"] = "3".into();
         node["status"]["allocatable"]["a.test/removed"] = "1".into();
-        assert!(!is_current(&node, &own_status()));
+        assert!(!is_current(&typed(&node), &own_status()));
         let expected = json!({ "memory": "1", "a.test/added": "3", "a.test/removed": null });
-        assert_eq!(status_patch(&node, own_status())["status"]["allocatable"], expected);
+        let patch = status_patch(&typed(&node), &own_status(), &timestamp(0));
+        assert_eq!(patch["status"]["allocatable"], expected);
     }
 
     #[test]
     fn report_keeps_foreign_conditions_and_transition_times() {
-        for (stored, since) in [("True", "old"), ("Unknown", "new")] {
-            let ready = json!({ "type": "Ready", "status": stored, "lastTransitionTime": "old" });
+        let (old, new) = (timestamp(1), timestamp(2));
+        for (stored, since) in [("True", &old), ("Unknown", &new)] {
+            let ready = json!({ "type": "Ready", "status": stored, "lastTransitionTime": old });
             let node = json!({ "status": { "conditions": [{ "type": "KernelDeadlock" }, ready] } });
-            assert_eq!(is_current(&node, &own_status()), stored == "True");
-            let patch = status_patch(&node, own_status());
+            assert_eq!(is_current(&typed(&node), &own_status()), stored == "True");
+            let patch = status_patch(&typed(&node), &own_status(), &new);
             assert!(condition(&patch, "KernelDeadlock").is_some());
-            assert_eq!(condition(&patch, "Ready").unwrap()["lastTransitionTime"], since);
+            assert_eq!(condition(&patch, "Ready").unwrap()["lastTransitionTime"], json!(since));
         }
     }
 }

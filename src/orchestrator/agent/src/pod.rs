@@ -52,6 +52,10 @@ pub(crate) fn pod_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     agent.options.dir.join("pods").join(uid)
 }
 
+fn typed(pod: &Value) -> k8s_openapi::api::core::v1::Pod {
+    serde_json::from_value(pod.clone()).unwrap_or_default()
+}
+
 /// Returns the pod's log directory.
 pub(crate) fn pod_log_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     agent.options.dir.join("logs").join(uid)
@@ -89,7 +93,10 @@ impl Worker {
         let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
         let (mut previous, mut refreshed_at) = (None::<Arc<Value>>, Instant::now());
         loop {
-            let pod = self.latest_pod(&reported).and_then(|pod| self.agent.evictions.overlay(pod));
+            let pod = self
+                .latest_pod(&reported)
+                .and_then(|pod| self.agent.evictions.overlay(Arc::new(typed(&pod))));
+            let pod = pod.map(|pod| Arc::new(serde_json::to_value(pod).unwrap_or_default()));
             let observed = match self.observe(pod.as_deref(), &mut worker_state).await {
                 Ok(observed) => observed,
                 Err(error) => {
@@ -280,7 +287,7 @@ impl Worker {
         for container in observed.containers.iter().filter(|container| container.is_running) {
             log_files::link_container_log(
                 &dir,
-                pod,
+                &typed(pod),
                 &container.name,
                 container.attempt,
                 &container.id,

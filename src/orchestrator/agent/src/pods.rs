@@ -11,7 +11,7 @@ use tripod_kube_api::meta::text;
 
 use crate::{
     AgentContext,
-    client::WatchEvent,
+    client::{Update, pods_of_node},
     cri::proto,
     network::Network,
     pod::{POD_UID_LABEL, Worker, admission::AdmittedPods},
@@ -41,18 +41,18 @@ impl Pods {
 
     /// Dispatches pod and runtime changes to the workers. Never returns.
     pub(crate) async fn run(mut self) {
-        let path =
-            format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.agent.options.name);
-        let mut pods = self.agent.client.watch(&path);
+        let selector = pods_of_node(&self.agent.options.name);
+        let mut pods = self.agent.client.watch_objects::<k8s_openapi::api::core::v1::Pod>(selector);
+        let json = |pod| serde_json::to_value(pod).unwrap_or_default();
         let mut ticker = tokio::time::interval(RELIST_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut previous = Vec::new();
         loop {
             tokio::select! {
                 event = pods.next() => match event {
-                    WatchEvent::Listed(listed) => self.replace_all(listed).await,
-                    WatchEvent::Changed(pod) => self.update(pod),
-                    WatchEvent::Deleted(pod) => self.remove(text(&pod, "metadata.uid")),
+                    Update::Listed(listed) => self.replace_all(listed.into_iter().flatten().map(json).collect()).await,
+                    Update::Changed(pod) => pod.into_iter().for_each(|pod| self.update(json(pod))),
+                    Update::Deleted(pod) => self.remove(&pod.uid.unwrap_or_default()),
                 },
                 _ = ticker.tick() => self.relist(&mut previous).await,
             }

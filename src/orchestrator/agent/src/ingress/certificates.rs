@@ -9,7 +9,6 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
-use serde_json::{Value, json};
 use tokio::{sync::watch, time::sleep};
 
 use super::routes::{Routes, SecretKey, SecretUse};
@@ -47,8 +46,7 @@ impl Certificates {
                     continue;
                 }
                 let (namespace, name) = key;
-                let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
-                match agent.client.get(&path).await {
+                match agent.client.namespaced::<Secret>(namespace).get(name).await {
                     Ok(secret) => {
                         revisions.insert(key.clone(), used.revision);
                         match parse(secret) {
@@ -71,8 +69,7 @@ impl Certificates {
 }
 
 /// Returns the certificate of a Secret, or a reason that does not quote its data.
-fn parse(secret: Value) -> Result<Arc<CertifiedKey>, String> {
-    let secret: Secret = serde_json::from_value(secret).map_err(|_| "malformed Secret")?;
+fn parse(secret: Secret) -> Result<Arc<CertifiedKey>, String> {
     let data = secret.data.unwrap_or_default();
     let field = |name: &str| data.get(name).map(|bytes| &bytes.0[..]).unwrap_or_default();
     if field("tls.crt").len() > CHAIN_BYTES_MAX {
@@ -87,9 +84,6 @@ fn parse(secret: Value) -> Result<Arc<CertifiedKey>, String> {
 }
 
 fn report(agent: &AgentContext, secret: &str, used: &SecretUse, reason: &str) {
-    let metadata = &used.ingress.metadata;
-    let ingress =
-        json!({ "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata });
     let message = format!("Failed to load the certificate in Secret {secret}: {reason}");
-    agent.client.record_event(&ingress, true, "InvalidCertificate", &message, &agent.options.name);
+    agent.record_event(&*used.ingress, true, "InvalidCertificate", &message);
 }

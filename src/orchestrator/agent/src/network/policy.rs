@@ -40,12 +40,12 @@ use super::{
 };
 use crate::{
     AgentContext,
-    informer::{Informer, Store, collection_path, key_of},
+    informer::{Informer, Store, key_of},
 };
 
 const TABLE: &str = "inet tripod-policy";
 /// All pods, reduced to their labels, addresses and named ports. A node may not read more.
-const PODS_PATH: &str = "/api/v1/pods?view=network";
+const PODS_QUERY: &str = "view=network";
 /// How long a container waits for its rules before the start fails and is retried.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a pod keeps its rules after its object is gone. The containers of a force-deleted pod
@@ -261,8 +261,8 @@ impl Enforcer<'_> {
         }
         let client = &self.agent.client;
         let (pods, namespaces) = self.selected.get_or_insert_with(|| {
-            let namespaces = Informer::start(client, &collection_path::<Namespace>());
-            (Informer::start(client, PODS_PATH), namespaces)
+            let namespaces = Informer::<Namespace>::watch(client, Default::default());
+            (Informer::watch(&client.with_watch_query(PODS_QUERY), Default::default()), namespaces)
         });
         let (pods, namespaces) = (pods.store(), namespaces.store());
         if !pods.is_synced() || !namespaces.is_synced() {

@@ -182,7 +182,7 @@ pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
             for name in ["cpu", "memory", "ephemeral-storage"] {
                 let limit = &mut container["resources"]["limits"][name];
                 if limit.is_null() {
-                    *limit = allocatable[name].clone();
+                    *limit = allocatable[name].0.clone().into();
                 }
             }
         }

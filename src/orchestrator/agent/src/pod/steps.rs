@@ -129,7 +129,7 @@ impl Worker {
     async fn create_sandbox(&self, pod: &Value, attempt: u32) -> Result<(), String> {
         volumes::mount(&self.agent, pod).await?;
         let log_dir = pod_log_dir(&self.agent, &self.uid);
-        let log_dir = log_files::create_pod_dir(&log_dir, pod)
+        let log_dir = log_files::create_pod_dir(&log_dir, &crate::pod::typed(pod))
             .map_err(|error| format!("{}: {error}", log_dir.display()))?;
         let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &log_dir)?;
         let runtime_handler = self.runtime_handler(pod).await?;
@@ -198,7 +198,7 @@ impl Worker {
                 .map_err(|error| config_error(error.to_string()))?,
         );
         let log_dir = pod_log_dir(&self.agent, &self.uid);
-        let log_dir = log_files::create_pod_dir(&log_dir, pod)
+        let log_dir = log_files::create_pod_dir(&log_dir, &crate::pod::typed(pod))
             .map_err(|error| config_error(error.to_string()))?;
         let seccomp = config::SeccompSettings {
             profile_dir: &self.agent.options.dir.join("seccomp"),
@@ -241,7 +241,7 @@ impl Worker {
             return Err(("RunContainerError", error.message));
         }
         self.record_event(pod, false, "Started", &format!("Started container {name}"));
-        log_files::link_container_log(&log_dir, pod, name, attempt, &id);
+        log_files::link_container_log(&log_dir, &crate::pod::typed(pod), name, attempt, &id);
         let hook = self.run_hook(pod, observed, name, &id, "postStart", POST_START_TIMEOUT);
         let hook_result = tokio::select! {
             hook_result = hook => hook_result,
@@ -297,7 +297,7 @@ impl Worker {
         }
         self.record_event(pod, false, "Pulling", &format!("Pulling image \"{image}\""));
         let pulled = tokio::select! {
-            pulled = images::pull(&self.agent, pod, image) => pulled,
+            pulled = async { images::pull(&self.agent, &crate::pod::typed(pod), image).await } => pulled,
             // Abort the pull if the pod is deleted.
             () = self.wait_for_deletion() => return Err(("ContainerCreating", String::new())),
         };

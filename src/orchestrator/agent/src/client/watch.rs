@@ -1,0 +1,224 @@
+//! Typed watches on [`kube::runtime::watcher()`] that list again after any error.
+//!
+//! Invariants:
+//! - a list is delivered whole or not at all, and only one of its pages is held undecoded;
+//! - an object that cannot be decoded is reported as such and does not affect the others.
+
+use std::{borrow::Cow, sync::Arc, time::Duration};
+
+use futures::{StreamExt as _, stream::BoxStream};
+use k8s_openapi::Metadata;
+use kube::{
+    Api, Resource,
+    api::{ApiResource, ObjectMeta},
+    core::DynamicResourceScope,
+    runtime::watcher::{self, Config, Event},
+};
+use serde::{Deserialize, Deserializer, de::DeserializeOwned};
+use serde_json::Value;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+
+use super::{ApiError, Client, RETRY_BACKOFF, transport::Transport};
+
+/// Maximum number of updates buffered for the consumer.
+const QUEUE_MAX: usize = 64;
+/// Maximum delay before a watch that the API server keeps failing lists again.
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// A watch that fails after this long lists again at once.
+const BACKOFF_RESET: Duration = Duration::from_secs(10);
+
+/// A built-in kind that can be watched.
+pub(crate) trait Object:
+    Metadata<Ty = ObjectMeta> + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<K: Metadata<Ty = ObjectMeta> + DeserializeOwned + Send + Sync + 'static> Object for K {}
+
+/// An object without its managed fields. If it cannot be decoded, only its namespace, name, UID and
+/// resource version.
+pub(crate) type Decoded<K> = Result<Arc<K>, Box<ObjectMeta>>;
+
+/// An update to a watched collection.
+#[derive(Debug)]
+pub(crate) enum Update<K> {
+    /// The full list, which replaces all previous state.
+    Listed(Vec<Decoded<K>>),
+    /// An object was added or modified.
+    Changed(Decoded<K>),
+    /// The object with this namespace, name and UID was deleted.
+    Deleted(Box<ObjectMeta>),
+}
+
+/// The stream of updates returned by [`Client::watch_objects`].
+pub(crate) struct Watch<K>(mpsc::Receiver<Update<K>>);
+
+impl<K> Watch<K> {
+    /// Waits for the next update. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Update<K> {
+        match self.0.recv().await {
+            Some(update) => update,
+            // The task of the watch only stops when the process exits.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Selects the pods that are bound to a node.
+pub(crate) fn pods_of_node(node: &str) -> Config {
+    Config::default().fields(&format!("spec.nodeName={node}"))
+}
+
+impl Client {
+    /// Lists the selected objects of all namespaces, and then watches them until the result is
+    /// dropped.
+    pub(crate) fn watch_objects<K: Object>(&self, config: Config) -> Watch<K> {
+        let client = Transport::for_watch(&self.members, self.watch_query).into_client();
+        let api = Api::all_with(client, &ApiResource::erase::<K>(&()));
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+        let mut reflector = Reflector::new(api, config);
+        tokio::spawn(async move {
+            let mut listed = Vec::new();
+            loop {
+                let event = tokio::select! {
+                    event = reflector.next() => event,
+                    () = sender.closed() => return,
+                };
+                let update = match event {
+                    Event::Init => {
+                        listed.clear();
+                        continue;
+                    }
+                    Event::InitApply(object) => {
+                        listed.push(object.decode());
+                        continue;
+                    }
+                    Event::InitDone => Update::Listed(std::mem::take(&mut listed)),
+                    Event::Apply(object) => Update::Changed(object.decode()),
+                    Event::Delete(object) => Update::Deleted(object.metadata),
+                };
+                if sender.send(update).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Watch(receiver)
+    }
+}
+
+/// A watcher that is replaced after an error. By itself, it would retry a resource version that a
+/// restored cluster never reaches.
+struct Reflector {
+    api: Api<Encoded>,
+    config: Config,
+    events: BoxStream<'static, watcher::Result<Event<Encoded>>>,
+    started: Instant,
+    backoff: Duration,
+}
+
+impl Reflector {
+    fn new(api: Api<Encoded>, config: Config) -> Self {
+        let events = watcher::watcher(api.clone(), config.clone()).boxed();
+        Self { api, config, events, started: Instant::now(), backoff: Duration::ZERO }
+    }
+
+    async fn next(&mut self) -> Event<Encoded> {
+        loop {
+            let error = match self.events.next().await {
+                Some(Ok(event)) => return event,
+                Some(Err(error)) => error,
+                None => unreachable!("the stream of a watcher is endless"),
+            };
+            let path = self.api.resource_url();
+            tracing::debug!(%error, path, "failed to list or watch; listing again");
+            let backoff = next_backoff(self.backoff, self.started.elapsed(), &error);
+            sleep(backoff).await;
+            *self = Self { backoff, ..Self::new(self.api.clone(), self.config.clone()) };
+        }
+    }
+}
+
+/// Returns the delay after a watcher that ran for `lifetime`.
+fn next_backoff(previous: Duration, lifetime: Duration, error: &watcher::Error) -> Duration {
+    use watcher::Error::{InitialListFailed, WatchStartFailed};
+    match error {
+        _ if lifetime >= BACKOFF_RESET => Duration::ZERO,
+        // The transport paces its attempts to connect, and the end of an outage must be seen soon.
+        InitialListFailed(kube::Error::Service(cause))
+        | WatchStartFailed(kube::Error::Service(cause))
+            if cause.is::<ApiError>() =>
+        {
+            RETRY_BACKOFF
+        }
+        _ => (previous * 2).clamp(RETRY_BACKOFF, BACKOFF_MAX),
+    }
+}
+
+/// An object of any kind as JSON text. Unlike [`kube::core::DeserializeGuard`], it also tolerates
+/// invalid metadata, such as a time that is out of range.
+#[derive(Clone, Debug)]
+struct Encoded {
+    metadata: Box<ObjectMeta>,
+    json: String,
+}
+
+impl Encoded {
+    fn decode<K: Object>(self) -> Decoded<K> {
+        serde_json::from_str::<K>(&self.json).map(Arc::new).map_err(|error| {
+            let (kind, ObjectMeta { namespace, name, .. }) = (K::KIND, &*self.metadata);
+            tracing::warn!(%error, kind, namespace, name, "failed to decode object; skipping");
+            self.metadata
+        })
+    }
+}
+
+impl<'de> Deserialize<'de> for Encoded {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut object = Value::deserialize(deserializer)?;
+        if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+            // Often the larger part of an object, and of no use to a node.
+            metadata.remove("managedFields");
+        }
+        let field = |name: &str| object["metadata"][name].as_str().map(str::to_owned);
+        let metadata = Box::new(ObjectMeta {
+            namespace: field("namespace"),
+            name: field("name"),
+            uid: field("uid"),
+            resource_version: field("resourceVersion"),
+            ..ObjectMeta::default()
+        });
+        Ok(Self { metadata, json: object.to_string() })
+    }
+}
+
+impl Resource for Encoded {
+    type DynamicType = ApiResource;
+    type Scope = DynamicResourceScope;
+
+    fn kind(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.kind)
+    }
+
+    fn group(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.group)
+    }
+
+    fn version(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.version)
+    }
+
+    fn plural(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.plural)
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
