@@ -3,10 +3,12 @@
 //! Invariants:
 //! - an evicted pod is stopped and stays stopped, even while no member is reachable;
 //! - its volumes, logs and containers are removed once its final status is stored;
-//! - a shortage evicts one pod at a time, and is measured again before the next.
+//! - a shortage evicts one pod at a time, and is measured again before the next;
+//! - a disk shortage evicts a pod only if it persists after unused data has been removed.
 
 mod measure;
 mod policy;
+mod reclaim;
 mod thresholds;
 
 use std::{
@@ -21,7 +23,7 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::api::{ObjectMeta, Patch, PatchParams};
 pub use thresholds::EvictionThresholds;
-use thresholds::{Shortage, Signal};
+use thresholds::Shortage;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -47,6 +49,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The same for a memory shortage, as in the kubelet. The victim's volumes may be in memory.
 const MEMORY_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the removal of unused data may delay an eviction.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Grace period of an evicted pod. As with the kubelet's hard thresholds, its own is ignored.
 const GRACE_PERIOD_S: i64 = 1;
 
@@ -145,14 +149,22 @@ impl Evictions {
 
 /// Monitors the node's resources and the storage limits of its pods. Never returns.
 pub(crate) async fn run(agent: &AgentContext) {
-    let manager = Manager { agent, pods: agent.informers.local_pods() };
+    let manager =
+        Manager { agent, pods: agent.informers.local_pods(), last_seen: Mutex::default() };
     // Separate loops, so that a large volume does not delay the reaction to low memory.
-    tokio::join!(manager.relieve_pressure(), manager.enforce_limits());
+    tokio::join!(
+        manager.monitor(),
+        manager.relieve_memory(),
+        manager.relieve_disk(),
+        manager.enforce_limits()
+    );
 }
 
 struct Manager<'a> {
     agent: &'a AgentContext,
     pods: Informer<Pod>,
+    /// When the shortage behind each true condition was last measured.
+    last_seen: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
 fn uid(pod: &Pod) -> &str {
@@ -167,54 +179,80 @@ impl Manager<'_> {
         pods
     }
 
-    async fn relieve_pressure(&self) {
+    /// Measures all signals and updates the node's conditions.
+    fn shortages(&self) -> Vec<Shortage> {
         let options = &self.agent.options;
-        let mut last_seen: BTreeMap<&'static str, Instant> = BTreeMap::new();
-        let mut last_victim: Option<(String, Instant)> = None;
+        let observe = |signal| measure::observe(signal, &options.dir);
+        let shortages = options.eviction_thresholds.shortages(observe);
+        let mut last_seen = self.last_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        // A condition outlasts its shortage, so that it does not flap.
+        last_seen.retain(|_, seen| seen.elapsed() < options.pressure_transition_period);
+        last_seen.extend(shortages.iter().map(|low| (low.signal.condition(), Instant::now())));
+        let conditions: BTreeSet<_> = last_seen.keys().copied().collect();
+        if *self.agent.evictions.pressure.borrow() != conditions {
+            tracing::warn!(?conditions, ?shortages, "node pressure changed");
+            self.agent.evictions.pressure.send_replace(conditions);
+        }
+        shortages
+    }
+
+    /// Keeps the conditions current while the other loops wait.
+    async fn monitor(&self) {
         loop {
-            let observe = |signal| measure::observe(signal, &options.dir);
-            let shortages = options.eviction_thresholds.shortages(observe);
-            // A condition outlasts its shortage, so that it does not flap.
-            last_seen.retain(|_, seen| seen.elapsed() < options.pressure_transition_period);
-            last_seen.extend(shortages.iter().map(|low| (low.signal.condition(), Instant::now())));
-            let conditions: BTreeSet<_> = last_seen.keys().copied().collect();
-            if *self.agent.evictions.pressure.borrow() != conditions {
-                tracing::warn!(?conditions, ?shortages, "node pressure changed");
-                self.agent.evictions.pressure.send_replace(conditions);
-            }
-            let is_cleaning_up = last_victim.as_ref().is_some_and(|(uid, at)| {
-                at.elapsed() < CLEANUP_TIMEOUT && pod_dir(self.agent, uid).exists()
-            });
-            let is_recent =
-                last_victim.as_ref().is_some_and(|(_, at)| at.elapsed() < MEMORY_CLEANUP_TIMEOUT);
-            // The runtime frees a victim's layers in the background.
-            let is_settled =
-                last_victim.as_ref().is_none_or(|(_, at)| at.elapsed() >= LIMIT_INTERVAL);
-            let is_due = |low: &&Shortage| {
-                if low.signal == Signal::Memory {
-                    !(is_cleaning_up && is_recent)
-                } else {
-                    is_settled && !is_cleaning_up
-                }
-            };
-            if let Some(shortage) = shortages.iter().find(is_due)
-                && let Some(uid) = self.evict_one(*shortage).await
-            {
-                last_victim = Some((uid, Instant::now()));
-            }
+            self.shortages();
             sleep(PRESSURE_INTERVAL).await;
         }
     }
 
-    /// Evicts the pod that ranks first for a shortage, and returns its UID.
-    async fn evict_one(&self, shortage: Shortage) -> Option<String> {
-        let pods = Some(self.candidates()).filter(|pods| !pods.is_empty())?;
-        let with_disk = matches!(shortage.signal, Signal::Disk | Signal::Inodes);
-        let usage = measure::pod_usage(self.agent, &pods, with_disk).await;
-        let victim =
-            policy::choose_victim(shortage.signal, pods.iter().map(Arc::as_ref).zip(&usage))?;
+    /// Relieves shortages of memory and process IDs.
+    async fn relieve_memory(&self) {
+        loop {
+            sleep(PRESSURE_INTERVAL).await;
+            if let Some(shortage) = self.shortages().into_iter().find(|low| !low.signal.is_disk()) {
+                self.evict_one(shortage, MEMORY_CLEANUP_TIMEOUT).await;
+            }
+        }
+    }
+
+    async fn relieve_disk(&self) {
+        let shortage = || self.shortages().into_iter().find(|low| low.signal.is_disk());
+        let volumes = self.agent.informers.local_volumes();
+        loop {
+            sleep(PRESSURE_INTERVAL).await;
+            if shortage().is_none() || !self.pods.is_synced() || !volumes.is_synced() {
+                continue;
+            }
+            let pods: Vec<_> = self.pods.store().iter().cloned().collect();
+            let outcome = timeout(RECLAIM_TIMEOUT, reclaim::run(self.agent, &pods)).await;
+            if !matches!(outcome, Ok(Ok(()))) {
+                tracing::warn!(?outcome, "failed to remove dead containers and unused images");
+            }
+            // The runtime frees layers in the background, also those of a victim.
+            sleep(PRESSURE_INTERVAL).await;
+            if let Some(shortage) = shortage() {
+                self.evict_one(shortage, CLEANUP_TIMEOUT).await;
+                sleep(LIMIT_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Evicts the pod that ranks first for a shortage, and waits until its files are removed.
+    async fn evict_one(&self, shortage: Shortage, cleanup_timeout: Duration) {
+        let (pods, is_disk) = (self.candidates(), shortage.signal.is_disk());
+        if pods.is_empty() {
+            return;
+        }
+        let mut usage = measure::pod_usage(self.agent, &pods, is_disk).await;
+        let volumes = if is_disk { measure::volume_usage(self.agent).await } else { Vec::new() };
+        pods.iter().zip(&mut usage).for_each(|(pod, usage)| usage.charge(pod, &volumes));
+        let mut candidates: Vec<_> = pods.iter().map(Arc::as_ref).zip(&usage).collect();
+        candidates.retain(|(_, usage)| !policy::is_spared(shortage, usage, &volumes));
+        let Some(victim) = policy::choose_victim(shortage.signal, candidates) else { return };
         self.evict(victim, policy::shortage_message(shortage), true).await;
-        Some(uid(victim).to_owned())
+        let deadline = Instant::now() + cleanup_timeout;
+        while Instant::now() < deadline && pod_dir(self.agent, uid(victim)).exists() {
+            sleep(PRESSURE_INTERVAL).await;
+        }
     }
 
     async fn enforce_limits(&self) {

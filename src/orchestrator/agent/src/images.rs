@@ -1,6 +1,9 @@
 //! Image pulls and image garbage collection.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -91,61 +94,73 @@ pub(crate) async fn pull(agent: &AgentContext, pod: &Pod, image: &str) -> Result
     result
 }
 
+/// Returns the IDs of the images that are not pinned and that no container uses.
+async fn unused_images(agent: &AgentContext) -> Result<BTreeSet<String>, CriError> {
+    let mut images = agent.runtime.list_images(proto::ListImagesRequest {}).await?.images;
+    images.retain(|image| {
+        !image.pinned && !image.repo_tags.iter().any(|tag| tag.contains("/pause:"))
+    });
+    for container in
+        agent.runtime.list_containers(proto::ListContainersRequest {}).await?.containers
+    {
+        let request = proto::ContainerStatusRequest { container_id: container.id, verbose: false };
+        let used = match agent.runtime.container_status(request).await {
+            Ok(response) => response.status.unwrap_or_default().image_ref,
+            Err(error) if error.is_not_found() => continue,
+            Err(error) => return Err(error),
+        };
+        images.retain(|image| image.id != used && !image.repo_digests.contains(&used));
+    }
+    Ok(images.into_iter().map(|image| image.id).collect())
+}
+
+async fn remove(agent: &AgentContext, id: &str) {
+    match agent.runtime.remove_image(proto::RemoveImageRequest { image: spec(id) }).await {
+        Ok(_) => tracing::info!(image = id, "removed unused image to free disk space"),
+        Err(error) => tracing::warn!(%error, image = id, "failed to remove unused image"),
+    }
+}
+
+/// Removes all unused images regardless of their age, except those that `needed` names.
+pub(crate) async fn remove_unused(
+    agent: &AgentContext,
+    needed: &BTreeSet<&str>,
+) -> Result<(), CriError> {
+    let mut unused = unused_images(agent).await?;
+    if unused.is_empty() {
+        return Ok(());
+    }
+    for name in needed {
+        // An invalid name is an error, and must not keep other images from being removed.
+        if let Ok(Some(image)) = inspect(agent, name).await {
+            unused.remove(&image.id);
+        }
+    }
+    for id in unused {
+        remove(agent, &id).await;
+    }
+    Ok(())
+}
+
 /// Removes unused images while disk usage is above the threshold. Never returns.
 pub(crate) async fn garbage_collect(agent: &AgentContext) {
-    let mut unused: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut unused_since: BTreeMap<String, Instant> = BTreeMap::new();
     let min_age = agent.options.image_gc_min_age;
     loop {
         sleep(min_age.clamp(GC_INTERVAL_MIN, GC_INTERVAL_MAX)).await;
-        let (Ok(images), Ok(containers)) = (
-            agent.runtime.list_images(proto::ListImagesRequest {}).await,
-            agent.runtime.list_containers(proto::ListContainersRequest {}).await,
-        ) else {
-            continue;
-        };
-        let mut used = Vec::new();
-        for container in containers.containers {
-            let request =
-                proto::ContainerStatusRequest { container_id: container.id, verbose: false };
-            let status = agent
-                .runtime
-                .container_status(request)
-                .await
-                .ok()
-                .and_then(|response| response.status);
-            used.extend(status.map(|status| status.image_ref));
-        }
-        let now = Instant::now();
-        let idle: Vec<&proto::Image> = images
-            .images
-            .iter()
-            .filter(|image| {
-                !image.pinned && !image.repo_tags.iter().any(|tag| tag.contains("/pause:"))
-            })
-            .filter(|image| {
-                !used.iter().any(|image_ref| {
-                    *image_ref == image.id || image.repo_digests.contains(image_ref)
-                })
-            })
-            .collect();
-        unused.retain(|id, _| idle.iter().any(|image| image.id == *id));
-        for image in &idle {
-            unused.entry(image.id.clone()).or_insert(now);
+        let Ok(unused) = unused_images(agent).await else { continue };
+        unused_since.retain(|id, _| unused.contains(id));
+        for id in unused {
+            unused_since.entry(id).or_insert_with(Instant::now);
         }
         let mut candidates: Vec<(&String, &Instant)> =
-            unused.iter().filter(|(_, since)| since.elapsed() >= min_age).collect();
+            unused_since.iter().filter(|(_, since)| since.elapsed() >= min_age).collect();
         candidates.sort_by_key(|(_, since)| **since);
         for (id, _) in candidates {
             if !is_over_gc_threshold(agent) {
                 break;
             }
-            let removed =
-                agent.runtime.remove_image(proto::RemoveImageRequest { image: spec(id) }).await;
-            tracing::info!(
-                image = id,
-                removed = removed.is_ok(),
-                "disk usage is above the threshold; removing unused image"
-            );
+            remove(agent, id).await;
         }
     }
 }

@@ -50,7 +50,8 @@ async fn merge_patch(agent: &AgentContext, name: &str, patch: &Value) -> Result<
     Ok(())
 }
 
-fn directory(agent: &AgentContext, name: &str) -> Result<PathBuf, String> {
+/// Returns the path of the data of a provisioned volume.
+pub(crate) fn directory(agent: &AgentContext, name: &str) -> Result<PathBuf, String> {
     if name.is_empty() || name.starts_with('.') || name.contains('/') {
         return Err(format!("invalid volume name {name:?}"));
     }

@@ -8,14 +8,17 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use tripod_kube_api::quantity::Quantity;
 
 use super::{
-    policy::{PodUsage, disk_volumes},
+    policy::{PodUsage, VolumeUsage, disk_volumes},
     thresholds::{Observation, Signal},
 };
 use crate::{
     AgentContext,
+    informer::key_of,
+    local_volumes,
     node::{meminfo_bytes, read_trimmed},
     pod::{pod_dir, pod_log_dir},
     stats::{ContainerSample, sample_containers},
@@ -91,6 +94,30 @@ pub(super) async fn pod_usage(
         pods.iter().map(one).collect::<Vec<_>>()
     };
     tokio::task::spawn_blocking(measure).await.unwrap_or_default()
+}
+
+/// Returns the usage of the provisioned volumes that are on the file system of the data directory.
+pub(super) async fn volume_usage(agent: &AgentContext) -> Vec<VolumeUsage> {
+    let volumes: Vec<_> = agent.informers.local_volumes().store().iter().cloned().collect();
+    let agent = agent.clone();
+    let measure = move || volumes.iter().filter_map(|it| measure_volume(&agent, it)).collect();
+    tokio::task::spawn_blocking(measure).await.unwrap_or_default()
+}
+
+fn measure_volume(agent: &AgentContext, volume: &PersistentVolume) -> Option<VolumeUsage> {
+    let dir = local_volumes::directory(agent, key_of(volume).1).ok()?;
+    if fs::metadata(&dir).ok()?.dev() != fs::metadata(&agent.options.dir).ok()?.dev() {
+        return None;
+    }
+    let spec = volume.spec.as_ref()?;
+    let size = Quantity::parse(&spec.capacity.as_ref()?.get("storage")?.0)?.value();
+    let claim = spec.claim_ref.clone().unwrap_or_default();
+    let (bytes, inodes) = disk_usage(&dir);
+    Some(VolumeUsage {
+        claim: (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default()),
+        overflow_bytes: bytes.saturating_sub(size.try_into().unwrap_or(0)),
+        inodes,
+    })
 }
 
 fn measure_pod(

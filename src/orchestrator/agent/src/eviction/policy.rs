@@ -9,10 +9,13 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use tripod_kube_api::{defaults::pod_totals, quantity::Quantity};
 
 use super::thresholds::{Shortage, Signal};
+use crate::informer::key_of;
 
 const STORAGE: &str = "ephemeral-storage";
 /// The priority of `system-cluster-critical`. Pods from this priority up are never evicted.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+/// A pod that uses less than the threshold divided by this number does not matter to a disk shortage.
+const NEGLIGIBLE_DIVISOR: u64 = 10;
 
 /// What one pod uses.
 #[derive(Clone, Debug, Default)]
@@ -23,9 +26,38 @@ pub(super) struct PodUsage {
     /// Bytes of each emptyDir on disk, by volume name, and of `/etc/hosts`.
     pub(super) volume_bytes: BTreeMap<String, u64>,
     pub(super) inodes: u64,
+    /// Bytes by which the pod's persistent volumes exceed their size.
+    pub(super) overflow_bytes: u64,
+}
+
+/// What a provisioned volume on the node's disk uses.
+#[derive(Clone, Debug, Default)]
+pub(super) struct VolumeUsage {
+    /// Namespace and name of its claim.
+    pub(super) claim: (String, String),
+    /// Bytes beyond its size.
+    pub(super) overflow_bytes: u64,
+    pub(super) inodes: u64,
 }
 
 impl PodUsage {
+    /// Adds the usage of those `volumes` whose claims the pod uses.
+    pub(super) fn charge(&mut self, pod: &Pod, volumes: &[VolumeUsage]) {
+        let (namespace, name) = key_of(pod);
+        for own in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+            let claim = match (&own.persistent_volume_claim, &own.ephemeral) {
+                (Some(source), _) => source.claim_name.clone(),
+                (_, Some(_)) => format!("{name}-{}", own.name),
+                _ => continue,
+            };
+            for volume in volumes.iter().filter(|it| it.claim.0 == namespace && it.claim.1 == claim)
+            {
+                self.overflow_bytes = self.overflow_bytes.saturating_add(volume.overflow_bytes);
+                self.inodes = self.inodes.saturating_add(volume.inodes);
+            }
+        }
+    }
+
     fn disk_bytes(&self) -> u64 {
         let parts = self.container_bytes.values().chain(self.volume_bytes.values());
         parts.fold(0, |sum, bytes| sum.saturating_add(*bytes))
@@ -36,10 +68,14 @@ fn priority(pod: &Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
 }
 
+pub(super) fn is_finished(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
 /// Returns whether a pod may be evicted: it is neither finished nor critical.
 pub(super) fn is_evictable(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    !matches!(phase, Some("Succeeded" | "Failed")) && priority(pod) < CRITICAL_PRIORITY
+    !is_finished(pod) && priority(pod) < CRITICAL_PRIORITY
 }
 
 /// Returns the pod's effective `requests` or `limits` of a resource.
@@ -47,7 +83,7 @@ fn total(spec: &PodSpec, kind: &str, resource: &str) -> Option<Quantity> {
     pod_totals(&serde_json::to_value(spec).ok()?, kind).get(resource).copied()
 }
 
-fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+pub(super) fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter().chain(spec.init_containers.iter().flatten())
 }
 
@@ -109,7 +145,7 @@ pub(super) fn choose_victim<'a>(
     let rank = |&(pod, usage): &(&Pod, &PodUsage)| {
         let used = match signal {
             Signal::Memory => usage.memory_bytes,
-            Signal::Disk => usage.disk_bytes(),
+            Signal::Disk => usage.disk_bytes().saturating_add(usage.overflow_bytes),
             Signal::Inodes => usage.inodes,
             Signal::Pids => 0,
         };
@@ -118,6 +154,16 @@ pub(super) fn choose_victim<'a>(
         (excess <= 0, priority(pod), Reverse(excess))
     };
     candidates.into_iter().min_by_key(rank).map(|(pod, _)| pod)
+}
+
+/// Returns whether a pod is left alone because overflowing persistent volumes explain the shortage.
+/// An eviction does not free their space, so all pods would otherwise be evicted in turn.
+pub(super) fn is_spared(shortage: Shortage, usage: &PodUsage, volumes: &[VolumeUsage]) -> bool {
+    let overflow = volumes.iter().fold(0_u64, |sum, it| sum.saturating_add(it.overflow_bytes));
+    shortage.signal == Signal::Disk
+        && shortage.available.saturating_add(overflow) >= shortage.threshold
+        && usage.overflow_bytes == 0
+        && usage.disk_bytes() < shortage.threshold / NEGLIGIBLE_DIVISOR
 }
 
 /// Returns the status message of a pod that is evicted because of a shortage.
@@ -170,6 +216,45 @@ mod tests {
             };
             assert_eq!(exceeded_limit(&spec, &usage).unwrap_or_default(), expected);
         }
+    }
+
+    #[test]
+    fn overflowing_volume_counts_against_its_pod_and_spares_small_ones() {
+        let volume = |namespace: &str, claim: &str, overflow_bytes| VolumeUsage {
+            claim: (namespace.to_owned(), claim.to_owned()),
+            overflow_bytes,
+            inodes: 1,
+        };
+        let volumes =
+            [volume("", "data", 300), volume("", "filler-tmp", 200), volume("other", "data", 1)];
+        let claims = json!([
+            { "name": "a", "persistentVolumeClaim": { "claimName": "data" } },
+            { "name": "tmp", "ephemeral": {} },
+        ]);
+        let entry = |name, claims: &Value, bytes| {
+            let pod = pod(name, &json!({ "volumes": claims }));
+            let container_bytes = [("c".to_owned(), bytes)].into();
+            let mut usage = PodUsage { container_bytes, ..PodUsage::default() };
+            usage.charge(&pod, &volumes);
+            (pod, usage)
+        };
+        let all = [
+            entry("small", &json!([]), 99),
+            entry("large", &json!([]), 100),
+            entry("filler", &claims, 0),
+        ];
+        assert_eq!(all[2].1.overflow_bytes, 500);
+        for signal in [Signal::Disk, Signal::Inodes] {
+            let victim = choose_victim(signal, all.iter().map(|(pod, usage)| (pod, usage)));
+            assert_eq!(victim, Some(&all[2].0));
+        }
+        let spared = |signal, available| {
+            let shortage = Shortage { signal, threshold: 1000, available };
+            all.each_ref().map(|(_, usage)| is_spared(shortage, usage, &volumes))
+        };
+        assert_eq!(spared(Signal::Disk, 499), [true, false, false]);
+        assert_eq!(spared(Signal::Disk, 498), [false; 3], "something else fills the disk too");
+        assert_eq!(spared(Signal::Memory, 499), [false; 3]);
     }
 
     #[test]

@@ -14,6 +14,10 @@ pub(crate) enum Signal {
 }
 
 impl Signal {
+    pub(crate) fn is_disk(self) -> bool {
+        matches!(self, Self::Disk | Self::Inodes)
+    }
+
     /// Returns the type of the node condition that reports a shortage.
     pub(crate) fn condition(self) -> &'static str {
         match self {
