@@ -26,8 +26,8 @@ const RUN_DIR: &str = "run";
 /// Where runc records each container, relative to [`RUN_DIR`].
 const RUNC_STATE_DIR: &str = "containerd/runc/k8s.io";
 /// The programs that a node needs, and their Debian packages.
-const PROGRAMS: [(&str, &str); 4] =
-    [("containerd", "containerd"), ("runc", "runc"), ("nft", "nftables"), ("bridge", "iproute2")];
+const PROGRAMS: [(&str, &str); 3] =
+    [("containerd", "containerd"), ("runc", "runc"), ("nft", "nftables")];
 
 /// The machine's init process. Its arguments are the kubeconfig, which the member writes when it
 /// first serves, and the agent's command line. The loop does what `Restart=` does in the unit.

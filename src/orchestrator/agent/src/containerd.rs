@@ -35,7 +35,8 @@ const PAUSE_IMAGE: &str = "registry.k8s.io/pause:3.10";
 /// Directories where distributions install CNI plugins.
 const CNI_PLUGIN_DIRS: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
 /// Hint appended to errors about missing dependencies.
-const INSTALL_HINT: &str = "on Debian and Ubuntu: sudo apt install containerd runc containernetworking-plugins nftables iproute2";
+const INSTALL_HINT: &str =
+    "on Debian and Ubuntu: sudo apt install containerd runc containernetworking-plugins nftables";
 
 /// Returns the directory from which containerd reads its CNI configuration.
 pub(crate) fn cni_config_dir(options: &Options, is_managed: bool) -> PathBuf {

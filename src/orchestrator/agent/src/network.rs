@@ -6,6 +6,7 @@
 
 mod conntrack;
 mod dns;
+pub(crate) mod netlink;
 mod nftables;
 mod objects;
 mod policy;
@@ -28,7 +29,7 @@ use tokio::{
     sync::{Mutex, mpsc},
     time::{Interval, MissedTickBehavior},
 };
-use tripod_kube_api::meta::{items, text};
+use tripod_kube_api::meta::text;
 
 use self::objects::list;
 use crate::{
@@ -116,12 +117,6 @@ async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<S
     ))
 }
 
-/// Runs `ip -json` and returns the entries that it lists.
-async fn ip_json(arguments: &[&str]) -> Result<Vec<Value>, String> {
-    let output = run_command("ip", &[&["-json"], arguments].concat(), "").await?;
-    serde_json::from_str(&output).map_err(|error| format!("ip {}: {error}", arguments.join(" ")))
-}
-
 fn set_sysctl(path: &str, value: &str) -> bool {
     std::fs::write(path, value).is_ok()
         || std::fs::read_to_string(path).is_ok_and(|current| current.trim() == value)
@@ -163,8 +158,7 @@ impl Network {
             let cidr = annotation.and_then(|cidr| cidr.parse().ok());
             cidr.unwrap_or(Ipv4Net::new_assert(fallback_address, 16)).trunc()
         };
-        // With `-4`, the output would lack the link types.
-        let links = ip_json(&["address", "show"]).await.map_err(Error::Preflight)?;
+        let links = netlink::links().await.map_err(Error::Preflight)?;
         let config = NetworkConfig {
             underlay: routes::Underlay::find(&links, agent.address),
             cluster_cidr: annotated_cidr("tripod.io/pod-network", node_cidr.addr()),
@@ -194,11 +188,11 @@ impl Network {
                 "failed to enable IP forwarding: run sysctl net.ipv4.ip_forward=1".to_owned(),
             ));
         }
-        let _ = run_command("modprobe", &["br_netfilter"], "").await;
-        let address = format!("{dns}/32");
-        run_command("ip", &["address", "replace", &address, "dev", "lo"], "")
-            .await
-            .map_err(Error::Preflight)?;
+        // The module may be built in. A policy that needs it reports its absence.
+        let _ = Command::new("modprobe").arg("br_netfilter").output().await;
+        let added =
+            netlink::replace_address(netlink::LOOPBACK_INDEX, &Ipv4Net::from(dns).into()).await;
+        added.map_err(Error::Preflight)?;
         let (gate, starts) = policy::Gate::new();
         Ok(Self {
             agent: agent.clone(),
@@ -268,25 +262,17 @@ impl Network {
 }
 
 /// Fails if the pod or Service CIDR overlaps a host network.
-fn check_cidr_overlap(config: &NetworkConfig, links: &[Value]) -> Result<(), Error> {
-    let overlaps =
-        |a: &str, b: &Ipv4Net| a.parse::<Ipv4Net>().is_ok_and(|a| a.contains(b) || b.contains(&a));
-    for link in links {
-        let name = text(link, "ifname");
-        if [BRIDGE, routes::VXLAN_DEVICE, "lo"].contains(&name) {
+fn check_cidr_overlap(config: &NetworkConfig, links: &[netlink::Link]) -> Result<(), Error> {
+    for netlink::Link { name, addresses, .. } in links {
+        if [BRIDGE, routes::VXLAN_DEVICE, "lo"].contains(&name.as_str()) {
             continue;
         }
-        for address in items(link, "addr_info") {
-            let cidr = format!(
-                "{}/{}",
-                text(address, "local"),
-                address["prefixlen"].as_u64().unwrap_or(32)
-            );
+        for cidr in addresses.iter().map(|address| address.cidr) {
             for (flag, cluster_cidr) in [
                 ("--pod-network", &config.cluster_cidr),
                 ("--service-network", &config.service_cidr),
             ] {
-                if overlaps(&cidr, cluster_cidr) {
+                if cidr.contains(cluster_cidr) || cluster_cidr.contains(&cidr) {
                     return Err(Error::Preflight(format!(
                         "host network {cidr} ({name}) overlaps the cluster range \
                          {cluster_cidr}: start the cluster with a different {flag}"
@@ -339,8 +325,7 @@ mod tests {
 
     /// Returns the settings of a node at 192.168.0.1/24.
     pub(super) fn config() -> NetworkConfig {
-        let addresses = json!([{ "local": "192.168.0.1", "prefixlen": 24 }]);
-        let link = json!({ "link_type": "ether", "mtu": 1500, "addr_info": addresses });
+        let link = netlink::tests::ethernet("eth0", "192.168.0.1/24");
         NetworkConfig {
             node_cidr: "10.244.1.0/24".parse().unwrap(),
             cluster_cidr: "10.244.0.0/16".parse().unwrap(),

@@ -6,55 +6,57 @@
 //!
 //! Source: RFC 7348.
 
-use std::{collections::BTreeSet, fmt::Write as _, net::Ipv4Addr};
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
-use serde_json::Value;
-use tripod_kube_api::meta::{items, text};
 
-use super::{NetworkConfig, ip_json, objects::list, run_command};
+use super::{
+    NetworkConfig,
+    netlink::{self, Link, Route, Vxlan},
+    objects::list,
+};
 use crate::informer::{Store, key_of};
 
-/// Name of the VXLAN device. It is created when the first node in another subnet appears.
+/// Name of the VXLAN device. It exists while there is a node in another subnet.
 pub(super) const VXLAN_DEVICE: &str = "tripod-vxlan";
 /// The UDP port that IANA assigned to VXLAN.
 pub(super) const VXLAN_PORT: u16 = 4789;
 /// The VXLAN network identifier. Other overlays on the host use small numbers by default.
 pub(super) const VXLAN_ID: u32 = 29_811;
 /// The outer IPv4, UDP and VXLAN headers and the inner Ethernet header.
-const VXLAN_OVERHEAD_BYTES: u64 = 50;
+const VXLAN_OVERHEAD_BYTES: u32 = 50;
 /// MTU assumed if the node's address is on no interface, or only on loopback.
-const ETHERNET_MTU: u64 = 1_500;
+const ETHERNET_MTU: u32 = 1_500;
 /// Routing protocol number that identifies the agent's routes.
-const ROUTE_PROTOCOL: &str = "116";
+const ROUTE_PROTOCOL: u8 = 116;
+/// `RTPROT_STATIC`, for the route to the Service CIDR.
+const STATIC_PROTOCOL: u8 = 4;
 
 /// The network that carries this node's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Underlay {
     /// The node's address, with the prefix length of the subnet in which nodes can be next hops.
     subnet: Ipv4Net,
-    mtu: u64,
+    mtu: u32,
 }
 
 impl Underlay {
-    /// Finds `address` in the output of `ip -json address show`.
-    pub(super) fn find(links: &[Value], address: Ipv4Addr) -> Self {
-        let on_link = |link: &Value| {
-            let entry = items(link, "addr_info")
-                .find(|entry| text(entry, "local").parse() == Ok(address))?;
+    /// Finds the link that has `address`.
+    pub(super) fn find(links: &[Link], address: Ipv4Addr) -> Self {
+        let on_link = |link: &Link| {
+            let cidr = link.addresses.iter().find(|own| own.cidr.addr() == address)?.cidr;
             // Without Ethernet, as on WireGuard, a route cannot select a next hop.
-            let bits = entry["prefixlen"].as_u64().filter(|_| text(link, "link_type") == "ether");
-            let subnet = Ipv4Net::new(address, u8::try_from(bits.unwrap_or(32)).ok()?).ok()?;
-            Some(Self { subnet, mtu: link["mtu"].as_u64()? })
+            let subnet = if link.mac.is_some() { cidr } else { address.into() };
+            Some(Self { subnet, mtu: link.mtu })
         };
-        let mut links = links.iter().filter(|link| text(link, "link_type") != "loopback");
+        let mut links = links.iter().filter(|link| !link.is_loopback);
         links.find_map(on_link).unwrap_or(Self { subnet: address.into(), mtu: ETHERNET_MTU })
     }
 
     /// Returns the MTU of pod interfaces. It always leaves room for VXLAN, because a pod keeps its
     /// MTU when a node in another subnet joins later.
-    pub(super) fn pod_mtu(self) -> u64 {
+    pub(super) fn pod_mtu(self) -> u32 {
         self.mtu.saturating_sub(VXLAN_OVERHEAD_BYTES)
     }
 }
@@ -104,123 +106,129 @@ fn parse_peer_cidr(cidr: &str, config: &NetworkConfig) -> Option<Ipv4Net> {
 }
 
 /// Returns the MAC address of the tunnel endpoint of the node that has `pod_cidr`.
-fn tunnel_mac(pod_cidr: Ipv4Net) -> String {
+fn tunnel_mac(pod_cidr: Ipv4Net) -> [u8; 6] {
     let [a, b, c, d] = pod_cidr.network().octets();
-    format!("02:74:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+    [0x02, 0x74, a, b, c, d]
 }
 
-/// Batches of commands for `ip` and `bridge`.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Changes {
-    ip: String,
-    bridge: String,
+/// A change to the path to one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    Remove { pod_cidr: Ipv4Net, is_tunneled: bool },
+    Set(Peer),
 }
 
-/// Returns the commands that lead from the `applied` peers and the kernel's `routes` to `peers`.
-fn changes(peers: &[Peer], applied: &[Peer], routes: &BTreeSet<(Ipv4Net, Ipv4Addr)>) -> Changes {
-    let Changes { mut ip, mut bridge } = Changes::default();
+/// Returns the changes that lead from the `applied` peers and the kernel's `routes` to `peers`.
+fn changes(peers: &[Peer], applied: &[Peer], routes: &[Route]) -> Vec<Change> {
+    let own = routes.iter().filter(|route| route.protocol == ROUTE_PROTOCOL);
+    let own: BTreeSet<_> = own.filter_map(|it| Some((it.destination, it.gateway?))).collect();
     let wanted: BTreeSet<Ipv4Net> = peers.iter().map(|peer| peer.pod_cidr).collect();
-    for &(cidr, gateway) in routes.iter().filter(|(cidr, _)| !wanted.contains(cidr)) {
-        let _ = writeln!(ip, "route delete {cidr} proto {ROUTE_PROTOCOL}");
-        if gateway == cidr.network() {
-            let _ = writeln!(ip, "neighbor delete {gateway} dev {VXLAN_DEVICE}");
-            let _ = writeln!(bridge, "fdb delete {} dev {VXLAN_DEVICE}", tunnel_mac(cidr));
-        }
-    }
     let applied: BTreeSet<_> = applied.iter().map(|peer| (peer.pod_cidr, peer.address)).collect();
-    for peer in peers {
-        let ((cidr, gateway), address) = (peer.route(), peer.address);
-        if routes.contains(&(cidr, gateway)) && applied.contains(&(cidr, address)) {
-            continue;
-        }
-        let route = format!("route replace {cidr} proto {ROUTE_PROTOCOL} via {gateway}");
-        if peer.is_tunneled {
-            let (mac, device) = (tunnel_mac(cidr), VXLAN_DEVICE);
-            let _ = writeln!(bridge, "fdb replace {mac} dev {device} dst {address} permanent");
-            let _ = writeln!(ip, "neighbor replace {gateway} lladdr {mac} dev {device}");
-            let _ = writeln!(ip, "{route} dev {device} onlink");
-        } else {
-            let _ = writeln!(ip, "{route}");
+    let stale = own.iter().filter(|(cidr, _)| !wanted.contains(cidr));
+    let removals = stale.map(|&(pod_cidr, gateway)| Change::Remove {
+        pod_cidr,
+        is_tunneled: gateway == pod_cidr.network(),
+    });
+    let missing = peers.iter().filter(|peer| {
+        !own.contains(&peer.route()) || !applied.contains(&(peer.pod_cidr, peer.address))
+    });
+    removals.chain(missing.copied().map(Change::Set)).collect()
+}
+
+impl Change {
+    /// `device` is the index of the VXLAN device, if there is one.
+    async fn apply(self, device: Option<u32>) -> Result<(), String> {
+        match self {
+            Self::Remove { pod_cidr, is_tunneled } => {
+                // The route goes last, because it is what makes the next update try again.
+                if let Some(device) = device.filter(|_| is_tunneled) {
+                    netlink::delete_endpoint(device, pod_cidr.network(), tunnel_mac(pod_cidr))
+                        .await?;
+                }
+                netlink::delete_route(pod_cidr, ROUTE_PROTOCOL).await
+            }
+            Self::Set(peer) => {
+                let ((destination, gateway), mut link) = (peer.route(), None);
+                if peer.is_tunneled {
+                    let missing = || format!("failed to add a route to {destination}: no tunnel");
+                    let device = *link.insert(device.ok_or_else(missing)?);
+                    let mac = tunnel_mac(destination);
+                    netlink::replace_endpoint(device, gateway, mac, peer.address).await?;
+                }
+                let (gateway, protocol) = (Some(gateway), ROUTE_PROTOCOL);
+                netlink::replace_route(Route { destination, gateway, link, protocol }).await
+            }
         }
     }
-    Changes { ip, bridge }
 }
 
 /// Keeps the kernel's routes equal to the peers.
 #[derive(Debug, Default)]
 pub(super) struct Router {
-    /// The peers of the last successful update.
+    /// The peers whose last update succeeded.
     applied: Vec<Peer>,
 }
 
 impl Router {
-    /// Adds, repairs and removes routes. Failures are logged, and retried by the next call.
-    pub(super) async fn apply(&mut self, peers: Vec<Peer>, config: &NetworkConfig) {
-        let mut errors = Vec::new();
-        let listed = ip_json(&["-4", "route", "show", "proto", ROUTE_PROTOCOL]).await;
-        let parse = |route: &Value| {
-            Some((text(route, "dst").parse().ok()?, text(route, "gateway").parse().ok()?))
-        };
-        let routes = listed.iter().flatten().filter_map(parse).collect();
-        let mut changes_needed = changes(&peers, &self.applied, &routes);
-        if !changes_needed.bridge.is_empty() {
-            match ensure_device(config).await {
-                Ok(Device::Kept) => {}
-                Ok(Device::Created) => changes_needed = changes(&peers, &[], &routes),
-                Err(error) => errors.push(error),
+    /// Adds, repairs and removes routes. A failure affects only its own peer. It is logged, and
+    /// retried by the next call.
+    pub(super) async fn apply(&mut self, mut peers: Vec<Peer>, config: &NetworkConfig) {
+        let device = sync_device(peers.iter().any(|peer| peer.is_tunneled), config).await;
+        // After the device, because replacing that deletes its routes.
+        let routes = netlink::routes().await;
+        let mut errors: Vec<String> = device.clone().err().into_iter().collect();
+        let mut failed = BTreeSet::new();
+        for change in changes(&peers, &self.applied, routes.as_deref().unwrap_or_default()) {
+            if let Err(error) = change.apply(device.clone().unwrap_or_default()).await {
+                errors.push(error);
+                if let Change::Set(peer) = change {
+                    failed.insert(peer.pod_cidr);
+                }
             }
         }
-        for (program, script) in [("bridge", changes_needed.bridge), ("ip", changes_needed.ip)] {
-            if !script.is_empty() {
-                errors
-                    .extend(run_command(program, &["-force", "-batch", "-"], &script).await.err());
-            }
+        peers.retain(|peer| !failed.contains(&peer.pod_cidr));
+        self.applied = peers;
+        match routes {
+            Ok(routes) => errors.extend(route_services(&routes, config.service_cidr).await.err()),
+            Err(error) => errors.push(error),
         }
-        if errors.is_empty() {
-            self.applied = peers;
-        } else {
-            tracing::warn!(
-                error = errors.join("; "),
-                "failed to update routes to other nodes' pods"
-            );
+        if let Some(error) = errors.first() {
+            tracing::warn!(error, failures = errors.len(), "failed to update routes; retrying");
         }
     }
 }
 
-enum Device {
-    Kept,
-    Created,
+/// Gives the Service CIDR a route if it has none. Its packets would be dropped before DNAT.
+async fn route_services(routes: &[Route], destination: Ipv4Net) -> Result<(), String> {
+    if routes.iter().any(|it| it.destination.prefix_len() == 0 || it.destination == destination) {
+        return Ok(());
+    }
+    let (link, protocol) = (Some(netlink::LOOPBACK_INDEX), STATIC_PROTOCOL);
+    netlink::replace_route(Route { destination, gateway: None, link, protocol }).await
 }
 
-/// Creates the VXLAN device, or replaces one that an earlier agent configured differently.
-async fn ensure_device(config: &NetworkConfig) -> Result<Device, String> {
-    let pod_cidr = config.node_cidr;
-    let (mac, mtu) = (tunnel_mac(pod_cidr), config.underlay.pod_mtu());
-    let local = config.underlay.subnet.addr().to_string();
-    let existing = ip_json(&["-details", "link", "show", "dev", VXLAN_DEVICE]).await;
-    let existing = existing.iter().flatten().next();
-    let is_kept = existing.is_some_and(|link| {
-        text(link, "address") == mac
-            && link["mtu"] == mtu
-            && text(link, "linkinfo.info_data.local") == local
-    });
-    let mut script = String::new();
-    if !is_kept {
-        if existing.is_some() {
-            let _ = writeln!(script, "link delete {VXLAN_DEVICE}");
-        }
-        let _ = writeln!(
-            script,
-            "link add {VXLAN_DEVICE} address {mac} mtu {mtu} type vxlan id {VXLAN_ID} \
-             local {local} dstport {VXLAN_PORT} nolearning"
-        );
+/// Creates the VXLAN device, or replaces one that an earlier agent configured differently, and
+/// returns its index. Deletes it if it is not needed, because no rule then filters its packets.
+async fn sync_device(is_needed: bool, config: &NetworkConfig) -> Result<Option<u32>, String> {
+    let (mac, mtu) = (tunnel_mac(config.node_cidr), config.underlay.pod_mtu());
+    let source = config.underlay.subnet.addr();
+    let mut existing = netlink::link(VXLAN_DEVICE).await?;
+    let is_stale = |link: &mut Link| {
+        !is_needed || (link.mac, link.mtu, link.vxlan_source) != (Some(mac), mtu, Some(source))
+    };
+    if let Some(link) = existing.take_if(is_stale) {
+        netlink::delete_link(&link).await?;
     }
-    let _ = writeln!(script, "address replace {}/32 dev {VXLAN_DEVICE}", pod_cidr.network());
-    let _ = writeln!(script, "link set {VXLAN_DEVICE} up");
-    run_command("ip", &["-batch", "-"], &script).await.map_err(|error| {
-        format!("cannot create {VXLAN_DEVICE} ({error}); check that the kernel supports VXLAN")
-    })?;
-    Ok(if is_kept { Device::Kept } else { Device::Created })
+    if is_needed && existing.is_none() {
+        let device = Vxlan { name: VXLAN_DEVICE, id: VXLAN_ID, port: VXLAN_PORT, source, mac, mtu };
+        let added = netlink::add_vxlan(device).await;
+        added.map_err(|error| format!("{error}; check that the kernel supports VXLAN"))?;
+        existing = netlink::link(VXLAN_DEVICE).await?;
+    }
+    let Some(link) = existing else { return Ok(None) };
+    netlink::replace_address(link.index, &Ipv4Net::from(config.node_cidr.network()).into()).await?;
+    netlink::set_up(&link).await?;
+    Ok(Some(link.index))
 }
 
 #[cfg(test)]
@@ -228,7 +236,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::network::tests::config;
+    use crate::network::{netlink::tests::ethernet, tests::config};
 
     fn peers_of(nodes: &[(&str, &str)]) -> Vec<Peer> {
         let node = |(cidr, address): &(&str, &str)| {
@@ -252,32 +260,39 @@ mod tests {
     #[test]
     fn routes_directly_within_the_subnet_and_tunnels_otherwise() {
         let peers = peers_of(&[("10.244.2.0/24", "192.168.0.2"), ("10.244.3.0/24", "192.168.1.3")]);
-        let Changes { ip, bridge } = changes(&peers, &[], &BTreeSet::new());
-        assert_eq!(
-            ip,
-            "route replace 10.244.2.0/24 proto 116 via 192.168.0.2\n\
-             neighbor replace 10.244.3.0 lladdr 02:74:0a:f4:03:00 dev tripod-vxlan\n\
-             route replace 10.244.3.0/24 proto 116 via 10.244.3.0 dev tripod-vxlan onlink\n"
-        );
-        assert!(bridge.contains("02:74:0a:f4:03:00 dev tripod-vxlan dst 192.168.1.3"), "{bridge}");
-        let routes = peers.iter().map(Peer::route).collect();
-        assert_eq!(changes(&peers, &peers, &routes), Changes::default());
+        let paths = peers.iter().map(|peer| format!("{:?}", peer.route()));
+        assert!(paths.eq(["(10.244.2.0/24, 192.168.0.2)", "(10.244.3.0/24, 10.244.3.0)"]));
+        assert_eq!(tunnel_mac(peers[1].pod_cidr), [0x02, 0x74, 10, 244, 3, 0]);
+        let set_all = [Change::Set(peers[0]), Change::Set(peers[1])];
+        assert_eq!(changes(&peers, &[], &[]), set_all);
+        let routes = |protocol| {
+            let paths = peers.iter().map(Peer::route);
+            let route = |(destination, via)| Route {
+                destination,
+                gateway: Some(via),
+                link: None,
+                protocol,
+            };
+            paths.map(route).collect::<Vec<_>>()
+        };
+        let (own, foreign) = (routes(ROUTE_PROTOCOL), routes(STATIC_PROTOCOL));
+        assert_eq!(changes(&peers, &peers, &own), []);
+        assert_eq!(changes(&peers, &peers, &own[..1]), set_all[1..], "a lost route");
+        assert_eq!(changes(&[], &peers, &foreign), [], "the routes of others");
         let moved = peers_of(&[("10.244.3.0/24", "192.168.9.3")]);
-        let Changes { ip, bridge } = changes(&moved, &peers, &routes);
-        assert!(ip.starts_with("route delete 10.244.2.0/24"), "{ip}");
-        assert!(bridge.contains("dst 192.168.9.3"), "{bridge}");
+        let removal = Change::Remove { pod_cidr: peers[0].pod_cidr, is_tunneled: false };
+        assert_eq!(changes(&moved, &peers, &own), [removal, Change::Set(moved[0])]);
     }
 
     #[test]
     fn underlay_follows_the_interface_of_the_node_address() {
-        let find = |link_type: &str, mtu: u64| {
-            let addresses = json!([{ "local": "192.168.0.1", "prefixlen": 24 }]);
-            let link = json!({ "link_type": link_type, "mtu": mtu, "addr_info": addresses });
+        let find = |link: Link| {
             let underlay = Underlay::find(&[link], Ipv4Addr::new(192, 168, 0, 1));
             (underlay.subnet.prefix_len(), underlay.pod_mtu())
         };
-        assert_eq!(find("ether", 9_000), (24, 8_950));
-        assert_eq!(find("none", 1_420), (32, 1_370));
-        assert_eq!(find("loopback", 65_536), (32, 1_450));
+        let link = || ethernet("eth0", "192.168.0.1/24");
+        assert_eq!(find(Link { mtu: 9_000, ..link() }), (24, 8_950));
+        assert_eq!(find(Link { mtu: 1_420, mac: None, ..link() }), (32, 1_370));
+        assert_eq!(find(Link { mtu: 65_536, is_loopback: true, ..link() }), (32, 1_450));
     }
 }

@@ -143,12 +143,6 @@ impl Syncer<'_> {
         };
         self.allow_forwarding().await;
         self.router.apply(peers, config).await;
-        let routes = run_command("ip", &["-4", "route", "show"], "").await.unwrap_or_default();
-        let service_cidr = config.service_cidr.to_string();
-        if !routes.contains("default ") && !routes.contains(&service_cidr) {
-            // Without a route, packets to Services are dropped before DNAT.
-            let _ = run_command("ip", &["route", "replace", &service_cidr, "dev", "lo"], "").await;
-        }
         if let Err(error) = self.dns_standby.apply(standby, is_resync).await
             && is_first
         {
