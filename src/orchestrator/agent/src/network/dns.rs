@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use nftables::types::NfHook;
 use simple_dns::{
     CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE,
     rdata::{OPT, RData},
@@ -20,7 +21,18 @@ use tokio::{
 };
 
 use self::zone::{Lookup, TTL_S, Zone, owned_name, start_of_authority};
-use super::{BRIDGE, Network, NetworkConfig, nftables::Ruleset, objects::Catalog, routes::Peer};
+use super::{
+    BRIDGE, Network, NetworkConfig,
+    nftables::{
+        Ruleset,
+        rule::{
+            ACCEPT, any_of, daddr, dnat, dport, has_bound_socket, iifname, is, l4proto, one_in,
+            saddr,
+        },
+    },
+    objects::Catalog,
+    routes::Peer,
+};
 
 /// Timeout for a query to an upstream server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,13 +59,14 @@ static CONNECTIONS: Semaphore = Semaphore::const_new(256);
 /// Returns the rules that keep DNS working while the agent restarts: if no socket is bound to the
 /// DNS address, queries of pods go to other nodes, at the first address of their pod CIDR.
 pub(super) fn standby_rules(config: &NetworkConfig, peers: &[Peer]) -> Ruleset {
-    let NetworkConfig { dns, node_cidr, cluster_cidr, .. } = config;
-    let is_dns = "meta l4proto { tcp, udp } th dport 53";
+    let NetworkConfig { dns, node_cidr, cluster_cidr, .. } = *config;
+    let is_dns = || vec![is(l4proto(), any_of(["tcp", "udp"])), is(dport(), 53_u16)];
     let own = node_cidr.network();
-    let from_pod = format!("iifname \"{BRIDGE}\" ip daddr {dns} {is_dns}");
+    let from_pod = |rest| [vec![is(iifname(), BRIDGE), is(daddr(), dns)], is_dns(), rest].concat();
     let mut rules = vec![
-        format!("ip saddr {cluster_cidr} ip daddr {own} {is_dns} dnat to {dns}"),
-        format!("{from_pod} socket wildcard 0 accept"),
+        [vec![is(saddr(), cluster_cidr), is(daddr(), own)], is_dns(), vec![dnat(dns, None)]]
+            .concat(),
+        from_pod(vec![has_bound_socket(), ACCEPT]),
     ];
     let mut standbys: Vec<&Peer> = peers.iter().filter(|peer| peer.is_ready).collect();
     // Near nodes first, and different ones for each node.
@@ -63,10 +76,10 @@ pub(super) fn standby_rules(config: &NetworkConfig, peers: &[Peer]) -> Ruleset {
     standbys.truncate(STANDBYS_MAX);
     for (index, peer) in standbys.iter().enumerate() {
         let (remaining, standby) = (standbys.len() - index, peer.pod_cidr.network());
-        rules.push(format!("{from_pod} numgen random mod {remaining} == 0 dnat to {standby}"));
+        rules.push(from_pod(vec![one_in(remaining), dnat(standby, None)]));
     }
     let mut ruleset = Ruleset::default();
-    ruleset.base_chain("standby", "type nat hook prerouting priority -99", rules);
+    ruleset.nat("standby", NfHook::Prerouting, -99, rules);
     ruleset
 }
 

@@ -3,10 +3,11 @@
 //! Invariants:
 //! - no container starts before the rules for its pod's address are in the kernel;
 //! - rules are never derived from a cache that has not synced, so a restart opens and closes nothing;
-//! - while the cluster has no policy, only policies are watched, and there is no table.
+//! - while the cluster has no policy, only policies are watched, and this table is absent.
 //!
 //! The rules are a pure function, in [`rules`].
 
+mod chains;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use k8s_openapi::{
     },
     serde::Deserialize as _,
 };
+use nftables::types::NfFamily;
 use serde_json::Value;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -32,6 +34,7 @@ use tokio::{
 };
 use tripod_kube_api::meta::{items, text};
 
+use self::chains::Chain;
 use super::{
     DEBOUNCE, NetworkConfig, enable_bridge_netfilter,
     nftables::{Ruleset, Table},
@@ -43,7 +46,7 @@ use crate::{
     informer::{Informer, Store, key_of},
 };
 
-const TABLE: &str = "inet tripod-policy";
+const TABLE: &str = "tripod-policy";
 /// All pods, reduced to their labels, addresses and named ports. A node may not read more.
 const PODS_QUERY: &str = "view=network";
 /// How long a container waits for its rules before the start fails and is retried.
@@ -191,13 +194,15 @@ struct Enforcer<'a> {
     selected: Option<(Informer<Pod>, Informer<Namespace>)>,
     local: LocalPods,
     waiting: Vec<Start>,
-    table: Table,
+    table: Table<Chain>,
     reporter: Reporter,
 }
 
-/// Removes the table of an earlier agent.
+/// Removes the tables of an earlier agent.
 pub(super) async fn remove_table() {
-    if let Err(error) = Table::new(TABLE).apply(Ruleset::default(), false).await {
+    if let Err(error) =
+        Table::<Chain>::new(NfFamily::INet, TABLE).apply(Ruleset::default(), false).await
+    {
         tracing::warn!(error, "failed to remove the nftables rules for network policies");
     }
 }
@@ -215,7 +220,7 @@ pub(super) async fn run(
         selected: None,
         local: LocalPods::default(),
         waiting: Vec::new(),
-        table: Table::new(TABLE),
+        table: Table::new(NfFamily::INet, TABLE),
         reporter: Reporter::default(),
     };
     let mut resync = resync_timer();

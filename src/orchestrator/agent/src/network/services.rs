@@ -7,6 +7,7 @@
 //!
 //! Pure. Source: <https://kubernetes.io/docs/reference/networking/virtual-ips/>.
 
+mod chains;
 #[cfg(test)]
 mod tests;
 
@@ -21,19 +22,26 @@ use k8s_openapi::api::{
     core::v1::{Service, ServicePort, ServiceSpec},
     discovery::v1::{Endpoint, EndpointSlice},
 };
+use nftables::{expr::FibFlag, types::NfHook};
 
+pub(super) use self::chains::Chain;
+use self::chains::{Affinity, MASQUERADE_MARK};
 use super::{
     BRIDGE, NetworkConfig,
     conntrack::Frontends,
-    nftables::Ruleset,
+    nftables::{
+        Key, Ruleset, SetKind,
+        rule::{
+            DROP, MASQUERADE, REJECT, any_of, concat, ct, daddr, destination, dport, has_mark,
+            header, iifname, is, is_local, is_not, l4proto, oifname, saddr, toggle_mark,
+            transport_bits, vmap,
+        },
+    },
     objects::{Catalog, Problem, Protocol, is_ready, list, port_number},
     routes::{Peer, VXLAN_DEVICE, VXLAN_ID, VXLAN_PORT},
 };
 use crate::informer::key_of;
 
-/// Marks packets to masquerade so that replies return through this node. The mark is cleared on
-/// use, because the enclosing VXLAN packet would inherit it.
-const MASQUERADE_MARK: &str = "0x4000";
 /// Limits on the size of one Service and of all in a namespace. See [`size`].
 const SERVICE_SIZE_MAX: usize = 20_000;
 const NAMESPACE_SIZE_MAX: usize = 100_000;
@@ -43,6 +51,8 @@ const AFFINITY_WEIGHT: usize = 10;
 const AFFINITY_TIMEOUT_DEFAULT_S: i32 = 10_800;
 /// The store's client and peer ports, which no Service may take on a member's address.
 const STORE_PORTS: [u16; 2] = [2379, 2380];
+/// Node ports are not served on these addresses.
+const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
 
 /// Inputs to the ruleset.
 pub(super) struct RulesetInput<'a> {
@@ -64,7 +74,7 @@ pub(super) struct RulesetInput<'a> {
 /// What the node must do for the current Services.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) ruleset: Ruleset,
+    pub(super) ruleset: Ruleset<Chain>,
     pub(super) udp: Frontends,
     pub(super) problems: BTreeSet<Problem>,
     /// The addresses that are taken. A node port has the address 0.0.0.0.
@@ -100,11 +110,12 @@ impl<'a> Proxied<'a> {
         key_of(self.service) == ("default", "kubernetes")
     }
 
-    fn affinity_timeout_s(&self) -> Option<i32> {
+    fn affinity_timeout_s(&self) -> Option<u32> {
         let config = self.spec.session_affinity_config.as_ref();
         let timeout_s = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
         let timeout_s = timeout_s.unwrap_or(AFFINITY_TIMEOUT_DEFAULT_S).clamp(1, 86_400);
-        (self.spec.session_affinity.as_deref() == Some("ClientIP")).then_some(timeout_s)
+        (self.spec.session_affinity.as_deref() == Some("ClientIP"))
+            .then_some(timeout_s.unsigned_abs())
     }
 
     /// Returns the addresses at which a load balancer delivers packets without translating them.
@@ -206,10 +217,6 @@ struct Port {
     serving: Targets,
 }
 
-fn mark_for_masquerade() -> String {
-    format!("meta mark set meta mark or {MASQUERADE_MARK}")
-}
-
 /// Returns the contents of the table `ip tripod`.
 pub(super) fn plan(input: &RulesetInput<'_>) -> Plan {
     let mut plan = Plan::default();
@@ -265,15 +272,14 @@ impl Plan {
         let mut port = Port { id, protocol, serving };
         if proxied.is_api() {
             let (chain, target) = (format!("cluster-{}", port.id), input.api_server);
-            let rule = format!("{} meta l4proto tcp dnat to {target}", mark_for_masquerade());
-            self.ruleset.chain(&chain, vec![rule]);
+            self.ruleset.chain(&chain, Chain::Api(target));
             port.serving = [target].into();
             return self.add_frontend(service, &port, address, &chain);
         }
         let [cluster, local] = targets(input, spec, &backends);
         for target in port.serving.iter().map(SocketAddrV4::ip) {
             if input.config.node_cidr.contains(target) {
-                self.ruleset.element("hairpin", format!("{target} . {target}"), String::new());
+                self.ruleset.element("hairpin", Key::Pair(*target, *target), None);
             }
         }
         let cluster = self.add_balancer(proxied, &port, "cluster", &cluster);
@@ -287,30 +293,22 @@ impl Plan {
         };
         let internal = if is_internal_local { &local } else { &cluster };
         self.add_frontend(service, &port, address, internal);
-        let masquerade = format!("{} goto {cluster}", mark_for_masquerade());
         let external = if is_external_local {
-            // Pods and the host reach all endpoints. External clients reach only local ones and
-            // keep their source IP.
-            vec![
-                format!("ip saddr {} goto {cluster}", input.config.cluster_cidr),
-                format!("fib saddr type local {masquerade}"),
-                format!("goto {local}"),
-            ]
+            Chain::ExternalLocal { cluster, local, cluster_cidr: input.config.cluster_cidr }
         } else {
-            // The reply must return through this node.
-            vec![masquerade]
+            Chain::External { cluster }
         };
         self.add_external(input, proxied, &port, (number, field.node_port), external);
     }
 
-    /// Adds the node port, external IPs and load balancer addresses of a port, which run `rules`.
+    /// Adds the node port, external IPs and load balancer addresses of a port, which go to `entry`.
     fn add_external(
         &mut self,
         input: &RulesetInput<'_>,
         proxied: &Proxied<'_>,
         port: &Port,
         (number, node_port): (u16, Option<i32>),
-        rules: Vec<String>,
+        entry: Chain,
     ) {
         let Proxied { service, spec, .. } = *proxied;
         let (external, firewall) = (format!("external-{}", port.id), format!("lb-{}", port.id));
@@ -325,11 +323,10 @@ impl Plan {
         if addresses.is_empty() && node_port.is_none() {
             return;
         }
-        self.ruleset.chain(&external, rules);
+        self.ruleset.chain(&external, entry);
         if !ranges.is_empty() {
-            let allowed = ranges.iter().filter_map(|range| range.trim().parse::<Ipv4Net>().ok());
-            let allow = |range: Ipv4Net| format!("ip saddr {} goto {external}", range.trunc());
-            self.ruleset.chain(&firewall, allowed.map(allow).chain(["drop".to_owned()]).collect());
+            let ranges = ranges.iter().filter_map(|range| range.trim().parse().ok()).collect();
+            self.ruleset.chain(&firewall, Chain::Firewall { ranges, external: external.clone() });
         }
         if let Some(node_port) = node_port {
             let address = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, node_port);
@@ -355,23 +352,20 @@ impl Plan {
             return self.report(service, "AddressInUse", message);
         }
         let (open, closed, key) = match address.ip() {
-            ip if ip.is_unspecified() => {
-                ("ports", "closed_ports", format!("{protocol} . {number}"))
-            }
-            ip => ("services", "closed", format!("{ip} . {protocol} . {number}")),
+            ip if ip.is_unspecified() => ("ports", "closed_ports", Key::Port(protocol, number)),
+            ip => ("services", "closed", Key::Destination(*ip, protocol, number)),
         };
         if port.serving.is_empty() {
-            self.ruleset.element(closed, key, String::new());
+            self.ruleset.element(closed, key, None);
         } else {
-            self.ruleset.element(open, key, format!("goto {chain}"));
+            self.ruleset.element(open, key, Some(chain));
         }
         if protocol == Protocol::Udp {
             self.udp.insert(address, port.serving.clone());
         }
     }
 
-    /// Adds a chain that picks one of `targets` at random, or drops the packet if there is none,
-    /// and returns its name. With session affinity, each target has a set of its recent clients.
+    /// Adds a [`Chain::Balancer`] and its sets, and returns its name.
     fn add_balancer(
         &mut self,
         proxied: &Proxied<'_>,
@@ -379,33 +373,16 @@ impl Plan {
         scope: &str,
         targets: &Targets,
     ) -> String {
-        let (mut returning, mut new) = (Vec::new(), Vec::new());
-        let dnat =
-            |target: &SocketAddrV4| format!("meta l4proto {} dnat to {target}", port.protocol);
-        for (index, target) in targets.iter().enumerate() {
-            let mut action = dnat(target);
-            if let Some(timeout_s) = proxied.affinity_timeout_s() {
-                let clients = format!("clients-{}-{}-{}", port.id, target.ip(), target.port());
-                self.ruleset.set(&clients, "type ipv4_addr; flags dynamic, timeout");
-                action = format!("update @{clients} {{ ip saddr timeout {timeout_s}s }} {action}");
-                returning.push(format!("ip saddr @{clients} {action}"));
+        let affinity = proxied.affinity_timeout_s();
+        let affinity = affinity.map(|timeout_s| Affinity { port_id: port.id.clone(), timeout_s });
+        let targets: Vec<SocketAddrV4> = targets.iter().copied().collect();
+        if let Some(affinity) = &affinity {
+            for &target in &targets {
+                self.ruleset.set(&affinity.set_name(target), SetKind::Expiring, Key::ADDRESS);
             }
-            // One of n, then one of the remaining n - 1, is a uniform choice. Unlike a map for each
-            // Service, it keeps the time to load the table linear.
-            new.push(match targets.len() - index {
-                1 => action,
-                remaining => format!("numgen random mod {remaining} == 0 {action}"),
-            });
-        }
-        match targets.first() {
-            None => new.push("drop".to_owned()),
-            // A rule does not match if its set is full.
-            Some(target) if !returning.is_empty() => new.push(dnat(target)),
-            Some(_) => {}
         }
         let name = format!("{scope}-{}", port.id);
-        returning.append(&mut new);
-        self.ruleset.chain(&name, returning);
+        self.ruleset.chain(&name, Chain::Balancer { protocol: port.protocol, targets, affinity });
         name
     }
 
@@ -429,38 +406,49 @@ fn is_reserved(input: &RulesetInput<'_>, address: SocketAddrV4) -> bool {
         || input.members.iter().any(is_member)
 }
 
-fn add_base_chains(ruleset: &mut Ruleset, input: &RulesetInput<'_>) {
-    let NetworkConfig { cluster_cidr, node_cidr, dns, .. } = input.config;
-    ruleset.map("services", "type ipv4_addr . inet_proto . inet_service : verdict");
-    ruleset.map("ports", "type inet_proto . inet_service : verdict");
-    ruleset.set("closed", "type ipv4_addr . inet_proto . inet_service");
-    ruleset.set("closed_ports", "type inet_proto . inet_service");
-    ruleset.set("hairpin", "type ipv4_addr . ipv4_addr");
-    let address = "ip daddr . meta l4proto . th dport";
-    let node_port = "fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport";
-    let translate = vec![format!("{address} vmap @services"), format!("{node_port} vmap @ports")];
-    ruleset.base_chain("services", "type nat hook prerouting priority -100", translate.clone());
-    ruleset.base_chain("own", "type nat hook output priority -100", translate);
-    let mark = MASQUERADE_MARK;
+fn add_base_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
+    let NetworkConfig { cluster_cidr, node_cidr, dns, .. } = *input.config;
+    ruleset.set("services", SetKind::Map, Key::DESTINATION);
+    ruleset.set("ports", SetKind::Map, Key::PORT);
+    ruleset.set("closed", SetKind::Plain, Key::DESTINATION);
+    ruleset.set("closed_ports", SetKind::Plain, Key::PORT);
+    ruleset.set("hairpin", SetKind::Plain, Key::PAIR);
+    let port = || concat([l4proto(), dport()]);
+    let to_node = |rest| [vec![is_local(FibFlag::Daddr), is_not(daddr(), LOOPBACK)], rest].concat();
+    let translate =
+        vec![vec![vmap(destination(), "@services")], to_node(vec![vmap(port(), "@ports")])];
+    ruleset.nat("services", NfHook::Prerouting, -100, translate.clone());
+    ruleset.nat("own", NfHook::Output, -100, translate);
+    let is_translated = || ct("status", &["dnat"]);
     let mut leave = vec![
-        format!("meta mark & {mark} == {mark} meta mark set meta mark xor {mark} masquerade"),
+        vec![has_mark(MASQUERADE_MARK), toggle_mark(MASQUERADE_MARK), MASQUERADE],
         // A pod that reaches itself through a Service would otherwise reply to itself directly.
-        "ct status dnat ip saddr . ip daddr @hairpin masquerade".to_owned(),
-        format!(
-            "ip saddr {cluster_cidr} ip daddr != {cluster_cidr} ip daddr != {dns} \
-             oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade"
-        ),
+        vec![is_translated(), is(concat([saddr(), daddr()]), "@hairpin"), MASQUERADE],
+        vec![
+            is(saddr(), cluster_cidr),
+            is_not(daddr(), cluster_cidr),
+            is_not(daddr(), dns),
+            is_not(oifname(), BRIDGE),
+            is_not(oifname(), "lo"),
+            MASQUERADE,
+        ],
     ];
     if !input.has_bridge_netfilter {
         // Replies between pods on one bridge would bypass reverse NAT.
-        leave.push(format!("ct status dnat ip saddr {node_cidr} ip daddr {node_cidr} masquerade"));
+        leave.push(vec![
+            is_translated(),
+            is(saddr(), node_cidr),
+            is(daddr(), node_cidr),
+            MASQUERADE,
+        ]);
     }
-    ruleset.base_chain("leave", "type nat hook postrouting priority 100", leave);
-    let refuse = format!("ct state new {address} @closed reject");
-    let refuse_in = vec![refuse.clone(), format!("ct state new {node_port} @closed_ports reject")];
-    ruleset.base_chain("refuse", "type filter hook forward priority 0", vec![refuse.clone()]);
-    ruleset.base_chain("refuse_own", "type filter hook output priority 0", vec![refuse]);
-    ruleset.base_chain("refuse_in", "type filter hook input priority 0", refuse_in);
+    ruleset.nat("leave", NfHook::Postrouting, 100, leave);
+    let is_new = || ct("state", &["new"]);
+    let refuse = vec![is_new(), is(destination(), "@closed"), REJECT];
+    let refuse_port = [vec![is_new()], to_node(vec![is(port(), "@closed_ports"), REJECT])].concat();
+    ruleset.filter("refuse", NfHook::Forward, 0, vec![refuse.clone()]);
+    ruleset.filter("refuse_own", NfHook::Output, 0, vec![refuse.clone()]);
+    ruleset.filter("refuse_in", NfHook::Input, 0, vec![refuse, refuse_port]);
 }
 
 /// Adds the rules for the overlay, if any node needs it.
@@ -468,22 +456,24 @@ fn add_base_chains(ruleset: &mut Ruleset, input: &RulesetInput<'_>) {
 /// VXLAN has no authentication, so only other nodes may send it. Pods may not, because masquerading
 /// would give their packets a node's address. Traffic from the host itself enters the tunnel with
 /// the tunnel's address, so that the reply comes back the same way.
-fn add_overlay_chains(ruleset: &mut Ruleset, input: &RulesetInput<'_>) {
+fn add_overlay_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
     let tunneled = input.peers.iter().filter(|peer| peer.is_tunneled);
-    let senders: BTreeSet<String> = tunneled.map(|peer| peer.address.to_string()).collect();
+    let senders: BTreeSet<Ipv4Addr> = tunneled.map(|peer| peer.address).collect();
     if senders.is_empty() {
         return;
     }
-    let senders = Vec::from_iter(senders).join(", ");
+    let has_port = || is(header("udp", "dport"), VXLAN_PORT);
     // The network identifier is the 24 bits that start 12 bytes into the UDP datagram.
-    let is_overlay = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");
-    let rule = format!("{is_overlay} ip saddr != {{ {senders} }} drop");
-    ruleset.base_chain("overlay_in", "type filter hook input priority 0", vec![rule]);
-    let rule = format!("iifname \"{BRIDGE}\" {is_overlay} drop");
-    ruleset.base_chain("overlay_forward", "type filter hook forward priority 0", vec![rule]);
-    let rule = format!(
-        "oifname \"{VXLAN_DEVICE}\" ip saddr != {} fib saddr type local masquerade",
-        input.config.cluster_cidr
-    );
-    ruleset.base_chain("overlay_out", "type nat hook postrouting priority 101", vec![rule]);
+    let has_id = || is(transport_bits(96, 24), VXLAN_ID);
+    let rule = vec![has_port(), has_id(), is_not(saddr(), any_of(senders)), DROP];
+    ruleset.filter("overlay_in", NfHook::Input, 0, vec![rule]);
+    let rule = vec![is(iifname(), BRIDGE), has_port(), has_id(), DROP];
+    ruleset.filter("overlay_forward", NfHook::Forward, 0, vec![rule]);
+    let rule = vec![
+        is(oifname(), VXLAN_DEVICE),
+        is_not(saddr(), input.config.cluster_cidr),
+        is_local(FibFlag::Saddr),
+        MASQUERADE,
+    ];
+    ruleset.nat("overlay_out", NfHook::Postrouting, 101, vec![rule]);
 }

@@ -6,13 +6,14 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Node;
+use nftables::types::NfFamily;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::{
     DEBOUNCE, Network,
     conntrack::{self, Frontends},
     dns, enable_bridge_netfilter,
-    nftables::{Ruleset, Table},
+    nftables::{Ruleset, Table, allow_forwarding},
     objects::{Catalog, Reporter, list},
     proxy, resync_timer,
     routes::{self, Peer, Router},
@@ -31,7 +32,7 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 struct Syncer<'a> {
     network: &'a Network,
     nodes: Informer<Node>,
-    services: Table,
+    services: Table<services::Chain>,
     dns_standby: Table,
     udp: Frontends,
     api_server: Option<SocketAddrV4>,
@@ -47,9 +48,9 @@ pub(super) async fn run(network: &Network) {
     let mut syncer = Syncer {
         network,
         nodes: network.agent.informers.all(),
-        services: Table::new("ip tripod"),
+        services: Table::new(NfFamily::IP, "tripod"),
         // Separate, so that Services work on a kernel without `nft_socket`.
-        dns_standby: Table::new("ip tripod-dns"),
+        dns_standby: Table::new(NfFamily::IP, "tripod-dns"),
         udp: Frontends::new(),
         api_server: None,
         peers: None,
@@ -141,7 +142,7 @@ impl Syncer<'_> {
             None => dns::standby_rules(config, &peers),
             Some(_) => Ruleset::default(),
         };
-        self.allow_forwarding().await;
+        allow_forwarding(config.cluster_cidr).await;
         self.router.apply(peers, config).await;
         if let Err(error) = self.dns_standby.apply(standby, is_resync).await
             && is_first
@@ -160,29 +161,6 @@ impl Syncer<'_> {
         match task.await.unwrap_or_else(|error| Err(error.into())) {
             Ok(()) => self.udp = udp,
             Err(error) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
-        }
-    }
-
-    /// Accepts pod traffic in the FORWARD chain, which Docker and others set to drop by default.
-    async fn allow_forwarding(&self) {
-        let Ok(chain) = run_command("nft", &["list", "chain", "ip", "filter", "FORWARD"], "").await
-        else {
-            return;
-        };
-        for (direction, comment) in [("saddr", "tripod-out"), ("daddr", "tripod-in")] {
-            if !chain.contains(comment) {
-                let rule = format!(
-                    "insert rule ip filter FORWARD ip {direction} {} accept comment \"{comment}\"\n",
-                    self.network.config.cluster_cidr
-                );
-                if let Err(reason) = run_command("nft", &["-f", "-"], &rule).await {
-                    tracing::warn!(
-                        error = reason,
-                        "failed to allow pod traffic in the FORWARD chain; cross-node \
-                         traffic may be dropped"
-                    );
-                }
-            }
         }
     }
 }

@@ -22,13 +22,18 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{apis::meta::v1::LabelSelector, util::intstr::IntOrString},
 };
+use nftables::{expr::MetaKey, types::NfHook};
 use sha2::{Digest as _, Sha256};
 
+use super::chains::{Chain, Condition, Ranges};
 use crate::{
     informer::key_of,
     network::{
         BRIDGE, NetworkConfig,
-        nftables::Ruleset,
+        nftables::{
+            Key, Ruleset, SetKind,
+            rule::{ACCEPT, DROP, any_of, ct, daddr, iifname, is, meta, oifname, saddr, vmap},
+        },
         objects::{Problem, Protocol, list, port_number},
     },
 };
@@ -44,6 +49,7 @@ const DNS_NAMESPACE: &str = "kube-system";
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 const DNS_PORT: u16 = 53;
 const DNS_PORT_NAMES: [(&str, Protocol); 2] = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)];
+const MULTICAST_AND_RESERVED: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 3);
 
 type Labels = BTreeMap<String, String>;
 /// A pod and its address.
@@ -77,7 +83,7 @@ impl Input {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// Empty if no pod is isolated.
-    pub(super) ruleset: Ruleset,
+    pub(super) ruleset: Ruleset<Chain>,
     pub(super) isolated: BTreeSet<Ipv4Addr>,
     pub(super) problems: BTreeSet<Problem>,
 }
@@ -141,9 +147,6 @@ impl Budget {
     }
 }
 
-/// Inclusive ranges of addresses or ports.
-type Ranges = Vec<(u32, u32)>;
-
 /// Sorts ranges and joins those that touch, because nftables rejects overlapping ones.
 fn merge(mut ranges: Ranges) -> Ranges {
     ranges.sort_unstable();
@@ -180,17 +183,6 @@ fn block_ranges(block: &IPBlock) -> Ranges {
     ranges
 }
 
-fn format_set<T: std::fmt::Display>(ranges: &[(u32, u32)], value: fn(u32) -> T) -> String {
-    let element = |&(first, last): &(u32, u32)| {
-        if first == last {
-            value(first).to_string()
-        } else {
-            format!("{}-{}", value(first), value(last))
-        }
-    };
-    format!("{{ {} }}", ranges.iter().map(element).collect::<Vec<_>>().join(", "))
-}
-
 /// The `ports` of a rule.
 #[derive(Default)]
 struct Ports<'a> {
@@ -223,8 +215,12 @@ impl<'a> Ports<'a> {
         parsed
     }
 
-    /// Returns a match for the named ports of the destinations, or an empty string if none has one.
-    fn resolve_names(&self, destinations: &[&Member], budget: &mut Budget) -> Option<String> {
+    /// Returns the addresses and numbers of the named ports of the destinations.
+    fn resolve_names(
+        &self,
+        destinations: &[&Member],
+        budget: &mut Budget,
+    ) -> Option<BTreeSet<Key>> {
         let mut elements = BTreeSet::new();
         for (address, pod) in destinations.iter().copied() {
             let Some(spec) = &pod.spec else { continue };
@@ -235,15 +231,11 @@ impl<'a> Ports<'a> {
                 let name = name.filter(|name| self.named.contains(name));
                 if let Some(((_, protocol), number)) = name.zip(port_number(port.container_port)) {
                     budget.spend(1, ELEMENT_COST)?;
-                    elements.insert(format!("{address} . {protocol} . {number}"));
+                    elements.insert(Key::Destination(*address, protocol, number));
                 }
             }
         }
-        if elements.is_empty() {
-            return Some(String::new());
-        }
-        let elements = Vec::from_iter(elements).join(", ");
-        Some(format!("ip daddr . meta l4proto . th dport {{ {elements} }}"))
+        Some(elements)
     }
 }
 
@@ -293,14 +285,14 @@ impl Cluster<'_> {
         Some((merge(ranges), has_dns))
     }
 
-    /// Returns the nftables rules for one rule of a policy that selects `subjects`.
+    /// Returns the conditions of each nftables rule for one rule of a policy that selects `subjects`.
     fn allow(
         &self,
         (namespace, direction): (&str, Direction),
         subjects: &[&Member],
         (peers, port_list): (&[NetworkPolicyPeer], &[NetworkPolicyPort]),
         budget: &mut Budget,
-    ) -> Option<Vec<String>> {
+    ) -> Option<Vec<Vec<Condition>>> {
         budget.spend(1 + port_list.len(), ELEMENT_COST)?;
         let ports = Ports::parse(port_list);
         let (addresses, has_dns) = if peers.is_empty() {
@@ -308,9 +300,9 @@ impl Cluster<'_> {
         } else {
             self.peers(namespace, peers, budget)?
         };
-        let mut port_matches = Vec::from_iter(port_list.is_empty().then(String::new));
+        let mut port_matches = Vec::from_iter(port_list.is_empty().then_some(None));
         for (protocol, ranges) in &ports.numbered {
-            port_matches.push(format!("{protocol} dport {} ", format_set(ranges, |port| port)));
+            port_matches.push(Some(Condition::Ports(*protocol, ranges.clone())));
         }
         if !ports.named.is_empty() {
             let mut destinations = subjects.to_vec();
@@ -320,18 +312,18 @@ impl Cluster<'_> {
                 destinations.retain(|(address, _)| contains(&addresses, address.to_bits()));
             }
             let named = ports.resolve_names(&destinations, budget)?;
-            port_matches.extend((!named.is_empty()).then(|| format!("{named} ")));
+            port_matches.extend((!named.is_empty()).then_some(Some(Condition::NamedPorts(named))));
         }
         let mut rules = Vec::new();
         if !addresses.is_empty() {
             budget.spend(port_matches.len() * addresses.len(), ELEMENT_COST)?;
-            let field = if direction == Direction::Ingress { "saddr" } else { "daddr" };
-            let peer_match = if addresses == [(0, u32::MAX)] {
-                String::new()
-            } else {
-                format!("ip {field} {} ", format_set(&addresses, Ipv4Addr::from_bits))
-            };
-            rules.extend(port_matches.iter().map(|ports| format!("{peer_match}{ports}accept")));
+            let peer_match = (addresses != [(0, u32::MAX)]).then(|| match direction {
+                Direction::Ingress => Condition::Sources(addresses.clone()),
+                Direction::Egress => Condition::Destinations(addresses.clone()),
+            });
+            for ports in port_matches {
+                rules.push(Vec::from_iter(peer_match.iter().cloned().chain(ports)));
+            }
         }
         let dns = self.input.dns;
         if direction == Direction::Egress && (has_dns || contains(&addresses, dns.to_bits())) {
@@ -342,8 +334,8 @@ impl Cluster<'_> {
                     || numbered.is_some_and(|ranges| contains(ranges, DNS_PORT.into()))
                 {
                     // The destination is another node while this node's agent restarts.
-                    let server = format!("ct original ip daddr {dns}");
-                    rules.push(format!("{server} {protocol} dport {DNS_PORT} accept"));
+                    let port = Condition::Ports(protocol, vec![(DNS_PORT.into(), DNS_PORT.into())]);
+                    rules.push(vec![Condition::OriginalDestination(dns), port]);
                 }
             }
         }
@@ -358,7 +350,7 @@ impl Cluster<'_> {
         direction: Direction,
         subjects: &[&Member],
         budget: &mut Budget,
-    ) -> Option<Vec<String>> {
+    ) -> Option<Vec<Vec<Condition>>> {
         let Some(spec) = &policy.spec else { return Some(Vec::new()) };
         let entries: Vec<_> = match direction {
             Direction::Ingress => list(&spec.ingress)
@@ -462,8 +454,8 @@ impl Plan {
                 }
                 let jump = rules.filter(|rules| !rules.is_empty()).map(|rules| {
                     let chain = chain_name(policy, direction);
-                    self.ruleset.chain(&chain, rules);
-                    format!("jump {chain}")
+                    self.ruleset.chain(&chain, Chain::Policy(rules));
+                    chain
                 });
                 for (address, _) in subjects.iter().copied() {
                     jumps.entry((*address, direction)).or_default().extend(jump.clone());
@@ -474,32 +466,27 @@ impl Plan {
 
     fn add_pod_chains(&mut self, input: &Input, jumps: Jumps) {
         let ruleset = &mut self.ruleset;
-        ruleset.map("ingress_pods", "type ipv4_addr : verdict");
-        ruleset.map("egress_pods", "type ipv4_addr : verdict");
-        for ((address, direction), mut rules) in jumps {
+        ruleset.set("ingress_pods", SetKind::Map, Key::ADDRESS);
+        ruleset.set("egress_pods", SetKind::Map, Key::ADDRESS);
+        for ((address, direction), policies) in jumps {
             let (direction, chain) = (direction.name(), format!("{}-{address}", direction.name()));
-            // A pod can always reach itself, also through a Service.
-            rules.push(format!("ip saddr {address} ip daddr {address} accept"));
-            rules.push("drop".to_owned());
-            ruleset.chain(&chain, rules);
-            let map = format!("{direction}_pods");
-            ruleset.element(&map, address.to_string(), format!("goto {chain}"));
+            ruleset.chain(&chain, Chain::Pod { address, policies });
+            ruleset.element(&format!("{direction}_pods"), Key::Address(address), Some(&chain));
             self.isolated.insert(address);
         }
-        let replies = || "ct state established,related accept".to_owned();
+        let replies = || vec![ct("state", &["established", "related"]), ACCEPT];
         // Link-local IPv6, broadcast and multicast would reach a pod without using its address.
-        let ipv6 = format!("iifname \"{BRIDGE}\" meta nfproto ipv6 drop");
-        let broadcast = format!(
-            "oifname \"{BRIDGE}\" ip daddr {{ 0.0.0.0, {}, 224.0.0.0/3 }} drop",
-            input.node_cidr.broadcast()
-        );
-        let egress = vec![replies(), ipv6, "ip saddr vmap @egress_pods".to_owned()];
-        let ingress = vec![replies(), broadcast, "ip daddr vmap @ingress_pods".to_owned()];
+        let ipv6 = vec![is(iifname(), BRIDGE), is(meta(MetaKey::Nfproto), "ipv6"), DROP];
+        let groups = [Ipv4Addr::UNSPECIFIED, input.node_cidr.broadcast()].map(Ipv4Net::from);
+        let groups = any_of(groups.into_iter().chain([MULTICAST_AND_RESERVED]));
+        let broadcast = vec![is(oifname(), BRIDGE), is(daddr(), groups), DROP];
+        let egress = vec![replies(), ipv6, vec![vmap(saddr(), "@egress_pods")]];
+        let ingress = vec![replies(), broadcast, vec![vmap(daddr(), "@ingress_pods")]];
         // Accepting ends only one base chain, so a packet must pass both directions. There is no
         // output hook, because a pod's node may always reach it.
-        ruleset.base_chain("to_node", "type filter hook input priority -10", egress.clone());
-        ruleset.base_chain("from_pod", "type filter hook forward priority -10", egress);
-        ruleset.base_chain("to_pod", "type filter hook forward priority -9", ingress);
+        ruleset.filter("to_node", NfHook::Input, -10, egress.clone());
+        ruleset.filter("from_pod", NfHook::Forward, -10, egress);
+        ruleset.filter("to_pod", NfHook::Forward, -9, ingress);
     }
 }
 

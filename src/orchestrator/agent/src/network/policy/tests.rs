@@ -45,7 +45,7 @@ fn allowed(plan: &rules::Plan, chain: &str) -> String {
     assert_eq!(rules.last().unwrap(), "drop");
     let policies = rules.iter().filter_map(|rule| rule.strip_prefix("jump "));
     let rules = policies.flat_map(|policy| plan.ruleset.rules(policy));
-    rules.map(String::as_str).collect::<Vec<_>>().join("; ")
+    rules.collect::<Vec<_>>().join("; ")
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn egress_resolves_names_at_the_destination_and_selects_cluster_dns() {
         ),
         (
             json!({ "to": [{ "namespaceSelector": {}, "podSelector": dns }], "ports": ports }),
-            "ct original ip daddr 10.96.0.10 udp dport 53 accept",
+            "ct original ip daddr 10.96.0.10 udp dport { 53 } accept",
         ),
         (json!({ "to": [{ "podSelector": dns }], "ports": ports }), ""),
     ] {

@@ -135,9 +135,11 @@ fn traffic_policies_and_distribution_choose_endpoints() {
             plan_for(vec![service("web", 7, spec.clone())], vec![slice("web", 80, endpoints)]);
         let is_local = plan.ruleset.text().contains(": goto local-");
         let chain = format!("{}-10.96.0.7-tcp-80", if is_local { "local" } else { "cluster" });
-        let rules = plan.ruleset.rules(&chain).iter();
-        let hosts: String =
-            rules.map(|rule| rule.rsplit('.').next().unwrap().trim_end_matches(":80")).collect();
+        let rules = plan.ruleset.rules(&chain);
+        let hosts: String = rules
+            .iter()
+            .map(|rule| rule.rsplit('.').next().unwrap().trim_end_matches(":80"))
+            .collect();
         assert_eq!(hosts, want, "{spec}");
     }
 }
