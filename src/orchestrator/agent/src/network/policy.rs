@@ -5,10 +5,11 @@
 //! - rules are never derived from a cache that has not synced, so a restart opens and closes nothing;
 //! - while the cluster has no policy, only policies are watched, and this table is absent.
 //!
-//! The rules are a pure function, in [`rules`].
+//! The rules are a pure function, in [`rules`]. They rely on source addresses, which [`sources`] checks.
 
 mod chains;
 mod rules;
+mod sources;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +35,7 @@ use tokio::{
 };
 use tripod_kube_api::meta::{items, text};
 
-use self::chains::Chain;
+use self::{chains::Chain, sources::SourceFilter};
 use super::{
     DEBOUNCE, NetworkConfig, enable_bridge_netfilter,
     nftables::{Ruleset, Table},
@@ -195,11 +196,13 @@ struct Enforcer<'a> {
     local: LocalPods,
     waiting: Vec<Start>,
     table: Table<Chain>,
+    sources: SourceFilter,
     reporter: Reporter,
 }
 
 /// Removes the tables of an earlier agent.
 pub(super) async fn remove_table() {
+    SourceFilter::new().remove().await;
     if let Err(error) =
         Table::<Chain>::new(NfFamily::INet, TABLE).apply(Ruleset::default(), false).await
     {
@@ -221,6 +224,7 @@ pub(super) async fn run(
         local: LocalPods::default(),
         waiting: Vec::new(),
         table: Table::new(NfFamily::INet, TABLE),
+        sources: SourceFilter::new(),
         reporter: Reporter::default(),
     };
     let mut resync = resync_timer();
@@ -287,6 +291,13 @@ impl Enforcer<'_> {
     }
 
     async fn sync(&mut self, is_resync: bool) {
+        let mut bound = Ok(());
+        if is_resync || !self.waiting.is_empty() {
+            bound = self.sources.sync(is_resync).await;
+        }
+        if let Err(error) = &bound {
+            tracing::error!(error, "failed to filter source addresses; pods can forge them");
+        }
         let Some(input) = self.snapshot() else { return };
         let Ok(plan) = tokio::task::spawn_blocking(move || rules::plan(&input)).await else {
             return tracing::error!("failed to compute the rules for network policies");
@@ -301,6 +312,7 @@ impl Enforcer<'_> {
         if let Err(error) = &result {
             tracing::error!(error, "failed to enforce network policies");
         }
+        let result = result.and(bound);
         for start in self.waiting.drain(..) {
             let is_isolated = plan.isolated.contains(&start.address);
             let _ = start.done.send(if is_isolated { result.clone() } else { Ok(()) });
