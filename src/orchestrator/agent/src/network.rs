@@ -13,6 +13,7 @@ mod policy;
 mod proxy;
 mod routes;
 mod services;
+mod slots;
 mod sync;
 
 use std::{net::Ipv4Addr, process::Stdio, sync::Arc, time::Duration};

@@ -3,7 +3,7 @@
 mod zone;
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -16,7 +16,6 @@ use simple_dns::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::Semaphore,
     time::{sleep, timeout},
 };
 
@@ -32,6 +31,7 @@ use super::{
     },
     objects::Catalog,
     routes::Peer,
+    slots::Slots,
 };
 
 /// Timeout for a query to an upstream server.
@@ -51,10 +51,10 @@ const ADDITIONAL_TARGETS_MAX: usize = 32;
 /// Number of nodes that answer for this one while its agent is not running.
 const STANDBYS_MAX: usize = 3;
 /// Bound the queries that wait for an upstream server, the UDP queries in progress and the TCP
-/// connections.
-static FORWARDS: Semaphore = Semaphore::const_new(256);
-static QUERIES: Semaphore = Semaphore::const_new(1024);
-static CONNECTIONS: Semaphore = Semaphore::const_new(256);
+/// connections. Each is shared among the clients.
+static FORWARDS: Slots = Slots::new(256);
+static QUERIES: Slots = Slots::new(1024);
+static CONNECTIONS: Slots = Slots::new(256);
 
 /// Returns the rules that keep DNS working while the agent restarts: if no socket is bound to the
 /// DNS address, queries of pods go to other nodes, at the first address of their pod CIDR.
@@ -105,7 +105,7 @@ fn mask_unknown_qtype(question: &mut [u8]) -> Option<(usize, [u8; 2])> {
 }
 
 /// Builds the response to one query, forwarding it upstream if necessary.
-async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+async fn respond(network: &Network, client: IpAddr, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
     let mut question = bytes.to_vec();
     let masked = mask_unknown_qtype(&mut question);
     let request = Packet::parse(&question).ok();
@@ -117,11 +117,11 @@ async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8
         response.set_flags(PacketFlag::RECURSION_DESIRED);
     }
     match look_up(network, &query.qname, query.qtype) {
-        Lookup::Forward => match forward(network, bytes, is_udp).await {
+        Lookup::Forward => match forward(network, client, bytes, is_udp).await {
             Some(forwarded) => return Some(forwarded),
             None => *response.rcode_mut() = RCODE::ServerFailure,
         },
-        lookup => answer(network, &query, lookup, &mut response).await,
+        lookup => answer(network, client, &query, lookup, &mut response).await,
     }
     response.questions.push(query);
     let mut size_max = if is_udp { UDP_BYTES_MAX } else { u16::MAX };
@@ -157,6 +157,7 @@ fn encode(mut response: Packet<'_>, size_max: usize) -> Option<Vec<u8>> {
 /// Fills in the response for a name in the cluster.
 async fn answer(
     network: &Network,
+    client: IpAddr,
     query: &Question<'_>,
     mut lookup: Lookup,
     response: &mut Packet<'_>,
@@ -175,7 +176,7 @@ async fn answer(
             Lookup::Records(records) => records,
             Lookup::NxDomain => break,
             Lookup::Forward => {
-                let records = resolve_upstream(network, name, qtype, response.id()).await;
+                let records = resolve_upstream(network, client, name, qtype, response.id()).await;
                 response.answers.extend(records);
                 break;
             }
@@ -229,6 +230,7 @@ fn look_up(network: &Network, name: &Name<'_>, qtype: QTYPE) -> Lookup {
 /// Returns the records of a CNAME target outside the cluster.
 async fn resolve_upstream(
     network: &Network,
+    client: IpAddr,
     name: Name<'static>,
     qtype: QTYPE,
     id: u16,
@@ -237,15 +239,15 @@ async fn resolve_upstream(
     question.set_flags(PacketFlag::RECURSION_DESIRED);
     question.questions.push(Question::new(name, qtype, CLASS::IN.into(), false));
     let Ok(bytes) = question.build_bytes_vec() else { return Vec::new() };
-    let response = forward(network, &bytes, true).await.unwrap_or_default();
+    let response = forward(network, client, &bytes, true).await.unwrap_or_default();
     let records = Packet::parse(&response).map(|response| response.answers).unwrap_or_default();
     records.into_iter().map(ResourceRecord::into_owned).collect()
 }
 
 /// Forwards a query to the host's name servers.
-async fn forward(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+async fn forward(network: &Network, client: IpAddr, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
     // Without a permit the query fails at once, so a slow upstream never delays cluster names.
-    let _permit = FORWARDS.try_acquire().ok()?;
+    let _permit = FORWARDS.try_acquire(client)?;
     let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let servers = config.lines().filter_map(|line| {
         line.trim().strip_prefix("nameserver ")?.trim().parse::<Ipv4Addr>().ok()
@@ -304,12 +306,12 @@ pub(super) async fn serve(network: &Network) {
         let mut bytes = vec![0; MESSAGE_BYTES_MAX.into()];
         loop {
             let Ok((length, peer)) = udp.recv_from(&mut bytes).await else { continue };
-            let Ok(permit) = QUERIES.try_acquire() else { continue };
+            let Some(permit) = QUERIES.try_acquire(peer.ip()) else { continue };
             let (socket, network, question) =
                 (Arc::clone(&udp), network.clone(), bytes[..length].to_vec());
             tokio::spawn(async move {
                 let _permit = permit;
-                if let Some(response) = respond(&network, &question, true).await {
+                if let Some(response) = respond(&network, peer.ip(), &question, true).await {
                     let _ = socket.send_to(&response, peer).await;
                 }
             });
@@ -317,18 +319,18 @@ pub(super) async fn serve(network: &Network) {
     };
     let serve_tcp = async {
         loop {
-            let Ok((mut socket, _)) = tcp.accept().await else {
+            let Ok((mut socket, peer)) = tcp.accept().await else {
                 sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
-            let Ok(permit) = CONNECTIONS.try_acquire() else { continue };
+            let Some(permit) = CONNECTIONS.try_acquire(peer.ip()) else { continue };
             let network = network.clone();
             tokio::spawn(timeout(UPSTREAM_TIMEOUT * 5, async move {
                 let _permit = permit;
                 while let Ok(length) = socket.read_u16().await {
                     let mut question = vec![0; usize::from(length)];
                     socket.read_exact(&mut question).await.ok()?;
-                    let response = respond(&network, &question, false).await?;
+                    let response = respond(&network, peer.ip(), &question, false).await?;
                     socket.write_u16(u16::try_from(response.len()).ok()?).await.ok()?;
                     socket.write_all(&response).await.ok()?;
                 }

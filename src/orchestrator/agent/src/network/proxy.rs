@@ -10,12 +10,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::Network;
+use super::{Network, slots::Slots};
 
 /// Port of the proxy on the cluster DNS address.
 pub(super) const PORT: u16 = 6443;
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Bounds the connections, each of which takes two of the agent's file descriptors.
+static CONNECTIONS: Slots = Slots::new(1024);
 
 /// Runs the proxy. Never returns.
 pub(super) async fn serve(network: &Network) {
@@ -29,12 +31,14 @@ pub(super) async fn serve(network: &Network) {
         }
     };
     loop {
-        let Ok((mut client, _)) = listener.accept().await else {
+        let Ok((mut client, peer)) = listener.accept().await else {
             sleep(Duration::from_millis(100)).await;
             continue;
         };
+        let Some(permit) = CONNECTIONS.try_acquire(peer.ip()) else { continue };
         let servers = network.agent.client.config().servers;
         tokio::spawn(async move {
+            let _permit = permit;
             for server in servers {
                 if let Ok(Ok(mut member)) =
                     timeout(CONNECT_TIMEOUT, TcpStream::connect(&server)).await
