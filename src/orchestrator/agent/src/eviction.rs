@@ -19,9 +19,10 @@ use std::{
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{
-    ContainerState, ContainerStateTerminated, ContainerStatus, Pod, PodCondition, PodStatus,
+    ContainerState, ContainerStateTerminated, ContainerStatus, Node, Pod, PodCondition, PodStatus,
 };
 use kube::api::{ObjectMeta, Patch, PatchParams};
+use policy::VolumeUsage;
 pub use thresholds::EvictionThresholds;
 use thresholds::Shortage;
 use tokio::{
@@ -247,12 +248,27 @@ impl Manager<'_> {
         pods.iter().zip(&mut usage).for_each(|(pod, usage)| usage.charge(pod, &volumes));
         let mut candidates: Vec<_> = pods.iter().map(Arc::as_ref).zip(&usage).collect();
         candidates.retain(|(_, usage)| !policy::is_spared(shortage, usage, &volumes));
-        let Some(victim) = policy::choose_victim(shortage.signal, candidates) else { return };
+        let Some(victim) = policy::choose_victim(shortage.signal, candidates) else {
+            return self.report_overflow(&volumes);
+        };
         self.evict(victim, policy::shortage_message(shortage), true).await;
         let deadline = Instant::now() + cleanup_timeout;
         while Instant::now() < deadline && pod_dir(self.agent, uid(victim)).exists() {
             sleep(PRESSURE_INTERVAL).await;
         }
+    }
+
+    /// Tells the administrator which claim to clean up, because no eviction frees its space.
+    fn report_overflow(&self, volumes: &[VolumeUsage]) {
+        let Some(largest) = volumes.iter().max_by_key(|it| it.overflow_bytes) else { return };
+        let (namespace, name) = &largest.claim;
+        let message = format!(
+            "Failed to relieve disk pressure: the volume of claim {namespace}/{name} exceeds its \
+             size. Remove data from it, or delete the claim"
+        );
+        let (mut node, name) = (Node::default(), &self.agent.options.name);
+        (node.metadata.name, node.metadata.uid) = (Some(name.clone()), Some(name.clone()));
+        self.agent.record_event(&node, true, "VolumeSizeExceeded", &message);
     }
 
     async fn enforce_limits(&self) {
