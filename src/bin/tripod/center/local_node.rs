@@ -74,6 +74,8 @@ impl LocalNode {
         arguments.push(format!("--data-dir={}", member_dir.join(DIR).display()));
         // There is no registry from which a removed image could be pulled again.
         arguments.push("--image-gc-high-threshold=100".to_owned());
+        // All nodes share this machine's disk and memory, so evicting pods would not relieve it.
+        arguments.push("--eviction-hard=".to_owned());
         arguments.extend(images.iter().map(|image| format!("--image-archive={}", image.display())));
         Self { member_dir, arguments, child: None }
     }
