@@ -18,13 +18,20 @@ spec:
       automountServiceAccountToken: false
       securityContext: {{ include "shop.podSecurity" . }}
       initContainers:
-        # Stands in for a schema migration: it waits for the database and writes to it.
+        # A sidecar, so that pages are served even while the database is down.
         - name: register
           image: {{ .Values.redis.image }}
+          restartPolicy: Always
           command:
             - sh
             - -c
-            - until timeout 5 redis-cli -e -h {{ .Release.Name }}-redis sadd web-pods "$HOSTNAME"; do sleep 1; done
+            - |
+              trap exit TERM
+              until timeout 5 redis-cli -e -h {{ .Release.Name }}-redis sadd web-pods "$HOSTNAME"; do sleep 1; done
+              sleep infinity & wait
+          resources:
+            # The autoscaler needs a CPU request on every running container.
+            requests: { cpu: 1m, memory: 8Mi }
           securityContext: {{ include "shop.containerSecurity" . }}
       containers:
         - name: nginx

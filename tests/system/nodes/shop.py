@@ -22,7 +22,7 @@ import time
 
 from lab import NODES, Lab, wait_for
 from runner import print_logs
-from tools import assert_contains, assert_equal
+from tools import assert_equal
 
 HERE = pathlib.Path(__file__).resolve().parent
 CHART = HERE.parents[2] / "examples/shop"
@@ -108,7 +108,7 @@ def install(lab):
         response = eventually(lambda: lab.curl(address, f"http://{HOST}/", "--location", "-w", "%{url_effective}"), "the front page")
         assert_equal(response, f"Welcome to the shop\nhttps://{HOST}/")
     eventually(lambda: len(ready_web_pods(lab)) == 2, "the minimum number of pods")
-    assert_contains(lab.redis("smembers", "web-pods"), *ready_web_pods(lab))
+    eventually(lambda: ready_web_pods(lab) <= set(lab.redis("smembers", "web-pods").split()), "the web pods to write to Redis")
 
 
 def scale(lab):
