@@ -17,3 +17,5 @@ web:
 redis:
   image: redis:7.0
   storage: 1Gi
+  # The center (zone) in which to create the volume, if possible.
+  center: ""

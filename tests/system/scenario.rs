@@ -2,13 +2,13 @@
 //! centers and survives the loss of a center, and then of the primary site.
 
 mod guide;
+mod shop;
 
 use std::{
     collections::BTreeSet,
     fs,
     net::{TcpStream, UdpSocket},
     path::Path,
-    process::Command,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
@@ -18,6 +18,7 @@ use guide::{Guide, Pod, TIMEOUT, running_containers};
 use serde_json::Value;
 use tripod_test_support::{latency, namespaces, wait::eventually_blocking};
 
+const WALKTHROUGH: &str = "docs/three-center.md";
 /// Replicas in shop.yaml.
 const REPLICAS: usize = 6;
 /// The underlay's 1,500 bytes, less the VXLAN headers.
@@ -32,9 +33,7 @@ fn application_survives_the_loss_of_a_center_and_of_a_site() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
     }
-    // A private /run lets this `center up` run beside those of other tests.
-    ensure!(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?.success());
-    let guide = Guide::new()?;
+    let guide = Guide::new(&[WALKTHROUGH])?;
     guide.run("examples/three-center/busybox-image.sh")?;
     let up = guide.up("tripod center up examples/three-center/city-kubernetes.yaml");
     let mut up = up.inspect_err(|_| guide.print_logs())?;

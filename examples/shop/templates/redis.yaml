@@ -14,6 +14,14 @@ spec:
     spec:
       automountServiceAccountToken: false
       securityContext: {{ include "shop.podSecurity" . }}
+      {{- with .Values.redis.center }}
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              preference:
+                matchExpressions: [{ key: topology.kubernetes.io/zone, operator: In, values: [{{ quote . }}] }]
+      {{- end }}
       containers:
         - name: redis
           image: {{ .Values.redis.image }}

@@ -1,4 +1,4 @@
-//! An operator who types the commands of docs/three-center.md, and sees what `center up` runs.
+//! An operator who types the commands of a walkthrough, and sees what `center up` runs.
 
 use std::{
     collections::BTreeMap,
@@ -43,13 +43,18 @@ pub(super) struct Guide {
 }
 
 impl Guide {
-    pub(super) fn new() -> Result<Self> {
+    /// Looks commands up in `documents`, in order. Must be called in the test's own namespaces.
+    pub(super) fn new(documents: &[&str]) -> Result<Self> {
+        // A private /run lets this `center up` run beside those of other tests.
+        ensure!(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?.success());
         let dir = tempfile::tempdir()?;
         std::os::unix::fs::symlink(repository().join("examples"), dir.path().join("examples"))?;
         let bin = Path::new(env!("CARGO_BIN_EXE_tripod")).parent().context("no parent")?;
-        let kubectl = tool_path("kubectl/bin")?;
-        let path = format!("{}:{}:{}", bin.display(), kubectl.display(), std::env::var("PATH")?);
-        Ok(Self { dir, text: fs::read_to_string(repository().join("docs/three-center.md"))?, path })
+        let (kubectl, helm) = (tool_path("kubectl/bin")?, tool_path("helm/bin")?);
+        let [bin, kubectl, helm] = [bin, &kubectl, &helm].map(Path::display);
+        let path = format!("{bin}:{kubectl}:{helm}:{}", std::env::var("PATH")?);
+        let texts = documents.iter().map(|name| fs::read_to_string(repository().join(name)));
+        Ok(Self { dir, text: texts.collect::<Result<_, _>>()?, path })
     }
 
     /// Returns the guide's command that starts with `prefix`, without `sudo`.
@@ -104,7 +109,14 @@ impl Guide {
 
     /// Returns the ready pods, as seen through a center. Fails if there are any other pods.
     pub(super) fn pods(&self, center: &str) -> Result<Vec<Pod>> {
-        let get = format!("kubectl --context {center} --request-timeout 10s get pods -o json");
+        self.pods_matching(center, "")
+    }
+
+    /// Like [`Self::pods`], with further arguments for `kubectl get`.
+    pub(super) fn pods_matching(&self, center: &str, arguments: &str) -> Result<Vec<Pod>> {
+        let get = format!(
+            "kubectl --context {center} --request-timeout 10s get pods {arguments} -o json"
+        );
         let list: Value = serde_json::from_str(&self.sh(&get)?)?;
         let pod = |pod: &Value| {
             let text = |path| pod.pointer(path).and_then(Value::as_str).unwrap_or("").to_owned();
