@@ -212,32 +212,6 @@ impl Client {
     pub async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
         self.request_json(Method::PATCH, path, Some(("application/merge-patch+json", patch))).await
     }
-
-    /// Deletes an object, with `DeleteOptions`.
-    pub(crate) async fn delete(&self, path: &str, options: &Value) -> Result<Value, ApiError> {
-        self.request_json(Method::DELETE, path, Some(("application/json", options))).await
-    }
-
-    /// Records an Event for an object in JSON form.
-    pub(crate) fn record_event(
-        &self,
-        object: &Value,
-        is_warning: bool,
-        reason: &str,
-        message: &str,
-        node: &str,
-    ) {
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let reference = k8s_openapi::api::core::v1::ObjectReference {
-            api_version: text(&object["apiVersion"]),
-            kind: text(&object["kind"]),
-            namespace: text(&object["metadata"]["namespace"]),
-            name: text(&object["metadata"]["name"]),
-            uid: text(&object["metadata"]["uid"]),
-            ..Default::default()
-        };
-        self.record(reference, is_warning, reason, message, node);
-    }
 }
 
 /// Returns the Unix time in seconds.

@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - an evicted pod is stopped and stays stopped, even while no member is reachable;
+//! - its worker reports it as Failed only once its containers have stopped;
 //! - its volumes, logs and containers are removed once its final status is stored;
 //! - a shortage evicts one pod at a time, and is measured again before the next;
 //! - a disk shortage evicts a pod only if it persists after unused data has been removed.
@@ -13,15 +14,12 @@ mod thresholds;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{
-    ContainerState, ContainerStateTerminated, ContainerStatus, Node, Pod, PodCondition, PodStatus,
-};
-use kube::api::{ObjectMeta, Patch, PatchParams};
+use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodCondition, PodStatus};
 use policy::VolumeUsage;
 pub use thresholds::EvictionThresholds;
 use thresholds::Shortage;
@@ -35,17 +33,18 @@ use crate::{
     client::{now, timestamp},
     cri::proto,
     informer::{Informer, key_of},
-    pod::{POD_UID_LABEL, pod_dir},
+    pod::{
+        POD_UID_LABEL,
+        object::{EVICTED, PodExt as _},
+        pod_dir,
+    },
 };
 
-const REASON: &str = "Evicted";
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// Interval between measurements of the node's free resources, which are cheap.
 const PRESSURE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between checks of storage limits, which walk directories.
 const LIMIT_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an eviction waits for the API server before it stops the pod regardless.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a disk shortage waits for the files of its last victim to be removed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The same for a memory shortage, as in the kubelet. The victim's volumes may be in memory.
@@ -68,7 +67,7 @@ struct Eviction {
 impl Eviction {
     fn apply(&self, status: &mut PodStatus) {
         status.phase = Some("Failed".to_owned());
-        status.reason = Some(REASON.to_owned());
+        status.reason = Some(EVICTED.to_owned());
         status.message = Some(self.message.clone());
         if self.is_disruption {
             let conditions = status.conditions.get_or_insert_default();
@@ -83,42 +82,30 @@ impl Eviction {
             });
         }
     }
-
-    /// Returns the merge patch that reports the eviction, unless the pod has changed. Containers
-    /// that are waiting will never start, and no worker reports on a pod without containers.
-    fn status_patch(&self, pod: &Pod) -> Pod {
-        let mut status = pod.status.clone().unwrap_or_default();
-        let lists = [&mut status.init_container_statuses, &mut status.container_statuses];
-        let states = lists.into_iter().flatten().flatten().filter_map(|it| it.state.as_mut());
-        for state in states.filter(|state| state.waiting.is_some()) {
-            let terminated = ContainerStateTerminated {
-                exit_code: 137,
-                reason: Some("ContainerStatusUnknown".to_owned()),
-                ..ContainerStateTerminated::default()
-            };
-            *state = ContainerState { terminated: Some(terminated), ..ContainerState::default() };
-        }
-        self.apply(&mut status);
-        let metadata = ObjectMeta {
-            uid: pod.metadata.uid.clone(),
-            resource_version: pod.metadata.resource_version.clone(),
-            ..ObjectMeta::default()
-        };
-        Pod { metadata, spec: None, status: Some(status) }
-    }
 }
 
 /// The node's pressure conditions and evicted pods. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Evictions {
     /// The pods that this process has evicted and that still exist, by UID.
-    evicted: Arc<Mutex<BTreeMap<String, Eviction>>>,
+    evicted: watch::Sender<BTreeMap<String, Eviction>>,
     pressure: watch::Sender<BTreeSet<&'static str>>,
 }
 
 impl Evictions {
-    fn evicted(&self) -> MutexGuard<'_, BTreeMap<String, Eviction>> {
-        self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns whether this process has evicted the pod.
+    pub(crate) fn contains(&self, uid: &str) -> bool {
+        self.evicted.borrow().contains_key(uid)
+    }
+
+    /// Completes once this process has evicted the pod.
+    pub(crate) async fn wait_for(&self, uid: &str) {
+        // The channel cannot close, because `self` has a sender.
+        let _ = self.evicted.subscribe().wait_for(|evicted| evicted.contains_key(uid)).await;
+    }
+
+    fn insert(&self, uid: &str, eviction: Eviction) {
+        self.evicted.send_modify(|evicted| drop(evicted.insert(uid.to_owned(), eviction)));
     }
 
     /// Returns the types of the pressure conditions that are true.
@@ -130,7 +117,7 @@ impl Evictions {
     /// `None`, which frees its storage, once the API server has its final status.
     pub(crate) fn overlay(&self, pod: Arc<Pod>) -> Option<Arc<Pod>> {
         if let Some(status) = &pod.status
-            && status.reason.as_deref() == Some(REASON)
+            && status.reason.as_deref() == Some(EVICTED)
             && status.phase.as_deref() == Some("Failed")
         {
             let lists = [&status.init_container_statuses, &status.container_statuses];
@@ -140,10 +127,12 @@ impl Evictions {
             let is_stopping = lists.into_iter().flatten().flatten().any(is_running);
             return (is_stopping || pod.metadata.deletion_timestamp.is_some()).then_some(pod);
         }
-        let eviction = self.evicted().get(uid(&pod)).cloned();
-        let Some(eviction) = eviction else { return Some(pod) };
+        let eviction = self.evicted.borrow().get(uid(&pod)).cloned();
+        let has_succeeded = pod.status().phase.as_deref() == Some("Succeeded");
+        let Some(eviction) = eviction.filter(|_| !has_succeeded) else { return Some(pod) };
         let mut pod = Arc::unwrap_or_clone(pod);
         eviction.apply(pod.status.get_or_insert_default());
+        pod.spec.get_or_insert_default().termination_grace_period_seconds = Some(GRACE_PERIOD_S);
         Some(Arc::new(pod))
     }
 }
@@ -175,8 +164,7 @@ fn uid(pod: &Pod) -> &str {
 impl Manager<'_> {
     fn candidates(&self) -> Vec<Arc<Pod>> {
         let mut pods: Vec<_> = self.pods.store().iter().cloned().collect();
-        let evicted = self.agent.evictions.evicted();
-        pods.retain(|pod| policy::is_evictable(pod) && !evicted.contains_key(uid(pod)));
+        pods.retain(|pod| policy::is_evictable(pod) && !self.agent.evictions.contains(uid(pod)));
         pods
     }
 
@@ -274,7 +262,7 @@ impl Manager<'_> {
     async fn enforce_limits(&self) {
         loop {
             sleep(LIMIT_INTERVAL).await;
-            self.retry_reports().await;
+            self.forget_deleted();
             let mut pods = self.candidates();
             pods.retain(|pod| pod.spec.as_ref().is_some_and(policy::has_storage_limit));
             if pods.is_empty() {
@@ -296,11 +284,9 @@ impl Manager<'_> {
         let (agent, (namespace, name)) = (self.agent, key_of(pod));
         tracing::warn!(namespace, name, reason = message, "evicting pod");
         let eviction = Eviction { message, is_disruption, at: now() };
-        agent.record_event(pod, true, REASON, &eviction.message);
-        // First, so that the phase does not usually become visible without its reason.
-        self.report(pod, &eviction).await;
-        agent.evictions.evicted().insert(uid(pod).to_owned(), eviction);
-        // The worker would wait for the pod's grace period. It also takes over after an error.
+        agent.record_event(pod, true, EVICTED, &eviction.message);
+        agent.evictions.insert(uid(pod), eviction);
+        // The worker may be busy, such as with a hook. It takes over after an error.
         let listed = agent.runtime.list_containers(proto::ListContainersRequest {}).await;
         let mut containers = listed.map(|list| list.containers).unwrap_or_default();
         containers.retain(|found| found.labels.get(POD_UID_LABEL).is_some_and(|id| id == uid(pod)));
@@ -310,32 +296,14 @@ impl Manager<'_> {
         .await;
     }
 
-    /// Writes an eviction to the pod's status, unless the pod has changed.
-    async fn report(&self, pod: &Pod, eviction: &Eviction) {
-        let (namespace, name) = key_of(pod);
-        let patch = Patch::Merge(Box::new(eviction.status_patch(pod)));
-        let (pods, params) =
-            (self.agent.client.namespaced::<Pod>(namespace), PatchParams::default());
-        let outcome = timeout(REPORT_TIMEOUT, pods.patch_status(name, &params, &patch)).await;
-        if !matches!(outcome, Ok(Ok(_))) {
-            tracing::debug!(namespace, name, ?outcome, "failed to report eviction; retrying");
-        }
-    }
-
-    /// Reports the evictions that the API server lacks, and forgets those of deleted pods.
-    async fn retry_reports(&self) {
+    /// Forgets the evictions of deleted pods.
+    fn forget_deleted(&self) {
         let pods: Vec<_> = self.pods.store().iter().cloned().collect();
-        self.agent.evictions.evicted().retain(|id, _| pods.iter().any(|pod| uid(pod) == id));
-        for pod in &pods {
-            let is_pending = pod.status.as_ref().is_none_or(|status| {
-                status.reason.as_deref() != Some(REASON)
-                    && status.phase.as_deref() != Some("Succeeded")
-            });
-            let eviction = self.agent.evictions.evicted().get(uid(pod)).cloned();
-            if let Some(eviction) = eviction.filter(|_| is_pending) {
-                self.report(pod, &eviction).await;
-            }
-        }
+        // No worker waits for this, so none is woken.
+        self.agent.evictions.evicted.send_if_modified(|evicted| {
+            evicted.retain(|id, _| pods.iter().any(|pod| uid(pod) == id));
+            false
+        });
     }
 }
 
@@ -344,19 +312,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-
-    #[test]
-    fn report_ends_the_containers_that_have_not_started() {
-        let states = [json!({ "waiting": {} }), json!({ "running": {} })];
-        let statuses = states.map(|state| json!({ "state": state }));
-        let pod = json!({ "metadata": {}, "status": { "containerStatuses": statuses } });
-        let eviction = Eviction { message: "low".to_owned(), is_disruption: false, at: 0 };
-        let patch = json!(eviction.status_patch(&serde_json::from_value(pod).unwrap()));
-        let statuses = &patch["status"]["containerStatuses"];
-        assert_eq!(statuses[0]["state"]["terminated"]["reason"], "ContainerStatusUnknown");
-        assert!(statuses[1]["state"]["running"].is_object());
-        assert_eq!(patch["status"]["reason"], REASON);
-    }
 
     #[test]
     fn worker_sees_an_evicted_pod_as_failed_and_then_as_gone() {
@@ -370,7 +325,7 @@ mod tests {
         assert_eq!(overlay(&pod), Some(json!(typed(&pod))));
 
         let eviction = Eviction { message: "low".to_owned(), is_disruption: true, at: 0 };
-        evictions.evicted().insert("u".to_owned(), eviction);
+        evictions.insert("u", eviction);
         let mut failed = overlay(&pod).unwrap();
         assert_eq!(failed["status"]["phase"], "Failed");
         assert_eq!(failed["status"]["conditions"][0]["type"], "DisruptionTarget");

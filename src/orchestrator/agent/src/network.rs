@@ -20,7 +20,7 @@ use std::{net::Ipv4Addr, process::Stdio, sync::Arc, time::Duration};
 
 use ipnet::Ipv4Net;
 use k8s_openapi::api::{
-    core::v1::{Service, ServicePort},
+    core::v1::{Pod, Service, ServicePort},
     discovery::v1::EndpointSlice,
 };
 use serde_json::{Value, json};
@@ -220,10 +220,10 @@ impl Network {
     }
 
     /// Returns the environment variables that describe the current Services to a pod.
-    pub(crate) fn service_env(&self, pod: &Value) -> Vec<(String, String)> {
+    pub(crate) fn service_env(&self, pod: &Pod) -> Vec<(String, String)> {
         let services = self.services.store();
-        let namespace = text(pod, "metadata.namespace");
-        let links = pod["spec"]["enableServiceLinks"] != false;
+        let namespace = key_of(pod).0;
+        let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
         let linked = services.in_namespace(namespace).filter(|_| links);
         let api =
             services.get("default", "kubernetes").filter(|_| !links || namespace != "default");
@@ -235,8 +235,10 @@ impl Network {
     ///
     /// # Errors
     /// Fails if the policies cannot be read or applied. The container must not start then.
-    pub(crate) async fn enforce_policies(&self, pod: &Value, address: &str) -> Result<(), String> {
-        if !self.agent.options.enforces_network_policy || pod["spec"]["hostNetwork"] == true {
+    pub(crate) async fn enforce_policies(&self, pod: &Pod, address: &str) -> Result<(), String> {
+        if !self.agent.options.enforces_network_policy
+            || pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
+        {
             return Ok(());
         }
         let passed = self.gate.pass(&self.agent, pod, address).await;

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod config;
 mod environment;
 mod handlers;
+pub(crate) mod object;
 mod plan;
 mod probes;
 mod status;
@@ -15,17 +16,20 @@ pub(crate) mod volumes;
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use admission::{AdmittedPods, DesiredPod, Host};
+use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodStatus};
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use object::{List, PodExt as _, text};
 use plan::{ContainerExit, ContainerInstance, ObservedPod, Step, WorkerState};
 use probes::Probes;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep_until},
 };
-use tripod_kube_api::meta::{is_terminating, items, text};
 
 use crate::{
     AgentContext, ApiError, RETRY_INTERVAL,
+    client::timestamp,
     cri::{CriError, proto},
     log_files,
     network::Network,
@@ -52,10 +56,6 @@ pub(crate) fn pod_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     agent.options.dir.join("pods").join(uid)
 }
 
-fn typed(pod: &Value) -> k8s_openapi::api::core::v1::Pod {
-    serde_json::from_value(pod.clone()).unwrap_or_default()
-}
-
 /// Returns the pod's log directory.
 pub(crate) fn pod_log_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     agent.options.dir.join("logs").join(uid)
@@ -76,9 +76,9 @@ pub(crate) struct Worker {
 /// What a worker has written to the pod's status.
 #[derive(Default)]
 struct Reported {
-    status: Value,
+    status: PodStatus,
     /// The pod as the API server returned it, which the watch may not have delivered yet.
-    pod: Option<Arc<Value>>,
+    pod: Option<Arc<Pod>>,
 }
 
 impl Worker {
@@ -91,12 +91,11 @@ impl Worker {
         let mut worker_state = WorkerState::default();
         let probe_changed = Arc::new(Notify::new());
         let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
-        let (mut previous, mut refreshed_at) = (None::<Arc<Value>>, Instant::now());
+        let (mut previous, mut refreshed_at) = (None::<Arc<Pod>>, Instant::now());
         loop {
-            let pod = self
-                .latest_pod(&reported)
-                .and_then(|pod| self.agent.evictions.overlay(Arc::new(typed(&pod))));
-            let pod = pod.map(|pod| Arc::new(serde_json::to_value(pod).unwrap_or_default()));
+            let is_evicted = self.agent.evictions.contains(&self.uid);
+            let stored = self.latest_pod(&reported);
+            let pod = stored.clone().and_then(|pod| self.agent.evictions.overlay(pod));
             let observed = match self.observe(pod.as_deref(), &mut worker_state).await {
                 Ok(observed) => observed,
                 Err(error) => {
@@ -110,7 +109,7 @@ impl Worker {
                 match previous.replace(Arc::clone(pod)) {
                     None => self.link_logs(pod, &observed),
                     // A corrected image must not wait for the backoff of the wrong one.
-                    Some(old) if old["spec"] != pod["spec"] => worker_state.backoffs.clear(),
+                    Some(old) if old.spec != pod.spec => worker_state.backoffs.clear(),
                     Some(_) => {}
                 }
             }
@@ -118,17 +117,13 @@ impl Worker {
             let now = crate::client::now();
             let mut step = plan::next(pod.as_deref(), &observed, &worker_state, now);
             let mut is_reported = true;
-            // Once the containers of a pod that has ended are removed, keep its last status.
-            if let Some(pod) = pod
-                .as_deref()
-                .filter(|pod| !(plan::has_terminal_phase(pod) && observed.containers.is_empty()))
-            {
+            if let Some(pod) = pod_to_report(stored.as_deref(), pod.as_deref(), &observed) {
                 let status = status::build(pod, &observed, &worker_state, self.agent.address, now);
                 let result = self.report_status(pod, status, &mut reported).await;
                 is_reported = result.is_ok();
                 // The exit codes are lost with the sandbox, so they have to be stored first.
                 if result.is_err_and(|error| error.is_transient() || error.is_conflict())
-                    && is_terminating(pod)
+                    && pod.is_terminating()
                     && !observed.has_running_containers()
                 {
                     step = Step::Wait(None);
@@ -142,7 +137,10 @@ impl Worker {
                 }
                 Step::Wait(delay) => delay.unwrap_or(RETRY_INTERVAL).min(RETRY_INTERVAL),
                 Step::Done => {
-                    if self.finish(pod.as_deref()).await {
+                    // An evicted pod may have been deleted meanwhile, which must be confirmed.
+                    if self.finish(pod.as_deref()).await
+                        && (pod.is_some() || !self.desired.has_changed().unwrap_or(false))
+                    {
                         return;
                     }
                     Duration::from_secs(1)
@@ -165,15 +163,16 @@ impl Worker {
                 changed = self.desired.changed() => if changed.is_err() { return },
                 () = self.runtime_changed.notified() => {}
                 () = probe_changed.notified() => {}
+                () = self.agent.evictions.wait_for(&self.uid), if !is_evicted => {}
                 () = sleep_until(Instant::now() + delay) => {}
             }
         }
     }
 
     /// Returns the newest known version of the pod.
-    fn latest_pod(&mut self, reported: &Reported) -> Option<Arc<Value>> {
+    fn latest_pod(&mut self, reported: &Reported) -> Option<Arc<Pod>> {
         let watched = self.desired.borrow_and_update().clone()?;
-        let version = |pod: &Value| text(pod, "metadata.resourceVersion").parse::<u64>().ok();
+        let version = |pod: &Pod| text(&pod.metadata.resource_version).parse::<u64>().ok();
         let written = reported.pod.clone().filter(|written| version(written) > version(&watched));
         Some(written.unwrap_or(watched))
     }
@@ -182,12 +181,11 @@ impl Worker {
     async fn admit(&mut self, reported: &mut Reported) {
         let options = Arc::clone(&self.agent.options);
         while let Some(pod) = self.latest_pod(reported)
-            && !plan::has_terminal_phase(&pod)
-            && !is_terminating(&pod)
+            && !pod.has_terminal_phase()
+            && !pod.is_terminating()
         {
             // A cached Node could lack the label for which the scheduler chose it.
-            let Ok(node) = self.agent.client.get(&format!("/api/v1/nodes/{}", options.name)).await
-            else {
+            let Ok(node) = self.agent.client.api::<Node>().get(&options.name).await else {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             };
@@ -198,13 +196,15 @@ impl Worker {
             };
             let Err(rejection) = self.admitted.admit(&pod, &self.desired, &host) else { return };
             tokio::time::sleep(REJECTION_DELAY).await;
-            let status = json!({
-                "phase": "Failed", "reason": rejection.reason,
-                "message": format!("Pod was rejected: {}", rejection.message),
-                "startTime": tripod_kube_api::time::format(crate::client::now()),
-            });
+            let status = PodStatus {
+                phase: Some("Failed".to_owned()),
+                reason: Some(rejection.reason.clone()),
+                message: Some(format!("Pod was rejected: {}", rejection.message)),
+                start_time: Some(timestamp(crate::client::now())),
+                ..PodStatus::default()
+            };
             if self.report_status(&pod, status, reported).await.is_ok() {
-                self.record_event(&pod, true, &rejection.reason, &rejection.message);
+                self.agent.record_event(&*pod, true, &rejection.reason, &rejection.message);
             }
         }
     }
@@ -212,7 +212,7 @@ impl Worker {
     /// Reads the pod's sandboxes and containers from the runtime.
     async fn observe(
         &self,
-        pod: Option<&Value>,
+        pod: Option<&Pod>,
         worker_state: &mut WorkerState,
     ) -> Result<ObservedPod, CriError> {
         let runtime = &self.agent.runtime;
@@ -282,12 +282,12 @@ impl Worker {
     }
 
     /// Creates log symlinks for containers started by a previous agent process.
-    fn link_logs(&self, pod: &Value, observed: &ObservedPod) {
+    fn link_logs(&self, pod: &Pod, observed: &ObservedPod) {
         let Ok(dir) = std::fs::canonicalize(pod_log_dir(&self.agent, &self.uid)) else { return };
         for container in observed.containers.iter().filter(|container| container.is_running) {
             log_files::link_container_log(
                 &dir,
-                &typed(pod),
+                pod,
                 &container.name,
                 container.attempt,
                 &container.id,
@@ -296,29 +296,23 @@ impl Worker {
     }
 
     /// Records an Event for each container that has entered CrashLoopBackOff.
-    fn record_backoff_events(&self, pod: &Value, old_status: &Value, new_status: &Value) {
-        let is_backing_off =
-            |status: &&Value| text(status, "state.waiting.reason") == "CrashLoopBackOff";
-        for list in ["initContainerStatuses", "containerStatuses"] {
-            let already_reported: Vec<&str> = items(old_status, list)
-                .filter(is_backing_off)
-                .map(|container| text(container, "name"))
-                .collect();
-            let get = |field| text(pod, field);
-            for name in items(new_status, list)
-                .filter(is_backing_off)
-                .map(|container| text(container, "name"))
-            {
-                if !already_reported.contains(&name) {
-                    let message = format!(
-                        "Back-off restarting failed container {name} in pod {}_{}({})",
-                        get("metadata.name"),
-                        get("metadata.namespace"),
-                        self.uid
-                    );
-                    let node = &self.agent.options.name;
-                    self.agent.client.record_event(pod, true, "BackOff", &message, node);
-                }
+    fn record_backoff_events(&self, pod: &Pod, old_status: &PodStatus, new_status: &PodStatus) {
+        let is_backing_off = |container: &&ContainerStatus| {
+            status::waiting_state(container)
+                .is_some_and(|it| text(&it.reason) == "CrashLoopBackOff")
+        };
+        for list in [List::Init, List::Regular] {
+            let reported = list.statuses(old_status).iter().filter(is_backing_off);
+            let reported: Vec<&String> = reported.map(|container| &container.name).collect();
+            let current = list.statuses(new_status).iter().filter(is_backing_off);
+            for name in current.map(|it| &it.name).filter(|name| !reported.contains(name)) {
+                let message = format!(
+                    "Back-off restarting failed container {name} in pod {}_{}({})",
+                    pod.name(),
+                    pod.namespace(),
+                    self.uid
+                );
+                self.agent.record_event(pod, true, "BackOff", &message);
             }
         }
     }
@@ -327,20 +321,20 @@ impl Worker {
     /// it cannot undo an eviction or drop another writer's condition.
     async fn report_status(
         &self,
-        pod: &Value,
-        status: Value,
+        pod: &Pod,
+        status: PodStatus,
         reported: &mut Reported,
     ) -> Result<(), ApiError> {
         if status == reported.status {
             return Ok(());
         }
-        let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
-        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-        let metadata =
-            json!({ "uid": self.uid, "resourceVersion": pod["metadata"]["resourceVersion"] });
-        let patch = json!({ "metadata": metadata, "status": status });
-        match self.agent.client.merge_patch(&path, &patch).await {
-            Ok(written) => {
+        let (pods, name) = (self.agent.client.namespaced::<Pod>(pod.namespace()), pod.name());
+        let metadata = json!({ "uid": self.uid, "resourceVersion": pod.metadata.resource_version });
+        let patch = Patch::Merge(json!({ "metadata": metadata, "status": status }));
+        match pods.patch_status(name, &PatchParams::default(), &patch).await.map_err(ApiError::from)
+        {
+            Ok(mut written) => {
+                written.metadata.managed_fields = None;
                 self.record_backoff_events(pod, &reported.status, &status);
                 *reported = Reported { status, pod: Some(Arc::new(written)) };
                 Ok(())
@@ -356,20 +350,16 @@ impl Worker {
     }
 
     /// Cleans up a stopped pod and deletes its API object. Returns `false` if this must be retried.
-    async fn finish(&self, pod: Option<&Value>) -> bool {
+    async fn finish(&self, pod: Option<&Pod>) -> bool {
         if let Err(error) = volumes::unmount(&self.agent, &self.uid).await {
             tracing::warn!(%error, uid = self.uid, "failed to remove pod directory");
         }
         log_files::remove_all(&pod_log_dir(&self.agent, &self.uid));
         let Some(pod) = pod else { return true };
-        let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
-        let options = json!({ "gracePeriodSeconds": 0, "preconditions": { "uid": self.uid } });
-        match self
-            .agent
-            .client
-            .delete(&format!("/api/v1/namespaces/{namespace}/pods/{name}"), &options)
-            .await
-        {
+        let (pods, name) = (self.agent.client.namespaced::<Pod>(pod.namespace()), pod.name());
+        let this_pod = Preconditions { uid: Some(self.uid.clone()), resource_version: None };
+        let options = DeleteParams::default().grace_period(0).preconditions(this_pod);
+        match pods.delete(name, &options).await.map_err(ApiError::from) {
             Ok(_) => true,
             Err(error) if error.is_not_found() || error.is_conflict() => true,
             Err(error) => {
@@ -378,6 +368,20 @@ impl Worker {
             }
         }
     }
+}
+
+/// Returns the version of a pod from which to build its status, if one is to be reported. `effective`
+/// differs from `stored` in that it is Failed from the moment of an eviction.
+fn pod_to_report<'a>(
+    stored: Option<&'a Pod>,
+    effective: Option<&'a Pod>,
+    observed: &ObservedPod,
+) -> Option<&'a Pod> {
+    let (stored, effective) = stored.zip(effective)?;
+    // Once the containers of a pod that has ended are removed, keep its last status.
+    let is_removed = stored.has_terminal_phase() && observed.containers.is_empty();
+    // A Failed pod is replaced, and its replacement may use the same volume.
+    (!is_removed).then_some(if observed.has_running_containers() { stored } else { effective })
 }
 
 /// Returns `false` while the runtime may still change the container's exit reason.
@@ -431,4 +435,26 @@ pub(crate) fn latest_by_name(
         }
     }
     latest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{object::typed, *};
+
+    #[test]
+    fn eviction_is_reported_once_no_container_runs() {
+        let [running, failed]: [Pod; 2] =
+            ["Running", "Failed"].map(|phase| typed(&json!({ "status": { "phase": phase } })));
+        let observed = |states: &[bool]| {
+            let instance =
+                |&is_running: &bool| ContainerInstance { is_running, ..Default::default() };
+            ObservedPod { sandboxes: Vec::new(), containers: states.iter().map(instance).collect() }
+        };
+        let subject =
+            |stored, states| pod_to_report(Some(stored), Some(&failed), &observed(states));
+        assert_eq!(subject(&running, &[false, true]), Some(&running));
+        assert_eq!(subject(&running, &[false, false]), Some(&failed));
+        assert_eq!(subject(&running, &[]), Some(&failed));
+        assert_eq!(subject(&failed, &[]), None);
+    }
 }

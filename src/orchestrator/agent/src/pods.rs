@@ -1,27 +1,35 @@
 //! Watches the pods bound to this node and runs one worker for each.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    fs,
+    sync::Arc,
+    time::Duration,
+};
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::{
     sync::{Notify, watch},
     task::JoinHandle,
 };
-use tripod_kube_api::meta::text;
 
 use crate::{
     AgentContext,
-    client::{Update, pods_of_node},
+    client::{self, Decoded, Update},
     cri::proto,
     network::Network,
-    pod::{POD_UID_LABEL, Worker, admission::AdmittedPods},
+    pod::{
+        POD_UID_LABEL, Worker, admission::AdmittedPods, object::PodExt as _, pod_dir, pod_log_dir,
+    },
 };
 
+/// Interval between searches for what is left of pods that no longer exist.
+const ORPHAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval for polling the runtime, which does not push state changes.
 const RELIST_INTERVAL: Duration = Duration::from_millis(250);
 
 struct WorkerHandle {
-    desired: watch::Sender<Option<Arc<Value>>>,
+    desired: watch::Sender<Option<Arc<Pod>>>,
     runtime_changed: Arc<Notify>,
     task: JoinHandle<()>,
 }
@@ -32,35 +40,45 @@ pub(crate) struct Pods {
     network: Network,
     admitted: AdmittedPods,
     workers: HashMap<String, WorkerHandle>,
+    /// UIDs of all pods that are bound to this node, including those that cannot be decoded.
+    bound: HashSet<String>,
 }
 
 impl Pods {
     pub(crate) fn new(agent: AgentContext, network: Network) -> Self {
-        Self { agent, network, admitted: AdmittedPods::default(), workers: HashMap::new() }
+        let (workers, bound) = (HashMap::new(), HashSet::new());
+        Self { agent, network, admitted: AdmittedPods::default(), workers, bound }
     }
 
     /// Dispatches pod and runtime changes to the workers. Never returns.
     pub(crate) async fn run(mut self) {
-        let selector = pods_of_node(&self.agent.options.name);
-        let mut pods = self.agent.client.watch_objects::<k8s_openapi::api::core::v1::Pod>(selector);
-        let json = |pod| serde_json::to_value(pod).unwrap_or_default();
+        let selector = client::pods_of_node(&self.agent.options.name);
+        let mut pods = self.agent.client.watch_objects::<Pod>(selector);
         let mut ticker = tokio::time::interval(RELIST_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut previous = Vec::new();
+        let mut orphan_ticker = tokio::time::interval(ORPHAN_INTERVAL);
+        orphan_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut previous, mut is_listed) = (Vec::new(), false);
         loop {
             tokio::select! {
-                event = pods.next() => match event {
-                    Update::Listed(listed) => self.replace_all(listed.into_iter().flatten().map(json).collect()).await,
-                    Update::Changed(pod) => pod.into_iter().for_each(|pod| self.update(json(pod))),
-                    Update::Deleted(pod) => self.remove(&pod.uid.unwrap_or_default()),
+                update = pods.next() => match update {
+                    Update::Listed(listed) => {
+                        self.replace_all(listed);
+                        is_listed = true;
+                        orphan_ticker.reset_immediately();
+                    }
+                    Update::Changed(pod) => self.update(pod),
+                    Update::Deleted(metadata) => self.remove(&metadata.uid.unwrap_or_default()),
                 },
                 _ = ticker.tick() => self.relist(&mut previous).await,
+                // Before the first list, every pod would look like an orphan.
+                _ = orphan_ticker.tick(), if is_listed => self.remove_orphans().await,
             }
             self.workers.retain(|_, handle| !handle.task.is_finished());
         }
     }
 
-    fn spawn_worker(&mut self, uid: &str, pod: Option<Arc<Value>>) {
+    fn spawn_worker(&mut self, uid: &str, pod: Option<Arc<Pod>>) {
         let (desired, receiver) = watch::channel(pod);
         let runtime_changed = Arc::new(Notify::new());
         let is_admitted = self.admitted.adopt(&receiver);
@@ -78,9 +96,11 @@ impl Pods {
         );
     }
 
-    fn update(&mut self, pod: Value) {
-        let uid = text(&pod, "metadata.uid").to_owned();
-        let pod = Arc::new(pod);
+    /// Passes a pod to its worker. A pod that cannot be decoded is left as it is.
+    fn update(&mut self, pod: Decoded<Pod>) {
+        let uid = uid_of(&pod).to_owned();
+        self.bound.insert(uid.clone());
+        let Ok(pod) = pod else { return };
         match self.workers.get(&uid).filter(|handle| !handle.task.is_finished()) {
             Some(handle) => drop(handle.desired.send_replace(Some(pod))),
             None => self.spawn_worker(&uid, Some(pod)),
@@ -88,34 +108,40 @@ impl Pods {
     }
 
     fn remove(&mut self, uid: &str) {
+        self.bound.remove(uid);
         if let Some(handle) = self.workers.get(uid) {
             handle.desired.send_replace(None);
         }
     }
 
-    /// Applies a full pod list. Tears down all other pods, including those started by a previous
-    /// agent process.
-    async fn replace_all(&mut self, mut listed: Vec<Value>) {
+    /// Applies a full pod list, and tears down all other pods that have a worker.
+    fn replace_all(&mut self, mut listed: Vec<Decoded<Pod>>) {
         // Pods that have been started hold their resources before any new pod is admitted.
-        listed.sort_by_key(|pod| pod["status"]["startTime"].is_null());
-        let uids: Vec<String> =
-            listed.iter().map(|pod| text(pod, "metadata.uid").to_owned()).collect();
+        listed.sort_by_key(|pod| pod.as_ref().is_ok_and(|pod| pod.status().start_time.is_none()));
+        let previous = std::mem::take(&mut self.bound);
         listed.into_iter().for_each(|pod| self.update(pod));
-        let removed: Vec<String> =
-            self.workers.keys().filter(|uid| !uids.contains(uid)).cloned().collect();
-        removed.iter().for_each(|uid| self.remove(uid));
-        let Ok(response) =
-            self.agent.runtime.list_pod_sandbox(proto::ListPodSandboxRequest {}).await
-        else {
-            return;
-        };
-        for sandbox in response.items {
-            if let Some(uid) =
-                sandbox.labels.get(POD_UID_LABEL).filter(|uid| !self.workers.contains_key(*uid))
-            {
-                tracing::info!(uid, "removing orphaned pod");
-                self.spawn_worker(&uid.clone(), None);
-            }
+        for uid in &(&previous - &self.bound) {
+            self.remove(uid);
+        }
+    }
+
+    /// Tears down the sandboxes and directories of pods that no longer exist. They were deleted
+    /// while no agent was running, or their removal has failed.
+    async fn remove_orphans(&mut self) {
+        let listed = self.agent.runtime.list_pod_sandbox(proto::ListPodSandboxRequest {}).await;
+        let sandboxes = listed.map(|response| response.items).unwrap_or_default().into_iter();
+        let parents = [pod_dir(&self.agent, ""), pod_log_dir(&self.agent, "")];
+        let entries = parents.iter().flat_map(fs::read_dir).flatten().flatten();
+        let uids: BTreeSet<String> = sandboxes
+            .filter_map(|mut sandbox| sandbox.labels.remove(POD_UID_LABEL))
+            .chain(entries.filter_map(|entry| entry.file_name().into_string().ok()))
+            .filter(|uid| !self.bound.contains(uid) && !self.workers.contains_key(uid))
+            // A disk that is mounted there has `lost+found`, and a label could hold any path.
+            .filter(|uid| is_uid(uid))
+            .collect();
+        for uid in uids {
+            tracing::info!(uid, "removing orphaned pod");
+            self.spawn_worker(&uid, None);
         }
     }
 
@@ -151,4 +177,15 @@ impl Pods {
         }
         *previous = current;
     }
+}
+
+fn uid_of(pod: &Decoded<Pod>) -> &str {
+    match pod {
+        Ok(pod) => pod.uid(),
+        Err(metadata) => metadata.uid.as_deref().unwrap_or_default(),
+    }
+}
+
+fn is_uid(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }

@@ -10,10 +10,9 @@ use tripod_kube_api::{defaults::pod_totals, quantity::Quantity};
 
 use super::thresholds::{Shortage, Signal};
 use crate::informer::key_of;
+use crate::pod::object::CRITICAL_PRIORITY;
 
 const STORAGE: &str = "ephemeral-storage";
-/// The priority of `system-cluster-critical`. Pods from this priority up are never evicted.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// A pod that uses less than the threshold divided by this number does not matter to a disk shortage.
 const NEGLIGIBLE_DIVISOR: u64 = 10;
 

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::{
     core::v1::Service,
     discovery::v1::{Endpoint, EndpointSlice},
 };
-use serde_json::json;
 
 use crate::{
     AgentContext,
@@ -111,9 +111,15 @@ impl Reporter {
         for problem in new {
             let Problem { api_version, kind, namespace, name, uid, reason, message } = &problem;
             tracing::warn!(kind, namespace, name, reason, "{message}");
-            let metadata = json!({ "namespace": namespace, "name": name, "uid": uid });
-            let object = json!({ "apiVersion": api_version, "kind": kind, "metadata": metadata });
-            agent.client.record_event(&object, true, reason, message, &agent.options.name);
+            let object = ObjectReference {
+                api_version: Some((*api_version).to_owned()),
+                kind: Some((*kind).to_owned()),
+                namespace: Some(namespace.clone()),
+                name: Some(name.clone()),
+                uid: uid.clone(),
+                ..ObjectReference::default()
+            };
+            agent.client.record(object, true, reason, message, &agent.options.name);
             self.0.insert(problem);
         }
     }

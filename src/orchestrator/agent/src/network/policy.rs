@@ -20,12 +20,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use k8s_openapi::{
-    api::{
-        core::v1::{Namespace, Pod},
-        networking::v1::NetworkPolicy,
-    },
-    serde::Deserialize as _,
+use k8s_openapi::api::{
+    core::v1::{Namespace, Pod},
+    networking::v1::NetworkPolicy,
 };
 use nftables::types::NfFamily;
 use serde_json::Value;
@@ -81,21 +78,22 @@ impl Gate {
     pub(super) async fn pass(
         &self,
         agent: &AgentContext,
-        pod: &Value,
+        pod: &Pod,
         address: &str,
     ) -> Result<(), String> {
         let address = address.parse().map_err(|_| "the pod has no IPv4 address")?;
-        let lists = ["status.initContainerStatuses", "status.containerStatuses"];
-        let mut statuses = lists.into_iter().flat_map(|list| items(pod, list));
-        let has_run = statuses.any(|status| !text(status, "containerID").is_empty());
-        let decoded = Arc::new(Pod::deserialize(pod).map_err(|error| error.to_string())?);
+        let has_run = pod.status.as_ref().is_some_and(|status| {
+            let lists = [&status.init_container_statuses, &status.container_statuses];
+            let mut ids = lists.into_iter().flatten().flatten().flat_map(|it| &it.container_id);
+            ids.any(|id| !id.is_empty())
+        });
         let wait = async {
             // Restarts must not depend on the API server.
             if !has_run {
-                catch_up(agent, text(pod, "metadata.namespace")).await?;
+                catch_up(agent, key_of(pod).0).await?;
             }
             let (done, result) = oneshot::channel();
-            let _ = self.0.send(Start { pod: decoded, address, done }).await;
+            let _ = self.0.send(Start { pod: Arc::new(pod.clone()), address, done }).await;
             result.await.map_err(|_| "the agent is stopping")?
         };
         let timed_out = "timed out waiting for policies and pods from the API server";

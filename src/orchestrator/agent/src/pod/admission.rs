@@ -12,16 +12,14 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Container, Node, NodeSelector, NodeSelectorRequirement, Pod};
 use tokio::sync::watch;
-use tripod_kube_api::{
-    defaults::pod_totals,
-    meta::{is_terminating, items, text, value_at},
-    quantity::Quantity,
-    selector::{Selector, parse_expression},
-};
+use tripod_kube_api::{quantity::Quantity, selector::parse_expression};
 
-use super::{config, plan::has_terminal_phase};
+use super::{
+    config::{self, effective},
+    object::{ContainerExt as _, PodExt as _, any_container, items, text, totals},
+};
 
 /// Sysctls that cannot affect other pods.
 /// Source: <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/>.
@@ -43,7 +41,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
 const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
 
 /// The latest version of a pod, or `None` once it is deleted.
-pub(crate) type DesiredPod = watch::Receiver<Option<Arc<Value>>>;
+pub(crate) type DesiredPod = watch::Receiver<Option<Arc<Pod>>>;
 
 /// Why a pod is not admitted.
 #[derive(Debug, PartialEq, Eq)]
@@ -58,8 +56,7 @@ fn reject(reason: &str, message: &str) -> Result<(), Rejection> {
 
 /// What admission knows about this node.
 pub(super) struct Host<'a> {
-    /// The Node object.
-    pub(super) node: &'a Value,
+    pub(super) node: &'a Node,
     pub(super) has_app_armor: bool,
     /// Names, or prefixes followed by `*`.
     pub(super) allowed_unsafe_sysctls: &'a [String],
@@ -78,18 +75,18 @@ impl AdmittedPods {
     /// Records the pod as admitted if it has been started before, and returns whether it has.
     pub(crate) fn adopt(&self, desired: &DesiredPod) -> bool {
         let pod = desired.borrow().clone();
-        let Some(pod) = pod.filter(|pod| pod["status"]["startTime"].is_string()) else {
+        let Some(pod) = pod.filter(|pod| pod.status().start_time.is_some()) else {
             return false;
         };
         let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        pods.insert(text(&pod, "metadata.uid").to_owned(), desired.clone());
+        pods.insert(pod.uid().to_owned(), desired.clone());
         true
     }
 
     /// Checks a new pod against the admitted ones, and records it if it passes.
     pub(super) fn admit(
         &self,
-        pod: &Value,
+        pod: &Pod,
         desired: &DesiredPod,
         host: &Host<'_>,
     ) -> Result<(), Rejection> {
@@ -98,30 +95,31 @@ impl AdmittedPods {
         pods.retain(|_, other| {
             let other = other.borrow().clone();
             // A pod that is about to free its resources must not make its successor fail.
-            let other = other.filter(|other| !has_terminal_phase(other) && !is_terminating(other));
+            let other =
+                other.filter(|other| !other.has_terminal_phase() && !other.is_terminating());
             other.map(|other| active.push(other)).is_some()
         });
         check(pod, &active, host)?;
-        pods.insert(text(pod, "metadata.uid").to_owned(), desired.clone());
+        pods.insert(pod.uid().to_owned(), desired.clone());
         Ok(())
     }
 }
 
-fn check(pod: &Value, active: &[Arc<Value>], host: &Host<'_>) -> Result<(), Rejection> {
+fn check(pod: &Pod, active: &[Arc<Pod>], host: &Host<'_>) -> Result<(), Rejection> {
     // Pod Security exempts Windows pods from checks that matter on Linux.
-    if !["", "linux"].contains(&text(pod, "spec.os.name")) {
+    if pod.spec().os.as_ref().is_some_and(|os| !["", "linux"].contains(&&*os.name)) {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return reject("PodOSNotSupported", message);
     }
     check_sysctls(pod, host.allowed_unsafe_sysctls)?;
-    let is_confined = |container| {
-        let profile = config::effective(pod, container, "appArmorProfile");
-        !["", "Unconfined"].contains(&text(profile, "type"))
+    let is_confined = |container: &Container| {
+        let profile = effective!(pod, container, app_armor_profile);
+        profile.is_some_and(|profile| !["", "Unconfined"].contains(&&*profile.type_))
     };
-    if !host.has_app_armor && config::all_containers(pod).any(is_confined) {
+    if !host.has_app_armor && any_container(pod, is_confined) {
         return reject("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host");
     }
-    check_resources(pod, active, &host.node["status"]["allocatable"])?;
+    check_resources(pod, active, host.node)?;
     if !selects_node(pod, host.node) {
         let message =
             "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
@@ -135,9 +133,9 @@ fn check(pod: &Value, active: &[Arc<Value>], host: &Host<'_>) -> Result<(), Reje
     Ok(())
 }
 
-fn check_sysctls(pod: &Value, allowed_unsafe: &[String]) -> Result<(), Rejection> {
-    for sysctl in items(pod, "spec.securityContext.sysctls") {
-        let name = config::sysctl_name(text(sysctl, "name"));
+fn check_sysctls(pod: &Pod, allowed_unsafe: &[String]) -> Result<(), Rejection> {
+    for sysctl in items(&pod.security().sysctls) {
+        let name = config::sysctl_name(&sysctl.name);
         let matches = |pattern: &String| {
             pattern.strip_suffix('*').map_or(*pattern == name, |prefix| name.starts_with(prefix))
         };
@@ -146,9 +144,9 @@ fn check_sysctls(pod: &Value, allowed_unsafe: &[String]) -> Result<(), Rejection
         let is_allowed = SAFE_SYSCTLS.contains(&&*name) || allowed_unsafe.iter().any(matches);
         let problem = if !is_allowed || !(is_ipc || is_net) {
             "not allowlisted"
-        } else if is_net && pod["spec"]["hostNetwork"] == true {
+        } else if is_net && pod.is_host_network() {
             "not allowed with host net enabled"
-        } else if is_ipc && pod["spec"]["hostIPC"] == true {
+        } else if is_ipc && pod.spec().host_ipc == Some(true) {
             "not allowed with host ipc enabled"
         } else {
             continue;
@@ -159,29 +157,29 @@ fn check_sysctls(pod: &Value, allowed_unsafe: &[String]) -> Result<(), Rejection
 }
 
 /// Returns a pod's requests, including its one pod slot: CPU in millicores, the rest in units.
-fn requests(pod: &Value) -> BTreeMap<&str, i64> {
-    let totals = pod_totals(&pod["spec"], "requests").into_iter();
-    totals.map(|(name, quantity)| (name, amount(name, quantity))).chain([("pods", 1)]).collect()
+fn requests(pod: &Pod) -> BTreeMap<String, i64> {
+    let amounts = totals(pod, "requests").into_iter().map(|(name, total)| {
+        let amount = amount(&name, total);
+        (name, amount)
+    });
+    amounts.chain([("pods".to_owned(), 1)]).collect()
 }
 
 fn amount(resource: &str, quantity: Quantity) -> i64 {
     if resource == "cpu" { quantity.milli() } else { quantity.value() }
 }
 
-fn check_resources(
-    pod: &Value,
-    active: &[Arc<Value>],
-    allocatable: &Value,
-) -> Result<(), Rejection> {
+fn check_resources(pod: &Pod, active: &[Arc<Pod>], node: &Node) -> Result<(), Rejection> {
+    let allocatable = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
     let others: Vec<_> = active.iter().map(|other| requests(other)).collect();
     for (name, requested) in requests(pod) {
-        let capacity = match allocatable[name].as_str().and_then(Quantity::parse) {
-            Some(quantity) => amount(name, quantity),
+        let capacity = match allocatable.and_then(|all| Quantity::parse(&all.get(&name)?.0)) {
+            Some(quantity) => amount(&name, quantity),
             // An extended resource that the node does not list is managed by the cluster.
             None if name.contains('/') => continue,
             None => 0,
         };
-        let used = others.iter().filter_map(|other| other.get(name).copied());
+        let used = others.iter().filter_map(|other| other.get(&name).copied());
         let used = used.fold(0, i64::saturating_add);
         if requested > 0 && requested > capacity.saturating_sub(used) {
             let message = format!(
@@ -194,34 +192,43 @@ fn check_resources(
     Ok(())
 }
 
-fn selects_node(pod: &Value, node: &Value) -> bool {
-    let labels = &node["metadata"]["labels"];
-    let matches_term = |term: &Value| {
-        let selector =
-            |list| items(term, list).map(parse_expression).collect::<Option<_>>().map(Selector);
-        selector("matchExpressions").zip(selector("matchFields")).is_some_and(|(label, field)| {
-            !(label.is_empty() && field.is_empty())
-                && label.matches_labels(labels)
-                && field.matches(|path| value_at(node, path).as_str())
-        })
-    };
-    let affinity = value_at(pod, "spec.affinity.nodeAffinity");
-    let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
-    Selector::from_labels(&pod["spec"]["nodeSelector"]).matches_labels(labels)
-        && (required.is_null() || items(required, "nodeSelectorTerms").any(matches_term))
+fn selects_node(pod: &Pod, node: &Node) -> bool {
+    let label = |key: &str| node.metadata.labels.as_ref()?.get(key);
+    let affinity = pod.spec().affinity.as_ref().and_then(|it| it.node_affinity.as_ref());
+    let required =
+        affinity.and_then(|it| it.required_during_scheduling_ignored_during_execution.as_ref());
+    pod.spec().node_selector.iter().flatten().all(|(key, value)| label(key) == Some(value))
+        && required.is_none_or(|selector| matches_node(selector, node))
 }
 
-/// Returns a pod's host ports as (protocol, number, address). An empty address stands for all.
-fn host_ports(pod: &Value) -> impl Iterator<Item = (&str, i64, &str)> {
-    config::ports(pod).filter_map(|port| {
-        let number = port["hostPort"].as_i64().filter(|number| *number > 0)?;
-        let address = Some(text(port, "hostIP")).filter(|address| *address != "0.0.0.0");
-        Some((text(port, "protocol"), number, address.unwrap_or_default()))
+/// Returns whether a node satisfies all requirements of one of the selector's terms.
+pub(super) fn matches_node(selector: &NodeSelector, node: &Node) -> bool {
+    let holds = |expression: &NodeSelectorRequirement, value: Option<&String>| {
+        let requirement =
+            serde_json::to_value(expression).ok().and_then(|it| parse_expression(&it));
+        requirement.is_some_and(|requirement| requirement.allows(value.map(String::as_str)))
+    };
+    let label = |key: &str| node.metadata.labels.as_ref()?.get(key);
+    selector.node_selector_terms.iter().any(|term| {
+        let labels = term.match_expressions.iter().flatten().map(|it| holds(it, label(&it.key)));
+        let names =
+            term.match_fields.iter().flatten().map(|it| holds(it, node.metadata.name.as_ref()));
+        // An empty term matches no node.
+        labels.chain(names).reduce(|all, one| all && one).unwrap_or(false)
     })
 }
 
-fn has_port_conflict(pod: &Value, active: &[Arc<Value>]) -> bool {
-    let mut wanted: BTreeMap<(&str, i64), BTreeSet<&str>> = BTreeMap::new();
+/// Returns a pod's host ports as (protocol, number, address). An empty address stands for all.
+fn host_ports(pod: &Pod) -> impl Iterator<Item = (&str, i32, &str)> {
+    config::ports(pod).filter_map(|port| {
+        let number = port.host_port.filter(|number| *number > 0)?;
+        let address = Some(text(&port.host_ip)).filter(|address| *address != "0.0.0.0");
+        Some((text(&port.protocol), number, address.unwrap_or_default()))
+    })
+}
+
+fn has_port_conflict(pod: &Pod, active: &[Arc<Pod>]) -> bool {
+    let mut wanted: BTreeMap<(&str, i32), BTreeSet<&str>> = BTreeMap::new();
     for (protocol, number, address) in host_ports(pod) {
         wanted.entry((protocol, number)).or_default().insert(address);
     }
@@ -233,15 +240,15 @@ fn has_port_conflict(pod: &Value, active: &[Arc<Value>]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    use super::*;
+    use super::{super::object::typed, *};
 
-    fn node() -> Value {
-        json!({
+    fn node() -> Node {
+        typed(&json!({
             "metadata": { "name": "a", "labels": { "disk": "ssd" } },
             "status": { "allocatable": { "cpu": "2", "pods": "2", "x.io/gpu": "1" } },
-        })
+        }))
     }
 
     fn port(protocol: &str, address: &str) -> Value {
@@ -268,7 +275,7 @@ mod tests {
         };
         let mut running = port("TCP", "10.0.0.1");
         running["overhead"] = json!({ "cpu": "1500m" });
-        let (node, active) = (node(), [Arc::new(json!({ "spec": running }))]);
+        let (node, active) = (node(), [Arc::new(typed(&json!({ "spec": running })))]);
         let allowed = ["net.core.*".to_owned(), "vm.*".to_owned()];
         let host = Host { node: &node, has_app_armor: false, allowed_unsafe_sysctls: &allowed };
         for (spec, reason) in [
@@ -292,7 +299,7 @@ mod tests {
             (app_armor("RuntimeDefault"), "AppArmor"),
             (app_armor("Unconfined"), ""),
         ] {
-            let result = check(&json!({ "spec": spec }), &active, &host);
+            let result = check(&typed(&json!({ "spec": spec })), &active, &host);
             assert_eq!(result.err().map(|it| it.reason).unwrap_or_default(), reason, "{spec}");
         }
     }
@@ -304,9 +311,10 @@ mod tests {
         let pod = |uid: &str, status: Value| {
             let pod =
                 json!({ "metadata": { "uid": uid }, "spec": port("TCP", ""), "status": status });
-            Arc::new(pod)
+            Arc::new(typed::<Pod>(&pod))
         };
-        let (first, desired) = watch::channel(Some(pod("1", json!({ "startTime": "then" }))));
+        let (first, desired) =
+            watch::channel(Some(pod("1", json!({ "startTime": "1970-01-01T00:00:00Z" }))));
         assert!(admitted.adopt(&desired));
         let second = pod("2", json!({}));
         let (_sender, desired) = watch::channel(Some(Arc::clone(&second)));

@@ -5,15 +5,12 @@ use std::{
     path::Path,
 };
 
-use serde_json::Value;
-use tripod_kube_api::{
-    meta::{items, text},
-    quantity::Quantity,
-};
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, SELinuxOptions};
+use tripod_kube_api::quantity::Quantity;
 
 use super::{
     IMAGE_ANNOTATION, POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL, environment,
-    plan::{CONTAINERS, EPHEMERAL_CONTAINERS, INIT_CONTAINERS, is_sidecar},
+    object::{ContainerExt as _, PodExt as _, any_container, items, quantity, text},
 };
 use crate::{
     cri::proto::{self, security_profile::ProfileType},
@@ -54,24 +51,18 @@ pub(crate) struct SeccompSettings<'a> {
     pub(crate) is_default: bool,
 }
 
-/// Iterates over a pod's init, regular and ephemeral containers.
-pub(super) fn all_containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    [INIT_CONTAINERS, CONTAINERS, EPHEMERAL_CONTAINERS].into_iter().flat_map(|it| items(pod, it))
-}
-
 /// Iterates over the ports of a pod's sidecars and regular containers.
-pub(super) fn ports(pod: &Value) -> impl Iterator<Item = &Value> {
-    let sidecars = items(pod, INIT_CONTAINERS).filter(|container| is_sidecar(container));
-    sidecars.chain(items(pod, CONTAINERS)).flat_map(|container| items(container, "ports"))
+pub(super) fn ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
+    pod.sidecars().chain(&pod.spec().containers).flat_map(|container| items(&container.ports))
 }
 
-/// Returns a field of the container's security context, or else of the pod's.
-pub(super) fn effective<'a>(pod: &'a Value, container: &'a Value, field: &str) -> &'a Value {
-    match &container["securityContext"][field] {
-        Value::Null => &pod["spec"]["securityContext"][field],
-        value => value,
-    }
+/// Refers to a field of the container's security context, or else of the pod's.
+macro_rules! effective {
+    ($pod:expr, $container:expr, $field:ident) => {
+        $container.security().$field.as_ref().or($pod.security().$field.as_ref())
+    };
 }
+pub(super) use effective;
 
 /// Returns a sysctl's name with dots as separators. If the first separator is a slash, dots and
 /// slashes swap roles.
@@ -83,12 +74,12 @@ pub(super) fn sysctl_name(name: &str) -> String {
 }
 
 /// Returns the name that `uname` reports in the pod.
-fn kernel_hostname(pod: &Value, domain: &str) -> Result<String, String> {
-    let (name, subdomain) = (hostname(pod), text(pod, "spec.subdomain"));
-    if pod["spec"]["setHostnameAsFQDN"] != true || subdomain.is_empty() {
+fn kernel_hostname(pod: &Pod, domain: &str) -> Result<String, String> {
+    let (name, subdomain) = (hostname(pod), text(&pod.spec().subdomain));
+    if pod.spec().set_hostname_as_fqdn != Some(true) || subdomain.is_empty() {
         return Ok(name.to_owned());
     }
-    let name = format!("{name}.{subdomain}.{}.svc.{domain}", text(pod, "metadata.namespace"));
+    let name = format!("{name}.{subdomain}.{}.svc.{domain}", pod.namespace());
     if name.len() > HOSTNAME_BYTES_MAX {
         return Err(format!(
             "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too \
@@ -100,49 +91,46 @@ fn kernel_hostname(pod: &Value, domain: &str) -> Result<String, String> {
 }
 
 /// Returns the pod's hostname.
-pub(crate) fn hostname(pod: &Value) -> &str {
-    if let Some(name) = pod["spec"]["hostnameOverride"].as_str().filter(|name| !name.is_empty()) {
+pub(crate) fn hostname(pod: &Pod) -> &str {
+    if let Some(name) = pod.spec().hostname_override.as_deref().filter(|name| !name.is_empty()) {
         return name;
     }
-    let explicit = text(pod, "spec.hostname");
-    let name = if explicit.is_empty() { text(pod, "metadata.name") } else { explicit };
+    let explicit = text(&pod.spec().hostname);
+    let name = if explicit.is_empty() { pod.name() } else { explicit };
     name.get(..63).unwrap_or(name).trim_end_matches(['-', '.'])
 }
 
-fn labels(pod: &Value) -> HashMap<String, String> {
-    let pod_labels = pod["metadata"]["labels"].as_object().into_iter().flatten();
-    let mut labels: HashMap<String, String> = pod_labels
-        .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
-        .collect();
-    for (key, path) in [
-        (POD_UID_LABEL, "metadata.uid"),
-        (POD_NAME_LABEL, "metadata.name"),
-        (POD_NAMESPACE_LABEL, "metadata.namespace"),
+fn labels(pod: &Pod) -> HashMap<String, String> {
+    let mut labels: HashMap<_, _> = pod.metadata.labels.clone().into_iter().flatten().collect();
+    for (key, value) in [
+        (POD_UID_LABEL, pod.uid()),
+        (POD_NAME_LABEL, pod.name()),
+        (POD_NAMESPACE_LABEL, pod.namespace()),
     ] {
-        labels.insert(key.to_owned(), text(pod, path).to_owned());
+        labels.insert(key.to_owned(), value.to_owned());
     }
     labels
 }
 
-fn namespaces(pod: &Value) -> proto::NamespaceOption {
-    let spec = &pod["spec"];
+fn namespaces(pod: &Pod) -> proto::NamespaceOption {
+    let spec = pod.spec();
     let pick = |on_host: bool, otherwise: proto::NamespaceMode| {
         i32::from(if on_host { proto::NamespaceMode::Node } else { otherwise })
     };
-    let pid_mode = if spec["shareProcessNamespace"] == true {
+    let pid_mode = if spec.share_process_namespace == Some(true) {
         proto::NamespaceMode::Pod
     } else {
         proto::NamespaceMode::Container
     };
     proto::NamespaceOption {
-        network: pick(spec["hostNetwork"] == true, proto::NamespaceMode::Pod),
-        pid: pick(spec["hostPID"] == true, pid_mode),
-        ipc: pick(spec["hostIPC"] == true, proto::NamespaceMode::Pod),
+        network: pick(pod.is_host_network(), proto::NamespaceMode::Pod),
+        pid: pick(spec.host_pid == Some(true), pid_mode),
+        ipc: pick(spec.host_ipc == Some(true), proto::NamespaceMode::Pod),
         target_id: String::new(),
     }
 }
 
-fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
+fn dns(pod: &Pod, settings: &DnsSettings) -> proto::DnsConfig {
     let lines = |key: &str| -> Vec<String> {
         let lines =
             settings.host_resolv_conf.lines().filter_map(|line| line.trim().strip_prefix(key));
@@ -153,13 +141,13 @@ fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
         searches: lines("search "),
         options: lines("options "),
     };
-    let host_network = pod["spec"]["hostNetwork"] == true;
-    let mut config = match text(pod, "spec.dnsPolicy") {
+    let host_network = pod.is_host_network();
+    let mut config = match text(&pod.spec().dns_policy) {
         "None" => proto::DnsConfig::default(),
         "Default" => host_config(),
         "ClusterFirst" if host_network => host_config(),
         _ => {
-            let (domain, namespace) = (&settings.domain, text(pod, "metadata.namespace"));
+            let (domain, namespace) = (&settings.domain, pod.namespace());
             let cluster_searches =
                 [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
             proto::DnsConfig {
@@ -169,24 +157,21 @@ fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
             }
         }
     };
-    let extra = &pod["spec"]["dnsConfig"];
-    let list = |field: &str| {
-        items(extra, field).filter_map(|item| item.as_str().map(str::to_owned)).collect::<Vec<_>>()
-    };
-    for (entries, field, limit) in [
-        (&mut config.servers, "nameservers", NAMESERVERS_MAX),
-        (&mut config.searches, "searches", SEARCHES_MAX),
+    let extra = pod.spec().dns_config.clone().unwrap_or_default();
+    for (entries, added, limit) in [
+        (&mut config.servers, extra.nameservers, NAMESERVERS_MAX),
+        (&mut config.searches, extra.searches, SEARCHES_MAX),
     ] {
         let mut seen = HashSet::new();
-        entries.extend(list(field));
+        entries.extend(added.into_iter().flatten());
         entries.retain(|entry| seen.insert(entry.clone()));
         entries.truncate(limit);
     }
-    let names: HashSet<&str> = items(extra, "options").map(|it| text(it, "name")).collect();
+    let names: HashSet<&str> = items(&extra.options).iter().map(|it| text(&it.name)).collect();
     config.options.retain(|option| !names.contains(option.split(':').next().unwrap_or_default()));
-    config.options.extend(items(extra, "options").map(|option| match text(option, "value") {
-        "" => text(option, "name").to_owned(),
-        value => format!("{}:{value}", text(option, "name")),
+    config.options.extend(items(&extra.options).iter().map(|option| match text(&option.value) {
+        "" => text(&option.name).to_owned(),
+        value => format!("{}:{value}", text(&option.name)),
     }));
     config
 }
@@ -196,38 +181,35 @@ fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
 /// # Errors
 /// Fails if the hostname is too long.
 pub(crate) fn sandbox(
-    pod: &Value,
+    pod: &Pod,
     attempt: u32,
     settings: &DnsSettings,
     log_dir: &Path,
 ) -> Result<proto::PodSandboxConfig, String> {
-    let port_mapping = |port: &Value| {
-        let number = |field: &str| port[field].as_i64().and_then(|port| i32::try_from(port).ok());
-        let host_port = number("hostPort").filter(|port| *port > 0)?;
-        let protocol = match text(port, "protocol") {
+    let port_mapping = |port: &ContainerPort| {
+        let host_port = port.host_port.filter(|port| *port > 0)?;
+        let protocol = match text(&port.protocol) {
             "UDP" => proto::Protocol::Udp,
             "SCTP" => proto::Protocol::Sctp,
             _ => proto::Protocol::Tcp,
         };
         Some(proto::PortMapping {
             protocol: protocol.into(),
-            container_port: number("containerPort")?,
+            container_port: port.container_port,
             host_port,
-            host_ip: text(port, "hostIP").to_owned(),
+            host_ip: text(&port.host_ip).to_owned(),
         })
     };
-    let host_network = pod["spec"]["hostNetwork"] == true;
+    let host_network = pod.is_host_network();
     let ports = ports(pod).filter(|_| !host_network);
-    let security = &pod["spec"]["securityContext"];
-    let sysctls = items(security, "sysctls")
-        .map(|sysctl| (sysctl_name(text(sysctl, "name")), text(sysctl, "value").to_owned()));
-    let is_privileged =
-        all_containers(pod).any(|container| container["securityContext"]["privileged"] == true);
+    let sysctls = items(&pod.security().sysctls).iter();
+    let sysctls = sysctls.map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()));
+    let is_privileged = any_container(pod, |it| it.security().privileged == Some(true));
     Ok(proto::PodSandboxConfig {
         metadata: Some(proto::PodSandboxMetadata {
-            name: text(pod, "metadata.name").to_owned(),
-            uid: text(pod, "metadata.uid").to_owned(),
-            namespace: text(pod, "metadata.namespace").to_owned(),
+            name: pod.name().to_owned(),
+            uid: pod.uid().to_owned(),
+            namespace: pod.namespace().to_owned(),
             attempt,
         }),
         hostname: if host_network {
@@ -239,13 +221,14 @@ pub(crate) fn sandbox(
         dns_config: Some(dns(pod, settings)),
         port_mappings: ports.filter_map(port_mapping).collect(),
         labels: labels(pod),
-        annotations: HashMap::new(),
+        // CNI plugins read some, such as the bandwidth limits.
+        annotations: pod.metadata.annotations.clone().into_iter().flatten().collect(),
         linux: Some(proto::LinuxPodSandboxConfig {
             cgroup_parent: String::new(),
             sysctls: sysctls.collect(),
             security_context: Some(proto::LinuxSandboxSecurityContext {
                 namespace_options: Some(namespaces(pod)),
-                supplemental_groups: groups(security),
+                supplemental_groups: groups(pod),
                 privileged: is_privileged,
                 seccomp: Some(proto::SecurityProfile::default()),
             }),
@@ -253,15 +236,15 @@ pub(crate) fn sandbox(
     })
 }
 
-fn groups(security: &Value) -> Vec<i64> {
-    let extra = items(security, "supplementalGroups").filter_map(Value::as_i64);
-    extra.chain(security["fsGroup"].as_i64()).collect()
+fn groups(pod: &Pod) -> Vec<i64> {
+    let security = pod.security();
+    items(&security.supplemental_groups).iter().copied().chain(security.fs_group).collect()
 }
 
 /// Returns the OOM score adjustment for the pod's QoS class, using the kubelet's values.
-fn oom_score(pod: &Value, request: i64) -> i64 {
+fn oom_score(pod: &Pod, request: i64) -> i64 {
     let total_memory = i64::try_from(crate::node::total_memory()).unwrap_or(i64::MAX).max(1);
-    match text(pod, "status.qosClass") {
+    match text(&pod.status().qos_class) {
         "Guaranteed" => -997,
         "Burstable" => (1000 - request.saturating_mul(1000) / total_memory).clamp(3, 999),
         _ => 1000,
@@ -269,11 +252,10 @@ fn oom_score(pod: &Value, request: i64) -> i64 {
 }
 
 /// Converts a container's requests and limits to cgroup settings.
-fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
+fn resources(pod: &Pod, container: &Container) -> proto::LinuxContainerResources {
     let quantity = |kind: &str, name: &str| {
-        let pod_limit = pod["spec"]["resources"]["limits"][name].as_str();
-        let own = container["resources"][kind][name].as_str();
-        own.or(pod_limit.filter(|_| kind == "limits")).and_then(Quantity::parse)
+        let pod_limit = quantity(&pod.spec().resources, kind, name).filter(|_| kind == "limits");
+        quantity(&container.resources, kind, name).or(pod_limit)
     };
     let cpu = |kind| quantity(kind, "cpu").map(Quantity::milli);
     let shares = cpu("requests").or(cpu("limits")).unwrap_or(0).saturating_mul(1024) / 1000;
@@ -291,40 +273,45 @@ fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
 
 /// Builds a container's effective security context.
 fn security(
-    pod: &Value,
-    container: &Value,
+    pod: &Pod,
+    container: &Container,
     image: &proto::Image,
     seccomp: &SeccompSettings<'_>,
 ) -> proto::LinuxContainerSecurityContext {
-    let (container_context, pod_context) =
-        (&container["securityContext"], &pod["spec"]["securityContext"]);
-    let effective = |field: &str| effective(pod, container, field);
-    let number = |field: &str| effective(field).as_i64().map(|value| proto::Int64Value { value });
-    let is_privileged = container_context["privileged"] == true;
-    let capabilities = |field: &str| {
-        let names = items(&container_context["capabilities"], field).filter_map(Value::as_str);
-        names.map(|name| name.trim_start_matches("CAP_").to_owned()).collect()
+    let context = container.security();
+    let is_privileged = context.privileged == Some(true);
+    let capabilities = context.capabilities.clone().unwrap_or_default();
+    let without_prefix = |names: &Option<Vec<String>>| {
+        items(names).iter().map(|name| name.trim_start_matches("CAP_").to_owned()).collect()
     };
-    let profile = |field: &str, dir: &Path| {
-        let localhost = text(effective(field), "localhostProfile");
-        let (profile_type, localhost_ref) = match effective(field)["type"].as_str()? {
+    let profile = |kind: &str, localhost: &Option<String>, dir: &Path| {
+        let (profile_type, localhost_ref) = match kind {
             "Unconfined" => (ProfileType::Unconfined, String::new()),
-            "Localhost" => (ProfileType::Localhost, dir.join(localhost).display().to_string()),
+            "Localhost" => {
+                (ProfileType::Localhost, dir.join(text(localhost)).display().to_string())
+            }
             _ => (ProfileType::RuntimeDefault, String::new()),
         };
-        Some(proto::SecurityProfile { profile_type: profile_type.into(), localhost_ref })
+        proto::SecurityProfile { profile_type: profile_type.into(), localhost_ref }
     };
+    let seccomp_profile = effective!(pod, container, seccomp_profile)
+        .map(|it| profile(&it.type_, &it.localhost_profile, seccomp.profile_dir));
+    let apparmor = effective!(pod, container, app_armor_profile)
+        .map(|it| profile(&it.type_, &it.localhost_profile, Path::new("")));
+    let [user, group] =
+        [effective!(pod, container, run_as_user), effective!(pod, container, run_as_group)]
+            .map(|id| id.map(|&value| proto::Int64Value { value }));
     let fallback =
         if seccomp.is_default { ProfileType::RuntimeDefault } else { ProfileType::Unconfined };
     let fallback =
         proto::SecurityProfile { profile_type: fallback.into(), localhost_ref: String::new() };
     // The runtime accepts a group only together with a user.
-    let (run_as_user, run_as_username) = match (number("runAsUser"), number("runAsGroup")) {
+    let (run_as_user, run_as_username) = match (user, group) {
         (None, Some(_)) if !image.username.is_empty() => (None, image.username.clone()),
         (None, Some(_)) => (Some(image.uid.unwrap_or_default()), String::new()),
         (user, _) => (user, String::new()),
     };
-    let is_unmasked = is_privileged || container_context["procMount"] == "Unmasked";
+    let is_unmasked = is_privileged || text(&context.proc_mount) == "Unmasked";
     let paths = |defaults: &[&str]| {
         if is_unmasked {
             Vec::new()
@@ -334,34 +321,34 @@ fn security(
     };
     proto::LinuxContainerSecurityContext {
         capabilities: Some(proto::Capability {
-            add_capabilities: capabilities("add"),
-            drop_capabilities: capabilities("drop"),
+            add_capabilities: without_prefix(&capabilities.add),
+            drop_capabilities: without_prefix(&capabilities.drop),
         }),
         privileged: is_privileged,
         namespace_options: Some(namespaces(pod)),
         run_as_user,
         run_as_username,
-        run_as_group: number("runAsGroup"),
-        readonly_rootfs: container_context["readOnlyRootFilesystem"] == true,
-        supplemental_groups: groups(pod_context),
-        no_new_privs: container_context["allowPrivilegeEscalation"] == false,
+        run_as_group: group,
+        readonly_rootfs: context.read_only_root_filesystem == Some(true),
+        supplemental_groups: groups(pod),
+        no_new_privs: context.allow_privilege_escalation == Some(false),
         masked_paths: [paths(&MASKED_PROC_PATHS), paths(&MASKED_SYS_PATHS)].concat(),
         readonly_paths: paths(&READ_ONLY_PATHS),
-        seccomp: Some(profile("seccompProfile", seccomp.profile_dir).unwrap_or(fallback)),
-        apparmor: profile("appArmorProfile", Path::new("")),
+        seccomp: Some(seccomp_profile.unwrap_or(fallback)),
+        apparmor,
     }
 }
 
 /// Enforces `runAsNonRoot`, returning the reason if the container must not start.
 pub(super) fn verify_non_root(
-    pod: &Value,
-    container: &Value,
+    pod: &Pod,
+    container: &Container,
     image: &proto::Image,
 ) -> Result<(), String> {
-    if *effective(pod, container, "runAsNonRoot") != true {
+    if effective!(pod, container, run_as_non_root) != Some(&true) {
         return Ok(());
     }
-    match (effective(pod, container, "runAsUser").as_i64(), image.uid, image.username.as_str()) {
+    match (effective!(pod, container, run_as_user), image.uid, image.username.as_str()) {
         (Some(0), ..) => Err("container's runAsUser breaks non-root policy".to_owned()),
         (Some(_), ..) => Ok(()),
         (None, Some(uid), _) if uid.value != 0 => Ok(()),
@@ -386,24 +373,24 @@ pub(crate) fn join_pid_namespace(config: &mut proto::ContainerConfig, target: &s
 /// # Errors
 /// Fails if the command is too large after expansion.
 pub(crate) fn container(
-    pod: &Value,
-    container: &Value,
+    pod: &Pod,
+    container: &Container,
     attempt: u32,
     variables: &[(String, String)],
     mounts: Vec<proto::Mount>,
     image: &proto::Image,
     seccomp: &SeccompSettings<'_>,
 ) -> Result<proto::ContainerConfig, String> {
-    let expand = |field: &str| {
-        environment::expand_all(items(container, field).filter_map(Value::as_str), variables)
+    let expand = |arguments: &Option<Vec<String>>| {
+        environment::expand_all(items(arguments).iter().map(String::as_str), variables)
     };
-    let name = text(container, "name");
+    let name = &container.name;
     Ok(proto::ContainerConfig {
         metadata: Some(proto::ContainerMetadata { name: name.to_owned(), attempt }),
-        image: Some(proto::ImageSpec { image: text(container, "image").to_owned() }),
-        command: expand("command")?,
-        args: expand("args")?,
-        working_dir: text(container, "workingDir").to_owned(),
+        image: Some(proto::ImageSpec { image: text(&container.image).to_owned() }),
+        command: expand(&container.command)?,
+        args: expand(&container.args)?,
+        working_dir: text(&container.working_dir).to_owned(),
         envs: variables
             .iter()
             .map(|(key, value)| proto::KeyValue {
@@ -413,11 +400,11 @@ pub(crate) fn container(
             .collect(),
         mounts,
         labels: labels(pod),
-        annotations: [(IMAGE_ANNOTATION.to_owned(), text(container, "image").to_owned())].into(),
+        annotations: [(IMAGE_ANNOTATION.to_owned(), text(&container.image).to_owned())].into(),
         log_path: format!("{name}/{attempt}.log"),
-        stdin: container["stdin"] == true,
-        stdin_once: container["stdinOnce"] == true,
-        tty: container["tty"] == true,
+        stdin: container.stdin == Some(true),
+        stdin_once: container.stdin_once == Some(true),
+        tty: container.tty == Some(true),
         linux: Some(proto::LinuxContainerConfig {
             resources: Some(resources(pod, container)),
             security_context: Some(security(pod, container, image, seccomp)),
@@ -428,14 +415,12 @@ pub(crate) fn container(
 /// Fails if a container asks for SELinux labels on a node that would enforce them, because the agent
 /// sets none. Other nodes ignore the labels, as the kubelet does.
 pub(super) fn verify_no_labels(
-    pod: &Value,
-    container: &Value,
+    pod: &Pod,
+    container: &Container,
     has_selinux: bool,
 ) -> Result<(), String> {
-    let has_labels = |holder: &Value| {
-        holder["securityContext"]["seLinuxOptions"].as_object().is_some_and(|it| !it.is_empty())
-    };
-    if has_selinux && (has_labels(&pod["spec"]) || has_labels(container)) {
+    let options = [&pod.security().se_linux_options, &container.security().se_linux_options];
+    if has_selinux && options.into_iter().flatten().any(|it| *it != SELinuxOptions::default()) {
         return Err("seLinuxOptions are not supported on a node with SELinux".to_owned());
     }
     Ok(())
@@ -443,9 +428,9 @@ pub(super) fn verify_no_labels(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    use super::*;
+    use super::{super::object::typed, *};
 
     #[test]
     fn dns_searches_pod_namespace_first() {
@@ -455,7 +440,8 @@ mod tests {
             host_resolv_conf: "nameserver 9.9.9.9\nsearch home\n".into(),
         };
         let pod = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"dnsPolicy": "ClusterFirst"}});
-        let config = sandbox(&pod, 0, &settings, Path::new("/l")).unwrap().dns_config.unwrap();
+        let config =
+            sandbox(&typed(&pod), 0, &settings, Path::new("/l")).unwrap().dns_config.unwrap();
         assert_eq!(config.servers, ["10.96.0.10"]);
         assert_eq!(
             config.searches,
@@ -463,7 +449,11 @@ mod tests {
         );
         let pod = json!({"metadata": {"name": "p"}, "spec": {"dnsPolicy": "Default"}});
         assert_eq!(
-            sandbox(&pod, 0, &settings, Path::new("/l")).unwrap().dns_config.unwrap().servers,
+            sandbox(&typed(&pod), 0, &settings, Path::new("/l"))
+                .unwrap()
+                .dns_config
+                .unwrap()
+                .servers,
             ["9.9.9.9"]
         );
     }
@@ -473,8 +463,8 @@ mod tests {
         let spec = json!({"name": "a", "resources": {"limits": {"cpu": "500m", "memory": "64Mi"}, "requests": {"cpu": "100m"}},
             "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}});
         let config = container(
-            &json!({"spec": {"securityContext": {"runAsUser": 7}}}),
-            &spec,
+            &typed(&json!({"spec": {"securityContext": {"runAsUser": 7}}})),
+            &typed(&spec),
             2,
             &[],
             vec![],
@@ -501,7 +491,7 @@ mod tests {
         let identity = |uid: Option<i64>, name: &str| {
             let uid = uid.map(|value| proto::Int64Value { value });
             let image = proto::Image { uid, username: name.into(), ..proto::Image::default() };
-            let it = security(&pod, &Value::Null, &image, &seccomp);
+            let it = security(&typed(&pod), &Container::default(), &image, &seccomp);
             (it.run_as_user.map(|it| it.value), it.run_as_username, it.run_as_group.unwrap().value)
         };
         assert_eq!(identity(None, ""), (Some(0), String::new(), 7));
@@ -514,7 +504,7 @@ mod tests {
         let build = |context: Value, is_default| {
             let seccomp = SeccompSettings { profile_dir: Path::new("/s"), is_default };
             let container = json!({ "securityContext": context });
-            security(&Value::Null, &container, &proto::Image::default(), &seccomp)
+            security(&Pod::default(), &typed(&container), &proto::Image::default(), &seccomp)
         };
         let default = |is_default| build(json!({}), is_default).seccomp.unwrap().profile_type();
         assert_eq!(default(false), ProfileType::Unconfined);
@@ -528,10 +518,10 @@ mod tests {
     #[test]
     fn labels_stop_a_pod_only_on_a_node_with_selinux() {
         let labeled = json!({ "securityContext": { "seLinuxOptions": { "level": "s0" } } });
-        let pod = json!({ "spec": labeled });
+        let (pod, labeled) = (typed(&json!({ "spec": labeled })), typed(&labeled));
         assert!(verify_no_labels(&pod, &labeled, false).is_ok());
-        assert!(verify_no_labels(&Value::Null, &Value::Null, true).is_ok());
-        assert!(verify_no_labels(&pod, &Value::Null, true).is_err());
-        assert!(verify_no_labels(&Value::Null, &labeled, true).is_err());
+        assert!(verify_no_labels(&Pod::default(), &Container::default(), true).is_ok());
+        assert!(verify_no_labels(&pod, &Container::default(), true).is_err());
+        assert!(verify_no_labels(&Pod::default(), &labeled, true).is_err());
     }
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
-use tripod_kube_api::{
-    meta::{items, text, value_at},
-    quantity::Quantity,
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container, EnvFromSource, EnvVar, EnvVarSource, Pod, ResourceFieldSelector, Secret,
 };
+use tripod_kube_api::quantity::Quantity;
 
-use crate::AgentContext;
+use super::object::{PodExt as _, ResourceList, items, quantity, text};
+use crate::{AgentContext, ApiError};
 
 /// Maximum size of one variable or argument, which is Linux's `MAX_ARG_STRLEN`.
 const STRING_BYTES_MAX: usize = 128 << 10;
@@ -16,10 +16,77 @@ const STRING_BYTES_MAX: usize = 128 << 10;
 const TOTAL_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of the ConfigMaps and Secrets that one container's variables refer to.
 const SOURCE_BYTES_MAX: usize = 32 << 20;
+/// Size charged for each key of a source, in addition to its text.
+const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// The ConfigMaps and Secrets that variables refer to, keyed by `(is_secret, name)`.
+/// A reference to a ConfigMap or Secret in the pod's namespace.
+#[derive(Clone, Copy)]
+pub(super) struct Reference<'a> {
+    pub(super) is_secret: bool,
+    pub(super) name: &'a str,
+    pub(super) is_optional: bool,
+}
+
+/// The values of a ConfigMap or Secret, by key.
+pub(super) type Data = BTreeMap<String, Vec<u8>>;
+
+impl<'a> Reference<'a> {
+    pub(super) fn config_map(name: &'a str, optional: Option<bool>) -> Self {
+        Self { is_secret: false, name, is_optional: optional == Some(true) }
+    }
+
+    pub(super) fn secret(name: &'a str, optional: Option<bool>) -> Self {
+        Self { is_secret: true, ..Self::config_map(name, optional) }
+    }
+
+    /// Returns the object's `data` and `binaryData`, or `None` if it is optional and missing.
+    ///
+    /// # Errors
+    /// Returns the API server's message if the object cannot be read.
+    pub(super) async fn read(
+        self,
+        agent: &AgentContext,
+        pod: &Pod,
+    ) -> Result<Option<[Data; 2]>, String> {
+        let result = if self.is_secret {
+            let secret = agent.client.namespaced::<Secret>(pod.namespace()).get(self.name).await;
+            secret.map(|it| [to_data(it.data, |bytes| bytes.0), Data::new()])
+        } else {
+            let map = agent.client.namespaced::<ConfigMap>(pod.namespace()).get(self.name).await;
+            map.map(|it| [to_data(it.data, String::into_bytes), to_data(it.binary_data, |it| it.0)])
+        };
+        match result.map_err(ApiError::from) {
+            Err(error) if self.is_optional && error.is_not_found() => Ok(None),
+            result => result.map(Some).map_err(|error| error.message),
+        }
+    }
+
+    fn of_all_keys(source: &'a EnvFromSource) -> Option<Self> {
+        let secret = source.secret_ref.as_ref().map(|it| Self::secret(&it.name, it.optional));
+        secret.or(source.config_map_ref.as_ref().map(|it| Self::config_map(&it.name, it.optional)))
+    }
+
+    /// Returns the object from which a variable takes its value, and the key.
+    fn of_one_key(source: &'a EnvVarSource) -> Option<(Self, &'a str)> {
+        match (&source.config_map_key_ref, &source.secret_key_ref) {
+            (Some(it), _) => Some((Self::config_map(&it.name, it.optional), &it.key)),
+            (_, Some(it)) => Some((Self::secret(&it.name, it.optional), &it.key)),
+            _ => None,
+        }
+    }
+}
+
+fn to_data<T>(values: Option<BTreeMap<String, T>>, to_bytes: fn(T) -> Vec<u8>) -> Data {
+    values.into_iter().flatten().map(|(key, value)| (key, to_bytes(value))).collect()
+}
+
+/// What variables can refer to, other than the pod.
 #[derive(Debug, Default)]
-pub(super) struct Sources(BTreeMap<(bool, String), Value>);
+pub(super) struct Sources {
+    /// ConfigMaps and Secrets, keyed by `(is_secret, name)`.
+    objects: BTreeMap<(bool, String), Data>,
+    allocatable: ResourceList,
+}
 
 impl Sources {
     /// Fetches all objects that a container references.
@@ -28,63 +95,37 @@ impl Sources {
     /// Fails if a required object cannot be read.
     pub(super) async fn read(
         agent: &AgentContext,
-        pod: &Value,
-        container: &Value,
+        pod: &Pod,
+        container: &Container,
     ) -> Result<Self, String> {
-        let mut references: BTreeMap<(bool, String), bool> = BTreeMap::new();
-        let mut add_reference = |is_secret: bool, reference: &Value| {
-            if let Some(name) = reference["name"].as_str() {
-                let is_optional = reference["optional"] == true;
-                let all_optional =
-                    references.entry((is_secret, name.to_owned())).or_insert(is_optional);
-                *all_optional = *all_optional && is_optional;
-            }
-        };
-        for variable in items(container, "env") {
-            add_reference(false, &variable["valueFrom"]["configMapKeyRef"]);
-            add_reference(true, &variable["valueFrom"]["secretKeyRef"]);
-        }
-        for source in items(container, "envFrom") {
-            add_reference(false, &source["configMapRef"]);
-            add_reference(true, &source["secretRef"]);
+        let mut references: BTreeMap<(bool, &str), Reference<'_>> = BTreeMap::new();
+        let keys = items(&container.env).iter().filter_map(|it| it.value_from.as_ref());
+        let keys = keys.filter_map(Reference::of_one_key).map(|(reference, _)| reference);
+        let all = keys.chain(items(&container.env_from).iter().filter_map(Reference::of_all_keys));
+        for reference in all.filter(|reference| !reference.name.is_empty()) {
+            let entry = references.entry((reference.is_secret, reference.name));
+            entry.or_insert(reference).is_optional &= reference.is_optional;
         }
         let (mut objects, mut bytes) = (BTreeMap::new(), 0);
-        let namespace = text(pod, "metadata.namespace");
-        for ((is_secret, name), is_optional) in references {
-            let kind = if is_secret { "secrets" } else { "configmaps" };
-            match agent.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
-                Ok(object) => {
-                    bytes += object.to_string().len();
-                    if bytes > SOURCE_BYTES_MAX {
-                        return Err(format!(
-                            "the sources of the environment exceed {SOURCE_BYTES_MAX} bytes"
-                        ));
-                    }
-                    objects.insert((is_secret, name), object);
-                }
-                Err(error) if is_optional && error.is_not_found() => {}
-                Err(error) => return Err(error.message),
+        for ((is_secret, name), reference) in references {
+            let Some([data, _]) = reference.read(agent, pod).await? else { continue };
+            let sizes =
+                data.iter().map(|(key, value)| KEY_OVERHEAD_BYTES + key.len() + value.len());
+            bytes += sizes.sum::<usize>();
+            if bytes > SOURCE_BYTES_MAX {
+                return Err(format!(
+                    "the sources of the environment exceed {SOURCE_BYTES_MAX} bytes"
+                ));
             }
+            objects.insert((is_secret, name.to_owned()), data);
         }
-        Ok(Self(objects))
+        let [_, allocatable] = crate::node::capacity_and_allocatable(&agent.options);
+        Ok(Self { objects, allocatable })
     }
 
-    fn data(&self, is_secret: bool, name: &str) -> &Value {
-        self.0.get(&(is_secret, name.to_owned())).map_or(&Value::Null, |object| &object["data"])
+    fn data(&self, reference: Reference<'_>) -> Option<&Data> {
+        self.objects.get(&(reference.is_secret, reference.name.to_owned()))
     }
-}
-
-/// Returns a value of a ConfigMap or Secret as text.
-fn decode(is_secret: bool, value: &Value) -> String {
-    use base64::{Engine as _, engine::general_purpose::STANDARD};
-    let text = value.as_str().unwrap_or_default();
-    if !is_secret {
-        return text.to_owned();
-    }
-    STANDARD
-        .decode(text)
-        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-        .unwrap_or_default()
 }
 
 /// Expands `$(NAME)` references to `variables`, which are sorted by name. `$$` is a literal dollar
@@ -150,62 +191,62 @@ pub(super) fn expand_all<'a>(
 
 /// Returns the variables that exec probes can refer to, sorted by name. As with the kubelet, those
 /// with `valueFrom` are empty.
-pub(super) fn literal_variables(container: &Value) -> Vec<(String, String)> {
-    let pair = |it| (text(it, "name").to_owned(), text(it, "value").to_owned());
-    items(container, "env").map(pair).collect::<BTreeMap<_, _>>().into_iter().collect()
+pub(super) fn literal_variables(container: &Container) -> Vec<(String, String)> {
+    let pair = |it: &EnvVar| (it.name.clone(), text(&it.value).to_owned());
+    items(&container.env).iter().map(pair).collect::<BTreeMap<_, _>>().into_iter().collect()
 }
 
-/// Returns a pod field in downward API format.
-pub(super) fn field(pod: &Value, path: &str) -> String {
-    let format_map = |map: &Value| {
-        let pairs = map.as_object().into_iter().flatten();
-        pairs.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("\n")
+/// Returns a pod field in downward API format, or an empty string if the API has no such field.
+pub(super) fn field(pod: &Pod, path: &str) -> String {
+    let (spec, status) = (pod.spec(), pod.status());
+    let (path, key) = path.split_once('[').map_or((path, None), |(path, key)| (path, Some(key)));
+    let from_map = |map: &Option<BTreeMap<String, String>>| match key {
+        Some(key) => {
+            let key = key.trim_end_matches(']').trim_matches(['\'', '"']);
+            map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default()
+        }
+        None => {
+            let line = |(key, value)| format!("{key}={}", serde_json::json!(value));
+            map.iter().flatten().map(line).collect::<Vec<_>>().join("\n")
+        }
     };
-    if let Some((map, rest)) = path.split_once('[') {
-        let key = rest.trim_end_matches(']').trim_matches(['\'', '"']);
-        return value_at(pod, map)[key].as_str().unwrap_or_default().to_owned();
-    }
     match path {
-        "metadata.labels" | "metadata.annotations" => format_map(value_at(pod, path)),
-        "status.podIPs" | "status.hostIPs" => {
-            items(pod, path).map(|entry| text(entry, "ip")).collect::<Vec<_>>().join(",")
+        "metadata.labels" => from_map(&pod.metadata.labels),
+        "metadata.annotations" => from_map(&pod.metadata.annotations),
+        "metadata.name" => pod.name().to_owned(),
+        "metadata.namespace" => pod.namespace().to_owned(),
+        "metadata.uid" => pod.uid().to_owned(),
+        "spec.nodeName" | "spec.host" => text(&spec.node_name).to_owned(),
+        "spec.serviceAccountName" => text(&spec.service_account_name).to_owned(),
+        "status.hostIP" => text(&status.host_ip).to_owned(),
+        "status.podIP" => text(&status.pod_ip).to_owned(),
+        "status.hostIPs" => {
+            items(&status.host_ips).iter().map(|it| &*it.ip).collect::<Vec<_>>().join(",")
         }
-        _ => text(pod, path).to_owned(),
+        "status.podIPs" => {
+            items(&status.pod_ips).iter().map(|it| &*it.ip).collect::<Vec<_>>().join(",")
+        }
+        _ => String::new(),
     }
 }
 
-/// Returns a copy of the pod with missing limits set to the node's allocatable resources.
-pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
-    let (mut pod, [_, allocatable]) = (pod.clone(), crate::node::capacity_and_allocatable(options));
-    for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
-            for name in ["cpu", "memory", "ephemeral-storage"] {
-                let limit = &mut container["resources"]["limits"][name];
-                if limit.is_null() {
-                    *limit = allocatable[name].0.clone().into();
-                }
-            }
-        }
-    }
-    pod
-}
-
-/// Resolves a `resourceFieldRef`, in units of its divisor.
-pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> String {
-    let container_name = text(reference, "containerName");
-    let container = items(pod, "spec.containers")
-        .chain(items(pod, "spec.initContainers"))
-        .find(|container| text(container, "name") == container_name)
-        .unwrap_or(current);
-    let name = text(reference, "resource");
-    let (kind, name) = name.split_once('.').unwrap_or(("limits", name));
-    let quantity =
-        container["resources"][kind][name].as_str().and_then(Quantity::parse).unwrap_or_default();
-    let divisor = reference["divisor"]
-        .as_str()
-        .and_then(Quantity::parse)
-        .filter(|divisor| divisor.milli() > 0);
-    let divisor = divisor.unwrap_or(Quantity::from_milli(1000));
+/// Resolves a `resourceFieldRef`, in units of its divisor. A missing limit is the node's
+/// `allocatable` amount.
+pub(super) fn resource(
+    pod: &Pod,
+    current: Option<&Container>,
+    reference: &ResourceFieldSelector,
+    allocatable: &ResourceList,
+) -> String {
+    let container = pod.container(text(&reference.container_name)).or(current);
+    let (kind, name) =
+        reference.resource.split_once('.').unwrap_or(("limits", &reference.resource));
+    let default = allocatable.get(name).filter(|_| kind == "limits");
+    let default = default.and_then(|amount| Quantity::parse(&amount.0));
+    let quantity = container.and_then(|it| quantity(&it.resources, kind, name).or(default));
+    let quantity = quantity.unwrap_or_default();
+    let divisor = reference.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0));
+    let divisor = divisor.filter(|it| it.milli() > 0).unwrap_or(Quantity::from_milli(1000));
     let (quantity, divisor) = (i128::from(quantity.milli()), i128::from(divisor.milli()));
     ((quantity + divisor - 1) / divisor).to_string()
 }
@@ -216,8 +257,8 @@ pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> Strin
 /// Returns the kubelet's error message if a required key is missing. Also fails if the
 /// environment is too large.
 pub(super) fn variables(
-    pod: &Value,
-    container: &Value,
+    pod: &Pod,
+    container: &Container,
     sources: &Sources,
     services: Vec<(String, String)>,
 ) -> Result<Vec<(String, String)>, String> {
@@ -227,45 +268,33 @@ pub(super) fn variables(
         let what = format!("environment variable {name:.100}");
         charge(&mut total, name.len() + value.len(), &what).map(|()| drop(env.insert(name, value)))
     };
-    for source in items(container, "envFrom") {
-        let prefix = text(source, "prefix");
-        let is_secret = source["secretRef"].is_object();
-        let reference = if is_secret { &source["secretRef"] } else { &source["configMapRef"] };
-        let data = sources.data(is_secret, text(reference, "name"));
-        for (key, value) in data.as_object().into_iter().flatten() {
-            set(&mut env, format!("{prefix}{key}"), decode(is_secret, value))?;
+    let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    for source in items(&container.env_from) {
+        let data = Reference::of_all_keys(source).and_then(|reference| sources.data(reference));
+        for (key, value) in data.into_iter().flatten() {
+            set(&mut env, format!("{}{key}", text(&source.prefix)), decode(value))?;
         }
     }
-    for variable in items(container, "env") {
-        let (name, value_from) = (text(variable, "name").to_owned(), &variable["valueFrom"]);
-        let by_key = |is_secret: bool, reference: &Value| {
-            let (object, key) = (text(reference, "name"), text(reference, "key"));
-            match sources.data(is_secret, object).get(key).map(|value| decode(is_secret, value)) {
-                None if reference["optional"] == true => Ok(None),
+    for variable in items(&container.env) {
+        let source = variable.value_from.as_ref();
+        let value = if let Some((reference, key)) = source.and_then(Reference::of_one_key) {
+            match sources.data(reference).and_then(|data| data.get(key)) {
+                Some(value) => decode(value),
+                None if reference.is_optional => continue,
                 None => {
-                    let kind = if is_secret { "Secret" } else { "ConfigMap" };
-                    Err(format!(
-                        "couldn't find key {key} in {kind} {}/{object}",
-                        text(pod, "metadata.namespace")
-                    ))
+                    let kind = if reference.is_secret { "Secret" } else { "ConfigMap" };
+                    let (namespace, name) = (pod.namespace(), reference.name);
+                    return Err(format!("couldn't find key {key} in {kind} {namespace}/{name}"));
                 }
-                value => Ok(value),
             }
-        };
-        let value = if value_from["configMapKeyRef"].is_object() {
-            by_key(false, &value_from["configMapKeyRef"])?
-        } else if value_from["secretKeyRef"].is_object() {
-            by_key(true, &value_from["secretKeyRef"])?
-        } else if value_from["fieldRef"].is_object() {
-            Some(field(pod, text(value_from, "fieldRef.fieldPath")))
-        } else if value_from["resourceFieldRef"].is_object() {
-            Some(resource(pod, container, &value_from["resourceFieldRef"]))
+        } else if let Some(selector) = source.and_then(|it| it.field_ref.as_ref()) {
+            field(pod, &selector.field_path)
+        } else if let Some(selector) = source.and_then(|it| it.resource_field_ref.as_ref()) {
+            resource(pod, Some(container), selector, &sources.allocatable)
         } else {
-            Some(expand_with(text(variable, "value"), |name| env.get(name)))
+            expand_with(text(&variable.value), |name| env.get(name))
         };
-        if let Some(value) = value {
-            set(&mut env, name, value)?;
-        }
+        set(&mut env, variable.name.clone(), value)?;
     }
     Ok(env.into_iter().collect())
 }
@@ -274,7 +303,7 @@ pub(super) fn variables(
 mod tests {
     use serde_json::json;
 
-    use super::*;
+    use super::{super::object::typed, *};
 
     #[test]
     fn resolves_all_sources_and_references() {
@@ -286,10 +315,10 @@ mod tests {
             {"name": "MB", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory", "divisor": "1Mi"}}},
             {"name": "S", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}},
         ]});
-        let sources = Sources(BTreeMap::from([
-            ((false, "m".to_owned()), json!({"data": {"k": "v"}})),
-            ((true, "s".to_owned()), json!({"data": {"k": "dg=="}})),
-        ]));
+        let data = Data::from([("k".to_owned(), b"v".to_vec())]);
+        let objects = [((false, "m".to_owned()), data.clone()), ((true, "s".to_owned()), data)];
+        let sources = Sources { objects: objects.into(), ..Sources::default() };
+        let (pod, container) = (typed(&pod), typed(&container));
         let env = variables(
             &pod,
             &container,
@@ -302,9 +331,22 @@ mod tests {
         assert_eq!((value("MB"), value("S"), value("C_k")), ("64", "v", "v"));
         let invalid = json!({"env": [{"name": "S", "valueFrom": {"secretKeyRef": {"name": "s", "key": "gone"}}}]});
         assert_eq!(
-            variables(&pod, &invalid, &sources, vec![]),
+            variables(&pod, &typed(&invalid), &sources, vec![]),
             Err("couldn't find key gone in Secret n/s".into())
         );
+    }
+
+    #[test]
+    fn downward_api_quotes_maps_and_defaults_limits_to_the_node() {
+        let metadata = json!({ "annotations": { "b": "x\ny", "a": "1" } });
+        let pod =
+            typed(&json!({ "metadata": metadata, "spec": { "containers": [{ "name": "c" }] } }));
+        assert_eq!(field(&pod, "metadata.annotations"), "a=\"1\"\nb=\"x\\ny\"");
+        let allocatable = typed(&json!({ "cpu": "2" }));
+        for (name, expected) in [("limits.cpu", "2"), ("requests.cpu", "0")] {
+            let selector = typed(&json!({ "containerName": "c", "resource": name }));
+            assert_eq!(resource(&pod, None, &selector, &allocatable), expected);
+        }
     }
 
     #[test]
@@ -312,7 +354,7 @@ mod tests {
         let environment = |seed: usize, value: &str, count: usize| {
             let mut env = vec![json!({ "name": "A", "value": "x".repeat(seed) })];
             env.extend(vec![json!({ "name": "A", "value": value }); count]);
-            variables(&Value::Null, &json!({ "env": env }), &Sources::default(), vec![])
+            variables(&Pod::default(), &typed(&json!({ "env": env })), &Sources::default(), vec![])
         };
         assert_eq!(environment(1, "$(A)$(A)", 3).unwrap(), [("A".to_owned(), "x".repeat(8))]);
         assert!(environment(1, "$(A)$(A)", 64).unwrap_err().contains("variable A is too long"));

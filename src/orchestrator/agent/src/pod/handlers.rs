@@ -4,12 +4,21 @@ mod http;
 
 use std::{io, time::Duration};
 
-use serde_json::Value;
+use k8s_openapi::{
+    api::core::v1::{
+        Container, ExecAction, GRPCAction, HTTPGetAction, LifecycleHandler, Pod, Probe,
+        TCPSocketAction,
+    },
+    apimachinery::pkg::util::intstr::IntOrString,
+};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
-use tripod_kube_api::meta::{items, text};
 
-use super::{environment, plan::ObservedPod};
+use super::{
+    environment,
+    object::{PodExt as _, items, text},
+    plan::ObservedPod,
+};
 use crate::{AgentContext, Stream};
 
 /// Maximum bytes of a command's output that an Event quotes, matching the kubelet.
@@ -26,15 +35,14 @@ pub(super) struct HandlerTarget {
     pub(super) agent: AgentContext,
     /// The container ID.
     pub(super) id: String,
-    /// The container spec.
-    pub(super) container: Value,
+    pub(super) container: Container,
     /// The address for network handlers.
     pub(super) address: String,
 }
 
 /// Returns the address at which the host reaches the pod.
-pub(super) fn pod_address(agent: &AgentContext, pod: &Value, observed: &ObservedPod) -> String {
-    if pod["spec"]["hostNetwork"] == true {
+pub(super) fn pod_address(agent: &AgentContext, pod: &Pod, observed: &ObservedPod) -> String {
+    if pod.is_host_network() {
         return agent.address.to_string();
     }
     observed.sandbox().map(|sandbox| sandbox.ip.clone()).unwrap_or_default()
@@ -66,46 +74,77 @@ struct HealthResponse {
     status: i32,
 }
 
+/// What a probe or a lifecycle hook does.
+enum Action<'a> {
+    Exec(&'a ExecAction),
+    Sleep(i64),
+    HttpGet(&'a HTTPGetAction),
+    Grpc(&'a GRPCAction),
+    TcpSocket(&'a TCPSocketAction),
+}
+
 impl HandlerTarget {
     /// Runs a probe with a timeout.
-    pub(super) async fn probe(&self, probe: &Value, timeout: Duration) -> HandlerResult {
-        self.run(probe, timeout, true).await
+    pub(super) async fn probe(&self, probe: &Probe, timeout: Duration) -> HandlerResult {
+        let action = (probe.exec.as_ref().map(Action::Exec))
+            .or(probe.http_get.as_ref().map(Action::HttpGet))
+            .or(probe.grpc.as_ref().map(Action::Grpc))
+            .or(probe.tcp_socket.as_ref().map(Action::TcpSocket));
+        self.run(action, timeout, true).await
     }
 
     /// Runs a lifecycle hook with a timeout. As with the kubelet, any HTTP response is a success.
-    pub(super) async fn hook(&self, hook: &Value, timeout: Duration) -> Result<(), HandlerError> {
-        self.run(hook, timeout, false).await.map(drop)
+    pub(super) async fn hook(
+        &self,
+        hook: &LifecycleHandler,
+        timeout: Duration,
+    ) -> Result<(), HandlerError> {
+        let action = (hook.exec.as_ref().map(Action::Exec))
+            .or(hook.sleep.as_ref().map(|sleep| Action::Sleep(sleep.seconds)))
+            .or(hook.http_get.as_ref().map(Action::HttpGet))
+            .or(hook.tcp_socket.as_ref().map(Action::TcpSocket));
+        self.run(action, timeout, false).await.map(drop)
     }
 
-    async fn run(&self, handler: &Value, timeout: Duration, is_probe: bool) -> HandlerResult {
-        let result = tokio::time::timeout(timeout, self.dispatch(handler, timeout, is_probe)).await;
+    async fn run(
+        &self,
+        action: Option<Action<'_>>,
+        timeout: Duration,
+        is_probe: bool,
+    ) -> HandlerResult {
+        let action = action.ok_or_else(|| HandlerError::NotRun("no handler is set".to_owned()))?;
+        let result = tokio::time::timeout(timeout, self.dispatch(action, timeout, is_probe)).await;
         let message = |_| format!("timed out after {} s", timeout.as_secs());
         result.map_err(message).map_err(HandlerError::Failed)?
     }
 
-    async fn dispatch(&self, handler: &Value, timeout: Duration, is_probe: bool) -> HandlerResult {
-        if let Some(exec) = handler.get("exec") {
-            return self.exec(exec, timeout, is_probe).await;
-        }
-        if let Some(sleep) = handler.get("sleep") {
-            tokio::time::sleep(Duration::from_secs(sleep["seconds"].as_u64().unwrap_or(0))).await;
-            return Ok(None);
-        }
-        if let Some(get) = handler.get("httpGet") {
-            return self.http_get(get, is_probe).await;
-        }
-        let result = if let Some(grpc) = handler.get("grpc") {
-            self.grpc_health(&self.server(grpc)?, grpc).await
-        } else {
-            let server = self.server(&handler["tcpSocket"])?;
-            let connected = TcpStream::connect(&server).await;
-            connected.map(drop).map_err(|error| format!("dial tcp {server}: {error}"))
+    async fn dispatch(
+        &self,
+        action: Action<'_>,
+        timeout: Duration,
+        is_probe: bool,
+    ) -> HandlerResult {
+        let result = match action {
+            Action::Exec(exec) => return self.exec(exec, timeout, is_probe).await,
+            Action::HttpGet(get) => return self.http_get(get, is_probe).await,
+            Action::Sleep(seconds) => {
+                tokio::time::sleep(Duration::from_secs(seconds.try_into().unwrap_or(0))).await;
+                Ok(())
+            }
+            Action::Grpc(grpc) => {
+                self.grpc_health(&self.server("", &IntOrString::Int(grpc.port))?, grpc).await
+            }
+            Action::TcpSocket(socket) => {
+                let server = self.server(text(&socket.host), &socket.port)?;
+                let connected = TcpStream::connect(&server).await;
+                connected.map(drop).map_err(|error| format!("dial tcp {server}: {error}"))
+            }
         };
         result.map(|()| None).map_err(HandlerError::Failed)
     }
 
-    async fn exec(&self, exec: &Value, timeout: Duration, is_probe: bool) -> HandlerResult {
-        let command = items(exec, "command").filter_map(Value::as_str);
+    async fn exec(&self, exec: &ExecAction, timeout: Duration, is_probe: bool) -> HandlerResult {
+        let command = items(&exec.command).iter().map(String::as_str);
         let command = if is_probe {
             let variables = environment::literal_variables(&self.container);
             environment::expand_all(command, &variables).map_err(HandlerError::NotRun)?
@@ -126,30 +165,25 @@ impl HandlerTarget {
         }
     }
 
-    /// Returns the handler's `HOST:PORT`, resolving a named port.
-    fn server(&self, source: &Value) -> Result<String, HandlerError> {
-        let port = match &source["port"] {
-            Value::String(name) => {
-                let mut ports = items(&self.container, "ports");
-                ports
-                    .find(|port| text(port, "name") == name)
-                    .and_then(|port| port["containerPort"].as_u64())
+    /// Returns `HOST:PORT`, resolving a named port. An empty `host` stands for the pod.
+    fn server(&self, host: &str, port: &IntOrString) -> Result<String, HandlerError> {
+        let port = match port {
+            IntOrString::Int(number) => *number,
+            IntOrString::String(name) => {
+                let port = items(&self.container.ports).iter().find(|it| text(&it.name) == name);
+                let missing = || HandlerError::NotRun(format!("port {name:?} not found"));
+                port.ok_or_else(missing)?.container_port
             }
-            other => other.as_u64(),
         };
-        let host = match text(source, "host") {
-            "" => &self.address,
-            host => host,
-        };
-        let missing = || HandlerError::NotRun(format!("port {} not found", source["port"]));
-        port.map(|port| format!("{host}:{port}")).ok_or_else(missing)
+        Ok(format!("{}:{port}", if host.is_empty() { &self.address } else { host }))
     }
 
     /// Sends a GET request, following redirects that stay on the host. Status codes 200 to 399
     /// count as success.
-    async fn http_get(&self, get: &Value, is_probe: bool) -> HandlerResult {
-        let is_secure = text(get, "scheme") == "HTTPS";
-        let mut url = http::Url::new(is_secure, self.server(get)?, text(get, "path"));
+    async fn http_get(&self, get: &HTTPGetAction, is_probe: bool) -> HandlerResult {
+        let is_secure = text(&get.scheme) == "HTTPS";
+        let server = self.server(text(&get.host), &get.port)?;
+        let mut url = http::Url::new(is_secure, server, text(&get.path));
         let user_agent = if is_probe { "kube-probe/1.36" } else { "kube-lifecycle/1.36" };
         for _ in 0..REQUESTS_MAX {
             let response = self.send(&url, get, user_agent).await;
@@ -171,7 +205,7 @@ impl HandlerTarget {
     async fn send(
         &self,
         url: &http::Url,
-        get: &Value,
+        get: &HTTPGetAction,
         user_agent: &str,
     ) -> io::Result<http::Response> {
         let request = http::request(url, get, user_agent)?;
@@ -184,13 +218,13 @@ impl HandlerTarget {
     }
 
     /// Performs a gRPC health check.
-    async fn grpc_health(&self, server: &str, grpc: &Value) -> Result<(), String> {
+    async fn grpc_health(&self, server: &str, grpc: &GRPCAction) -> Result<(), String> {
         let describe = |error: &dyn std::fmt::Display| format!("health rpc to {server}: {error}");
         let endpoint = Endpoint::from_shared(format!("http://{server}"));
         let channel = endpoint.map_err(|error| describe(&error))?.connect().await;
         let mut client = tonic::client::Grpc::new(channel.map_err(|error| describe(&error))?);
         client.ready().await.map_err(|error| describe(&error))?;
-        let request = HealthRequest { service: text(grpc, "service").to_owned() };
+        let request = HealthRequest { service: text(&grpc.service).to_owned() };
         let codec = tonic_prost::ProstCodec::<HealthRequest, HealthResponse>::default();
         let path = hyper::http::uri::PathAndQuery::from_static(GRPC_HEALTH_PATH);
         let response = client.unary(tonic::Request::new(request), path, codec).await;

@@ -5,10 +5,14 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
-use tripod_kube_api::meta::{is_terminating, items, text};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerRestartRuleOnExitCodes, ContainerStatus, Pod,
+};
 
-use super::latest_by_name;
+use super::{
+    latest_by_name,
+    object::{ContainerExt as _, List, PodExt as _, items, terminated, text},
+};
 
 /// Minimum and maximum restart backoff, matching the kubelet.
 const BACKOFF_MIN_S: i64 = 10;
@@ -17,11 +21,6 @@ const BACKOFF_MAX_S: i64 = 300;
 const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "CreateContainerConfigError"];
 /// The backoff resets once a container has run for this many seconds.
 const BACKOFF_RESET_S: i64 = 600;
-
-/// Paths of the container lists in a pod.
-pub(crate) const INIT_CONTAINERS: &str = "spec.initContainers";
-pub(crate) const CONTAINERS: &str = "spec.containers";
-pub(crate) const EPHEMERAL_CONTAINERS: &str = "spec.ephemeralContainers";
 
 /// A pod sandbox, which holds the namespaces its containers share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,7 +42,7 @@ pub(crate) struct ContainerExit {
 }
 
 /// One attempt of a container. Times are Unix seconds.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ContainerInstance {
     pub(crate) id: String,
     pub(crate) sandbox: String,
@@ -60,7 +59,7 @@ pub(crate) struct ContainerInstance {
 }
 
 /// A pod's sandboxes and containers as reported by the runtime.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ObservedPod {
     /// Newest first.
     pub(crate) sandboxes: Vec<Sandbox>,
@@ -143,7 +142,7 @@ pub(crate) enum Step {
     /// Stop the sandbox of a finished pod, keeping its logs.
     StopSandbox { sandbox: String },
     /// Start a container of one of the pod's lists.
-    Start { name: String, attempt: u32, list: &'static str },
+    Start { name: String, attempt: u32, list: List },
     /// Stop a container.
     Stop { id: String, name: String, reason: &'static str, grace_s: i64, restarts: bool },
     /// Stop all containers with the given grace period.
@@ -154,32 +153,22 @@ pub(crate) enum Step {
     Done,
 }
 
-/// Returns whether an init container is a sidecar.
-pub(super) fn is_sidecar(container: &Value) -> bool {
-    text(container, "restartPolicy") == "Always"
-}
-
-/// Returns whether the pod's status says that it has ended.
-pub(super) fn has_terminal_phase(pod: &Value) -> bool {
-    ["Succeeded", "Failed"].contains(&text(pod, "status.phase"))
-}
-
 /// Returns a container's own restart policy, or else the pod's.
-fn restart_policy<'a>(pod: &'a Value, container: &'a Value) -> &'a str {
-    container["restartPolicy"].as_str().unwrap_or(text(pod, "spec.restartPolicy"))
+fn restart_policy<'a>(pod: &'a Pod, container: &'a Container) -> &'a str {
+    container.restart_policy.as_deref().unwrap_or(text(&pod.spec().restart_policy))
 }
 
 /// Returns whether the restart rules and policy restart a container of `list` after `exit_code`.
-fn restarts_after(pod: &Value, list: &str, container: &Value, exit_code: i64) -> bool {
-    let has_initialized = list == INIT_CONTAINERS && !is_sidecar(container) && exit_code == 0;
-    if list == EPHEMERAL_CONTAINERS || has_initialized {
+fn restarts_after(pod: &Pod, list: List, container: &Container, exit_code: i32) -> bool {
+    let has_initialized = list == List::Init && !container.is_sidecar() && exit_code == 0;
+    if list == List::Ephemeral || has_initialized {
         return false;
     }
-    let matches = |rule: &Value| {
-        let is_listed = items(rule, "exitCodes.values").any(|value| *value == exit_code);
-        is_listed == (text(rule, "exitCodes.operator") == "In")
+    let matches = |codes: &ContainerRestartRuleOnExitCodes| {
+        items(&codes.values).contains(&exit_code) == (codes.operator == "In")
     };
-    items(container, "restartPolicyRules").any(matches)
+    let mut rules = items(&container.restart_policy_rules).iter();
+    rules.any(|rule| rule.exit_codes.as_ref().is_none_or(matches))
         || match restart_policy(pod, container) {
             "Never" => false,
             "OnFailure" => exit_code != 0,
@@ -189,69 +178,72 @@ fn restarts_after(pod: &Value, list: &str, container: &Value, exit_code: i64) ->
 
 /// Returns the exit code of an instance that has exited and will not be restarted.
 pub(super) fn final_exit_code(
-    pod: &Value,
-    list: &str,
-    container: &Value,
+    pod: &Pod,
+    list: List,
+    container: &Container,
     instance: &ContainerInstance,
-) -> Option<i64> {
-    let code = i64::from(instance.exit.as_ref()?.code);
+) -> Option<i32> {
+    let code = instance.exit.as_ref()?.code;
     (!instance.must_restart && !restarts_after(pod, list, container, code)).then_some(code)
 }
 
 /// Returns the status that the pod object has for a container of `list`.
-pub(super) fn stored_status<'a>(pod: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
-    let path = match list {
-        EPHEMERAL_CONTAINERS => "status.ephemeralContainerStatuses",
-        INIT_CONTAINERS => "status.initContainerStatuses",
-        _ => "status.containerStatuses",
-    };
-    items(pod, path).find(|status| status["name"] == name)
+pub(super) fn stored_status<'a>(
+    pod: &'a Pod,
+    list: List,
+    name: &str,
+) -> Option<&'a ContainerStatus> {
+    list.statuses(pod.status()).iter().find(|status| status.name == name)
 }
 
 /// Returns the stored status of a container of `list` if it has terminated for good.
-pub(super) fn final_status<'a>(pod: &'a Value, list: &str, container: &Value) -> Option<&'a Value> {
-    let stored = stored_status(pod, list, text(container, "name"))?;
-    let code = stored["state"]["terminated"]["exitCode"].as_i64()?;
+pub(super) fn final_status<'a>(
+    pod: &'a Pod,
+    list: List,
+    container: &Container,
+) -> Option<&'a ContainerStatus> {
+    let stored = stored_status(pod, list, &container.name)?;
+    let code = terminated(stored)?.exit_code;
     // A new sandbox runs the init containers again.
-    let may_repeat = list == INIT_CONTAINERS && restart_policy(pod, container) == "Always";
+    let may_repeat = list == List::Init && restart_policy(pod, container) == "Always";
     (!may_repeat && !restarts_after(pod, list, container, code)).then_some(stored)
 }
 
 /// Returns the Unix time at which the pod exceeds `activeDeadlineSeconds`.
-pub(super) fn deadline(pod: &Value) -> Option<i64> {
-    let limit = pod["spec"]["activeDeadlineSeconds"].as_i64()?;
-    Some(tripod_kube_api::time::parse(text(pod, "status.startTime"))?.saturating_add(limit))
+pub(super) fn deadline(pod: &Pod) -> Option<i64> {
+    let limit = pod.spec().active_deadline_seconds?;
+    Some(pod.status().start_time.as_ref()?.0.as_second().saturating_add(limit))
 }
 
 /// Returns the phase in which the pod ends, once no container will be started any more. Sidecars
 /// do not count.
-pub(super) fn outcome(pod: &Value, observed: &ObservedPod, now: i64) -> Option<&'static str> {
+pub(super) fn outcome(pod: &Pod, observed: &ObservedPod, now: i64) -> Option<&'static str> {
     let phase = |has_succeeded| if has_succeeded { "Succeeded" } else { "Failed" };
-    if has_terminal_phase(pod) {
-        return Some(phase(text(pod, "status.phase") == "Succeeded"));
+    if pod.has_terminal_phase() {
+        return Some(phase(text(&pod.status().phase) == "Succeeded"));
     }
     let latest = latest_by_name(&observed.containers);
-    let exit_code = |list, container: &Value| match latest.get(text(container, "name")) {
+    let exit_code = |list, container: &Container| match latest.get(&*container.name) {
         Some(instance) => final_exit_code(pod, list, container, instance),
-        None => final_status(pod, list, container)?["state"]["terminated"]["exitCode"].as_i64(),
+        None => Some(terminated(final_status(pod, list, container)?)?.exit_code),
     };
-    let has_failed = |container| exit_code(INIT_CONTAINERS, container).is_some_and(|it| it != 0);
+    let has_failed = |container| exit_code(List::Init, container).is_some_and(|it| it != 0);
     if deadline(pod).is_some_and(|deadline| now >= deadline)
-        || items(pod, INIT_CONTAINERS).any(has_failed)
+        || pod.init_containers().iter().any(has_failed)
     {
         return Some("Failed");
     }
-    let codes = items(pod, CONTAINERS).map(|container| exit_code(CONTAINERS, container));
+    let codes = pod.spec().containers.iter().map(|container| exit_code(List::Regular, container));
     Some(phase(codes.collect::<Option<Vec<_>>>()?.iter().all(|code| *code == 0)))
 }
 
-fn has_new_image(container: &Value, instance: &ContainerInstance) -> bool {
-    !instance.image.is_empty() && instance.image != text(container, "image")
+fn has_new_image(container: &Container, instance: &ContainerInstance) -> bool {
+    !instance.image.is_empty() && instance.image != text(&container.image)
 }
 
 /// Returns the seconds between the exit of a container's latest `instance` and its restart.
 pub(super) fn restart_delay_s(
-    container: &Value,
+    container: &Container,
     instance: &ContainerInstance,
     observed: &ObservedPod,
 ) -> i64 {
@@ -268,8 +260,8 @@ pub(super) fn restart_delay_s(
 }
 
 /// Returns the pod's termination grace period in seconds.
-pub(super) fn grace_period_s(pod: &Value) -> i64 {
-    pod["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30)
+pub(super) fn grace_period_s(pod: &Pod) -> i64 {
+    pod.spec().termination_grace_period_seconds.unwrap_or(30)
 }
 
 fn until(timestamp: i64, now: i64) -> Duration {
@@ -278,14 +270,13 @@ fn until(timestamp: i64, now: i64) -> Duration {
 
 /// Returns the next step at Unix time `now`. If `pod` is `None`, the pod is torn down.
 pub(crate) fn next(
-    pod: Option<&Value>,
+    pod: Option<&Pod>,
     observed: &ObservedPod,
     worker_state: &WorkerState,
     now: i64,
 ) -> Step {
-    let Some(pod) = pod.filter(|pod| !is_terminating(pod)) else {
-        let grace_s =
-            pod.and_then(|pod| pod["metadata"]["deletionGracePeriodSeconds"].as_i64()).unwrap_or(1);
+    let Some(pod) = pod.filter(|pod| !pod.is_terminating()) else {
+        let grace_s = pod.and_then(|pod| pod.metadata.deletion_grace_period_seconds).unwrap_or(1);
         return if observed.has_running_containers() {
             Step::StopAll { grace_s }
         } else if let Some(sandbox) = observed.sandboxes.first() {
@@ -311,7 +302,7 @@ pub(crate) fn next(
 
 /// Finds the next step for a pod that should be running.
 struct Planner<'a> {
-    pod: &'a Value,
+    pod: &'a Pod,
     observed: &'a ObservedPod,
     worker_state: &'a WorkerState,
     latest: BTreeMap<&'a str, &'a ContainerInstance>,
@@ -335,13 +326,16 @@ impl Planner<'_> {
         if let Some(old) = observed.sandboxes.iter().find(|other| other.id != sandbox.id) {
             return Some(Step::RemoveSandbox { sandbox: old.id.clone() });
         }
-        let sidecars = items(pod, INIT_CONTAINERS).filter(|container| is_sidecar(container));
-        if let Some(stop) = sidecars.chain(items(pod, CONTAINERS)).find_map(|it| self.stop(it)) {
+        if let Some(stop) =
+            pod.sidecars().chain(&pod.spec().containers).find_map(|it| self.stop(it))
+        {
             return Some(stop);
         }
         // Ephemeral containers do not wait, so that an init container can be debugged.
-        items(pod, EPHEMERAL_CONTAINERS)
-            .find_map(|container| self.start(EPHEMERAL_CONTAINERS, container))
+        List::Ephemeral
+            .containers(pod)
+            .iter()
+            .find_map(|container| self.start(List::Ephemeral, container))
             .or_else(|| self.start_in_order())
     }
 
@@ -349,19 +343,19 @@ impl Planner<'_> {
     fn start_in_order(&mut self) -> Option<Step> {
         let pod = self.pod;
         // Once a later container has been created, a sidecar that fails holds nothing up.
-        let all = items(pod, INIT_CONTAINERS).chain(items(pod, CONTAINERS)).enumerate();
-        let created = all.filter(|(_, it)| self.latest.contains_key(text(it, "name")));
+        let all = pod.init_and_regular_containers().enumerate();
+        let created = all.filter(|(_, it)| self.latest.contains_key(&*it.name));
         let progress = created.last().map_or(0, |(index, _)| index);
-        for (index, container) in items(pod, INIT_CONTAINERS).enumerate() {
+        for (index, container) in pod.init_containers().iter().enumerate() {
             let is_passed = index < progress;
-            if (is_sidecar(container) || !is_passed)
-                && let Some(step) = self.start(INIT_CONTAINERS, container)
+            if (container.is_sidecar() || !is_passed)
+                && let Some(step) = self.start(List::Init, container)
             {
                 return Some(step);
             }
-            let instance = self.latest.get(text(container, "name"));
+            let instance = self.latest.get(container.name.as_str());
             let is_done = instance.is_some_and(|instance| {
-                if is_sidecar(container) {
+                if container.is_sidecar() {
                     instance.is_running && self.probes(instance).is_started
                 } else {
                     instance.exit.as_ref().is_some_and(|exit| exit.code == 0)
@@ -371,7 +365,7 @@ impl Planner<'_> {
                 return None;
             }
         }
-        items(pod, CONTAINERS).find_map(|container| self.start(CONTAINERS, container))
+        pod.spec().containers.iter().find_map(|container| self.start(List::Regular, container))
     }
 
     fn probes(&self, instance: &ContainerInstance) -> ProbeState {
@@ -379,16 +373,16 @@ impl Planner<'_> {
     }
 
     /// Returns the step that stops a container that is out of date or has failed a probe.
-    fn stop(&self, container: &Value) -> Option<Step> {
-        let instance = self.latest.get(text(container, "name")).filter(|it| it.is_running)?;
+    fn stop(&self, container: &Container) -> Option<Step> {
+        let instance = self.latest.get(container.name.as_str()).filter(|it| it.is_running)?;
         let probes = self.probes(instance);
         let (reason, probe) = match (probes.is_unhealthy, probes.is_started) {
-            _ if has_new_image(container, instance) => ("definition changed", &Value::Null),
-            (true, true) => ("failed liveness probe", &container["livenessProbe"]),
-            (true, false) => ("failed startup probe", &container["startupProbe"]),
+            _ if has_new_image(container, instance) => ("definition changed", None),
+            (true, true) => ("failed liveness probe", container.liveness_probe.as_ref()),
+            (true, false) => ("failed startup probe", container.startup_probe.as_ref()),
             (false, _) => return None,
         };
-        let grace_s = probe["terminationGracePeriodSeconds"].as_i64();
+        let grace_s = probe.and_then(|probe| probe.termination_grace_period_seconds);
         Some(Step::Stop {
             id: instance.id.clone(),
             name: instance.name.clone(),
@@ -400,8 +394,8 @@ impl Planner<'_> {
     }
 
     /// Returns the step that starts a container, if it should run and no backoff delays it.
-    fn start(&mut self, list: &'static str, container: &Value) -> Option<Step> {
-        let (pod, name) = (self.pod, text(container, "name"));
+    fn start(&mut self, list: List, container: &Container) -> Option<Step> {
+        let (pod, name) = (self.pod, container.name.as_str());
         let (attempt, not_before) = match self.latest.get(name) {
             Some(instance) if instance.is_running => return None,
             Some(instance) if final_exit_code(pod, list, container, instance).is_some() => {
@@ -413,14 +407,14 @@ impl Planner<'_> {
                 (instance.attempt + 1, exit.map_or(0, |exit| exit.finished_at + delay_s))
             }
             // What ran in an earlier sandbox is known only from the pod's status.
-            None if list != INIT_CONTAINERS && final_status(pod, list, container).is_some() => {
+            None if list != List::Init && final_status(pod, list, container).is_some() => {
                 return None;
             }
             None => {
                 let stored = stored_status(pod, list, name);
                 let count = stored
-                    .filter(|status| status["containerID"].is_string())
-                    .and_then(|status| u32::try_from(status["restartCount"].as_u64()? + 1).ok());
+                    .filter(|status| status.container_id.is_some())
+                    .and_then(|status| Some(u32::try_from(status.restart_count).ok()? + 1));
                 (count.unwrap_or(0), 0)
             }
         };
@@ -441,9 +435,13 @@ impl Planner<'_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    use super::*;
+    use super::{super::object::typed, *};
+
+    fn next(pod: Option<&Value>, observed: &ObservedPod, state: &WorkerState, now: i64) -> Step {
+        super::next(pod.map(typed).as_ref(), observed, state, now)
+    }
 
     fn pod(policy: &str) -> Value {
         json!({"metadata": {"name": "p"}, "spec": {"restartPolicy": policy,
@@ -475,7 +473,7 @@ mod tests {
         Step::Start {
             name: name.into(),
             attempt,
-            list: if is_init { INIT_CONTAINERS } else { CONTAINERS },
+            list: if is_init { List::Init } else { List::Regular },
         }
     }
 
@@ -537,7 +535,7 @@ mod tests {
         ];
         let next =
             |containers| next(Some(&pod), &observed(containers), &WorkerState::default(), 200);
-        let start = Step::Start { name: "look".into(), attempt: 0, list: EPHEMERAL_CONTAINERS };
+        let start = Step::Start { name: "look".into(), attempt: 0, list: List::Ephemeral };
         assert_eq!(next(instances.clone()), start);
         assert_eq!(
             next([instances, vec![instance("look", 0, Some((1, 190)))]].concat()),

@@ -6,16 +6,16 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, Probe};
 use tokio::{
     sync::Notify,
     task::JoinHandle,
     time::{Instant, MissedTickBehavior},
 };
-use tripod_kube_api::meta::{items, text};
 
 use super::{
     handlers::{self, HandlerError, HandlerTarget},
+    object::{List, PodExt as _, text},
     plan::{ContainerInstance, ObservedPod, ProbeState},
 };
 use crate::AgentContext;
@@ -46,7 +46,7 @@ impl Probes {
     }
 
     /// Starts probing running containers and stops probing all others.
-    pub(super) fn sync(&mut self, pod: &Arc<Value>, observed: &ObservedPod) {
+    pub(super) fn sync(&mut self, pod: &Arc<Pod>, observed: &ObservedPod) {
         let live: Vec<&ContainerInstance> =
             observed.containers.iter().filter(|instance| instance.is_running).collect();
         self.running.retain(|id, task| {
@@ -62,16 +62,11 @@ impl Probes {
             if self.running.contains_key(&instance.id) {
                 continue;
             }
-            let specs = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
-            let Some(container) =
-                specs.into_iter().find(|container| text(container, "name") == instance.name)
-            else {
-                continue;
-            };
+            let Some(container) = pod.container(&instance.name) else { continue };
             // After an agent restart, resume from the reported state.
             let state = reported_state(pod, &instance.id).unwrap_or_else(|| {
-                let is_started = container["startupProbe"].is_null();
-                let is_ready = is_started && container["readinessProbe"].is_null();
+                let is_started = container.startup_probe.is_none();
+                let is_ready = is_started && container.readiness_probe.is_none();
                 ProbeState { is_started, is_ready, is_unhealthy: false }
             });
             let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
@@ -95,19 +90,20 @@ impl Probes {
 }
 
 /// Returns the probe state in the pod status, if the container had already started.
-fn reported_state(pod: &Value, id: &str) -> Option<ProbeState> {
-    let init_statuses = items(pod, "status.initContainerStatuses");
-    let mut statuses = init_statuses.chain(items(pod, "status.containerStatuses"));
-    let is_match =
-        |status: &&Value| text(status, "containerID").ends_with(id) && status["started"] == true;
-    let is_ready = statuses.find(is_match)?["ready"] == true;
+fn reported_state(pod: &Pod, id: &str) -> Option<ProbeState> {
+    let mut statuses =
+        [List::Init, List::Regular].into_iter().flat_map(|it| it.statuses(pod.status()));
+    let is_match = |status: &&ContainerStatus| {
+        text(&status.container_id).ends_with(id) && status.started == Some(true)
+    };
+    let is_ready = statuses.find(is_match)?.ready;
     Some(ProbeState { is_started: true, is_ready, is_unhealthy: false })
 }
 
 /// Probes one running container.
 struct Prober {
     target: HandlerTarget,
-    pod: Arc<Value>,
+    pod: Arc<Pod>,
     /// Unix time in seconds, from which initial delays count.
     started_at: i64,
     results: Results,
@@ -119,10 +115,10 @@ impl Prober {
     async fn run(self, is_started: bool) {
         let container = &self.target.container;
         if !is_started {
-            let startup = self.repeat("Startup", &container["startupProbe"], |is_success| {
+            let startup = self.repeat("Startup", container.startup_probe.as_ref(), |is_success| {
                 self.update(|state| {
                     (state.is_started, state.is_unhealthy) = (is_success, !is_success);
-                    state.is_ready = is_success && container["readinessProbe"].is_null();
+                    state.is_ready = is_success && container.readiness_probe.is_none();
                 });
                 false
             });
@@ -130,14 +126,15 @@ impl Prober {
                 return;
             }
         }
-        let liveness = self.repeat("Liveness", &container["livenessProbe"], |is_success| {
+        let liveness = self.repeat("Liveness", container.liveness_probe.as_ref(), |is_success| {
             self.update(|state| state.is_unhealthy = !is_success);
             is_success
         });
-        let readiness = self.repeat("Readiness", &container["readinessProbe"], |is_success| {
-            self.update(|state| state.is_ready = is_success);
-            true
-        });
+        let readiness =
+            self.repeat("Readiness", container.readiness_probe.as_ref(), |is_success| {
+                self.update(|state| state.is_ready = is_success);
+                true
+            });
         tokio::join!(liveness, readiness);
     }
 
@@ -153,21 +150,26 @@ impl Prober {
 
     /// Runs a probe periodically, and passes each result that reaches its threshold to `on_result`,
     /// which returns whether to go on. Returns the last result; an absent probe succeeds.
-    async fn repeat(&self, kind: &str, probe: &Value, on_result: impl Fn(bool) -> bool) -> bool {
-        if probe.is_null() {
-            return true;
-        }
-        let number = |field: &str, default: u64| probe[field].as_u64().unwrap_or(default);
+    async fn repeat(
+        &self,
+        kind: &str,
+        probe: Option<&Probe>,
+        on_result: impl Fn(bool) -> bool,
+    ) -> bool {
+        let Some(probe) = probe else { return true };
+        let number = |field: Option<i32>, default: u64| {
+            field.and_then(|value| u64::try_from(value).ok()).unwrap_or(default)
+        };
         // The start time is truncated to seconds, so the container may be a second younger.
         let age_s = u64::try_from(crate::client::now() - self.started_at - 1).unwrap_or(0);
-        let delay = Duration::from_secs(number("initialDelaySeconds", 0).saturating_sub(age_s));
-        let period = Duration::from_secs(number("periodSeconds", 10).max(1));
-        let timeout = Duration::from_secs(number("timeoutSeconds", 1).max(1));
+        let delay =
+            Duration::from_secs(number(probe.initial_delay_seconds, 0).saturating_sub(age_s));
+        let period = Duration::from_secs(number(probe.period_seconds, 10).max(1));
+        let timeout = Duration::from_secs(number(probe.timeout_seconds, 1).max(1));
         let mut ticker = tokio::time::interval_at(Instant::now() + delay, period);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let warn = |reason: &str, message: String| {
-            let agent = &self.target.agent;
-            agent.client.record_event(&self.pod, true, reason, &message, &agent.options.name);
+            self.target.agent.record_event(&*self.pod, true, reason, &message);
         };
         let (mut is_success, mut streak) = (false, 0);
         loop {
@@ -191,9 +193,9 @@ impl Prober {
             streak = if result.is_ok() == is_success { streak + 1 } else { 1 };
             is_success = result.is_ok();
             let threshold = if is_success {
-                number("successThreshold", 1)
+                number(probe.success_threshold, 1)
             } else {
-                number("failureThreshold", 3)
+                number(probe.failure_threshold, 3)
             };
             if streak >= threshold && !on_result(is_success) {
                 return is_success;

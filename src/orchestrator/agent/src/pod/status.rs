@@ -2,40 +2,41 @@
 
 use std::net::Ipv4Addr;
 
-use serde_json::{Value, json};
-use tripod_kube_api::{
-    meta::{condition, is_condition_true, is_terminating, items, text},
-    time,
+use k8s_openapi::api::core::v1::{
+    Container, ContainerState, ContainerStateRunning, ContainerStateTerminated,
+    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodStatus,
 };
 
 use super::{
     latest_by_name,
-    plan::{
-        self, CONTAINERS, ContainerInstance, EPHEMERAL_CONTAINERS, INIT_CONTAINERS, ObservedPod,
-        WorkerState, is_sidecar,
-    },
+    object::{ContainerExt as _, EVICTED, List, PodExt as _, items, terminated, text},
+    plan::{self, ContainerInstance, ObservedPod, WorkerState},
 };
+use crate::client::timestamp;
 
-/// Builds the pod status at Unix time `now`.
+/// Builds the pod status at Unix time `now`, for a merge patch: a field that is `None` keeps its
+/// stored value, and a list replaces the stored one.
 pub(super) fn build(
-    pod: &Value,
+    pod: &Pod,
     observed: &ObservedPod,
     worker_state: &WorkerState,
     node_ip: Ipv4Addr,
     now: i64,
-) -> Value {
-    let outcome = plan::outcome(pod, observed, now);
-    let is_ending = outcome.is_some() || is_terminating(pod);
+) -> PodStatus {
+    let (stored, outcome) = (pod.status(), plan::outcome(pod, observed, now));
+    let is_ending = outcome.is_some() || pod.is_terminating();
     let reporter = Reporter { pod, observed, worker_state, is_ending, now };
-    let (init, mut main) = (reporter.statuses(INIT_CONTAINERS), reporter.statuses(CONTAINERS));
-    main.sort_by(|a, b| text(a, "name").cmp(text(b, "name")));
-    let has_run = |status: &Value| {
-        status["state"]["waiting"].is_null() || status["lastState"]["terminated"].is_object()
+    let (mut init, mut main) = (reporter.statuses(List::Init), reporter.statuses(List::Regular));
+    main.sort_by(|a, b| a.name.cmp(&b.name));
+    let has_run = |status: &ContainerStatus| {
+        waiting_state(status).is_none()
+            || status.last_state.as_ref().is_some_and(|last| last.terminated.is_some())
     };
-    let is_incomplete = |(container, status): &(&Value, &Value)| {
-        if is_sidecar(container) { status["started"] != true } else { !has_succeeded(status) }
+    let is_incomplete = |(container, status): &(&Container, &ContainerStatus)| {
+        if container.is_sidecar() { status.started != Some(true) } else { !has_succeeded(status) }
     };
-    let mut incomplete = names(items(pod, INIT_CONTAINERS).zip(&init).filter(is_incomplete));
+    let incomplete = pod.init_containers().iter().zip(&init).filter(is_incomplete);
+    let mut incomplete = names(incomplete.map(|(_, status)| status));
     // Initialization is not undone by a sidecar that restarts.
     if main.iter().any(has_run) {
         incomplete.clear();
@@ -43,73 +44,78 @@ pub(super) fn build(
     // A terminal phase frees the pod's resources, so it waits for the containers to stop.
     let is_over = is_ending && !observed.has_running_containers();
     let phase = match outcome {
-        Some(phase) if is_over || plan::has_terminal_phase(pod) => phase,
+        Some(phase) if is_over || pod.has_terminal_phase() => phase,
         None if is_over && main.iter().all(has_succeeded) => "Succeeded",
         None if is_over => "Failed",
-        _ if main.iter().all(has_run) || text(pod, "status.phase") == "Running" => "Running",
+        _ if main.iter().all(has_run) || text(&stored.phase) == "Running" => "Running",
         _ => "Pending",
     };
-    if is_over && incomplete.is_empty() {
+    if is_over && text(&stored.reason) == EVICTED {
+        init.iter_mut().chain(&mut main).for_each(mark_as_lost);
+    } else if is_over && incomplete.is_empty() {
         main.iter_mut().for_each(mark_as_lost);
     }
-    let sidecars = items(pod, INIT_CONTAINERS).zip(&init).filter(|(it, _)| is_sidecar(it));
-    let serving = sidecars.chain(main.iter().map(|status| (status, status)));
-    let unready = names(serving.filter(|(_, status)| status["ready"] != true));
-    let started = match text(pod, "status.startTime") {
-        "" => time::format(now),
-        existing => existing.to_owned(),
-    };
-    let mut status = json!({
-        "phase": phase, "conditions": reporter.conditions(phase, &incomplete, &unready),
-        "hostIP": node_ip.to_string(), "hostIPs": [{ "ip": node_ip.to_string() }],
-        "startTime": started, "containerStatuses": main, "qosClass": pod["status"]["qosClass"],
-        "observedGeneration": pod["metadata"]["generation"],
-    });
-    let ephemeral = reporter.statuses(EPHEMERAL_CONTAINERS);
-    for (field, list) in
-        [("initContainerStatuses", init), ("ephemeralContainerStatuses", ephemeral)]
-    {
-        if !list.is_empty() {
-            status[field] = list.into();
-        }
-    }
-    if plan::deadline(pod).is_some_and(|deadline| now >= deadline) && !plan::has_terminal_phase(pod)
-    {
-        status["reason"] = "DeadlineExceeded".into();
-        status["message"] = "Pod was active on the node longer than the specified deadline".into();
-    }
+    let sidecars = pod.init_containers().iter().zip(&init).filter(|(it, _)| it.is_sidecar());
+    let unready = names(sidecars.map(|(_, status)| status).chain(&main).filter(|it| !it.ready));
     let address =
         observed.sandboxes.iter().map(|sandbox| sandbox.ip.clone()).find(|ip| !ip.is_empty());
-    let host_network = pod["spec"]["hostNetwork"] == true;
-    if let Some(address) = if host_network { Some(node_ip.to_string()) } else { address } {
-        status["podIPs"] = json!([{ "ip": address }]);
-        status["podIP"] = address.into();
+    let address = if pod.is_host_network() { Some(node_ip.to_string()) } else { address };
+    let (reason, message) = reporter.reason_and_message();
+    PodStatus {
+        phase: Some(phase.to_owned()),
+        reason,
+        message,
+        conditions: Some(reporter.conditions(phase, &incomplete, &unready)),
+        host_ip: Some(node_ip.to_string()),
+        host_ips: Some(vec![HostIP { ip: node_ip.to_string() }]),
+        pod_ips: address.clone().map(|ip| vec![PodIP { ip }]),
+        pod_ip: address,
+        start_time: Some(stored.start_time.clone().unwrap_or_else(|| timestamp(now))),
+        init_container_statuses: unless_empty(init),
+        container_statuses: Some(main),
+        ephemeral_container_statuses: unless_empty(reporter.statuses(List::Ephemeral)),
+        qos_class: stored.qos_class.clone(),
+        observed_generation: pod.metadata.generation,
+        ..PodStatus::default()
     }
-    status
 }
 
-fn has_succeeded(status: &Value) -> bool {
-    status["state"]["terminated"]["exitCode"] == 0
+fn unless_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
 }
 
-/// Joins the names of containers, each given with its status.
-fn names<'a>(containers: impl Iterator<Item = (&'a Value, &'a Value)>) -> String {
-    containers.map(|(container, _)| text(container, "name")).collect::<Vec<_>>().join(" ")
+fn optional(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+/// Returns why a container is waiting, if it is.
+pub(super) fn waiting_state(status: &ContainerStatus) -> Option<&ContainerStateWaiting> {
+    status.state.as_ref()?.waiting.as_ref()
+}
+
+fn has_succeeded(status: &ContainerStatus) -> bool {
+    terminated(status).is_some_and(|exit| exit.exit_code == 0)
+}
+
+fn names<'a>(statuses: impl Iterator<Item = &'a ContainerStatus>) -> String {
+    statuses.map(|status| status.name.as_str()).collect::<Vec<_>>().join(" ")
 }
 
 /// Terminates the status of a container that is still waiting when its pod ends.
-fn mark_as_lost(status: &mut Value) {
-    if status["state"]["waiting"].is_object() {
-        let message = "The container could not be located when the pod was terminated";
-        let exit =
-            json!({ "exitCode": 137, "reason": "ContainerStatusUnknown", "message": message });
-        status["state"] = json!({ "terminated": exit });
+fn mark_as_lost(status: &mut ContainerStatus) {
+    if waiting_state(status).is_some() {
+        status.state = Some(state_after(Some(ContainerStateTerminated {
+            exit_code: 137,
+            reason: optional("ContainerStatusUnknown"),
+            message: optional("The container could not be located when the pod was terminated"),
+            ..ContainerStateTerminated::default()
+        })));
     }
 }
 
 /// The inputs of a pod's status.
 struct Reporter<'a> {
-    pod: &'a Value,
+    pod: &'a Pod,
     observed: &'a ObservedPod,
     worker_state: &'a WorkerState,
     /// No container will be started any more.
@@ -118,10 +124,23 @@ struct Reporter<'a> {
 }
 
 impl Reporter<'_> {
+    /// Returns why the node has ended the pod, if it has.
+    fn reason_and_message(&self) -> (Option<String>, Option<String>) {
+        if self.pod.has_terminal_phase() {
+            (self.pod.status().reason.clone(), self.pod.status().message.clone())
+        } else if plan::deadline(self.pod).is_some_and(|deadline| self.now >= deadline) {
+            let message = "Pod was active on the node longer than the specified deadline";
+            (optional("DeadlineExceeded"), optional(message))
+        } else {
+            (None, None)
+        }
+    }
+
     /// Returns all conditions, given the names of the containers that hold up initialization and
     /// readiness.
-    fn conditions(&self, phase: &str, incomplete: &str, unready: &str) -> Vec<Value> {
-        let pod = self.pod;
+    fn conditions(&self, phase: &str, incomplete: &str, unready: &str) -> Vec<PodCondition> {
+        let (pod, stored) = (self.pod, items(&self.pod.status().conditions));
+        let condition = |name: &str| stored.iter().find(|condition| condition.type_ == name);
         let satisfied = (true, "", String::new());
         let initialized = match (phase, incomplete) {
             ("Succeeded", _) => (true, "PodCompleted", String::new()),
@@ -140,8 +159,8 @@ impl Reporter<'_> {
                 (false, "ContainersNotReady", message)
             }
         };
-        let mut gates = items(pod, "spec.readinessGates").map(|gate| text(gate, "conditionType"));
-        let ready = match gates.find(|gate| !is_condition_true(pod, gate)) {
+        let mut gates = items(&pod.spec().readiness_gates).iter().map(|gate| &gate.condition_type);
+        let ready = match gates.find(|gate| condition(gate).is_none_or(|it| it.status != "True")) {
             Some(gate) if containers_ready.0 => {
                 let message = format!("the status of pod readiness gate {gate:?} is not \"True\"");
                 (false, "ReadinessGatesNotReady", message)
@@ -155,97 +174,98 @@ impl Reporter<'_> {
             ("ContainersReady", containers_ready),
             ("PodScheduled", satisfied),
         ];
-        let foreign = items(pod, "status.conditions")
-            .filter(|stored| managed.iter().all(|(name, _)| stored["type"] != *name));
+        let foreign = stored.iter().filter(|it| managed.iter().all(|(name, _)| it.type_ != *name));
         let own = managed.iter().map(|(name, (is_true, reason, message))| {
             let status = if *is_true { "True" } else { "False" };
-            let since = condition(pod, name)
-                .filter(|previous| previous["status"] == status)
-                .and_then(|previous| previous["lastTransitionTime"].as_str())
-                .map_or_else(|| time::format(self.now), str::to_owned);
-            let mut result = json!({
-                "type": name, "status": status, "lastProbeTime": null, "lastTransitionTime": since,
-                "observedGeneration": pod["metadata"]["generation"],
-            });
-            for (field, value) in [("reason", *reason), ("message", message.as_str())] {
-                if !value.is_empty() {
-                    result[field] = value.into();
-                }
+            let since = condition(name)
+                .filter(|previous| previous.status == status)
+                .and_then(|previous| previous.last_transition_time.clone());
+            PodCondition {
+                type_: (*name).to_owned(),
+                status: status.to_owned(),
+                reason: optional(reason),
+                message: optional(message),
+                last_probe_time: None,
+                last_transition_time: Some(since.unwrap_or_else(|| timestamp(self.now))),
+                observed_generation: pod.metadata.generation,
             }
-            result
         });
         own.chain(foreign.cloned()).collect()
     }
 
-    fn statuses(&self, list: &str) -> Vec<Value> {
+    fn statuses(&self, list: List) -> Vec<ContainerStatus> {
         let latest = latest_by_name(&self.observed.containers);
-        let status = |container: &Value| {
-            let instance = latest.get(text(container, "name")).copied();
+        let status = |container: &Container| {
+            let instance = latest.get(&*container.name).copied();
             let status = self.container_status(list, container, instance);
             // Containers are removed with their sandbox, but the API server rejects a status in
             // which one that has finished is no longer terminated.
             match plan::final_status(self.pod, list, container) {
-                Some(stored) if !status["state"]["terminated"].is_object() => stored.clone(),
+                Some(stored) if terminated(&status).is_none() => stored.clone(),
                 _ => status,
             }
         };
-        items(self.pod, list).map(status).collect()
+        list.containers(self.pod).iter().map(status).collect()
     }
 
     fn container_status(
         &self,
-        list: &str,
-        container: &Value,
+        list: List,
+        container: &Container,
         instance: Option<&ContainerInstance>,
-    ) -> Value {
-        let name = text(container, "name");
-        let stored = plan::stored_status(self.pod, list, name).unwrap_or(&Value::Null);
-        let id = instance.map(|instance| format!("containerd://{}", instance.id));
-        // The previous instance may have been removed with its sandbox.
-        let is_superseded = stored["containerID"].as_str() != id.as_deref();
-        let remembered = [is_superseded.then_some(&stored["state"]), Some(&stored["lastState"])];
-        let mut remembered = remembered.into_iter().flatten().map(|state| &state["terminated"]);
+    ) -> ContainerStatus {
+        let (name, empty) = (container.name.as_str(), ContainerStatus::default());
+        let stored = plan::stored_status(self.pod, list, name).unwrap_or(&empty);
+        let id = instance.map(container_id);
         let mut earlier = self.observed.containers.iter().filter(|other| {
             other.name == name && instance.is_some_and(|latest| other.attempt < latest.attempt)
         });
+        // The previous instance may have been removed with its sandbox.
         let previous = earlier
-            .find_map(terminated_state)
-            .or_else(|| remembered.find(|exit| exit.is_object()).cloned());
+            .find_map(exit_of)
+            .or_else(|| terminated(stored).filter(|_| stored.container_id != id).cloned())
+            .or_else(|| stored.last_state.as_ref()?.terminated.clone());
         let running = instance.filter(|instance| instance.is_running);
-        let exited = instance.and_then(|instance| Some((instance, terminated_state(instance)?)));
+        let exited = instance.and_then(|instance| Some((instance, exit_of(instance)?)));
         let (state, last) = match (running, exited) {
             (Some(instance), _) => {
-                (json!({ "running": { "startedAt": time::format(instance.started_at) } }), previous)
+                let started_at = Some(timestamp(instance.started_at));
+                let running = Some(ContainerStateRunning { started_at });
+                (ContainerState { running, ..ContainerState::default() }, previous)
             }
             (None, Some((instance, exit))) => match self.restart_wait(list, container, instance) {
                 Some(waiting) => (waiting, Some(exit)),
-                None => (json!({ "terminated": exit }), previous),
+                None => (state_after(Some(exit)), previous),
             },
             (None, None) => (self.start_wait(name), previous),
         };
         let probes = running.and_then(|instance| self.worker_state.probes.get(&instance.id));
         let probes = probes.copied().unwrap_or_default();
-        let is_ready = if list == INIT_CONTAINERS && !is_sidecar(container) {
-            state["terminated"]["exitCode"] == 0
+        let is_ready = if list == List::Init && !container.is_sidecar() {
+            state.terminated.as_ref().is_some_and(|exit| exit.exit_code == 0)
         } else {
             probes.is_ready
         };
         let image = instance.map(|instance| instance.image.as_str()).filter(|it| !it.is_empty());
-        let stored_count = stored["restartCount"].as_u64().unwrap_or(0);
-        json!({
-            "name": name, "image": image.unwrap_or(text(container, "image")), "state": state,
-            "imageID": instance.map_or("", |instance| &instance.image_id),
-            "ready": is_ready, "started": probes.is_started,
-            "restartCount": instance.map_or(stored_count, |instance| instance.attempt.into()),
-            "containerID": id.as_deref().or(stored["containerID"].as_str()),
-            "lastState": last.map_or(json!({}), |last| json!({ "terminated": last })),
-        })
+        let attempt = instance.map(|instance| instance.attempt.try_into().unwrap_or(i32::MAX));
+        ContainerStatus {
+            name: name.to_owned(),
+            image: image.unwrap_or(text(&container.image)).to_owned(),
+            image_id: instance.map(|instance| instance.image_id.clone()).unwrap_or_default(),
+            container_id: id.or_else(|| stored.container_id.clone()),
+            state: Some(state),
+            last_state: Some(state_after(last)),
+            ready: is_ready,
+            started: Some(probes.is_started),
+            restart_count: attempt.unwrap_or(stored.restart_count),
+            ..ContainerStatus::default()
+        }
     }
 
     /// Returns the state of a container that has not been started.
-    fn start_wait(&self, name: &str) -> Value {
+    fn start_wait(&self, name: &str) -> ContainerState {
         let backoffs = &self.worker_state.backoffs;
-        let has_init = items(self.pod, INIT_CONTAINERS).next().is_some();
+        let has_init = !self.pod.init_containers().is_empty();
         let default = if has_init { "PodInitializing" } else { "ContainerCreating" };
         match backoffs.get(name).or(backoffs.get("")) {
             Some(backoff) if backoff.reason == "ContainerCreating" => {
@@ -259,10 +279,10 @@ impl Reporter<'_> {
     /// Returns the state of an exited container if it is waiting to be restarted.
     fn restart_wait(
         &self,
-        list: &str,
-        container: &Value,
+        list: List,
+        container: &Container,
         instance: &ContainerInstance,
-    ) -> Option<Value> {
+    ) -> Option<ContainerState> {
         let (pod, name) = (self.pod, &instance.name);
         if self.is_ending || plan::final_exit_code(pod, list, container, instance).is_some() {
             return None;
@@ -273,8 +293,7 @@ impl Reporter<'_> {
                 ..60 => format!("{delay_s}s"),
                 _ => format!("{}m{}s", delay_s / 60, delay_s % 60),
             };
-            let [pod_name, namespace, uid] =
-                ["name", "namespace", "uid"].map(|field| text(&pod["metadata"], field));
+            let (pod_name, namespace, uid) = (pod.name(), pod.namespace(), pod.uid());
             let message = format!(
                 "back-off {delay} restarting failed container={name} pod={pod_name}_{namespace}({uid})"
             );
@@ -286,32 +305,55 @@ impl Reporter<'_> {
     }
 }
 
-fn waiting(reason: &str, message: &str) -> Value {
-    let mut waiting = json!({ "reason": reason });
-    if !message.is_empty() {
-        waiting["message"] = message.into();
-    }
-    json!({ "waiting": waiting })
+fn container_id(instance: &ContainerInstance) -> String {
+    format!("containerd://{}", instance.id)
 }
 
-fn terminated_state(instance: &ContainerInstance) -> Option<Value> {
+fn waiting(reason: &str, message: &str) -> ContainerState {
+    let waiting = ContainerStateWaiting { reason: optional(reason), message: optional(message) };
+    ContainerState { waiting: Some(waiting), ..ContainerState::default() }
+}
+
+/// Returns the terminated state after `exit`, or an empty state without one.
+fn state_after(exit: Option<ContainerStateTerminated>) -> ContainerState {
+    ContainerState { terminated: exit, ..ContainerState::default() }
+}
+
+fn exit_of(instance: &ContainerInstance) -> Option<ContainerStateTerminated> {
     let exit = instance.exit.as_ref()?;
-    let mut state = json!({
-        "exitCode": exit.code, "reason": exit.reason, "startedAt": time::format(instance.started_at),
-        "finishedAt": time::format(exit.finished_at), "containerID": format!("containerd://{}", instance.id),
-    });
-    if !exit.message.is_empty() {
-        state["message"] = exit.message.clone().into();
-    }
-    Some(state)
+    Some(ContainerStateTerminated {
+        exit_code: exit.code,
+        reason: optional(&exit.reason),
+        message: optional(&exit.message),
+        started_at: Some(timestamp(instance.started_at)),
+        finished_at: Some(timestamp(exit.finished_at)),
+        container_id: Some(container_id(instance)),
+        signal: None,
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+    use tripod_kube_api::meta::{condition, is_condition_true, text};
+
     use super::{
-        super::plan::{Backoff, ContainerExit, ProbeState, Sandbox},
+        super::{
+            object::typed,
+            plan::{Backoff, ContainerExit, ProbeState, Sandbox},
+        },
         *,
     };
+
+    fn build(
+        pod: &Value,
+        observed: &ObservedPod,
+        state: &WorkerState,
+        ip: Ipv4Addr,
+        now: i64,
+    ) -> Value {
+        json!(super::build(&typed(pod), observed, state, ip, now))
+    }
 
     fn status(
         policy: &str,
@@ -365,7 +407,7 @@ mod tests {
     fn finished_containers_stay_terminated_in_a_new_sandbox() {
         let exited = |name: &str, code: i32| {
             let state = json!({ "terminated": { "exitCode": code } });
-            json!({ "name": name, "state": state })
+            json!(typed::<ContainerStatus>(&json!({ "name": name, "state": state })))
         };
         let pod = json!({
             "spec": {
@@ -477,5 +519,30 @@ mod tests {
             assert_eq!(report(&pod, &[("a", code)], "")["status"]["phase"], phase);
         }
         assert_eq!(report(&pod, &[], "")["status"]["phase"], "Failed");
+    }
+
+    #[test]
+    fn keeps_the_conditions_of_others_and_their_transition_times() {
+        let since = "1970-01-01T00:00:05Z";
+        let gate = json!({ "type": "x.io/gate", "status": "True", "lastProbeTime": since });
+        let ready = json!({ "type": "Ready", "status": "True", "lastTransitionTime": since });
+        let mut pod = with_init(json!([]));
+        pod["spec"]["readinessGates"] = json!([{ "conditionType": "x.io/gate" }]);
+        assert!(!is_condition_true(&report(&pod, &[("a", None)], ""), "Ready"));
+        pod["status"] = json!({ "conditions": [gate, ready] });
+        let pod = report(&pod, &[("a", None)], "");
+        assert_eq!(condition(&pod, "x.io/gate"), Some(&gate));
+        assert_eq!(condition(&pod, "Ready"), Some(&ready));
+    }
+
+    #[test]
+    fn eviction_ends_the_containers_that_have_not_started() {
+        let mut pod = with_init(json!([{ "name": "one" }]));
+        pod["status"] = json!({ "phase": "Failed", "reason": "Evicted", "message": "low" });
+        let status = &report(&pod, &[], "")["status"];
+        assert_eq!((text(status, "reason"), text(status, "message")), ("Evicted", "low"));
+        for list in ["initContainerStatuses", "containerStatuses"] {
+            assert_eq!(text(&status[list][0], "state.terminated.reason"), "ContainerStatusUnknown");
+        }
     }
 }

@@ -9,19 +9,22 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
-use tripod_kube_api::{
-    meta::{is_terminating, items, text},
-    support,
+use k8s_openapi::api::{
+    core::v1::{Container, HostIP, Pod, PodIP},
+    node::v1::RuntimeClass,
 };
+use serde_json::json;
+use tripod_kube_api::support;
 
 use super::{
     Worker, config, environment,
     handlers::{HandlerTarget, pod_address},
+    object::{List, PodExt as _, any_container, items, text},
     plan::{Backoff, ContainerInstance, ObservedPod, Step, WorkerState, grace_period_s},
     pod_dir, pod_log_dir, volumes,
 };
 use crate::{
+    ApiError,
     client::now,
     cri::{CriError, proto},
     images, log_files,
@@ -41,20 +44,16 @@ const EXITED_CONTAINERS_MAX: usize = 7;
 type StartError = (&'static str, String);
 
 impl Worker {
-    pub(super) fn record_event(&self, pod: &Value, is_warning: bool, reason: &str, message: &str) {
-        self.agent.client.record_event(pod, is_warning, reason, message, &self.agent.options.name);
-    }
-
     pub(super) async fn execute(
         &self,
         step: Step,
-        pod: Option<&Value>,
+        pod: Option<&Pod>,
         observed: &ObservedPod,
         worker_state: &mut WorkerState,
     ) {
         match (step, pod) {
             (Step::CreateSandbox { attempt }, Some(pod)) => {
-                let created = match support::check_pod(&pod["spec"]) {
+                let created = match support::check_pod(&json!(pod.spec)) {
                     Ok(()) => {
                         let created = self.create_sandbox(pod, attempt).await;
                         created.map_err(|message| ("ContainerCreating", message))
@@ -64,7 +63,7 @@ impl Worker {
                 match created {
                     Ok(()) => drop(worker_state.backoffs.remove("")),
                     Err((reason, message)) => {
-                        self.record_event(pod, true, "FailedCreatePodSandBox", &message);
+                        self.agent.record_event(pod, true, "FailedCreatePodSandBox", &message);
                         let backoff = Backoff::after_failure(
                             worker_state.backoffs.get(""),
                             reason,
@@ -80,7 +79,12 @@ impl Worker {
                     Ok(()) => drop(worker_state.backoffs.remove(&name)),
                     Err((reason, message)) => {
                         if reason == "CreateContainerConfigError" {
-                            self.record_event(pod, true, "Failed", &format!("Error: {message}"));
+                            self.agent.record_event(
+                                pod,
+                                true,
+                                "Failed",
+                                &format!("Error: {message}"),
+                            );
                         }
                         let backoff = Backoff::after_failure(
                             worker_state.backoffs.get(&name),
@@ -108,7 +112,7 @@ impl Worker {
             (Step::Stop { id, name, reason, grace_s, restarts }, Some(pod)) => {
                 let sequel = if restarts { ", will be restarted" } else { "" };
                 let message = format!("Container {name} {reason}{sequel}");
-                self.record_event(pod, false, "Killing", &message);
+                self.agent.record_event(pod, false, "Killing", &message);
                 worker_state.restarting.extend(restarts.then(|| id.clone()));
                 let stopped = self.stop(Some(pod), observed, &id, &name, grace_s).await;
                 self.back_off_on_error(stopped).await;
@@ -126,10 +130,10 @@ impl Worker {
         }
     }
 
-    async fn create_sandbox(&self, pod: &Value, attempt: u32) -> Result<(), String> {
+    async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), String> {
         volumes::mount(&self.agent, pod).await?;
         let log_dir = pod_log_dir(&self.agent, &self.uid);
-        let log_dir = log_files::create_pod_dir(&log_dir, &crate::pod::typed(pod))
+        let log_dir = log_files::create_pod_dir(&log_dir, pod)
             .map_err(|error| format!("{}: {error}", log_dir.display()))?;
         let config = config::sandbox(pod, attempt, &self.network.dns_settings(), &log_dir)?;
         let runtime_handler = self.runtime_handler(pod).await?;
@@ -138,28 +142,46 @@ impl Worker {
     }
 
     /// Returns the handler of the pod's RuntimeClass. An empty one selects the default runtime.
-    async fn runtime_handler(&self, pod: &Value) -> Result<String, String> {
-        let name = text(pod, "spec.runtimeClassName");
+    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+        let name = text(&pod.spec().runtime_class_name);
         if name.is_empty() {
             return Ok(String::new());
         }
-        let path = format!("/apis/node.k8s.io/v1/runtimeclasses/{name}");
-        let class = self.agent.client.get(&path).await;
-        let class =
-            class.map_err(|error| format!("failed to get RuntimeClass {name:?}: {error}"))?;
-        Ok(text(&class, "handler").to_owned())
+        let class = self.agent.client.api::<RuntimeClass>().get(name).await.map_err(ApiError::from);
+        let failed = |error| format!("failed to get RuntimeClass {name:?}: {error}");
+        class.map(|class| class.handler).map_err(failed)
+    }
+
+    /// Resolves a container's environment, in the sandbox with the address `sandbox_ip`.
+    async fn variables(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        sandbox_ip: &str,
+    ) -> Result<Vec<(String, String)>, String> {
+        let sources = environment::Sources::read(&self.agent, pod, container).await?;
+        let host_ip = self.agent.address.to_string();
+        let pod_ip = if pod.is_host_network() { &host_ip } else { sandbox_ip }.to_owned();
+        // The addresses may not have been reported yet.
+        let mut pod = pod.clone();
+        let status = pod.status.get_or_insert_default();
+        status.pod_ips = Some(vec![PodIP { ip: pod_ip.clone() }]);
+        status.host_ips = Some(vec![HostIP { ip: host_ip.clone() }]);
+        (status.pod_ip, status.host_ip) = (Some(pod_ip), Some(host_ip));
+        environment::variables(&pod, container, &sources, self.network.service_env(&pod))
     }
 
     async fn start(
         &self,
-        pod: &Value,
+        pod: &Pod,
         name: &str,
         attempt: u32,
-        list: &str,
+        list: List,
         observed: &ObservedPod,
         worker_state: &mut WorkerState,
     ) -> Result<(), StartError> {
-        let Some(container) = items(pod, list).find(|spec| text(spec, "name") == name) else {
+        let containers = list.containers(pod);
+        let Some(container) = containers.iter().find(|spec| spec.name == name) else {
             return Ok(());
         };
         let Some(sandbox) = observed.sandbox() else { return Ok(()) };
@@ -168,29 +190,14 @@ impl Worker {
         let attempt = attempt.max(logged.last().map_or(0, |last| last + 1));
         let config_error = |message: String| ("CreateContainerConfigError", message);
         // An ephemeral container is added after the pod has been checked.
-        support::check_container(container).map_err(config_error)?;
+        support::check_container(&json!(container)).map_err(config_error)?;
         let has_selinux = std::path::Path::new("/sys/fs/selinux/enforce").exists();
         config::verify_no_labels(pod, container, has_selinux).map_err(config_error)?;
         let image = self.pull_image(pod, container, worker_state).await?;
         config::verify_non_root(pod, container, &image).map_err(config_error)?;
         let enforced = self.network.enforce_policies(pod, &sandbox.ip).await;
         enforced.map_err(|message| ("NetworkNotReady", message))?;
-        let sources =
-            environment::Sources::read(&self.agent, pod, container).await.map_err(config_error)?;
-        let host_ip = self.agent.address.to_string();
-        let address =
-            if pod["spec"]["hostNetwork"] == true { &host_ip } else { &sandbox.ip }.clone();
-        let mut resolved_pod = environment::with_limits(pod, &self.agent.options);
-        resolved_pod["status"]["podIP"] = address.clone().into();
-        resolved_pod["status"]["hostIP"] = host_ip.clone().into();
-        resolved_pod["status"]["podIPs"] = serde_json::json!([{ "ip": address }]);
-        resolved_pod["status"]["hostIPs"] = serde_json::json!([{ "ip": host_ip }]);
-        let services = self.network.service_env(pod);
-        let resolved_container =
-            items(&resolved_pod, list).find(|spec| text(spec, "name") == name).unwrap_or(container);
-        let variables =
-            environment::variables(&resolved_pod, resolved_container, &sources, services)
-                .map_err(config_error)?;
+        let variables = self.variables(pod, container, &sandbox.ip).await.map_err(config_error)?;
         let mut mounts =
             volumes::mounts(&self.agent, pod, container, &variables).map_err(config_error)?;
         mounts.extend(
@@ -198,7 +205,7 @@ impl Worker {
                 .map_err(|error| config_error(error.to_string()))?,
         );
         let log_dir = pod_log_dir(&self.agent, &self.uid);
-        let log_dir = log_files::create_pod_dir(&log_dir, &crate::pod::typed(pod))
+        let log_dir = log_files::create_pod_dir(&log_dir, pod)
             .map_err(|error| config_error(error.to_string()))?;
         let seccomp = config::SeccompSettings {
             profile_dir: &self.agent.options.dir.join("seccomp"),
@@ -207,7 +214,8 @@ impl Worker {
         let mut config =
             config::container(pod, container, attempt, &variables, mounts, &image, &seccomp)
                 .map_err(config_error)?;
-        let target = text(container, "targetContainerName");
+        let ephemeral = items(&pod.spec().ephemeral_containers).iter().find(|it| it.name == name);
+        let target = ephemeral.map_or("", |it| text(&it.target_container_name));
         let is_target =
             |instance: &&ContainerInstance| instance.name == target && instance.is_running;
         if let Some(target) = observed.containers.iter().find(is_target) {
@@ -225,27 +233,27 @@ impl Worker {
         let id = match created {
             Ok(created) => created.container_id,
             Err(error) => {
-                self.record_event(pod, true, "Failed", &format!("Error: {}", error.message));
+                self.agent.record_event(pod, true, "Failed", &format!("Error: {}", error.message));
                 return Err(("CreateContainerError", error.message));
             }
         };
-        worker_state.pulled.remove(text(container, "image"));
-        self.record_event(pod, false, "Created", &format!("Created container: {name}"));
+        worker_state.pulled.remove(text(&container.image));
+        self.agent.record_event(pod, false, "Created", &format!("Created container: {name}"));
         if let Err(error) = self
             .agent
             .runtime
             .start_container(proto::StartContainerRequest { container_id: id.clone() })
             .await
         {
-            self.record_event(pod, true, "Failed", &format!("Error: {}", error.message));
+            self.agent.record_event(pod, true, "Failed", &format!("Error: {}", error.message));
             return Err(("RunContainerError", error.message));
         }
-        self.record_event(pod, false, "Started", &format!("Started container {name}"));
-        log_files::link_container_log(&log_dir, &crate::pod::typed(pod), name, attempt, &id);
+        self.agent.record_event(pod, false, "Started", &format!("Started container {name}"));
+        log_files::link_container_log(&log_dir, pod, name, attempt, &id);
         let hook = self.run_hook(pod, observed, name, &id, "postStart", POST_START_TIMEOUT);
         let hook_result = tokio::select! {
             hook_result = hook => hook_result,
-            () = self.wait_for_deletion() => Ok(()),
+            () = self.wait_for_end() => Ok(()),
         };
         if hook_result.is_err() {
             // A failed postStart hook kills the container, and the restart policy then applies.
@@ -277,12 +285,12 @@ impl Worker {
     /// Pulls a container's image as its policy requires, and returns the image.
     async fn pull_image(
         &self,
-        pod: &Value,
-        container: &Value,
+        pod: &Pod,
+        container: &Container,
         worker_state: &mut WorkerState,
     ) -> Result<proto::Image, StartError> {
-        let (image, policy) = (text(container, "image"), text(container, "imagePullPolicy"));
-        let name = text(container, "name");
+        let (image, policy) = (text(&container.image), text(&container.image_pull_policy));
+        let name = &container.name;
         let inspect_error = |error: CriError| ("ImageInspectError", error.message);
         if let Some(present) = images::inspect(&self.agent, image).await.map_err(inspect_error)?
             && (policy != "Always" || worker_state.pulled.contains(image))
@@ -292,19 +300,19 @@ impl Worker {
         if policy == "Never" {
             let message =
                 format!("Container image \"{image}\" is not present with pull policy of Never");
-            self.record_event(pod, true, "ErrImageNeverPull", &message);
+            self.agent.record_event(pod, true, "ErrImageNeverPull", &message);
             return Err(("ErrImageNeverPull", message));
         }
-        self.record_event(pod, false, "Pulling", &format!("Pulling image \"{image}\""));
+        self.agent.record_event(pod, false, "Pulling", &format!("Pulling image \"{image}\""));
         let pulled = tokio::select! {
-            pulled = async { images::pull(&self.agent, &crate::pod::typed(pod), image).await } => pulled,
-            // Abort the pull if the pod is deleted.
-            () = self.wait_for_deletion() => return Err(("ContainerCreating", String::new())),
+            pulled = images::pull(&self.agent, pod, image) => pulled,
+            // Abort the pull if the pod is deleted or evicted.
+            () = self.wait_for_end() => return Err(("ContainerCreating", String::new())),
         };
         match pulled {
             Ok(()) => {
                 worker_state.pulled.insert(image.to_owned());
-                self.record_event(
+                self.agent.record_event(
                     pod,
                     false,
                     "Pulled",
@@ -315,7 +323,7 @@ impl Worker {
             }
             Err(error) => {
                 let message = format!("Failed to pull image \"{image}\": {}", error.message);
-                self.record_event(pod, true, "Failed", &message);
+                self.agent.record_event(pod, true, "Failed", &message);
                 let is_retry =
                     worker_state.backoffs.get(name).is_some_and(|backoff| backoff.failures > 0);
                 let reason = if is_retry { "ImagePullBackOff" } else { "ErrImagePull" };
@@ -324,13 +332,16 @@ impl Worker {
         }
     }
 
-    /// Completes when the pod is terminating or deleted.
-    async fn wait_for_deletion(&self) {
+    /// Completes when the pod is terminating, deleted or evicted.
+    async fn wait_for_end(&self) {
         let mut desired = self.desired.clone();
-        let is_deleted =
-            |pod: &Option<_>| pod.as_ref().is_none_or(|pod: &Arc<Value>| is_terminating(pod));
+        let is_deleted = |pod: &Option<Arc<Pod>>| pod.as_ref().is_none_or(|it| it.is_terminating());
         // A closed channel also means the pod is gone.
-        let _ = desired.wait_for(is_deleted).await;
+        let deleted = async { drop(desired.wait_for(is_deleted).await) };
+        tokio::select! {
+            () = deleted => {}
+            () = self.agent.evictions.wait_for(&self.uid) => {}
+        }
     }
 
     /// Returns the host path of an attempt's termination log.
@@ -342,12 +353,12 @@ impl Worker {
     /// Creates the termination log and `/etc/hosts` and returns their mounts.
     fn builtin_mounts(
         &self,
-        pod: &Value,
-        container: &Value,
+        pod: &Pod,
+        container: &Container,
         attempt: u32,
         address: &str,
     ) -> std::io::Result<Vec<proto::Mount>> {
-        let termination_log = self.termination_log_path(text(container, "name"), attempt);
+        let termination_log = self.termination_log_path(&container.name, attempt);
         termination_log.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::write(&termination_log, "")?;
         fs::set_permissions(&termination_log, fs::Permissions::from_mode(0o666))?;
@@ -356,9 +367,9 @@ impl Worker {
             host_path: host_path.display().to_string(),
             ..proto::Mount::default()
         };
-        let mut mounts = vec![mount(text(container, "terminationMessagePath"), &termination_log)];
-        let mounts_hosts = items(container, "volumeMounts")
-            .any(|volume_mount| text(volume_mount, "mountPath") == "/etc/hosts");
+        let mut mounts = vec![mount(text(&container.termination_message_path), &termination_log)];
+        let mounts_hosts =
+            items(&container.volume_mounts).iter().any(|it| it.mount_path == "/etc/hosts");
         if !mounts_hosts {
             let hosts = pod_dir(&self.agent, &self.uid).join("hosts");
             fs::write(&hosts, volumes::hosts(pod, address))?;
@@ -368,7 +379,7 @@ impl Worker {
     }
 
     /// Reads the termination message of an exited container.
-    pub(super) fn termination_message(&self, pod: &Value, instance: &ContainerInstance) -> String {
+    pub(super) fn termination_message(&self, pod: &Pod, instance: &ContainerInstance) -> String {
         let (name, attempt) = (instance.name.as_str(), instance.attempt);
         let mut message = Vec::new();
         // The container controls the file size, so read only the tail.
@@ -380,11 +391,11 @@ impl Worker {
         if read.is_ok_and(|length| length > 0) {
             return String::from_utf8_lossy(&message).into_owned();
         }
-        let falls_back = |spec: &Value| {
-            spec["name"] == name && spec["terminationMessagePolicy"] == "FallbackToLogsOnError"
+        let falls_back = |spec: &Container| {
+            spec.name == name && text(&spec.termination_message_policy) == "FallbackToLogsOnError"
         };
         let has_failed = instance.exit.as_ref().is_some_and(|exit| exit.code != 0);
-        if !has_failed || !config::all_containers(pod).any(falls_back) {
+        if !has_failed || !any_container(pod, falls_back) {
             return String::new();
         }
         let dir = pod_log_dir(&self.agent, &self.uid).join(name);
@@ -396,7 +407,7 @@ impl Worker {
     /// skipped if the pod object is gone.
     async fn stop(
         &self,
-        pod: Option<&Value>,
+        pod: Option<&Pod>,
         observed: &ObservedPod,
         id: &str,
         name: &str,
@@ -412,21 +423,24 @@ impl Worker {
         self.agent.runtime.stop_container(id, remaining_s).await
     }
 
-    async fn stop_all(&self, pod: Option<&Value>, observed: &ObservedPod, grace_s: i64) {
+    async fn stop_all(&self, pod: Option<&Pod>, observed: &ObservedPod, grace_s: i64) {
         let stop = |instance: &ContainerInstance, grace_s: i64| {
             let (id, name) = (instance.id.clone(), instance.name.clone());
             async move {
                 if let Some(pod) = pod {
-                    self.record_event(pod, false, "Killing", &format!("Stopping container {name}"));
+                    self.agent.record_event(
+                        pod,
+                        false,
+                        "Killing",
+                        &format!("Stopping container {name}"),
+                    );
                 }
                 self.stop(pod, observed, &id, &name, grace_s).await
             }
         };
         // Sidecars stop last, in reverse order, because other containers may depend on them.
-        let is_sidecar = |spec: &&Value| text(spec, "restartPolicy") == "Always";
-        let init_containers = pod.into_iter().flat_map(|pod| items(pod, "spec.initContainers"));
         let sidecar_names: Vec<&str> =
-            init_containers.filter(is_sidecar).map(|spec| text(spec, "name")).collect();
+            pod.into_iter().flat_map(Pod::sidecars).map(|spec| spec.name.as_str()).collect();
         let running = observed.containers.iter().filter(|instance| instance.is_running);
         let (sidecars, others): (Vec<&ContainerInstance>, Vec<&ContainerInstance>) =
             running.partition(|instance| sidecar_names.contains(&&*instance.name));
@@ -444,10 +458,8 @@ impl Worker {
         };
         let mut desired = self.desired.clone();
         // A later delete may shorten the grace period.
-        let has_shorter_grace = |pod: &Value| {
-            pod["metadata"]["deletionGracePeriodSeconds"]
-                .as_i64()
-                .is_some_and(|grace| grace < grace_s)
+        let has_shorter_grace = |pod: &Pod| {
+            pod.metadata.deletion_grace_period_seconds.is_some_and(|grace| grace < grace_s)
         };
         let grace_shortened = async {
             if pod.is_none() {
@@ -467,19 +479,18 @@ impl Worker {
     /// Runs a lifecycle hook, if defined, with a timeout. Failures are recorded as Events.
     async fn run_hook(
         &self,
-        pod: &Value,
+        pod: &Pod,
         observed: &ObservedPod,
         name: &str,
         id: &str,
         hook_name: &str,
         timeout: Duration,
     ) -> Result<(), ()> {
-        let mut specs = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
-        let container = specs.find(|spec| text(spec, "name") == name);
-        let hook = container.map(|spec| (spec, &spec["lifecycle"][hook_name]));
-        let Some((container, hook)) = hook.filter(|(_, hook)| hook.is_object()) else {
-            return Ok(());
-        };
+        let Some(container) = pod.container(name) else { return Ok(()) };
+        let hook = container.lifecycle.as_ref().and_then(|hooks| {
+            if hook_name == "preStop" { &hooks.pre_stop } else { &hooks.post_start }.as_ref()
+        });
+        let Some(hook) = hook else { return Ok(()) };
         let target = HandlerTarget {
             agent: self.agent.clone(),
             id: id.to_owned(),
@@ -489,7 +500,7 @@ impl Worker {
         let Err(message) = target.hook(hook, timeout).await else { return Ok(()) };
         let reason =
             if hook_name == "preStop" { "FailedPreStopHook" } else { "FailedPostStartHook" };
-        self.record_event(
+        self.agent.record_event(
             pod,
             true,
             reason,

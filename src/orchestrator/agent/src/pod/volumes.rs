@@ -15,31 +15,36 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod, Volume};
 use rustix::mount::MountFlags;
-use serde_json::Value;
-use tripod_kube_api::{
-    meta::{items, text},
-    quantity::Quantity,
-};
+use tripod_kube_api::quantity::Quantity;
 
 use self::atomic_writer::{DATA_LINK, write_atomically};
-use super::{environment, pod_dir, subpaths};
+use super::{
+    environment,
+    object::{PodExt as _, items, text},
+    pod_dir, subpaths,
+};
 use crate::{AgentContext, cri::proto, local_volumes};
 
 /// Maximum number of failed volumes of a pod that are reported at once.
 const FAILURES_MAX: usize = 8;
 
-fn volume_dir(agent: &AgentContext, pod: &Value, volume: &Value) -> PathBuf {
+fn volume_dir(agent: &AgentContext, pod: &Pod, volume: &Volume) -> PathBuf {
     let parent = if is_claim(volume) { "claims" } else { "volumes" };
-    pod_dir(agent, text(pod, "metadata.uid")).join(parent).join(text(volume, "name"))
+    pod_dir(agent, pod.uid()).join(parent).join(&volume.name)
 }
 
-fn is_claim(volume: &Value) -> bool {
-    volume.get("persistentVolumeClaim").or(volume.get("ephemeral")).is_some()
+fn is_claim(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
-fn fs_group(pod: &Value) -> Option<u32> {
-    u32::try_from(pod["spec"]["securityContext"]["fsGroup"].as_u64()?).ok()
+fn is_secret(volume: &Volume) -> bool {
+    volume.secret.is_some() || volume.projected.is_some()
+}
+
+fn fs_group(pod: &Pod) -> Option<u32> {
+    u32::try_from(pod.security().fs_group?).ok()
 }
 
 /// Creates or refreshes each volume of a pod, whether or not others fail. A volume that cannot be
@@ -47,15 +52,15 @@ fn fs_group(pod: &Value) -> Option<u32> {
 ///
 /// # Errors
 /// Returns the kubelet-style messages of the volumes that could not be set up.
-pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), String> {
+pub(crate) async fn mount(agent: &AgentContext, pod: &Pod) -> Result<(), String> {
     let (mut failures, mut bytes_left) = (Vec::new(), projection::POD_BYTES_MAX);
-    for volume in items(pod, "spec.volumes") {
+    for volume in items(&pod.spec().volumes) {
         if let Err(reason) = set_up(agent, pod, volume, &mut bytes_left).await
             && failures.len() < FAILURES_MAX
         {
-            let name = text(volume, "name");
+            let name = &volume.name;
             let message = format!("MountVolume.SetUp failed for volume \"{name}\": {reason}");
-            agent.client.record_event(pod, true, "FailedMount", &message, &agent.options.name);
+            agent.record_event(pod, true, "FailedMount", &message);
             failures.push(message);
         }
     }
@@ -64,28 +69,21 @@ pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), Strin
 
 async fn set_up(
     agent: &AgentContext,
-    pod: &Value,
-    volume: &Value,
+    pod: &Pod,
+    volume: &Volume,
     bytes_left: &mut usize,
 ) -> Result<(), String> {
     let (dir, group) = (volume_dir(agent, pod, volume), fs_group(pod));
-    let mut fields = volume.as_object().into_iter().flatten();
-    let (kind, source) = fields.find(|(field, _)| *field != "name").ok_or("it has no source")?;
-    let result = match kind.as_str() {
-        "emptyDir" => set_up_empty_dir(&dir, source, group),
-        "hostPath" => {
-            return check_host_path(Path::new(text(source, "path")), text(source, "type"));
-        }
-        "persistentVolumeClaim" | "ephemeral" => {
-            return set_up_claim(agent, pod, volume, &dir).await;
-        }
-        kind if projection::KINDS.contains(&kind) => {
-            let files = projection::collect(agent, pod, (kind, source), &dir, bytes_left).await?;
-            let is_secret = matches!(kind, "secret" | "projected");
-            prepare_for_files(&dir, is_secret, group)
-                .and_then(|()| write_atomically(&dir, &files, group))
-        }
-        other => return Err(format!("volumes of type {other} are not supported")),
+    let result = if let Some(source) = &volume.empty_dir {
+        set_up_empty_dir(&dir, source, group)
+    } else if let Some(source) = &volume.host_path {
+        return check_host_path(Path::new(&source.path), text(&source.type_));
+    } else if is_claim(volume) {
+        return set_up_claim(agent, pod, volume, &dir).await;
+    } else {
+        let files = projection::collect(agent, pod, volume, &dir, bytes_left).await?;
+        prepare_for_files(&dir, is_secret(volume), group)
+            .and_then(|()| write_atomically(&dir, &files, group))
     };
     result.map_err(|error| error.to_string())
 }
@@ -94,8 +92,8 @@ async fn set_up(
 /// refreshes and reboots neither read the API nor apply `fsGroup` again.
 async fn set_up_claim(
     agent: &AgentContext,
-    pod: &Value,
-    volume: &Value,
+    pod: &Pod,
+    volume: &Volume,
     link: &Path,
 ) -> Result<(), String> {
     if link.is_symlink() {
@@ -103,7 +101,7 @@ async fn set_up_claim(
     }
     let claims::HostDirectory { path, takes_group } = claims::resolve(agent, pod, volume).await?;
     if let Some(group) = fs_group(pod).filter(|_| takes_group && is_writable(volume)) {
-        let trusts_root = text(pod, "spec.securityContext.fsGroupChangePolicy") == "OnRootMismatch";
+        let trusts_root = text(&pod.security().fs_group_change_policy) == "OnRootMismatch";
         let root = path.clone();
         let task = tokio::task::spawn_blocking(move || ownership::apply(&root, group, trusts_root));
         let result = task.await.unwrap_or_else(|error| Err(error.into()));
@@ -150,8 +148,12 @@ fn prepare_for_files(dir: &Path, is_secret: bool, group: Option<u32>) -> io::Res
     set_root_mode(dir, 0o755, group)
 }
 
-fn set_up_empty_dir(dir: &Path, source: &Value, group: Option<u32>) -> io::Result<()> {
-    let is_in_memory = match text(source, "medium") {
+fn set_up_empty_dir(
+    dir: &Path,
+    source: &EmptyDirVolumeSource,
+    group: Option<u32>,
+) -> io::Result<()> {
+    let is_in_memory = match text(&source.medium) {
         "" => false,
         "Memory" => true,
         other => return Err(io::Error::other(format!("medium {other} is not supported"))),
@@ -162,7 +164,7 @@ fn set_up_empty_dir(dir: &Path, source: &Value, group: Option<u32>) -> io::Resul
     }
     fs::create_dir_all(dir)?;
     if is_in_memory {
-        let size = source["sizeLimit"].as_str().and_then(Quantity::parse);
+        let size = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0));
         let options = size.map(|size| format!("size={}", size.value()));
         mount_tmpfs(dir, MountFlags::empty(), options.unwrap_or_default())?;
     }
@@ -200,58 +202,60 @@ pub(crate) async fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
 }
 
 /// Returns whether containers may write to the volume.
-fn is_writable(volume: &Value) -> bool {
-    volume.get("emptyDir").or(volume.get("hostPath")).is_some()
-        || is_claim(volume) && volume["persistentVolumeClaim"]["readOnly"] != true
+fn is_writable(volume: &Volume) -> bool {
+    let claim = volume.persistent_volume_claim.as_ref();
+    volume.empty_dir.is_some()
+        || volume.host_path.is_some()
+        || is_claim(volume) && claim.is_none_or(|claim| claim.read_only != Some(true))
 }
 
 /// Returns a container's volume mounts.
 pub(super) fn mounts(
     agent: &AgentContext,
-    pod: &Value,
-    container: &Value,
+    pod: &Pod,
+    container: &Container,
     variables: &[(String, String)],
 ) -> Result<Vec<proto::Mount>, String> {
-    let uid = text(pod, "metadata.uid");
-    if items(container, "volumeDevices").next().is_some() {
+    let uid = pod.uid();
+    if !items(&container.volume_devices).is_empty() {
         return Err("volumeDevices are not supported".to_owned());
     }
     let mut mounts = Vec::new();
-    for (index, mount) in items(container, "volumeMounts").enumerate() {
-        let name = text(mount, "name");
-        let volume = items(pod, "spec.volumes").find(|volume| text(volume, "name") == name);
+    for (index, mount) in items(&container.volume_mounts).iter().enumerate() {
+        let name = &mount.name;
+        let volume = items(&pod.spec().volumes).iter().find(|volume| volume.name == *name);
         let volume = volume.ok_or_else(|| format!("volume {name} not found"))?;
-        let mut path = match volume.get("hostPath") {
-            Some(source) => PathBuf::from(text(source, "path")),
+        let mut path = match &volume.host_path {
+            Some(source) => PathBuf::from(&source.path),
             None if is_claim(volume) => claim_target(&volume_dir(agent, pod, volume))?,
             None => volume_dir(agent, pod, volume),
         };
-        if text(mount, "recursiveReadOnly") == "Enabled" {
+        if text(&mount.recursive_read_only) == "Enabled" {
             return Err(format!("volume {name}: recursiveReadOnly Enabled is not supported"));
         }
-        let subpath = environment::expand(text(mount, "subPathExpr"), variables);
-        let subpath = if subpath.is_empty() { text(mount, "subPath").to_owned() } else { subpath };
+        let subpath = environment::expand(text(&mount.sub_path_expr), variables);
+        let subpath = if subpath.is_empty() { text(&mount.sub_path).to_owned() } else { subpath };
         if !subpath.is_empty() {
             if subpath.starts_with('/') || subpath.split('/').any(|part| part == "..") {
                 return Err(format!("subPath {subpath} escapes volume {name}"));
             }
-            let target = pod_dir(agent, uid).join("subpaths").join(text(container, "name"));
+            let target = pod_dir(agent, uid).join("subpaths").join(&container.name);
             let target = target.join(index.to_string());
             subpaths::bind_mount(&path, &subpath, &target)
                 .map_err(|error| format!("subPath {subpath} of volume {name}: {error}"))?;
             path = target;
         }
-        let propagation = match text(mount, "mountPropagation") {
+        let propagation = match text(&mount.mount_propagation) {
             "HostToContainer" => proto::MountPropagation::PropagationHostToContainer,
             "Bidirectional" => proto::MountPropagation::PropagationBidirectional,
             _ => proto::MountPropagation::PropagationPrivate,
         };
         mounts.push(proto::Mount {
-            container_path: text(mount, "mountPath").to_owned(),
+            container_path: mount.mount_path.clone(),
             host_path: path.display().to_string(),
             // Volumes that the agent writes are read-only, so containers cannot plant symlinks in
             // them.
-            readonly: mount["readOnly"] == true || !is_writable(volume),
+            readonly: mount.read_only == Some(true) || !is_writable(volume),
             propagation: propagation.into(),
         });
     }
@@ -259,27 +263,25 @@ pub(super) fn mounts(
 }
 
 /// Renders a pod's `/etc/hosts` in the kubelet's format.
-pub(super) fn hosts(pod: &Value, address: &str) -> String {
+pub(super) fn hosts(pod: &Pod, address: &str) -> String {
     let mut file = String::new();
-    if pod["spec"]["hostNetwork"] == true {
+    if pod.is_host_network() {
         file += "# Kubernetes-managed hosts file (host network).\n";
         file += &fs::read_to_string("/etc/hosts").unwrap_or_default();
     } else {
         file += "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n\
                  ::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
                  fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n";
-        let (name, subdomain) = (super::config::hostname(pod), text(pod, "spec.subdomain"));
-        let fqdn =
-            format!("{name}.{subdomain}.{}.svc.cluster.local\t", text(pod, "metadata.namespace"));
+        let (name, subdomain) = (super::config::hostname(pod), text(&pod.spec().subdomain));
+        let fqdn = format!("{name}.{subdomain}.{}.svc.cluster.local\t", pod.namespace());
         let _ =
             writeln!(file, "{address}\t{}{name}", if subdomain.is_empty() { "" } else { &fqdn });
     }
-    for (index, alias) in items(pod, "spec.hostAliases").enumerate() {
+    for (index, alias) in items(&pod.spec().host_aliases).iter().enumerate() {
         if index == 0 {
             file += "\n# Entries added by HostAliases.\n";
         }
-        let names: Vec<&str> = items(alias, "hostnames").filter_map(Value::as_str).collect();
-        let _ = writeln!(file, "{}\t{}", text(alias, "ip"), names.join("\t"));
+        let _ = writeln!(file, "{}\t{}", alias.ip, items(&alias.hostnames).join("\t"));
     }
     file
 }
@@ -288,7 +290,7 @@ pub(super) fn hosts(pod: &Value, address: &str) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::*;
+    use super::{super::object::typed, *};
 
     #[test]
     fn host_path_must_have_its_type() {
@@ -310,7 +312,8 @@ mod tests {
         let aliases = json!([{ "ip": "192.0.2.1", "hostnames": ["a", "b"] }]);
         for (is_on_host, header) in [(false, "file.\n"), (true, "file (host network).\n")] {
             let spec = json!({ "hostNetwork": is_on_host, "hostAliases": aliases });
-            let file = hosts(&json!({ "metadata": { "name": "p" }, "spec": spec }), "192.0.2.7");
+            let file =
+                hosts(&typed(&json!({ "metadata": { "name": "p" }, "spec": spec })), "192.0.2.7");
             assert!(file.starts_with(&format!("# Kubernetes-managed hosts {header}")), "{file}");
             assert!(file.ends_with("HostAliases.\n192.0.2.1\ta\tb\n"), "{file}");
             assert_eq!(file.contains("192.0.2.7\tp\n"), !is_on_host);

@@ -9,9 +9,8 @@ use std::{
 };
 
 use hyper::header::{HeaderName, HeaderValue};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::HTTPGetAction;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tripod_kube_api::meta::{items, text};
 
 use crate::Stream;
 
@@ -79,8 +78,9 @@ impl fmt::Display for Url {
 
 /// Renders the request of an `httpGet` handler. Its headers replace the default ones, and an empty
 /// value removes a default.
-pub(super) fn request(url: &Url, get: &Value, user_agent: &str) -> io::Result<String> {
-    let custom = || items(get, "httpHeaders").map(|it| (text(it, "name"), text(it, "value")));
+pub(super) fn request(url: &Url, get: &HTTPGetAction, user_agent: &str) -> io::Result<String> {
+    let custom =
+        || get.http_headers.iter().flatten().map(|it| (it.name.as_str(), it.value.as_str()));
     let defaults = [("Host", url.server.as_str()), ("User-Agent", user_agent), ("Accept", "*/*")];
     let mut headers: Vec<(&str, &str)> = defaults.to_vec();
     headers.retain(|(name, _)| !custom().any(|(other, _)| other.eq_ignore_ascii_case(name)));
@@ -132,6 +132,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::pod::object::typed;
 
     fn url(path: &str) -> Url {
         Url::new(false, "10.0.0.1:80".into(), path)
@@ -139,8 +140,9 @@ mod tests {
 
     #[test]
     fn spec_cannot_add_a_line_to_the_request() {
-        let get =
-            |name: &str, value: &str| json!({ "httpHeaders": [{ "name": name, "value": value }] });
+        let get = |name: &str, value: &str| {
+            typed::<HTTPGetAction>(&json!({ "httpHeaders": [{ "name": name, "value": value }] }))
+        };
         assert_eq!(
             request(&url("a?b=%20 HTTP/1.1\r\n\r\nPUT /kv"), &get("accept", ""), "probe").unwrap(),
             "GET /a?b=%20%20HTTP/1.1%0D%0A%0D%0APUT%20/kv HTTP/1.1\r\nHost: 10.0.0.1:80\r\n\

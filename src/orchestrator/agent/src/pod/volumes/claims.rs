@@ -2,14 +2,15 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use k8s_openapi::api::core::v1::{
-    Node, NodeSelector, NodeSelectorRequirement, PersistentVolume, PersistentVolumeClaim,
-};
-use serde_json::Value;
-use tripod_kube_api::{meta::text, selector::parse_expression};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 
 use super::check_host_path;
-use crate::{AgentContext, informer::key_of, local_volumes};
+use crate::{
+    AgentContext, ApiError,
+    informer::key_of,
+    local_volumes,
+    pod::{admission::matches_node, object::PodExt as _},
+};
 
 /// How often, and at what interval, a volume that has no node yet is read again. The control plane
 /// assigns it as soon as it sees the pod.
@@ -26,8 +27,8 @@ pub(super) struct HostDirectory {
 /// Resolves a `persistentVolumeClaim` or `ephemeral` volume of a pod.
 pub(super) async fn resolve(
     agent: &AgentContext,
-    pod: &Value,
-    volume: &Value,
+    pod: &Pod,
+    volume: &Volume,
 ) -> Result<HostDirectory, String> {
     let volume = bound_volume(agent, pod, volume).await?;
     let name = key_of(&volume).1;
@@ -42,9 +43,8 @@ pub(super) async fn resolve(
     }
     // A pod with `nodeName` has not passed the scheduler.
     if let Some(required) = spec.node_affinity.as_ref().and_then(|it| it.required.as_ref()) {
-        let node = agent.client.get(&format!("/api/v1/nodes/{}", agent.options.name)).await;
-        let node = serde_json::from_value(node.map_err(|error| error.message)?);
-        if !matches_node(required, &node.map_err(|error| error.to_string())?) {
+        let node = agent.client.api::<Node>().get(&agent.options.name).await;
+        if !matches_node(required, &node.map_err(|error| ApiError::from(error).message)?) {
             return Err(format!("this node does not match the node affinity of volume {name}"));
         }
     }
@@ -71,25 +71,20 @@ pub(super) async fn resolve(
 /// Reads the claim of a pod's volume, and returns the PersistentVolume that it is bound to.
 async fn bound_volume(
     agent: &AgentContext,
-    pod: &Value,
-    volume: &Value,
+    pod: &Pod,
+    volume: &Volume,
 ) -> Result<PersistentVolume, String> {
-    let is_ephemeral = volume["ephemeral"].is_object();
-    let name = if is_ephemeral {
-        format!("{}-{}", text(pod, "metadata.name"), text(volume, "name"))
-    } else {
-        text(volume, "persistentVolumeClaim.claimName").to_owned()
+    let name = match &volume.persistent_volume_claim {
+        Some(source) => source.claim_name.clone(),
+        None => format!("{}-{}", pod.name(), volume.name),
     };
     // The API does not validate the name, and it becomes part of a URL.
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) {
         return Err(format!("{name:?} is not the name of a claim"));
     }
-    let namespace = text(pod, "metadata.namespace");
-    let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}");
-    let claim = agent.client.get(&path).await.map_err(|error| error.message)?;
-    let claim: PersistentVolumeClaim =
-        serde_json::from_value(claim).map_err(|error| format!("invalid claim {name}: {error}"))?;
-    let owner = is_ephemeral.then(|| text(pod, "metadata.uid"));
+    let claim = agent.client.namespaced::<PersistentVolumeClaim>(pod.namespace()).get(&name).await;
+    let claim = claim.map_err(|error| ApiError::from(error).message)?;
+    let owner = volume.persistent_volume_claim.is_none().then(|| pod.uid());
     let volume_name = volume_name(&claim, owner)?;
     let mut volume = local_volumes::get(agent, volume_name).await?;
     for _ in 0..ASSIGNMENT_POLLS_MAX {
@@ -127,25 +122,9 @@ fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool
     uid.is_some() && uid == claim.metadata.uid.as_ref()
 }
 
-fn matches_node(selector: &NodeSelector, node: &Node) -> bool {
-    let holds = |expression: &NodeSelectorRequirement, value: Option<&String>| {
-        let requirement =
-            serde_json::to_value(expression).ok().and_then(|it| parse_expression(&it));
-        requirement.is_some_and(|requirement| requirement.allows(value.map(String::as_str)))
-    };
-    let label = |key: &str| node.metadata.labels.as_ref()?.get(key);
-    selector.node_selector_terms.iter().any(|term| {
-        let labels = term.match_expressions.iter().flatten().map(|it| holds(it, label(&it.key)));
-        let names =
-            term.match_fields.iter().flatten().map(|it| holds(it, node.metadata.name.as_ref()));
-        // An empty term matches no node.
-        labels.chain(names).reduce(|all, one| all && one).unwrap_or(false)
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::{Value, from_value, json};
 
     use super::*;
 

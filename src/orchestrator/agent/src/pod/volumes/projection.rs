@@ -1,19 +1,30 @@
 //! Collects the files of ConfigMap, Secret, downward API and projected volumes.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{fs, path::Path};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde_json::{Value, json};
-use tripod_kube_api::meta::{items, text};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use k8s_openapi::api::{
+    authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
+    core::v1::{
+        DownwardAPIVolumeFile, KeyToPath, Pod, ServiceAccount, ServiceAccountTokenProjection,
+        Volume, VolumeProjection,
+    },
+};
+use kube::api::PostParams;
 
 use super::{
     atomic_writer::{FileData, Files, normalize},
     fs_group,
 };
-use crate::{AgentContext, pod::environment};
+use crate::{
+    AgentContext, ApiError,
+    pod::{
+        config::effective,
+        environment::{self, Reference},
+        object::{ContainerExt as _, PodExt as _, items, text},
+    },
+};
 
-/// The kinds of volume whose files the agent writes.
-pub(super) const KINDS: [&str; 4] = ["configMap", "downwardAPI", "projected", "secret"];
 /// Maximum size of all such files of a pod. They are in memory, and one key can be listed often.
 pub(super) const POD_BYTES_MAX: usize = 64 << 20;
 /// Size charged for each directory or file in a path.
@@ -28,36 +39,44 @@ const TOKEN_REFRESH_PERCENT: i64 = 50;
 /// The files of one volume while they are collected.
 struct Collector<'a> {
     agent: &'a AgentContext,
-    pod: &'a Value,
+    pod: &'a Pod,
     files: Files,
     default_mode: i64,
     bytes_left: usize,
 }
 
-/// Returns the files of a volume of one of the [`KINDS`], and subtracts their size from
-/// `bytes_left`.
+/// Returns the files of a volume, and subtracts their size from `bytes_left`.
+///
+/// # Errors
+/// Fails if a source cannot be read, or if the agent does not write the files of such a volume.
 pub(super) async fn collect(
     agent: &AgentContext,
-    pod: &Value,
-    (kind, source): (&str, &Value),
+    pod: &Pod,
+    volume: &Volume,
     volume_dir: &Path,
     bytes_left: &mut usize,
 ) -> Result<Files, String> {
-    let default_mode = source["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT);
+    let default_mode = (volume.config_map.as_ref().and_then(|it| it.default_mode))
+        .or(volume.secret.as_ref().and_then(|it| it.default_mode))
+        .or(volume.downward_api.as_ref().and_then(|it| it.default_mode))
+        .or(volume.projected.as_ref().and_then(|it| it.default_mode))
+        .map_or(FILE_MODE_DEFAULT, i64::from);
     let mut collector =
         Collector { agent, pod, files: Files::new(), default_mode, bytes_left: *bytes_left };
-    let mut sources = vec![(kind, source)];
-    if kind == "projected" {
-        let fields = items(source, "sources").filter_map(Value::as_object).flatten();
-        sources = fields.map(|(kind, source)| (kind.as_str(), source)).collect();
-    }
-    for (kind, source) in sources {
-        match kind {
-            "configMap" | "secret" => collector.add_object(kind == "secret", source).await?,
-            "downwardAPI" => collector.add_downward_api(source)?,
-            "serviceAccountToken" => collector.add_token(source, volume_dir).await?,
-            other => return Err(format!("projected sources of type {other} are not supported")),
+    if let Some(source) = &volume.config_map {
+        let reference = Reference::config_map(&source.name, source.optional);
+        collector.add_object(reference, items(&source.items)).await?;
+    } else if let Some(source) = &volume.secret {
+        let reference = Reference::secret(text(&source.secret_name), source.optional);
+        collector.add_object(reference, items(&source.items)).await?;
+    } else if let Some(source) = &volume.downward_api {
+        collector.add_downward_api(items(&source.items))?;
+    } else if let Some(projected) = &volume.projected {
+        for source in items(&projected.sources) {
+            collector.add_projection(source, volume_dir).await?;
         }
+    } else {
+        return Err("volumes of its type are not supported".to_owned());
     }
     *bytes_left = collector.bytes_left;
     Ok(collector.files)
@@ -74,69 +93,83 @@ impl Collector<'_> {
         Ok(())
     }
 
-    fn add_item(&mut self, item: &Value, bytes: Vec<u8>) -> Result<(), String> {
-        let mode = item["mode"].as_i64().unwrap_or(self.default_mode);
-        self.add(text(item, "path"), (bytes, mode, None))
+    fn add_item(&mut self, path: &str, mode: Option<i32>, bytes: Vec<u8>) -> Result<(), String> {
+        self.add(path, (bytes, mode.map_or(self.default_mode, i64::from), None))
     }
 
-    /// Adds all keys of a ConfigMap or Secret, or only those in `items`.
-    async fn add_object(&mut self, is_secret: bool, source: &Value) -> Result<(), String> {
-        let namespace = text(self.pod, "metadata.namespace");
-        let name = source["secretName"].as_str().unwrap_or_else(|| text(source, "name"));
-        let kind = if is_secret { "secrets" } else { "configmaps" };
-        let is_optional = source["optional"] == true;
-        let path = format!("/api/v1/namespaces/{namespace}/{kind}/{name}");
-        let object = match self.agent.client.get(&path).await {
-            Err(error) if is_optional && error.is_not_found() => return Ok(()),
-            object => object.map_err(|error| error.message)?,
+    async fn add_projection(
+        &mut self,
+        source: &VolumeProjection,
+        volume_dir: &Path,
+    ) -> Result<(), String> {
+        if source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some() {
+            return Err(
+                "clusterTrustBundle and podCertificate sources are not supported".to_owned()
+            );
+        }
+        if let Some(it) = &source.config_map {
+            self.add_object(Reference::config_map(&it.name, it.optional), items(&it.items)).await?;
+        }
+        if let Some(it) = &source.secret {
+            self.add_object(Reference::secret(&it.name, it.optional), items(&it.items)).await?;
+        }
+        if let Some(it) = &source.downward_api {
+            self.add_downward_api(items(&it.items))?;
+        }
+        if let Some(it) = &source.service_account_token {
+            self.add_token(it, volume_dir).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the `keys` of a ConfigMap or Secret, or all of them if none is listed.
+    async fn add_object(
+        &mut self,
+        reference: Reference<'_>,
+        keys: &[KeyToPath],
+    ) -> Result<(), String> {
+        let Some([mut data, binary_data]) = reference.read(self.agent, self.pod).await? else {
+            return Ok(());
         };
-        let mut data: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
-        for (field, is_encoded) in [("data", is_secret), ("binaryData", true)] {
-            for (key, value) in object[field].as_object().into_iter().flatten() {
-                let value = value.as_str().unwrap_or_default();
-                let bytes = if is_encoded {
-                    STANDARD.decode(value).unwrap_or_default()
-                } else {
-                    value.as_bytes().to_vec()
-                };
-                data.insert(key, bytes);
-            }
+        data.extend(binary_data);
+        if keys.is_empty() {
+            return data.into_iter().try_for_each(|(key, bytes)| self.add_item(&key, None, bytes));
         }
-        if items(source, "items").next().is_none() {
-            let mode = self.default_mode;
-            return data
-                .into_iter()
-                .try_for_each(|(key, bytes)| self.add(key, (bytes, mode, None)));
-        }
-        for item in items(source, "items") {
-            let key = text(item, "key");
+        for KeyToPath { key, mode, path } in keys {
             match data.get(key) {
-                Some(bytes) => self.add_item(item, bytes.clone())?,
-                None if is_optional => {}
+                Some(bytes) => self.add_item(path, *mode, bytes.clone())?,
+                None if reference.is_optional => {}
                 None => return Err(format!("references non-existent config key: {key}")),
             }
         }
         Ok(())
     }
 
-    fn add_downward_api(&mut self, source: &Value) -> Result<(), String> {
-        let mut with_limits = None;
-        for item in items(source, "items") {
-            let value = if item["fieldRef"].is_object() {
-                environment::field(self.pod, text(item, "fieldRef.fieldPath"))
-            } else {
-                let pod = with_limits
-                    .get_or_insert_with(|| environment::with_limits(self.pod, &self.agent.options));
-                environment::resource(pod, &Value::Null, &item["resourceFieldRef"])
+    fn add_downward_api(&mut self, files: &[DownwardAPIVolumeFile]) -> Result<(), String> {
+        let mut node_resources = None;
+        for file in files {
+            let value = match (&file.field_ref, &file.resource_field_ref) {
+                (Some(selector), _) => environment::field(self.pod, &selector.field_path),
+                (_, Some(selector)) => {
+                    let [_, allocatable] = node_resources.get_or_insert_with(|| {
+                        crate::node::capacity_and_allocatable(&self.agent.options)
+                    });
+                    environment::resource(self.pod, None, selector, allocatable)
+                }
+                _ => String::new(),
             };
-            self.add_item(item, value.into_bytes())?;
+            self.add_item(&file.path, file.mode, value.into_bytes())?;
         }
         Ok(())
     }
 
-    async fn add_token(&mut self, source: &Value, volume_dir: &Path) -> Result<(), String> {
+    async fn add_token(
+        &mut self,
+        source: &ServiceAccountTokenProjection,
+        volume_dir: &Path,
+    ) -> Result<(), String> {
         // The path is checked before the current token is read from it.
-        let path = normalize(text(source, "path"))?;
+        let path = normalize(&source.path)?;
         let token = token(self.agent, self.pod, source, &volume_dir.join(&path)).await?;
         let owner = common_user(self.pod);
         let is_private = owner.or(fs_group(self.pod)).is_some();
@@ -146,48 +179,58 @@ impl Collector<'_> {
 }
 
 /// Returns the user that all containers of a pod are set to run as, if there is one.
-fn common_user(pod: &Value) -> Option<u32> {
-    let user = |holder: &Value| holder["securityContext"]["runAsUser"].as_u64();
-    let containers = items(pod, "spec.initContainers").chain(items(pod, "spec.containers"));
-    let users = containers.map(|container| user(container).or(user(&pod["spec"])));
+fn common_user(pod: &Pod) -> Option<u32> {
+    let users =
+        pod.init_and_regular_containers().map(|it| effective!(pod, it, run_as_user).copied());
     u32::try_from(users.reduce(|first, other| first.filter(|_| first == other))??).ok()
+}
+
+/// The claims of a token that give its lifetime, in Unix seconds.
+#[derive(serde::Deserialize)]
+struct Lifetime {
+    iat: i64,
+    exp: i64,
 }
 
 /// Returns a service account token, reusing the existing one until it is due for refresh.
 async fn token(
     agent: &AgentContext,
-    pod: &Value,
-    source: &Value,
+    pod: &Pod,
+    source: &ServiceAccountTokenProjection,
     token_path: &Path,
 ) -> Result<String, String> {
     if let Ok(token) = fs::read_to_string(token_path)
         && let Some(claims) = token.split('.').nth(1)
-        && let Ok(claims) = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(claims)
-        && let Ok(claims) = serde_json::from_slice::<Value>(&claims)
-        && let (Some(issued), Some(expires)) = (claims["iat"].as_i64(), claims["exp"].as_i64())
+        && let Ok(claims) = URL_SAFE_NO_PAD.decode(claims)
+        && let Ok(Lifetime { iat: issued, exp: expires }) = serde_json::from_slice(&claims)
         && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_REFRESH_PERCENT
     {
         return Ok(token);
     }
-    let (namespace, account) =
-        (text(pod, "metadata.namespace"), text(pod, "spec.serviceAccountName"));
-    let audiences: Vec<&str> =
-        [text(source, "audience")].into_iter().filter(|audience| !audience.is_empty()).collect();
-    let request = json!({
-        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
-        "spec": {
-            "audiences": audiences, "expirationSeconds": source["expirationSeconds"],
-            "boundObjectRef": { "kind": "Pod", "apiVersion": "v1", "name": text(pod, "metadata.name"), "uid": text(pod, "metadata.uid") },
-        },
-    });
-    let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
-    let response = agent.client.create(&path, &request).await.map_err(|error| error.message)?;
-    Ok(text(&response, "status.token").to_owned())
+    let spec = TokenRequestSpec {
+        audiences: Some(source.audience.iter().filter(|it| !it.is_empty()).cloned().collect()),
+        expiration_seconds: source.expiration_seconds,
+        bound_object_ref: Some(BoundObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            name: pod.metadata.name.clone(),
+            uid: pod.metadata.uid.clone(),
+        }),
+    };
+    let request = TokenRequest { spec: Some(spec), ..TokenRequest::default() };
+    let accounts = agent.client.namespaced::<ServiceAccount>(pod.namespace());
+    let account = text(&pod.spec().service_account_name);
+    let response = accounts.create_token_request(account, &PostParams::default(), &request).await;
+    let status = response.map_err(|error| ApiError::from(error).message)?.status;
+    status.and_then(|it| it.token).ok_or_else(|| "the API server returned no token".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::pod::object::typed;
 
     #[test]
     fn token_has_an_owner_only_if_all_containers_agree() {
@@ -201,7 +244,7 @@ mod tests {
             let mut spec = holder(pod_user);
             spec["initContainers"] = json!([holder(users[0])]);
             spec["containers"] = json!([holder(users[1])]);
-            assert_eq!(common_user(&json!({ "spec": spec })), expected, "{spec}");
+            assert_eq!(common_user(&typed(&json!({ "spec": spec }))), expected, "{spec}");
         }
     }
 }
