@@ -16,7 +16,7 @@ pub(crate) mod volumes;
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use admission::{AdmittedPods, DesiredPod, Host};
-use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStatus, LinuxContainerUser, Node, Pod, PodStatus};
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use object::{List, PodExt as _, text};
 use plan::{ContainerExit, ContainerInstance, ObservedPod, Step, WorkerState};
@@ -414,6 +414,11 @@ fn container_from_status(sandbox: &str, mut status: proto::ContainerStatus) -> C
         image: status.annotations.remove(IMAGE_ANNOTATION).unwrap_or_default(),
         must_restart: false,
         image_id: status.image_ref,
+        user: status.user.and_then(|user| user.linux).map(|user| LinuxContainerUser {
+            uid: user.uid,
+            gid: user.gid,
+            supplemental_groups: Some(user.supplemental_groups).filter(|it| !it.is_empty()),
+        }),
         exit: has_exited.then(|| ContainerExit {
             code: if is_unknown { 137 } else { status.exit_code },
             reason: reason.to_owned(),

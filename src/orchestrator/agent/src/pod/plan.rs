@@ -6,7 +6,7 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::{
-    Container, ContainerRestartRuleOnExitCodes, ContainerStatus, Pod,
+    Container, ContainerRestartRuleOnExitCodes, ContainerStatus, LinuxContainerUser, Pod,
 };
 
 use super::{
@@ -53,6 +53,8 @@ pub(crate) struct ContainerInstance {
     /// The image as the pod named it. Empty if an older agent created the container.
     pub(crate) image: String,
     pub(crate) image_id: String,
+    /// The identity of the first process, if the runtime reports it.
+    pub(crate) user: Option<LinuxContainerUser>,
     /// The agent stopped the container in order to restart it, so its exit code does not count.
     pub(crate) must_restart: bool,
     pub(crate) exit: Option<ContainerExit>,

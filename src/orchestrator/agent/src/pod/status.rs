@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodStatus,
+    ContainerStateWaiting, ContainerStatus, ContainerUser, HostIP, Pod, PodCondition, PodIP,
+    PodStatus, VolumeMount, VolumeMountStatus,
 };
 
 use super::{
@@ -248,6 +249,9 @@ impl Reporter<'_> {
         };
         let image = instance.map(|instance| instance.image.as_str()).filter(|it| !it.is_empty());
         let attempt = instance.map(|instance| instance.attempt.try_into().unwrap_or(i32::MAX));
+        // Pods cannot be resized, so a container that exists has the resources of its spec.
+        let resources = instance.map(|_| container.resources.clone().unwrap_or_default());
+        let mounts = items(&container.volume_mounts).iter().map(mount_status);
         ContainerStatus {
             name: name.to_owned(),
             image: image.unwrap_or(text(&container.image)).to_owned(),
@@ -258,6 +262,12 @@ impl Reporter<'_> {
             ready: is_ready,
             started: Some(probes.is_started),
             restart_count: attempt.unwrap_or(stored.restart_count),
+            allocated_resources: resources.as_ref().and_then(|it| it.requests.clone()),
+            resources,
+            user: instance
+                .and_then(|it| it.user.clone())
+                .map(|it| ContainerUser { linux: Some(it) }),
+            volume_mounts: unless_empty(mounts.collect()),
             ..ContainerStatus::default()
         }
     }
@@ -302,6 +312,18 @@ impl Reporter<'_> {
         // A terminated state that the restart policy considers final could not be left again.
         (instance.must_restart || self.worker_state.backoffs.contains_key(name))
             .then(|| self.start_wait(name))
+    }
+}
+
+fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
+    let read_only = mount.read_only.filter(|is_read_only| *is_read_only);
+    VolumeMountStatus {
+        name: mount.name.clone(),
+        mount_path: mount.mount_path.clone(),
+        read_only,
+        // The agent makes no recursively read-only mounts.
+        recursive_read_only: read_only.map(|_| "Disabled".to_owned()),
+        ..VolumeMountStatus::default()
     }
 }
 
@@ -533,6 +555,29 @@ mod tests {
         let pod = report(&pod, &[("a", None)], "");
         assert_eq!(condition(&pod, "x.io/gate"), Some(&gate));
         assert_eq!(condition(&pod, "Ready"), Some(&ready));
+    }
+
+    #[test]
+    fn reports_resources_user_and_mounts() {
+        let resources = json!({ "limits": { "cpu": "1" }, "requests": { "cpu": "100m" } });
+        let mut mounts = json!([
+            { "name": "v", "mountPath": "/v" }, { "name": "v", "mountPath": "/r", "readOnly": true },
+        ]);
+        let container = json!({ "name": "a", "resources": resources, "volumeMounts": mounts });
+        let pod = json!({ "spec": { "containers": [container] } });
+        let status = |containers| {
+            let observed = ObservedPod { sandboxes: Vec::new(), containers };
+            let status = build(&pod, &observed, &WorkerState::default(), Ipv4Addr::LOCALHOST, 1000);
+            status["containerStatuses"][0].clone()
+        };
+        mounts[1]["recursiveReadOnly"] = "Disabled".into();
+        let waiting = status(Vec::new());
+        assert_eq!((&waiting["volumeMounts"], &waiting["resources"]), (&mounts, &Value::Null));
+        let user = json!({ "uid": 7, "gid": 8, "supplementalGroups": [9] });
+        let running =
+            status(vec![ContainerInstance { user: Some(typed(&user)), ..instance(0, None) }]);
+        assert_eq!((&running["resources"], &running["user"]["linux"]), (&resources, &user));
+        assert_eq!(running["allocatedResources"], resources["requests"]);
     }
 
     #[test]
