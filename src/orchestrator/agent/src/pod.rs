@@ -189,8 +189,10 @@ impl Worker {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             };
+            let pressure = self.agent.evictions.pressure().borrow().clone();
             let host = Host {
                 node: &node,
+                pressure: &pressure,
                 has_app_armor: admission::has_app_armor(),
                 allowed_unsafe_sysctls: &options.allowed_unsafe_sysctls,
             };

@@ -5,20 +5,25 @@
 //! - a pod that has a `startTime` is never checked again, so an agent restart rejects nothing;
 //! - pods are checked one at a time, so two pods cannot both get the last of a resource.
 //!
-//! The reasons are the kubelet's. Taints and node pressure are left to the control plane.
+//! The reasons are the kubelet's. Taints are left to the control plane.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
 };
 
-use k8s_openapi::api::core::v1::{Container, Node, NodeSelector, NodeSelectorRequirement, Pod};
+use k8s_openapi::api::core::v1::{
+    Container, Node, NodeSelector, NodeSelectorRequirement, Pod, Toleration,
+};
 use tokio::sync::watch;
 use tripod_kube_api::{quantity::Quantity, selector::parse_expression};
 
 use super::{
     config::{self, effective},
-    object::{ContainerExt as _, PodExt as _, any_container, items, text, totals},
+    object::{
+        CRITICAL_PRIORITY, ContainerExt as _, EVICTED, PodExt as _, any_container, items, text,
+        totals,
+    },
 };
 
 /// Sysctls that cannot affect other pods.
@@ -57,6 +62,8 @@ fn reject(reason: &str, message: &str) -> Result<(), Rejection> {
 /// What admission knows about this node.
 pub(super) struct Host<'a> {
     pub(super) node: &'a Node,
+    /// The types of the pressure conditions that are true.
+    pub(super) pressure: &'a BTreeSet<&'static str>,
     pub(super) has_app_armor: bool,
     /// Names, or prefixes followed by `*`.
     pub(super) allowed_unsafe_sysctls: &'a [String],
@@ -111,6 +118,7 @@ fn check(pod: &Pod, active: &[Arc<Pod>], host: &Host<'_>) -> Result<(), Rejectio
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return reject("PodOSNotSupported", message);
     }
+    check_pressure(pod, host.pressure)?;
     check_sysctls(pod, host.allowed_unsafe_sysctls)?;
     let is_confined = |container: &Container| {
         let profile = effective!(pod, container, app_armor_profile);
@@ -131,6 +139,26 @@ fn check(pod: &Pod, active: &[Arc<Pod>], host: &Host<'_>) -> Result<(), Rejectio
         return reject("NodePorts", message);
     }
     Ok(())
+}
+
+/// Under pressure, admits only critical pods. If only memory is low, also admits those that request
+/// resources or tolerate the condition's taint.
+fn check_pressure(pod: &Pod, pressure: &BTreeSet<&str>) -> Result<(), Rejection> {
+    let tolerates = |it: &Toleration| {
+        ["", "NoSchedule"].contains(&text(&it.effect))
+            && ["", "node.kubernetes.io/memory-pressure"].contains(&text(&it.key))
+            && (text(&it.operator) == "Exists" || text(&it.value).is_empty())
+    };
+    let withstands = |condition: &&str| {
+        *condition == "MemoryPressure"
+            && (text(&pod.status().qos_class) != "BestEffort"
+                || items(&pod.spec().tolerations).iter().any(tolerates))
+    };
+    if pod.spec().priority >= Some(CRITICAL_PRIORITY) || pressure.iter().all(withstands) {
+        return Ok(());
+    }
+    let conditions = pressure.iter().copied().collect::<Vec<_>>().join(" ");
+    reject(EVICTED, &format!("The node had condition: [{conditions}]. "))
 }
 
 fn check_sysctls(pod: &Pod, allowed_unsafe: &[String]) -> Result<(), Rejection> {
@@ -244,6 +272,8 @@ mod tests {
 
     use super::{super::object::typed, *};
 
+    static NO_PRESSURE: BTreeSet<&str> = BTreeSet::new();
+
     fn node() -> Node {
         typed(&json!({
             "metadata": { "name": "a", "labels": { "disk": "ssd" } },
@@ -277,7 +307,12 @@ mod tests {
         running["overhead"] = json!({ "cpu": "1500m" });
         let (node, active) = (node(), [Arc::new(typed(&json!({ "spec": running })))]);
         let allowed = ["net.core.*".to_owned(), "vm.*".to_owned()];
-        let host = Host { node: &node, has_app_armor: false, allowed_unsafe_sysctls: &allowed };
+        let host = Host {
+            node: &node,
+            pressure: &NO_PRESSURE,
+            has_app_armor: false,
+            allowed_unsafe_sysctls: &allowed,
+        };
         for (spec, reason) in [
             (requests(json!({ "cpu": "500m", "y.io/licence": "9" })), ""),
             (requests(json!({ "cpu": "501m" })), "OutOfcpu"),
@@ -305,9 +340,35 @@ mod tests {
     }
 
     #[test]
+    fn pressure_rejects_all_but_critical_pods_unless_only_memory_is_low() {
+        let tolerating =
+            |key: &str| json!({ "tolerations": [{ "key": key, "operator": "Exists" }] });
+        let memory: &[&str] = &["MemoryPressure"];
+        for (pressure, class, spec, is_admitted) in [
+            (&[][..], "BestEffort", json!({}), true),
+            (memory, "BestEffort", json!({}), false),
+            (memory, "Burstable", json!({}), true),
+            (memory, "BestEffort", tolerating("node.kubernetes.io/memory-pressure"), true),
+            (memory, "BestEffort", tolerating("node.kubernetes.io/not-ready"), false),
+            (&["MemoryPressure", "PIDPressure"], "Guaranteed", json!({}), false),
+            (&["DiskPressure"], "Guaranteed", tolerating(""), false),
+            (&["DiskPressure"], "BestEffort", json!({ "priority": 2_000_000_000 }), true),
+        ] {
+            let pod = typed(&json!({ "spec": spec, "status": { "qosClass": class } }));
+            let result = check_pressure(&pod, &pressure.iter().copied().collect());
+            assert_eq!(result.is_ok(), is_admitted, "{pressure:?} {class} {spec}");
+        }
+    }
+
+    #[test]
     fn a_pod_holds_its_port_until_it_ends() {
         let (node, admitted) = (node(), AdmittedPods::default());
-        let host = Host { node: &node, has_app_armor: false, allowed_unsafe_sysctls: &[] };
+        let host = Host {
+            node: &node,
+            pressure: &NO_PRESSURE,
+            has_app_armor: false,
+            allowed_unsafe_sysctls: &[],
+        };
         let pod = |uid: &str, status: Value| {
             let pod =
                 json!({ "metadata": { "uid": uid }, "spec": port("TCP", ""), "status": status });
