@@ -131,6 +131,7 @@ impl Worker {
     }
 
     async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), String> {
+        volumes::check_mount_count(pod)?;
         volumes::mount(&self.agent, pod).await?;
         let log_dir = pod_log_dir(&self.agent, &self.uid);
         let log_dir = log_files::create_pod_dir(&log_dir, pod)

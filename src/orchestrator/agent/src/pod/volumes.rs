@@ -15,20 +15,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod, Volume, VolumeMount};
 use rustix::mount::MountFlags;
 use tripod_kube_api::quantity::Quantity;
 
 use self::atomic_writer::{DATA_LINK, write_atomically};
 use super::{
     environment,
-    object::{PodExt as _, items, text},
+    object::{PodExt as _, items, quantity, text, totals},
     pod_dir, subpaths,
 };
 use crate::{AgentContext, cri::proto, local_volumes};
 
 /// Maximum number of failed volumes of a pod that are reported at once.
 const FAILURES_MAX: usize = 8;
+/// Maximum number of mounts that one pod adds to the node. The kernel allows 100,000 by default,
+/// which a node's pods must not be able to use up.
+const MOUNTS_MAX: usize = 512;
+/// Size of the tmpfs of a Secret or projected volume. An update holds two versions of the files.
+const SECRET_TMPFS_BYTES: usize = 2 * projection::POD_BYTES_MAX;
 
 fn volume_dir(agent: &AgentContext, pod: &Pod, volume: &Volume) -> PathBuf {
     let parent = if is_claim(volume) { "claims" } else { "volumes" };
@@ -45,6 +50,44 @@ fn is_secret(volume: &Volume) -> bool {
 
 fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(pod.security().fs_group?).ok()
+}
+
+/// Fails if the pod's volumes in memory and its `subPath` mounts are over [`MOUNTS_MAX`].
+pub(super) fn check_mount_count(pod: &Pod) -> Result<(), String> {
+    let is_tmpfs = |volume: &&Volume| {
+        is_secret(volume)
+            || volume.empty_dir.as_ref().is_some_and(|it| text(&it.medium) == "Memory")
+    };
+    let has_subpath =
+        |it: &&VolumeMount| !text(&it.sub_path).is_empty() || !text(&it.sub_path_expr).is_empty();
+    // Ephemeral containers cannot use `subPath`.
+    let mounts = pod.init_and_regular_containers().flat_map(|it| items(&it.volume_mounts));
+    let count = items(&pod.spec().volumes).iter().filter(is_tmpfs).count()
+        + mounts.filter(has_subpath).count();
+    if count > MOUNTS_MAX {
+        return Err(format!(
+            "failed to set up volumes: the pod has {count} volumes in memory and subPath mounts, \
+             and the limit is {MOUNTS_MAX}; combine sources in projected volumes"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the size in bytes of an emptyDir in memory. As with the kubelet, it is the least of its
+/// `sizeLimit`, the pod's memory limit and the node's allocatable memory. Zero is no limit.
+fn memory_volume_bytes(
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    allocatable: Option<Quantity>,
+) -> i64 {
+    let limit = |resources| quantity(resources, "limits", "memory").filter(|it| it.value() > 0);
+    let are_all_limited =
+        pod.init_and_regular_containers().all(|it| limit(&it.resources).is_some());
+    let pod_limit = limit(&pod.spec().resources)
+        .or_else(|| totals(pod, "limits").remove("memory").filter(|_| are_all_limited));
+    let size_limit = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0));
+    let limits = [size_limit, pod_limit, allocatable].into_iter().flatten().map(Quantity::value);
+    limits.filter(|bytes| *bytes > 0).min().unwrap_or(0)
 }
 
 /// Creates or refreshes each volume of a pod, whether or not others fail. A volume that cannot be
@@ -75,7 +118,11 @@ async fn set_up(
 ) -> Result<(), String> {
     let (dir, group) = (volume_dir(agent, pod, volume), fs_group(pod));
     let result = if let Some(source) = &volume.empty_dir {
-        set_up_empty_dir(&dir, source, group)
+        set_up_empty_dir(&dir, source, group, || {
+            let [_, allocatable] = crate::node::capacity_and_allocatable(&agent.options);
+            let memory = allocatable.get("memory").and_then(|it| Quantity::parse(&it.0));
+            memory_volume_bytes(pod, source, memory)
+        })
     } else if let Some(source) = &volume.host_path {
         return check_host_path(Path::new(&source.path), text(&source.type_));
     } else if is_claim(volume) {
@@ -143,7 +190,11 @@ fn prepare_for_files(dir: &Path, is_secret: bool, group: Option<u32>) -> io::Res
     }
     fs::create_dir_all(dir)?;
     if is_secret && !is_mounted(dir) {
-        mount_tmpfs(dir, MountFlags::NOSUID | MountFlags::NODEV, String::new())?;
+        mount_tmpfs(
+            dir,
+            MountFlags::NOSUID | MountFlags::NODEV,
+            format!("size={SECRET_TMPFS_BYTES}"),
+        )?;
     }
     set_root_mode(dir, 0o755, group)
 }
@@ -152,6 +203,7 @@ fn set_up_empty_dir(
     dir: &Path,
     source: &EmptyDirVolumeSource,
     group: Option<u32>,
+    memory_bytes: impl FnOnce() -> i64,
 ) -> io::Result<()> {
     let is_in_memory = match text(&source.medium) {
         "" => false,
@@ -164,9 +216,7 @@ fn set_up_empty_dir(
     }
     fs::create_dir_all(dir)?;
     if is_in_memory {
-        let size = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0));
-        let options = size.map(|size| format!("size={}", size.value()));
-        mount_tmpfs(dir, MountFlags::empty(), options.unwrap_or_default())?;
+        mount_tmpfs(dir, MountFlags::empty(), format!("size={}", memory_bytes()))?;
     }
     set_root_mode(dir, 0o777, group)
 }
@@ -304,6 +354,35 @@ mod tests {
             ("/dev/null".into(), "Socket", false),
         ] {
             assert_eq!(check_host_path(&path, kind).is_ok(), is_accepted, "{kind}");
+        }
+    }
+
+    #[test]
+    fn counts_the_mounts_that_a_pod_adds_to_the_node() {
+        let check = |volume: serde_json::Value, count, subpaths| {
+            let container = json!({ "volumeMounts": vec![json!({ "subPath": "a" }); subpaths] });
+            let spec = json!({ "volumes": vec![volume; count], "containers": [container] });
+            check_mount_count(&typed(&json!({ "spec": spec })))
+        };
+        assert!(check(json!({ "secret": {} }), MOUNTS_MAX, 0).is_ok());
+        assert!(check(json!({ "projected": {} }), MOUNTS_MAX, 1).is_err());
+        assert!(check(json!({ "emptyDir": { "medium": "Memory" } }), MOUNTS_MAX + 1, 0).is_err());
+        assert!(check(json!({ "emptyDir": {} }), MOUNTS_MAX + 1, 0).is_ok());
+    }
+
+    #[test]
+    fn memory_volume_has_the_least_of_its_limits() {
+        for (size_limit, limits, expected) in [
+            ("0", ["0", "0"], 1000),
+            ("2k", ["100", "0"], 1000),
+            ("2k", ["100", "200"], 300),
+            ("50", ["100", "200"], 50),
+        ] {
+            let containers =
+                limits.map(|it| json!({ "resources": { "limits": { "memory": it } } }));
+            let pod = typed(&json!({ "spec": { "containers": containers } }));
+            let source = typed(&json!({ "sizeLimit": size_limit }));
+            assert_eq!(memory_volume_bytes(&pod, &source, Quantity::parse("1k")), expected);
         }
     }
 
