@@ -98,6 +98,7 @@ impl CriClient {
         list_containers(ListContainersRequest) -> ListContainersResponse;
         container_status(ContainerStatusRequest) -> ContainerStatusResponse;
         list_container_stats(ListContainerStatsRequest) -> ListContainerStatsResponse;
+        exec(ExecRequest) -> ExecResponse;
         attach(AttachRequest) -> AttachResponse;
         reopen_container_log(ReopenContainerLogRequest) -> ReopenContainerLogResponse;
     }

@@ -5,8 +5,8 @@
 //! use frames: a channel byte, a four-byte length and the payload. Channel numbers are those of the
 //! Kubernetes WebSocket protocol.
 
-mod attach;
-mod exec;
+mod frames;
+mod session;
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
@@ -162,15 +162,10 @@ async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> 
                 Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
             }
         }
-        kind => match running_container_id(agent, uid, container).await {
+        _ => match running_container_id(agent, uid, container).await {
             Some(id) => {
                 stream.write_all(OK_LINE.as_bytes()).await?;
-                if kind == "exec" {
-                    exec::run(&id, request, stream).await?;
-                } else {
-                    attach::run(agent, &id, request, stream).await?;
-                }
-                return Ok(());
+                return session::run(agent, &id, request, stream).await;
             }
             None => {
                 let reason = format!("container not found (\"{container}\")");

@@ -1,23 +1,24 @@
-//! Attaches a client to a container's main process through the runtime's streaming server.
+//! Relays exec and attach sessions to the runtime's streaming server.
 //!
 //! Implements the required subset of SPDY/3.1: client-initiated streams and data frames. The
 //! runtime also supports WebSocket, but that protocol cannot close stdin.
 
-use std::io;
+use std::{io, time::Duration};
 
 use http_body_util::Empty;
 use hyper::{Request, StatusCode, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
     sync::mpsc,
+    time::timeout,
 };
+use tripod_kube_api::meta::{items, text};
 
-use super::exec::{
-    CHUNK_BYTES, CLOSE, FRAMES_MAX, Frame, RESIZE, STATUS, STDERR, STDIN, STDOUT, exit_status_json,
-    read_frame, write_frames,
+use super::frames::{
+    CLOSE, FRAMES_MAX, Frame, RESIZE, STATUS, STDERR, STDIN, STDOUT, read_frame, write_frames,
 };
 use crate::{AgentContext, Stream, cri::proto};
 
@@ -31,6 +32,10 @@ const STREAM_TYPES: [(u8, &str); 5] = [
 ];
 /// Flag that half-closes a stream.
 const FIN: u8 = 1;
+/// Maximum size of a frame of output.
+const CHUNK_BYTES: usize = 32 << 10;
+/// Timeout for connecting to the streaming server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds a SYN_STREAM frame. The zlib header block is a stored block followed by a sync flush.
 fn syn_stream(stream: u8, stream_type: &str) -> io::Result<Vec<u8>> {
@@ -57,6 +62,7 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + 
     let (authority, path) =
         url.trim_start_matches("http://").split_once('/').ok_or(io::ErrorKind::InvalidData)?;
     let socket = TcpStream::connect(authority).await?;
+    socket.set_nodelay(true)?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
     tokio::spawn(connection.with_upgrades());
@@ -70,19 +76,19 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + 
     let response = sender.send_request(request).await.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!(
-            "container runtime rejected attach: {}",
+            "container runtime rejected the session: {}",
             response.status()
         )));
     }
     Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(io::Error::other)?))
 }
 
-/// Forwards output until the process exits. An empty error stream means success.
+/// Forwards output until the process exits, and returns the runtime's `Status` object.
 async fn forward_output(
     mut runtime: impl AsyncRead + Unpin,
     channels: &[u8],
     frames: &mpsc::Sender<Frame>,
-) -> io::Result<()> {
+) -> io::Result<Vec<u8>> {
     let mut status = Vec::new();
     while let Ok(stream_id) = runtime.read_u32().await {
         let flags_and_length = runtime.read_u32().await?;
@@ -102,30 +108,60 @@ async fn forward_output(
             }
         }
     }
-    let status = if status.is_empty() { exit_status_json(0) } else { status };
-    frames.send((STATUS, status)).await.map_err(io::Error::other)
+    // The runtime also reports success, so a missing status must not pass for exit code 0.
+    if status.is_empty() {
+        return Err(io::Error::other("the container runtime closed the connection"));
+    }
+    Ok(status)
 }
 
-/// Attaches a client until it disconnects or the process exits.
-pub(super) async fn run(
+/// Forwards input until the client disconnects.
+async fn forward_input(
+    mut client: impl AsyncRead + Unpin,
+    channels: &[u8],
+    mut runtime: impl AsyncWrite + Unpin,
+) {
+    while let Ok((channel, payload)) = read_frame(&mut client).await {
+        let (channel, payload, flags) =
+            if channel == CLOSE { (STDIN, Vec::new(), FIN) } else { (channel, payload, 0) };
+        let mut streams = channels.iter().zip((1_u32..).step_by(2));
+        let Some((_, stream_id)) = streams.find(|(candidate, _)| **candidate == channel) else {
+            continue;
+        };
+        // `read_frame` limits the length to fewer than 24 bits.
+        let Ok(length) = u32::try_from(payload.len()) else { return };
+        let mut frame = [stream_id, (u32::from(flags) << 24) | length].map(u32::to_be_bytes).concat();
+        frame.extend(payload);
+        // A process may exit without reading its input. Its output and status are still due.
+        if runtime.write_all(&frame).await.is_ok() {
+            let _ = runtime.flush().await;
+        }
+    }
+}
+
+/// Starts a session in the runtime and relays it. Returns its `Status` object.
+async fn relay(
     agent: &AgentContext,
     id: &str,
     request: &Value,
-    stream: Box<dyn Stream>,
-) -> io::Result<()> {
+    from_client: impl AsyncRead + Unpin,
+    frames: &mpsc::Sender<Frame>,
+) -> io::Result<Vec<u8>> {
     let (stdin, tty) = (request["stdin"] == true, request["tty"] == true);
-    let attach_request = proto::AttachRequest {
-        container_id: id.to_owned(),
-        stdin,
-        tty,
-        stdout: true,
-        stderr: !tty,
+    let (container_id, stdout, stderr) = (id.to_owned(), true, !tty);
+    let url = if text(request, "kind") == "exec" {
+        let cmd = items(request, "command").filter_map(Value::as_str).map(str::to_owned).collect();
+        let exec = proto::ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
+        agent.runtime.exec(exec).await.map_err(io::Error::other)?.url
+    } else {
+        let attach = proto::AttachRequest { container_id, stdin, tty, stdout, stderr };
+        agent.runtime.attach(attach).await.map_err(io::Error::other)?.url
     };
-    let url = agent.runtime.attach(attach_request).await.map_err(io::Error::other)?.url;
-    let (from_runtime, mut to_runtime) = tokio::io::split(connect(&url).await?);
+    let runtime = timeout(CONNECT_TIMEOUT, connect(&url)).await??;
+    let (from_runtime, mut to_runtime) = tokio::io::split(runtime);
     let is_enabled = |channel: u8| match channel {
         STDIN => stdin,
-        STDERR => !tty,
+        STDERR => stderr,
         RESIZE => tty,
         _ => true,
     };
@@ -137,32 +173,33 @@ pub(super) async fn run(
         to_runtime.write_all(&syn_stream(stream_id, name)?).await?;
     }
     to_runtime.flush().await?;
-    let (mut from_client, to_client) = tokio::io::split(stream);
+    tokio::select! {
+        () = forward_input(from_client, &channels, to_runtime) => Err(io::ErrorKind::BrokenPipe.into()),
+        status = forward_output(from_runtime, &channels, frames) => status,
+    }
+}
+
+/// Serves an exec or attach `request` until the client disconnects or the process exits.
+pub(super) async fn run(
+    agent: &AgentContext,
+    id: &str,
+    request: &Value,
+    stream: Box<dyn Stream>,
+) -> io::Result<()> {
+    let (from_client, to_client) = tokio::io::split(stream);
     let (frames, outgoing) = mpsc::channel(FRAMES_MAX);
     let writer = tokio::spawn(write_frames(outgoing, to_client));
-    let input = async {
-        while let Ok((channel, payload)) = read_frame(&mut from_client).await {
-            let (channel, payload, flags) =
-                if channel == CLOSE { (STDIN, Vec::new(), FIN) } else { (channel, payload, 0) };
-            let Some(index) = channels.iter().position(|candidate| *candidate == channel) else {
-                continue;
-            };
-            let header = [index * 2 + 1, usize::from(flags) << 24 | payload.len()];
-            for word in header.map(u32::try_from) {
-                to_runtime.write_u32(word.map_err(io::Error::other)?).await?;
-            }
-            to_runtime.write_all(&payload).await?;
-            to_runtime.flush().await?;
-        }
-        Ok(())
-    };
-    let result = tokio::select! {
-        result = input => result,
-        result = forward_output(from_runtime, &channels, &frames) => result,
-    };
+    let status = relay(agent, id, request, from_client, &frames).await.unwrap_or_else(|error| {
+        let message = format!("failed to {} in container {id}: {error}", text(request, "kind"));
+        let status = json!({
+            "metadata": {}, "status": "Failure", "reason": "InternalError", "message": message, "code": 500,
+        });
+        status.to_string().into_bytes()
+    });
+    // If the client has gone, the writer returns the error.
+    let _ = frames.send((STATUS, status)).await;
     drop(frames);
-    writer.await.map_err(io::Error::other)??;
-    result
+    writer.await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]
@@ -175,8 +212,23 @@ mod tests {
         input.extend([0, 0, 0, 3, 0, 0, 0, 2, b'h', b'i']);
         input.extend([0, 0, 0, 1, 1, 0, 0, 1, b'!']);
         let (frames, mut sent) = mpsc::channel(4);
-        forward_output(&input[..], &[STATUS, STDOUT], &frames).await.unwrap();
+        let status = forward_output(&input[..], &[STATUS, STDOUT], &frames).await.unwrap();
         assert_eq!(sent.recv().await, Some((STDOUT, b"hi".to_vec())));
-        assert_eq!(sent.recv().await, Some((STATUS, b"!".to_vec())));
+        assert_eq!(status, b"!");
+    }
+
+    #[tokio::test]
+    async fn session_without_a_status_has_failed() {
+        let (frames, _sent) = mpsc::channel(4);
+        let output = [0, 0, 0, 3, 0, 0, 0, 2, b'h', b'i'];
+        assert!(forward_output(&output[..], &[STATUS, STDOUT], &frames).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn closing_stdin_half_closes_its_stream() {
+        let input = [STDIN, 0, 0, 0, 1, b'x', RESIZE, 0, 0, 0, 0, CLOSE, 0, 0, 0, 0];
+        let mut sent = Vec::new();
+        forward_input(&input[..], &[STATUS, STDIN], &mut sent).await;
+        assert_eq!(sent, [0, 0, 0, 3, 0, 0, 0, 1, b'x', 0, 0, 0, 3, FIN, 0, 0, 0]);
     }
 }
