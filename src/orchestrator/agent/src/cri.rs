@@ -16,6 +16,10 @@ use proto::{
 
 /// Timeout for CRI calls. Image pulls have no timeout.
 const RPC_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for the calls that check the runtime's health, which must not hold up heartbeats.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The systemd slice of all pods, if the runtime leaves cgroups to systemd.
+const SYSTEMD_SLICE: &str = "kubepods.slice";
 /// Maximum response size. Exec output can be large.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -46,15 +50,15 @@ impl CriError {
 }
 
 macro_rules! calls {
-    ($client:ident: $($name:ident($request:ident) -> $response:ident;)*) => { $(
+    ($client:ident, $timeout:ident: $($name:ident($request:ident) -> $response:ident;)*) => { $(
         pub(crate) async fn $name(&self, request: proto::$request) -> Result<proto::$response, CriError> {
             let mut client = $client::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let call = client.$name(request);
-            match tokio::time::timeout(RPC_TIMEOUT, call).await {
+            match tokio::time::timeout($timeout, call).await {
                 Ok(response) => Ok(response?.into_inner()),
                 Err(_) => Err(CriError {
                     code: tonic::Code::DeadlineExceeded,
-                    message: format!("containerd request timed out after {RPC_TIMEOUT:?}"),
+                    message: format!("containerd request timed out after {:?}", $timeout),
                 }),
             }
         }
@@ -84,9 +88,25 @@ impl CriClient {
         Ok(response?.into_inner())
     }
 
-    calls! { RuntimeServiceClient:
+    /// Checks that the runtime responds within [`HEALTH_TIMEOUT`].
+    pub(crate) async fn ping(&self) -> Result<proto::VersionResponse, CriError> {
+        self.version(proto::VersionRequest { version: "v1".to_owned() }).await
+    }
+
+    /// Returns the cgroup parent of sandboxes in the form that the runtime's cgroup driver takes.
+    pub(crate) async fn cgroup_parent(&self) -> Result<String, CriError> {
+        let info = self.status(proto::StatusRequest { verbose: true }).await?.info;
+        let uses_systemd = info.get("config").is_some_and(|config| has_systemd_driver(config));
+        // The runtime's default parent is a path, which only the cgroupfs driver accepts.
+        Ok(if uses_systemd { SYSTEMD_SLICE } else { "" }.to_owned())
+    }
+
+    calls! { RuntimeServiceClient, HEALTH_TIMEOUT:
         version(VersionRequest) -> VersionResponse;
         status(StatusRequest) -> StatusResponse;
+    }
+
+    calls! { RuntimeServiceClient, RPC_TIMEOUT:
         run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse;
         stop_pod_sandbox(StopPodSandboxRequest) -> StopPodSandboxResponse;
         remove_pod_sandbox(RemovePodSandboxRequest) -> RemovePodSandboxResponse;
@@ -103,7 +123,7 @@ impl CriClient {
         reopen_container_log(ReopenContainerLogRequest) -> ReopenContainerLogResponse;
     }
 
-    calls! { ImageServiceClient:
+    calls! { ImageServiceClient, RPC_TIMEOUT:
         list_images(ListImagesRequest) -> ListImagesResponse;
         image_status(ImageStatusRequest) -> ImageStatusResponse;
         remove_image(RemoveImageRequest) -> RemoveImageResponse;
@@ -141,4 +161,27 @@ impl CriClient {
 fn parse_pid(info: &str) -> Option<i32> {
     let info: serde_json::Value = serde_json::from_str(info).ok()?;
     i32::try_from(info["pid"].as_i64()?).ok().filter(|pid| *pid > 0)
+}
+
+/// Returns whether the default runtime in containerd's CRI configuration uses the systemd driver.
+fn has_systemd_driver(config: &str) -> bool {
+    let config: serde_json::Value = serde_json::from_str(config).unwrap_or_default();
+    let default = config["containerd"]["defaultRuntimeName"].as_str().unwrap_or_default();
+    config["containerd"]["runtimes"][default]["options"]["SystemdCgroup"] == true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cgroup_driver_is_that_of_the_default_runtime() {
+        let config = |default: &str| {
+            let runtimes = r#"{"runc": {"options": null}, "crun": {"options": {"SystemdCgroup": true}}}"#;
+            format!(r#"{{"containerd": {{"defaultRuntimeName": "{default}", "runtimes": {runtimes}}}}}"#)
+        };
+        assert!(has_systemd_driver(&config("crun")));
+        assert!(!has_systemd_driver(&config("runc")));
+        assert!(!has_systemd_driver("not JSON"));
+    }
 }

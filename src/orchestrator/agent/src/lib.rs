@@ -224,7 +224,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
             )
         })?,
     };
-    let (runtime, process) = containerd::connect_or_start(&options).await?;
+    let (runtime, supervisor) = containerd::connect_or_start(&options).await?;
     for archive in &options.image_archives {
         containerd::import_images(&options.socket, archive).await?;
     }
@@ -246,7 +246,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     tokio::select! {
         error = Box::pin(node::heartbeat(&agent, network.pod_cidr())) => Err(error),
         () = pods.run() => Ok(()),
-        () = containerd::supervise(&agent.options, &agent.runtime, process) => Ok(()),
+        () = supervisor.run(&agent.options, &agent.runtime) => Ok(()),
         () = network.run() => Ok(()),
         () = Box::pin(ingress::run(&agent)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),

@@ -121,7 +121,7 @@ async fn status(agent: &AgentContext) -> NodeStatus {
         |_| "containerd://unknown".to_owned(),
         |response| format!("{}://{}", response.runtime_name, response.runtime_version),
     );
-    let conditions = match agent.runtime.status(proto::StatusRequest {}).await {
+    let conditions = match agent.runtime.status(proto::StatusRequest::default()).await {
         Ok(response) => response.status.map(|status| status.conditions).unwrap_or_default(),
         Err(error) => vec![proto::RuntimeCondition {
             r#type: "RuntimeReady".to_owned(),
