@@ -21,7 +21,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Error, Options, cri::{CriClient, CriError}, io_error};
+use crate::{
+    Error, Options,
+    cri::{CriClient, CriError},
+    io_error,
+};
 
 /// Interval between warnings while the agent waits for containerd to respond.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

@@ -49,18 +49,25 @@ impl CriError {
     }
 }
 
+/// Awaits the response to a call for at most `limit`.
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = tonic::Result<tonic::Response<T>>>,
+) -> Result<T, CriError> {
+    match tokio::time::timeout(limit, call).await {
+        Ok(response) => Ok(response?.into_inner()),
+        Err(_) => Err(CriError {
+            code: tonic::Code::DeadlineExceeded,
+            message: format!("containerd request timed out after {limit:?}"),
+        }),
+    }
+}
+
 macro_rules! calls {
     ($client:ident, $timeout:ident: $($name:ident($request:ident) -> $response:ident;)*) => { $(
         pub(crate) async fn $name(&self, request: proto::$request) -> Result<proto::$response, CriError> {
             let mut client = $client::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let call = client.$name(request);
-            match tokio::time::timeout($timeout, call).await {
-                Ok(response) => Ok(response?.into_inner()),
-                Err(_) => Err(CriError {
-                    code: tonic::Code::DeadlineExceeded,
-                    message: format!("containerd request timed out after {:?}", $timeout),
-                }),
-            }
+            within($timeout, client.$name(request)).await
         }
     )* };
 }
@@ -93,12 +100,39 @@ impl CriClient {
         self.version(proto::VersionRequest { version: "v1".to_owned() }).await
     }
 
-    /// Returns the cgroup parent of sandboxes in the form that the runtime's cgroup driver takes.
-    pub(crate) async fn cgroup_parent(&self) -> Result<String, CriError> {
+    /// Sets a sandbox's cgroup parent if the runtime needs one. Its default parent is a path, which
+    /// only the cgroupfs driver accepts.
+    async fn set_cgroup_parent(
+        &self,
+        sandbox: Option<&mut proto::PodSandboxConfig>,
+    ) -> Result<(), CriError> {
         let info = self.status(proto::StatusRequest { verbose: true }).await?.info;
-        let uses_systemd = info.get("config").is_some_and(|config| has_systemd_driver(config));
-        // The runtime's default parent is a path, which only the cgroupfs driver accepts.
-        Ok(if uses_systemd { SYSTEMD_SLICE } else { "" }.to_owned())
+        if info.get("config").is_some_and(|config| has_systemd_driver(config))
+            && let Some(linux) = sandbox.and_then(|sandbox| sandbox.linux.as_mut())
+        {
+            SYSTEMD_SLICE.clone_into(&mut linux.cgroup_parent);
+        }
+        Ok(())
+    }
+
+    /// Creates and starts a sandbox, with a cgroup parent that suits the runtime.
+    pub(crate) async fn run_pod_sandbox(
+        &self,
+        mut request: proto::RunPodSandboxRequest,
+    ) -> Result<proto::RunPodSandboxResponse, CriError> {
+        self.set_cgroup_parent(request.config.as_mut()).await?;
+        let mut client = RuntimeServiceClient::new(self.channel.clone());
+        within(RPC_TIMEOUT, client.run_pod_sandbox(request)).await
+    }
+
+    /// Creates a container, with the same cgroup parent as its sandbox.
+    pub(crate) async fn create_container(
+        &self,
+        mut request: proto::CreateContainerRequest,
+    ) -> Result<proto::CreateContainerResponse, CriError> {
+        self.set_cgroup_parent(request.sandbox_config.as_mut()).await?;
+        let mut client = RuntimeServiceClient::new(self.channel.clone());
+        within(RPC_TIMEOUT, client.create_container(request)).await
     }
 
     calls! { RuntimeServiceClient, HEALTH_TIMEOUT:
@@ -107,12 +141,10 @@ impl CriClient {
     }
 
     calls! { RuntimeServiceClient, RPC_TIMEOUT:
-        run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse;
         stop_pod_sandbox(StopPodSandboxRequest) -> StopPodSandboxResponse;
         remove_pod_sandbox(RemovePodSandboxRequest) -> RemovePodSandboxResponse;
         pod_sandbox_status(PodSandboxStatusRequest) -> PodSandboxStatusResponse;
         list_pod_sandbox(ListPodSandboxRequest) -> ListPodSandboxResponse;
-        create_container(CreateContainerRequest) -> CreateContainerResponse;
         start_container(StartContainerRequest) -> StartContainerResponse;
         remove_container(RemoveContainerRequest) -> RemoveContainerResponse;
         list_containers(ListContainersRequest) -> ListContainersResponse;
@@ -177,8 +209,11 @@ mod tests {
     #[test]
     fn cgroup_driver_is_that_of_the_default_runtime() {
         let config = |default: &str| {
-            let runtimes = r#"{"runc": {"options": null}, "crun": {"options": {"SystemdCgroup": true}}}"#;
-            format!(r#"{{"containerd": {{"defaultRuntimeName": "{default}", "runtimes": {runtimes}}}}}"#)
+            let runtimes =
+                r#"{"runc": {"options": null}, "crun": {"options": {"SystemdCgroup": true}}}"#;
+            format!(
+                r#"{{"containerd": {{"defaultRuntimeName": "{default}", "runtimes": {runtimes}}}}}"#
+            )
         };
         assert!(has_systemd_driver(&config("crun")));
         assert!(!has_systemd_driver(&config("runc")));

@@ -130,7 +130,8 @@ async fn forward_input(
         };
         // `read_frame` limits the length to fewer than 24 bits.
         let Ok(length) = u32::try_from(payload.len()) else { return };
-        let mut frame = [stream_id, (u32::from(flags) << 24) | length].map(u32::to_be_bytes).concat();
+        let mut frame =
+            [stream_id, (u32::from(flags) << 24) | length].map(u32::to_be_bytes).concat();
         frame.extend(payload);
         // A process may exit without reading its input. Its output and status are still due.
         if runtime.write_all(&frame).await.is_ok() {
