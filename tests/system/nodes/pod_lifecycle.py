@@ -100,6 +100,16 @@ def pod_fields(lab):
 
 
 @check
+def endless_grace_period(lab):
+    """A pod whose grace period ends after the year 9999 is still stopped and deleted."""
+    with cleanup(lab):
+        create(lab, "patient", terminationGracePeriodSeconds=10**12,
+               containers=[container("main", "trap exit TERM; touch /tmp/ready; while sleep 0.2; do :; done")])
+        wait_for(lambda: exec_in(lab, "patient", "ls", "/tmp/ready"), "the signal handler")
+        lab.kubectl("delete", "pod", "patient", "--timeout=60s")
+
+
+@check
 def node_admission(lab):
     """A node rejects a pod that does not fit, and does not start one whose protection it cannot provide."""
     with cleanup(lab):

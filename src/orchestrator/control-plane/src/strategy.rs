@@ -14,6 +14,8 @@ use tripod_kube_api::{
 pub const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 /// Finalizer that delays deletion until the dependents are orphaned.
 pub const ORPHAN_FINALIZER: &str = "orphan";
+/// `9999-12-30T22:00:00Z` in Unix seconds. A node cannot decode a pod with a later time.
+const DELETION_TIME_MAX_S: i64 = 253_402_207_200;
 
 /// The part of an object that an update may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -212,7 +214,8 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
     let existing = meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64);
     if !meta.contains_key("deletionTimestamp") || existing.is_some_and(|existing| grace < existing)
     {
-        meta.insert("deletionTimestamp".to_owned(), time::format(now.saturating_add(grace)).into());
+        let deadline = now.saturating_add(grace).min(DELETION_TIME_MAX_S);
+        meta.insert("deletionTimestamp".to_owned(), time::format(deadline).into());
         meta.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
     }
     if new == *old { DeleteAction::Unchanged } else { DeleteAction::MarkTerminating(new) }
