@@ -5,6 +5,8 @@ import json
 import os
 import re
 import signal
+import socket
+import struct
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -26,6 +28,31 @@ sock = socket.socket(type=socket.SOCK_DGRAM)
 sock.bind(("", 8125))
 sock.settimeout(30)
 sock.recv(99)
+"""
+# Sends the frames that are given in hex, which needs only NET_RAW.
+FRAME_SENDER = """
+import socket, sys
+sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+sock.bind(("eth0", 0))
+for frame in sys.argv[1:]:
+    sock.send(bytes.fromhex(frame))
+"""
+# Prints an empty line when it listens, and then each datagram up to the one that says "genuine".
+DATAGRAM_PRINTER = """
+import socket
+sock = socket.socket(type=socket.SOCK_DGRAM)
+sock.bind(("", 8126))
+sock.settimeout(60)
+text = ""
+while print(text, flush=True) or text != "genuine":
+    text = sock.recv(99).decode()
+"""
+# Opens as many connections as the DNS server has slots, and holds them until its input ends.
+CONNECTION_HOG = """
+import socket, sys
+held = [socket.create_connection(("10.96.0.10", 53), 30) for _ in range(256)]
+print(flush=True)
+sys.stdin.read()
 """
 
 
@@ -154,6 +181,52 @@ def network_policy(lab):
         t.kubectl("delete", "networkpolicy", "--all")
         t.expect(paths, [])
         wait_for(lambda: all("tripod-policy" not in lab.machines[name].sh("nft list tables") for name in NODES), "removal of the tables", 20)
+
+
+def udp_packet(source, destination, text):
+    """Returns the EtherType and the IPv4 packet of a datagram for `DATAGRAM_PRINTER`."""
+    header = struct.pack("!BBHIBBH4s4s", 0x45, 0, 28 + len(text), 0, 64, 17, 0, socket.inet_aton(source), socket.inet_aton(destination))
+    checksum = struct.pack("!H", -sum(struct.unpack("!10H", header)) % 0xFFFF)
+    return b"\x08\x00" + header[:10] + checksum + header[12:] + struct.pack("!4H", 8126, 8126, 8 + len(text), 0) + text.encode()
+
+
+def arp_request(sender_mac, sender, target):
+    """Returns the EtherType and an ARP request, from which the target learns the sender's address."""
+    return struct.pack("!3H2BH6s4s6x4s", 0x806, 1, 0x800, 6, 4, 1, sender_mac, socket.inet_aton(sender), socket.inet_aton(target))
+
+
+@check
+def hostile_neighbor(lab):
+    """A pod cannot forge another's IP or MAC address, poison ARP caches, or take all DNS connections."""
+    with tenant(lab, "hostile") as t:
+        t.run(policy("db", "db", ingress=[{"from": [selecting("client")]}]), *(pod(name, "a", name) for name in ("db", "client", "forger")))
+        machine, db, client, forger = lab.machines["a"], t.ip("db"), t.ip("client"), t.ip("forger")
+        t.expect([("client", db)], [("forger", db)])
+        mac_of = lambda output: bytes.fromhex(json.loads(output)[0]["address"].replace(":", ""))
+        mac = {name: mac_of(t.output(name, "ip", "-j", "link", "show", "eth0")) for name in t.pods}
+        mac["gateway"], gateway = mac_of(machine.sh("ip -j link show tripod0")), db.rsplit(".", 1)[0] + ".1"
+        send = lambda name, *frames: subprocess.run([*t.enter(name), "python3", "-c", FRAME_SENDER, *(frame.hex() for frame in frames)], check=True, timeout=60)
+        port_of_client = lambda: [entry["ifname"] for entry in json.loads(machine.sh("bridge -j fdb show br tripod0")) if entry["mac"] == mac["client"].hex(":")]
+        port, vlan_zero, lldp = port_of_client(), bytes.fromhex("81000000"), bytes.fromhex("0180c200000e")
+        with subprocess.Popen([*t.enter("db"), "python3", "-c", DATAGRAM_PRINTER], stdout=subprocess.PIPE, text=True) as receiver:
+            receiver.stdout.readline()
+            send("forger",
+                 mac["db"] + mac["forger"] + udp_packet(client, db, "bridged"),
+                 mac["gateway"] + mac["forger"] + udp_packet(client, db, "routed"),
+                 mac["db"] + mac["forger"] + vlan_zero + udp_packet(client, db, "tagged"),
+                 mac["db"] + mac["forger"] + vlan_zero * 2 + udp_packet(client, db, "tagged-twice"),
+                 mac["db"] + mac["forger"] + arp_request(mac["forger"], client, db),
+                 mac["gateway"] + mac["forger"] + arp_request(mac["forger"], client, gateway),
+                 mac["db"] + mac["client"] + udp_packet(client, db, "stolen-mac"),
+                 lldp + mac["client"] + udp_packet(forger, db, "link-local"))
+            caches = t.output("db", "ip", "neighbor", "show", client) + machine.sh(f"ip neighbor show {client}")
+            outcome = {"poisoned": caches.count(mac["forger"].hex(":")), "port": port_of_client()}
+            send("client", mac["db"] + mac["client"] + udp_packet(client, db, "genuine"))
+            outcome["received"] = receiver.stdout.read().split()
+        assert_equal((len(port), outcome), (1, {"poisoned": 0, "port": port, "received": ["genuine"]}))
+        with subprocess.Popen([*t.enter("forger"), "python3", "-c", CONNECTION_HOG], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as hog:
+            assert_equal(hog.stdout.readline(), b"\n")
+            assert_equal(t.dig("client", "+tcp", "+time=30", "kubernetes.default.svc.cluster.local"), "10.96.0.1\n")
 
 
 @check

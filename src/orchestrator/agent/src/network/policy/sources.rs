@@ -125,7 +125,9 @@ fn ruleset(bindings: BTreeMap<String, Binding>) -> Ruleset<Binding> {
     if !bindings.is_empty() {
         ruleset.set("ports", SetKind::Map, Key::INTERFACE);
         let rules = vec![vec![vmap(iifname(), "@ports")]];
-        ruleset.filter("from_port", NfHook::Prerouting, PRIORITY, rules);
+        ruleset.filter("from_port", NfHook::Prerouting, PRIORITY, rules.clone());
+        // Frames for 01:80:c2:00:00:0X skip prerouting, but the bridge learns their source.
+        ruleset.filter("to_bridge", NfHook::Input, PRIORITY, rules);
     }
     for (port, binding) in bindings {
         let chain = format!("from-{port}");
