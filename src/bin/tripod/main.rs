@@ -57,6 +57,9 @@ enum Command {
     Dev(dev::DevArgs),
     /// Run the node agent, which runs pods on this machine with containerd (requires root)
     Node(node::NodeArgs),
+    /// Serve cluster DNS after the node agent that started this process has exited
+    #[command(name = tripod_agent::DNS_STANDBY_COMMAND, hide = true)]
+    DnsStandby,
     /// Print a member's admin kubeconfig
     Kubeconfig(kubeconfig::KubeconfigArgs),
     Bench(bench::BenchArgs),
@@ -130,6 +133,7 @@ fn run(args: &[OsString]) -> ExitCode {
         None => dev::run(cli.dev),
         Some(Command::Dev(args)) => dev::run(args),
         Some(Command::Node(args)) => node::run(args),
+        Some(Command::DnsStandby) => node::run_dns_standby(),
         Some(Command::Kubeconfig(args)) => kubeconfig::run(&args),
         Some(Command::Bench(args)) => match bench::run(&args) {
             Ok(()) => ExitCode::SUCCESS,

@@ -116,6 +116,17 @@ pub(crate) fn run(args: NodeArgs) -> ExitCode {
     }
 }
 
+/// Runs the process that the agent starts to stand in for its DNS server.
+pub(crate) fn run_dns_standby() -> ExitCode {
+    match tripod_agent::run_dns_standby(Arc::new(AgentTls)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("failed to run the DNS standby, which only 'tripod node' starts: {error}");
+            ExitCode::from(EXIT_FAILURE)
+        }
+    }
+}
+
 fn start(args: NodeArgs) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("managing containers and their network requires root; run 'sudo tripod node'");

@@ -60,6 +60,7 @@ pub use client::{ApiError, Client};
 pub use eviction::EvictionThresholds;
 pub use identity::ClientConfig;
 pub use ingress::IngressPorts;
+pub use network::{DNS_STANDBY_COMMAND, run_dns_standby};
 
 /// A byte stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}

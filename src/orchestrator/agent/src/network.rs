@@ -14,9 +14,10 @@ mod proxy;
 mod routes;
 mod services;
 mod slots;
+mod standby;
 mod sync;
 
-use std::{net::Ipv4Addr, process::Stdio, sync::Arc, time::Duration};
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use ipnet::Ipv4Net;
 use k8s_openapi::api::{
@@ -25,7 +26,6 @@ use k8s_openapi::api::{
 };
 use serde_json::{Value, json};
 use tokio::{
-    io::AsyncWriteExt as _,
     process::Command,
     sync::{Mutex, mpsc},
     time::{Interval, MissedTickBehavior},
@@ -33,6 +33,7 @@ use tokio::{
 use tripod_kube_api::meta::text;
 
 use self::objects::list;
+pub use self::standby::{DNS_STANDBY_COMMAND, run_dns_standby};
 use crate::{
     AgentContext, Error,
     containerd::cni_config_dir,
@@ -87,35 +88,6 @@ pub(crate) struct Network {
     gate: policy::Gate,
     /// The other end of `gate`, which [`Self::run`] locks.
     starts: Arc<Mutex<mpsc::Receiver<policy::Start>>>,
-}
-
-/// Runs a command and returns its stdout, or its stderr on failure.
-async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
-    let mut child = Command::new(program)
-        .args(arguments)
-        .kill_on_drop(true)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|error| format!("cannot run {program}: {error}"))?;
-    let stdin = child.stdin.take();
-    let feed = async {
-        if let Some(mut stdin) = stdin {
-            let _ = stdin.write_all(input.as_bytes()).await;
-        }
-    };
-    // Read while writing: a long batch can fill the output pipes before it has been consumed.
-    let ((), output) = tokio::join!(feed, child.wait_with_output());
-    let output = output.map_err(|error| error.to_string())?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    Err(format!(
-        "{program} {}: {}",
-        arguments.join(" "),
-        String::from_utf8_lossy(&output.stderr).trim()
-    ))
 }
 
 fn set_sysctl(path: &str, value: &str) -> bool {
@@ -256,11 +228,21 @@ impl Network {
             }
         };
         let dns = async {
-            if options.cluster_dns.is_none() {
-                dns::serve(self).await;
+            if options.cluster_dns.is_some() {
+                return standby::supervise(self).await;
             }
+            let resolver = dns::Resolver {
+                services: self.services.clone(),
+                slices: self.slices.clone(),
+                address: self.config.dns,
+                domain: self.config.domain.clone(),
+            };
+            // Until the sockets are bound, other nodes or the standby process answer.
+            let (resolver, sockets) = (resolver.synced().await, dns::bind(self.config.dns).await);
+            tokio::join!(dns::serve(resolver, sockets), standby::supervise(self));
         };
-        tokio::join!(Box::pin(sync::run(self)), Box::pin(policies), dns, proxy::serve(self));
+        let proxy = proxy::serve(&self.agent.client, self.config.dns);
+        tokio::join!(Box::pin(sync::run(self)), Box::pin(policies), Box::pin(dns), proxy);
     }
 }
 

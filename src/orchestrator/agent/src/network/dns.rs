@@ -3,16 +3,19 @@
 mod zone;
 
 use std::{
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
+use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use nftables::types::NfHook;
 use simple_dns::{
     CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE,
     rdata::{OPT, RData},
 };
+use socket2::{Domain, Socket, Type};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -21,7 +24,7 @@ use tokio::{
 
 use self::zone::{Lookup, TTL_S, Zone, owned_name, start_of_authority};
 use super::{
-    BRIDGE, Network, NetworkConfig,
+    BRIDGE, NetworkConfig,
     nftables::{
         Ruleset,
         rule::{
@@ -30,9 +33,11 @@ use super::{
         },
     },
     objects::Catalog,
+    proxy::listen,
     routes::Peer,
     slots::Slots,
 };
+use crate::informer::Informer;
 
 /// Timeout for a query to an upstream server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,6 +60,29 @@ const STANDBYS_MAX: usize = 3;
 static FORWARDS: Slots = Slots::new(256);
 static QUERIES: Slots = Slots::new(1024);
 static CONNECTIONS: Slots = Slots::new(256);
+
+/// The source of the cluster's records.
+#[derive(Debug)]
+pub(super) struct Resolver {
+    pub(super) services: Informer<Service>,
+    pub(super) slices: Informer<EndpointSlice>,
+    /// The address of the DNS server.
+    pub(super) address: Ipv4Addr,
+    pub(super) domain: String,
+}
+
+impl Resolver {
+    /// Waits for the caches. Empty ones would deny that names exist.
+    pub(super) async fn synced(mut self) -> Arc<Self> {
+        while !self.services.is_synced() {
+            self.services.changed().await;
+        }
+        while !self.slices.is_synced() {
+            self.slices.changed().await;
+        }
+        Arc::new(self)
+    }
+}
 
 /// Returns the rules that keep DNS working while the agent restarts: if no socket is bound to the
 /// DNS address, queries of pods go to other nodes, at the first address of their pod CIDR.
@@ -105,7 +133,12 @@ fn mask_unknown_qtype(question: &mut [u8]) -> Option<(usize, [u8; 2])> {
 }
 
 /// Builds the response to one query, forwarding it upstream if necessary.
-async fn respond(network: &Network, client: IpAddr, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+async fn respond(
+    resolver: &Resolver,
+    client: IpAddr,
+    bytes: &[u8],
+    is_udp: bool,
+) -> Option<Vec<u8>> {
     let mut question = bytes.to_vec();
     let masked = mask_unknown_qtype(&mut question);
     let request = Packet::parse(&question).ok();
@@ -116,12 +149,12 @@ async fn respond(network: &Network, client: IpAddr, bytes: &[u8], is_udp: bool) 
     if request.has_flags(PacketFlag::RECURSION_DESIRED) {
         response.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    match look_up(network, &query.qname, query.qtype) {
-        Lookup::Forward => match forward(network, client, bytes, is_udp).await {
+    match look_up(resolver, &query.qname, query.qtype) {
+        Lookup::Forward => match forward(resolver, client, bytes, is_udp).await {
             Some(forwarded) => return Some(forwarded),
             None => *response.rcode_mut() = RCODE::ServerFailure,
         },
-        lookup => answer(network, client, &query, lookup, &mut response).await,
+        lookup => answer(resolver, client, &query, lookup, &mut response).await,
     }
     response.questions.push(query);
     let mut size_max = if is_udp { UDP_BYTES_MAX } else { u16::MAX };
@@ -156,7 +189,7 @@ fn encode(mut response: Packet<'_>, size_max: usize) -> Option<Vec<u8>> {
 
 /// Fills in the response for a name in the cluster.
 async fn answer(
-    network: &Network,
+    resolver: &Resolver,
     client: IpAddr,
     query: &Question<'_>,
     mut lookup: Lookup,
@@ -176,7 +209,7 @@ async fn answer(
             Lookup::Records(records) => records,
             Lookup::NxDomain => break,
             Lookup::Forward => {
-                let records = resolve_upstream(network, client, name, qtype, response.id()).await;
+                let records = resolve_upstream(resolver, client, name, qtype, response.id()).await;
                 response.answers.extend(records);
                 break;
             }
@@ -191,7 +224,7 @@ async fn answer(
         for (index, data) in records.into_iter().enumerate() {
             if let RData::SRV(service) = &data
                 && index < ADDITIONAL_TARGETS_MAX
-                && let Lookup::Records(found) = look_up(network, &service.target, QTYPE::ANY)
+                && let Lookup::Records(found) = look_up(resolver, &service.target, QTYPE::ANY)
             {
                 for address in found.into_iter().map(|data| record(&service.target, data)) {
                     if !response.additional_records.contains(&address) {
@@ -202,9 +235,9 @@ async fn answer(
             response.answers.push(record(&name, data));
         }
         let Some(alias) = alias else { break };
-        (lookup, name) = (look_up(network, &alias, qtype), alias);
+        (lookup, name) = (look_up(resolver, &alias, qtype), alias);
     }
-    let domain = &network.config.domain;
+    let domain = &resolver.domain;
     if response.answers.is_empty()
         && let Some((apex, data)) = owned_name(domain).zip(start_of_authority(domain))
     {
@@ -213,10 +246,10 @@ async fn answer(
 }
 
 /// Returns the current records of a name that answer a query of this type.
-fn look_up(network: &Network, name: &Name<'_>, qtype: QTYPE) -> Lookup {
-    let (services, slices) = (network.services.store(), network.slices.store());
+fn look_up(resolver: &Resolver, name: &Name<'_>, qtype: QTYPE) -> Lookup {
+    let (services, slices) = (resolver.services.store(), resolver.slices.store());
     let catalog = Catalog { services: &services, slices: &slices };
-    let zone = Zone { catalog, domain: &network.config.domain, server: network.config.dns };
+    let zone = Zone { catalog, domain: &resolver.domain, server: resolver.address };
     let mut lookup = zone.resolve(&name.to_string().to_lowercase(), qtype == TYPE::SRV.into());
     if let Lookup::Records(records) = &mut lookup {
         records.retain(|record| {
@@ -229,7 +262,7 @@ fn look_up(network: &Network, name: &Name<'_>, qtype: QTYPE) -> Lookup {
 
 /// Returns the records of a CNAME target outside the cluster.
 async fn resolve_upstream(
-    network: &Network,
+    resolver: &Resolver,
     client: IpAddr,
     name: Name<'static>,
     qtype: QTYPE,
@@ -239,20 +272,25 @@ async fn resolve_upstream(
     question.set_flags(PacketFlag::RECURSION_DESIRED);
     question.questions.push(Question::new(name, qtype, CLASS::IN.into(), false));
     let Ok(bytes) = question.build_bytes_vec() else { return Vec::new() };
-    let response = forward(network, client, &bytes, true).await.unwrap_or_default();
+    let response = forward(resolver, client, &bytes, true).await.unwrap_or_default();
     let records = Packet::parse(&response).map(|response| response.answers).unwrap_or_default();
     records.into_iter().map(ResourceRecord::into_owned).collect()
 }
 
 /// Forwards a query to the host's name servers.
-async fn forward(network: &Network, client: IpAddr, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+async fn forward(
+    resolver: &Resolver,
+    client: IpAddr,
+    bytes: &[u8],
+    is_udp: bool,
+) -> Option<Vec<u8>> {
     // Without a permit the query fails at once, so a slow upstream never delays cluster names.
     let _permit = FORWARDS.try_acquire(client)?;
     let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let servers = config.lines().filter_map(|line| {
         line.trim().strip_prefix("nameserver ")?.trim().parse::<Ipv4Addr>().ok()
     });
-    for server in servers.filter(|server| *server != network.config.dns) {
+    for server in servers.filter(|server| *server != resolver.address) {
         let query = async {
             let address = SocketAddr::from((server, 53));
             if !is_udp {
@@ -282,36 +320,39 @@ async fn exchange(socket: &mut TcpStream, bytes: &[u8]) -> Option<Vec<u8>> {
     Some(response)
 }
 
-/// Serves DNS over UDP and TCP. Never returns.
-pub(super) async fn serve(network: &Network) {
-    // An empty cache would deny that names exist. Until the socket is bound, other nodes answer.
-    let (mut services, mut slices) = (network.services.clone(), network.slices.clone());
-    while !services.is_synced() {
-        services.changed().await;
-    }
-    while !slices.is_synced() {
-        slices.changed().await;
-    }
-    let address = (network.config.dns, 53);
-    let (udp, tcp) = loop {
-        match (UdpSocket::bind(address).await, TcpListener::bind(address).await) {
-            (Ok(udp), Ok(tcp)) => break (Arc::new(udp), tcp),
-            (Err(error), _) | (_, Err(error)) => {
-                tracing::warn!(%error, address = %address.0, "failed to bind cluster DNS server; retrying");
-                sleep(UPSTREAM_TIMEOUT).await;
+/// Binds the server's sockets, beside those of a standby process. Retries until it succeeds.
+pub(super) async fn bind(address: Ipv4Addr) -> (UdpSocket, TcpListener) {
+    let address = SocketAddr::from((address, 53));
+    let bind_both = || -> io::Result<_> {
+        let udp = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), None)?;
+        udp.set_reuse_port(true)?;
+        udp.bind(&address.into())?;
+        Ok((UdpSocket::from_std(udp.into())?, listen(address)?))
+    };
+    loop {
+        match bind_both() {
+            Ok(sockets) => return sockets,
+            Err(error) => {
+                tracing::warn!(%error, %address, "failed to bind cluster DNS server; retrying")
             }
         }
-    };
+        sleep(UPSTREAM_TIMEOUT).await;
+    }
+}
+
+/// Serves DNS over UDP and TCP. Never returns.
+pub(super) async fn serve(resolver: Arc<Resolver>, (udp, tcp): (UdpSocket, TcpListener)) {
+    let udp = Arc::new(udp);
     let serve_udp = async {
         let mut bytes = vec![0; MESSAGE_BYTES_MAX.into()];
         loop {
             let Ok((length, peer)) = udp.recv_from(&mut bytes).await else { continue };
             let Some(permit) = QUERIES.try_acquire(peer.ip()) else { continue };
-            let (socket, network, question) =
-                (Arc::clone(&udp), network.clone(), bytes[..length].to_vec());
+            let (socket, resolver, question) =
+                (Arc::clone(&udp), Arc::clone(&resolver), bytes[..length].to_vec());
             tokio::spawn(async move {
                 let _permit = permit;
-                if let Some(response) = respond(&network, peer.ip(), &question, true).await {
+                if let Some(response) = respond(&resolver, peer.ip(), &question, true).await {
                     let _ = socket.send_to(&response, peer).await;
                 }
             });
@@ -324,13 +365,13 @@ pub(super) async fn serve(network: &Network) {
                 continue;
             };
             let Some(permit) = CONNECTIONS.try_acquire(peer.ip()) else { continue };
-            let network = network.clone();
+            let resolver = Arc::clone(&resolver);
             tokio::spawn(timeout(UPSTREAM_TIMEOUT * 5, async move {
                 let _permit = permit;
                 while let Ok(length) = socket.read_u16().await {
                     let mut question = vec![0; usize::from(length)];
                     socket.read_exact(&mut question).await.ok()?;
-                    let response = respond(&network, peer.ip(), &question, false).await?;
+                    let response = respond(&resolver, peer.ip(), &question, false).await?;
                     socket.write_u16(u16::try_from(response.len()).ok()?).await.ok()?;
                     socket.write_all(&response).await.ok()?;
                 }

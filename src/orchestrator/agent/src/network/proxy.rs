@@ -2,27 +2,43 @@
 //!
 //! It lets pods reach members that the kernel cannot forward to: those on loopback or known by name.
 
-use std::time::Duration;
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
 
 use tokio::{
     io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     time::{sleep, timeout},
 };
 
-use super::{Network, slots::Slots};
+use super::slots::Slots;
+use crate::Client;
 
 /// Port of the proxy on the cluster DNS address.
 pub(super) const PORT: u16 = 6443;
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of connections that wait to be accepted.
+const BACKLOG: u32 = 1024;
 /// Bounds the connections, each of which takes two of the agent's file descriptors.
 static CONNECTIONS: Slots = Slots::new(1024);
 
-/// Runs the proxy. Never returns.
-pub(super) async fn serve(network: &Network) {
+/// Listens at an address that the agent and its standby process share while one replaces the other.
+pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Runs the proxy to the members that `api` knows. Never returns.
+pub(super) async fn serve(api: &Client, address: Ipv4Addr) {
     let listener = loop {
-        match TcpListener::bind((network.config.dns, PORT)).await {
+        match listen((address, PORT).into()) {
             Ok(listener) => break listener,
             Err(error) => {
                 tracing::warn!(%error, "failed to bind API server proxy; retrying");
@@ -36,7 +52,7 @@ pub(super) async fn serve(network: &Network) {
             continue;
         };
         let Some(permit) = CONNECTIONS.try_acquire(peer.ip()) else { continue };
-        let servers = network.agent.client.config().servers;
+        let servers = api.config().servers;
         tokio::spawn(async move {
             let _permit = permit;
             for server in servers {

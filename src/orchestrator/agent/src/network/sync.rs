@@ -17,7 +17,7 @@ use super::{
     objects::{Catalog, Reporter, list},
     proxy, resync_timer,
     routes::{self, Peer, Router},
-    run_command, services,
+    services,
 };
 use crate::{
     identity,
