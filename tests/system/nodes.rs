@@ -21,3 +21,11 @@ fn containers_run_serve_and_reschedule() -> Result<()> {
     let client = ["--client".as_ref(), &*client];
     run_checks("tests/system/nodes/checks.py", &[&arguments[..], &client].concat(), TIMEOUT)
 }
+
+#[test]
+fn lone_node_keeps_dns_and_rules() -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    run_checks("tests/system/nodes/lone_node.py", &arguments, TIMEOUT)
+}
