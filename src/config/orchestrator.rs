@@ -1,11 +1,14 @@
 //! Settings of the Kubernetes API and control plane.
 
-use std::{net::ToSocketAddrs as _, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _},
+    time::Duration,
+};
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use super::AutoCompaction;
+use super::{AutoCompaction, PoolRange};
 
 /// Settings of the Kubernetes API, which is disabled unless `listen` is set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +20,9 @@ pub struct Orchestrator {
     pub pod_network: String,
     /// Service CIDR.
     pub service_network: String,
+    /// The addresses for Services of type LoadBalancer, each in the format of [`PoolRange`]. Empty
+    /// turns the built-in load balancer off.
+    pub load_balancer_pools: Vec<String>,
     /// Number of simulated nodes. They run no containers and remain when real nodes join.
     pub sim_nodes: u32,
     /// Pod Security level of namespaces without an `enforce` label, other than `kube-system`:
@@ -45,6 +51,7 @@ impl Default for Orchestrator {
             listen: String::new(),
             pod_network: "10.244.0.0/16".to_owned(),
             service_network: "10.96.0.0/16".to_owned(),
+            load_balancer_pools: Vec::new(),
             sim_nodes: 0,
             pod_security_level: "privileged".to_owned(),
             namespace_storage_bytes: 0,
@@ -89,6 +96,24 @@ impl Orchestrator {
         Ok((pods, services))
     }
 
+    /// Returns the ranges of the load balancer pools, in order.
+    ///
+    /// # Errors
+    /// Returns an error message if a range is invalid or covers addresses that are in use.
+    pub(crate) fn pool_ranges(&self) -> Result<Vec<PoolRange>, String> {
+        let networks = self.networks()?;
+        let listen = self.listen.parse::<SocketAddr>().ok();
+        let members: Vec<IpAddr> = listen.iter().map(SocketAddr::ip).collect();
+        let invalid = |cause: String| format!("invalid --load-balancer-pools: {cause}");
+        let mut ranges: Vec<PoolRange> = Vec::new();
+        for text in &self.load_balancer_pools {
+            let range = text.parse::<PoolRange>().map_err(invalid)?;
+            range.validate(&ranges, networks, &members).map_err(invalid)?;
+            ranges.push(range);
+        }
+        Ok(ranges)
+    }
+
     /// Returns the default compaction policy if the API is enabled. Clients need some history to
     /// resume watches, but objects change too often to retain more.
     pub fn compaction(&self) -> Option<AutoCompaction> {
@@ -97,6 +122,7 @@ impl Orchestrator {
 
     pub(super) fn validate(&self) -> Result<(), String> {
         self.networks()?;
+        self.pool_ranges()?;
         if !self.listen.is_empty() && self.listen.to_socket_addrs().is_err() {
             return Err(format!(
                 "invalid --orchestrator-listen {:?}: expected HOST:PORT, e.g. 0.0.0.0:6443",

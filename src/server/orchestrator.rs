@@ -39,6 +39,7 @@ use tripod_control_plane::{
         TokenSecretController,
     },
     metrics::Metrics,
+    objects::load_balancer::{Mode, Pool},
     outbound::{self, Network},
     registry::Registry,
     runtime::{
@@ -279,8 +280,25 @@ fn settings(config: &Orchestrator) -> Result<Settings, StartError> {
         safe_mode: config.safe_mode,
         has_default_storage_class: config.default_storage_class,
         enable_metrics_api: config.enable_metrics_api,
+        load_balancer_pools: load_balancer_pools(config)?,
         ..Settings::default()
     })
+}
+
+/// Groups the configured ranges by center, in the order of each center's first range.
+fn load_balancer_pools(config: &Orchestrator) -> Result<Vec<Pool>, StartError> {
+    let ranges =
+        config.pool_ranges().map_err(|reason| start_error("parse the network settings", reason))?;
+    let mut pools: Vec<Pool> = Vec::new();
+    for range in ranges {
+        let mode = if range.is_routed { Mode::L3 } else { Mode::L2 };
+        let bounds = (range.first, range.last);
+        match pools.iter_mut().find(|pool| pool.center == range.center) {
+            Some(pool) => pool.ranges.push(bounds),
+            None => pools.push(Pool { center: range.center, mode, ranges: vec![bounds] }),
+        }
+    }
+    Ok(pools)
 }
 
 /// Returns the source address of the default route. No packet is sent.

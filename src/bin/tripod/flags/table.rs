@@ -56,7 +56,7 @@ pub(super) static GROUPS: [Group; 9] = [
 ];
 
 #[rustfmt::skip]
-static MEMBER: [Flag; 42] = [
+static MEMBER: [Flag; 43] = [
     set(&["name"], "name", Str, "default", "Name of this member, unique in the cluster."),
     set(&["data-dir"], "data-dir", Str, "${name}.etcd", "Data directory."),
     set(&["wal-dir"], "wal-dir", Str, "", "Dedicated WAL directory; by default the WAL is in the data directory."),
@@ -90,6 +90,7 @@ static MEMBER: [Flag; 42] = [
     set(&["orchestrator-listen"], "orchestrator.listen", Str, "", "HOST:PORT to serve the Kubernetes API on; the orchestrator is disabled if unset."),
     set(&["pod-network"], "orchestrator.pod-network", Str, "10.244.0.0/16", "CIDR range for pod IPs."),
     set(&["service-network"], "orchestrator.service-network", Str, "10.96.0.0/16", "CIDR range for Service cluster IPs."),
+    set(&["load-balancer-pools"], "orchestrator.load-balancer-pools", List, "", "Addresses for LoadBalancer Services, as [CENTER=]l2:RANGE or [CENTER=]l3:RANGE; none are assigned if unset."),
     set(&["sim-nodes"], "orchestrator.sim-nodes", Uint32, "0", "Number of simulated nodes, which run no containers."),
     set(&["pod-security-level"], "orchestrator.pod-security-level", Str, "privileged", "Pod Security level of unlabeled namespaces other than kube-system: 'privileged', 'baseline' or 'restricted'."),
     set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),

@@ -19,6 +19,7 @@
 //! | `table` | the columns of `kubectl get` |
 //! | `selector`, `quantity`, `time`, `cron`, `json_path` | parsers for field values |
 //! | `ingress` | classes, host ownership and annotations of the built-in Ingress controller |
+//! | `load_balancer` | address pools and annotations of the built-in load balancer |
 //! | `status` | API errors |
 //! | `names` | name syntax rules |
 //! | `local_volume` | labels and annotations of node-local persistent volumes |
@@ -40,6 +41,7 @@ pub mod definition;
 pub mod ingress;
 mod json_path;
 pub mod kinds;
+pub mod load_balancer;
 pub mod local_volume;
 pub mod managed_fields;
 pub mod meta;

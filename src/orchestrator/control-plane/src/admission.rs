@@ -9,6 +9,7 @@ mod defaults;
 mod external_ips;
 mod ingress;
 mod limit_ranger;
+mod load_balancer;
 mod node_restriction;
 mod pod_security;
 mod priority;
@@ -64,6 +65,7 @@ const VALIDATING: &[Validator] = &[
     runtime_class::validate,
     external_ips::validate,
     ingress::validate,
+    load_balancer::validate,
     storage_limit::validate,
 ];
 

@@ -20,6 +20,7 @@ mod ephemeral_volume;
 mod garbage_collector;
 mod ingress;
 mod job;
+mod load_balancer;
 mod namespace;
 mod node_lifecycle;
 mod pod_cidr;
@@ -72,6 +73,7 @@ pub fn all(
         Box::new(endpoints::EndpointsController),
         Box::new(endpoints_mirroring::MirroringController),
         Box::new(ingress::IngressController::default()),
+        Box::new(load_balancer::LoadBalancerController::new(settings.load_balancer_pools.clone())),
         Box::new(role_aggregation::RoleAggregationController),
         Box::new(disruption::DisruptionController::default()),
         Box::new(autoscaler::HpaController::new(usage.clone())),

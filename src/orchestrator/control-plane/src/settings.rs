@@ -3,7 +3,7 @@
 use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, time::Duration};
 
 use ipnet::Ipv4Net;
-use tripod_kube_api::time;
+use tripod_kube_api::{load_balancer::Pool, time};
 
 /// A clock and a random number source, replaceable in tests.
 pub trait Environment: Debug + Send + Sync {
@@ -183,6 +183,8 @@ pub struct Settings {
     pub has_default_storage_class: bool,
     /// Whether the member serves the built-in `metrics.k8s.io` API.
     pub enable_metrics_api: bool,
+    /// The disjoint address pools of the built-in load balancer, which is off without any.
+    pub load_balancer_pools: Vec<Pool>,
 }
 
 impl Default for Settings {
@@ -198,6 +200,7 @@ impl Default for Settings {
             safe_mode: false,
             has_default_storage_class: true,
             enable_metrics_api: true,
+            load_balancer_pools: Vec::new(),
         }
     }
 }

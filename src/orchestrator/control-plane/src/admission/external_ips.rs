@@ -1,8 +1,9 @@
 //! Keeps a Service's `externalIPs` from capturing the cluster's own traffic (CVE-2020-8554).
 //!
 //! Every node redirects traffic for an external IP to the Service's pods. No Service may claim an
-//! address in the Service or pod CIDR, or a member's own ports. Only `system:masters` may claim
-//! other ports of members and nodes, or an address that another namespace uses.
+//! address in the Service or pod CIDR or a load balancer pool, or a member's own ports. Only
+//! `system:masters` may claim other ports of members and nodes, or an address that another
+//! namespace uses.
 
 use std::{
     collections::BTreeSet,
@@ -56,6 +57,12 @@ pub(super) fn validate(attrs: &Attributes<'_>, service: &Value) -> Result<(), St
         if let Some(ip) = ips.iter().find(|ip| matches!(ip, IpAddr::V4(ip) if cidr.contains(*ip))) {
             return reject(format!("{ip} is in the {name} CIDR {cidr}"));
         }
+    }
+    let pools = &attrs.settings.load_balancer_pools;
+    let is_pooled =
+        |ip: &&IpAddr| matches!(ip, IpAddr::V4(ip) if pools.iter().any(|pool| pool.contains(*ip)));
+    if let Some(ip) = ips.iter().find(is_pooled) {
+        return reject(format!("{ip} is in a load balancer pool; use spec.loadBalancerIP"));
     }
     let is_admin = attrs.user.is_in_group(MASTERS_GROUP);
     for lease in attrs.cache.objects(leases(), "kube-system") {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tripod_kube_api::load_balancer::{Mode, Pool};
 use tripod_storage::{
     KeyValue,
     command::{Event, EventKind},
@@ -314,9 +315,27 @@ fn runtime_class_sets_overhead_and_scheduling() {
     }
 }
 
+fn pool() -> Pool {
+    let address = [192, 0, 2, 6].into();
+    Pool { center: String::new(), mode: Mode::L2, ranges: vec![(address, address)] }
+}
+
+#[test]
+fn load_balancer_service_warns_only_without_a_pool_or_another_class() {
+    let mut request = Request::new();
+    let warnings = |request: &Request, class: Option<&str>| {
+        let service = json!({ "spec": { "type": "LoadBalancer", "loadBalancerClass": class } });
+        request.run(services(), "s", |attrs| validate(attrs, &service)).unwrap().len()
+    };
+    assert_eq!((warnings(&request, None), warnings(&request, Some("a.test/b"))), (1, 0));
+    request.settings.load_balancer_pools = vec![pool()];
+    assert_eq!(warnings(&request, None), 0);
+}
+
 #[test]
 fn external_ips_cannot_capture_cluster_traffic() {
     let mut request = Request::new();
+    request.settings.load_balancer_pools = vec![pool()];
     let service = |ip: &str, port: u16| json!({ "spec": { "externalIPs": [ip], "ports": [{ "port": port }] } });
     let annotations = json!({ "tripod.io/address": "192.0.2.1:7443" });
     request.store(
@@ -346,6 +365,7 @@ fn external_ips_cannot_capture_cluster_traffic() {
         ("192.0.2.3", 80, [false, true]),
         ("192.0.2.4", 80, [true, true]),
         ("192.0.2.5", 80, [false, true]),
+        ("192.0.2.6", 80, [false, false]),
     ] {
         let is_allowed = ["tenants", MASTERS_GROUP].map(|group| {
             request.user.groups = vec![group.to_owned()];

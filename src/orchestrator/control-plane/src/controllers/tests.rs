@@ -31,6 +31,7 @@ mod housekeeping;
 mod ingress;
 mod job_policies;
 mod jobs;
+mod load_balancer;
 mod manager;
 mod misc;
 mod node_lifecycle;
