@@ -29,3 +29,11 @@ fn lone_node_keeps_dns_and_rules() -> Result<()> {
     let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
     run_checks("tests/system/nodes/lone_node.py", &arguments, TIMEOUT)
 }
+
+#[test]
+fn load_balancer_addresses_are_announced_and_fail_over() -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    run_checks("tests/system/nodes/load_balancing.py", &arguments, TIMEOUT)
+}

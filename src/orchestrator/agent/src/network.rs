@@ -6,7 +6,8 @@
 
 mod conntrack;
 mod dns;
-pub(crate) mod netlink;
+mod load_balancer;
+mod netlink;
 mod nftables;
 mod objects;
 mod policy;
@@ -242,7 +243,10 @@ impl Network {
             tokio::join!(dns::serve(resolver, sockets), standby::supervise(self));
         };
         let proxy = proxy::serve(&self.agent.client, self.config.dns);
-        tokio::join!(Box::pin(sync::run(self)), Box::pin(policies), Box::pin(dns), proxy);
+        let balancer = Box::pin(async {
+            tokio::join!(load_balancer::run(self), load_balancer::health::run(self));
+        });
+        tokio::join!(Box::pin(sync::run(self)), Box::pin(policies), Box::pin(dns), proxy, balancer);
     }
 }
 

@@ -19,7 +19,9 @@ use rtnetlink::{
     packet_route::{
         AddressFamily,
         address::{AddressAttribute, AddressMessage, CacheInfo},
-        link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage},
+        link::{
+            InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+        },
         neighbour::NeighbourFlags,
         route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope},
     },
@@ -40,6 +42,7 @@ pub(crate) struct Link {
     pub(crate) name: String,
     pub(crate) mtu: u32,
     pub(crate) is_loopback: bool,
+    pub(crate) has_carrier: bool,
     /// `None` unless the link is Ethernet.
     pub(crate) mac: Option<[u8; 6]>,
     /// The source address of a VXLAN device's packets.
@@ -129,6 +132,7 @@ fn decode_link(message: LinkMessage) -> Link {
     let kind = message.header.link_layer_type;
     let is_loopback = kind == LinkLayerType::Loopback;
     let mut link = Link { index: message.header.index, is_loopback, ..Link::default() };
+    link.has_carrier = message.header.flags.contains(LinkFlags::LowerUp);
     let vxlan_source = |info: LinkInfo| {
         let LinkInfo::Data(InfoData::Vxlan(settings)) = info else { return None };
         settings.into_iter().find_map(|setting| match setting {
@@ -186,7 +190,6 @@ pub(crate) async fn links() -> Result<Vec<Link>, String> {
 }
 
 /// Returns the Ethernet link with the smallest subnet that contains `ip`. A /32 is no subnet.
-#[cfg_attr(not(test), expect(dead_code, reason = "for announcing load balancer addresses"))]
 pub(crate) fn link_with_subnet(links: &[Link], ip: Ipv4Addr) -> Option<&Link> {
     let ethernet = links.iter().filter(|link| link.mac.is_some());
     let subnets = ethernet.flat_map(|link| link.addresses.iter().map(move |it| (link, it.cidr)));
@@ -243,7 +246,6 @@ pub(crate) async fn replace_address(link_index: u32, address: &Address) -> Resul
     .await
 }
 
-#[expect(dead_code, reason = "for announcing load balancer addresses")]
 pub(crate) async fn delete_address(link_index: u32, cidr: Ipv4Net) -> Result<(), String> {
     let message = AddressMessageBuilder::<Ipv4Addr>::new().index(link_index);
     let message = message.address(cidr.addr(), cidr.prefix_len()).build();

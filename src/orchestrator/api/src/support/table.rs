@@ -28,8 +28,6 @@ const NO_LABELS: &str =
     "has no effect on a node without SELinux, and stops the pod on a node with it";
 const NO_WINDOWS: &str = "has no effect, because all nodes run Linux";
 const NO_BLOCK: &str = "raw block volumes are not supported";
-const NO_ADDRESS: &str =
-    "Tripod assigns no load balancer address; that takes a third-party controller";
 const NO_IPV6: &str = "only IPv4 is supported";
 const AFFINITY_TERMS: &str = "preferredDuringSchedulingIgnoredDuringExecution requiredDuringSchedulingIgnoredDuringExecution";
 
@@ -203,15 +201,12 @@ pub(super) const TABLE: &[Row] = &[
     works(
         "ServiceSpec",
         "allocateLoadBalancerNodePorts clusterIP clusterIPs externalIPs externalName \
-         externalTrafficPolicy internalTrafficPolicy loadBalancerClass loadBalancerSourceRanges \
-         ports publishNotReadyAddresses selector sessionAffinity sessionAffinityConfig \
-         trafficDistribution",
+         externalTrafficPolicy healthCheckNodePort internalTrafficPolicy loadBalancerClass \
+         loadBalancerIP loadBalancerSourceRanges ports publishNotReadyAddresses selector \
+         sessionAffinity sessionAffinityConfig trafficDistribution type",
     ),
-    warns("ServiceSpec", "healthCheckNodePort", "the port is allocated, but nodes do not serve it"),
     warns("ServiceSpec", "ipFamilies", NO_IPV6).when("IPv6"),
     warns("ServiceSpec", "ipFamilyPolicy", NO_IPV6).when("RequireDualStack"),
-    warns("ServiceSpec", "loadBalancerIP", NO_ADDRESS),
-    warns("ServiceSpec", "type", NO_ADDRESS).when("LoadBalancer"),
     works("ClientIPConfig", "timeoutSeconds"),
     works("ServicePort", "appProtocol name nodePort port protocol targetPort"),
     works("SessionAffinityConfig", "clientIP"),
