@@ -11,6 +11,7 @@ centers:
     members:
       - { name: p1, address: 10.81.1.1 }
       - { name: p2, address: 10.81.1.2 }
+    load-balancer: { mode: l2, addresses: [10.81.1.200-10.81.1.219] }
 
   - name: recovery
     site: shanghai
@@ -18,6 +19,7 @@ centers:
     members:
       - { name: d1, address: 10.81.2.1 }
       - { name: d2, address: 10.81.2.2 }
+    load-balancer: { mode: l2, addresses: [10.81.2.200-10.81.2.219] }
 
   - name: remote
     site: beijing
@@ -26,5 +28,6 @@ centers:
       - { name: r1, address: 10.81.3.1 }
       - { name: r2, address: 10.81.3.2, learner: true }
       - { name: r3, address: 10.81.3.3, learner: true }
+    load-balancer: { mode: l3, addresses: [10.81.30.0/28] }
 
 round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }

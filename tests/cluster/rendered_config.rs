@@ -72,6 +72,10 @@ fn manifests(subnet: u16) -> [Value; 5] {
         let count = if manifest["tls"] == false { centers.len() } else { 1 };
         manifest["cluster"] = "rendered".into();
         manifest["centers"] = json!(centers[..count]);
+        if manifest["kubernetes"] == true {
+            let pool = json!({ "mode": "l2", "addresses": ["192.0.2.8/29", "192.0.2.20"] });
+            manifest["centers"][0]["load-balancer"] = pool;
+        }
         manifest["round-trip-ms"] =
             json!({ "within-center": 0.2, "within-site": 1, "between-sites": 120 });
         manifest

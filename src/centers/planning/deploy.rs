@@ -194,6 +194,11 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         let listen = SocketAddr::new(member.address, KUBERNETES_PORT);
         let level = variant_name(&manifest.pod_security);
         text += &format!("orchestrator:\n  listen: \"{listen}\"\n  pod-security-level: {level}\n");
+        let pools: Vec<String> =
+            manifest.pool_ranges().iter().map(|range| format!("\"{range}\"")).collect();
+        if !pools.is_empty() {
+            text += &format!("  load-balancer-pools: [{}]\n", pools.join(", "));
+        }
     }
     if manifest.tls {
         text += "client-cert-roles: true\n";
@@ -376,6 +381,15 @@ mod tests {
             !file(machine, CONFIG_FILE).contains("https")
                 && !file(machine, INSTALL_FILE).contains("pem")
         );
+    }
+
+    #[test]
+    fn renders_the_load_balancer_pools_of_all_centers() {
+        let example = include_str!("../../../examples/three-center/city-kubernetes.yaml");
+        let config = file(&machines(&Manifest::parse(example).unwrap(), &[])[4], CONFIG_FILE);
+        let line = "  load-balancer-pools: [\"production=l2:10.81.1.200-10.81.1.219\", \
+                    \"recovery=l2:10.81.2.200-10.81.2.219\", \"remote=l3:10.81.30.0-10.81.30.15\"]\n";
+        assert!(config.contains(line), "{config}");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use serde_saphyr::{Location, Spanned};
 
 use crate::{
     centers::planning::durability::majority,
+    config::{Orchestrator, PoolRange},
     durability::{Durability, WhenSiteLost},
 };
 
@@ -99,6 +100,42 @@ pub struct Center {
     /// The members in this center.
     #[schemars(with = "Vec<Member>")]
     pub members: Vec<Spanned<Member>>,
+    /// The center's address pool for Kubernetes Services of type LoadBalancer.
+    #[serde(default)]
+    #[schemars(with = "Option<LoadBalancer>")]
+    pub load_balancer: Option<Spanned<LoadBalancer>>,
+}
+
+/// The load balancer addresses of one center.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct LoadBalancer {
+    /// How packets for the addresses reach the center's nodes.
+    pub mode: LoadBalancerMode,
+    /// Unused IPv4 addresses: ranges such as `10.0.0.8-10.0.0.15`, CIDRs or single addresses.
+    pub addresses: Vec<String>,
+}
+
+/// How packets for a load balancer address reach a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum LoadBalancerMode {
+    /// One node answers ARP. The addresses are in the subnet of the center's machines.
+    L2,
+    /// A router has ECMP routes for the addresses to the center's machines.
+    L3,
+}
+
+impl Center {
+    /// Returns the ranges of the center's load balancer pool.
+    fn pool_ranges(&self) -> impl Iterator<Item = Result<PoolRange, String>> {
+        self.load_balancer.iter().flat_map(move |Spanned { value: pool, .. }| {
+            let mode = if pool.mode == LoadBalancerMode::L2 { "l2" } else { "l3" };
+            let parse =
+                move |text: &String| format!("{}={mode}:{text}", self.name).parse::<PoolRange>();
+            pool.addresses.iter().map(parse)
+        })
+    }
 }
 
 /// The role of a center, in order of leader preference.
@@ -217,6 +254,14 @@ impl Manifest {
         centers.iter().map(|center| center.name.as_str()).collect()
     }
 
+    /// Returns the ranges of all load balancer pools, in leader preference order.
+    #[must_use]
+    pub fn pool_ranges(&self) -> Vec<PoolRange> {
+        let mut centers: Vec<&Center> = self.centers().collect();
+        centers.sort_by_key(|center| center.role);
+        centers.into_iter().flat_map(Center::pool_ranges).filter_map(Result::ok).collect()
+    }
+
     /// Returns the default write durability.
     #[must_use]
     pub fn durability(&self) -> Durability {
@@ -328,6 +373,31 @@ impl Manifest {
         }
         if self.members().all(|(_, member)| member.learner) {
             return invalid(root, "all members are learners: at least one must be a voter");
+        }
+        self.validate_pools()
+    }
+
+    fn validate_pools(&self) -> Result<(), ManifestError> {
+        let networks = Orchestrator::default().networks().expect("the default CIDRs are valid");
+        let members: Vec<IpAddr> = self.members().map(|(_, member)| member.address).collect();
+        let mut ranges: Vec<PoolRange> = Vec::new();
+        for center in self.centers() {
+            let Some(pool) = &center.load_balancer else { continue };
+            let error = |cause: String| ManifestError {
+                line: pool.referenced.line(),
+                message: format!("load-balancer of center {}: {cause}", center.name),
+            };
+            if !self.kubernetes {
+                return Err(error("it requires kubernetes: true".to_owned()));
+            }
+            if pool.value.addresses.is_empty() {
+                return Err(error("it has no addresses: add a range or remove it".to_owned()));
+            }
+            for range in center.pool_ranges() {
+                let range = range.map_err(error)?;
+                range.validate(&ranges, networks, &members).map_err(error)?;
+                ranges.push(range);
+            }
         }
         Ok(())
     }
@@ -448,6 +518,26 @@ pub(crate) mod tests {
         assert_eq!(error.line, one_site.lines().count() as u64, "{error}");
         assert!(Manifest::parse("").is_err());
         assert!(Manifest::parse("cluster: a\ncenters: []\nround-trip-ms: {}").is_err());
+    }
+
+    #[test]
+    fn rejects_invalid_load_balancer_pools_with_line_number() {
+        let example = include_str!("../../../examples/three-center/city-kubernetes.yaml");
+        assert_eq!(Manifest::parse(example).unwrap().pool_ranges().len(), 3);
+        let line = example.lines().position(|line| line.contains("10.81.1.200")).unwrap() + 1;
+        for (old, new, want) in [
+            ("10.81.1.200-", "10.81.1.2-", "contains the member address 10.81.1.2"),
+            ("10.81.1.200-10.81.1.219", "10.96.0.0/28", "overlaps the Service network"),
+            ("10.81.1.219", "10.81.1.219, 10.81.1.210", "use disjoint ranges"),
+            ("10.81.1.219", "219", "is not an IPv4 range"),
+            ("10.81.1.200-10.81.1.219", "", "has no addresses"),
+            ("mode: l2", "mode: bgp", "bgp"),
+            ("kubernetes: true", "kubernetes: false", "requires kubernetes: true"),
+        ] {
+            let error = Manifest::parse(&example.replacen(old, new, 1)).unwrap_err();
+            assert!(error.message.contains(want), "{new}: {error}");
+            assert_eq!(error.line, line as u64, "{new}: {error}");
+        }
     }
 
     #[test]

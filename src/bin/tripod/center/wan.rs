@@ -9,18 +9,21 @@
 //!
 //! Within a subnet, frames are switched by MAC address, so a machine can be the next hop for other
 //! addresses. The router forwards only between the machines' own addresses, like a WAN that has no
-//! routes to pods. Neighbor entries are static, so there is no ARP.
+//! routes to pods. Neighbor entries are static, so only load balancer addresses need ARP. The
+//! router sends packets for those to the machine that last announced them, or in mode `l3` to any
+//! running machine of the center.
 //!
 //! Each distinct delay has its own queue and thread, so packets with the same delay stay in order.
 
 use std::{
     collections::BTreeMap,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     io::Write as _,
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
@@ -29,7 +32,8 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use tripod::centers::planning::manifest::Manifest;
+use ipnet::Ipv4Subnets;
+use tripod::{centers::planning::manifest::Manifest, config::PoolRange};
 use tun_rs::{DeviceBuilder, Layer, SyncDevice};
 
 /// MTU without nodes. Large, because each packet crosses between kernel and user space twice.
@@ -38,6 +42,7 @@ const STORE_MTU: u16 = 65_000;
 const ETHERNET_MTU: u16 = 1_500;
 const ETHERNET_HEADER_BYTES: usize = 14;
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
+const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 /// The first two bytes of every MAC address. The other four are the IPv4 address.
 const MAC_PREFIX: [u8; 2] = [0x02, 0x00];
 /// Prefix length of a center's subnet, unless that would include a machine of another center.
@@ -65,6 +70,10 @@ struct Location {
 struct Topology {
     locations: Vec<Location>,
     by_address: BTreeMap<Ipv4Addr, usize>,
+    /// The load balancer addresses, each range with the index of its center.
+    pools: Vec<(usize, PoolRange)>,
+    /// The router's ARP cache: the machine that last announced each load balancer address.
+    announcers: Mutex<BTreeMap<Ipv4Addr, usize>>,
 }
 
 /// A device attached to the network.
@@ -139,6 +148,12 @@ impl Wan {
         for (index, Location { address, .. }) in machines.iter().enumerate() {
             ports.push(Port::new(&detached_name(index), Layer::L2, mtu)?);
             host_setup += &format!("route add {address}/32 dev {HOST_DEVICE} src {HOST_ADDRESS}\n");
+        }
+        for (_, range) in &topology.pools {
+            [range.first, range.last].into_iter().try_for_each(check_address_unused)?;
+            for cidr in Ipv4Subnets::new(range.first, range.last, 0) {
+                host_setup += &format!("route add {cidr} dev {HOST_DEVICE} src {HOST_ADDRESS}\n");
+            }
         }
         ports.push(Port::new(HOST_DEVICE, Layer::L3, mtu)?);
         ip(&[], &host_setup)?;
@@ -239,7 +254,11 @@ impl Topology {
         let center = manifest.centers().position(|center| center.name == preferred).unwrap_or(0);
         locations.push(Location { address: HOST_ADDRESS, center });
         let by_address = locations.iter().map(|location| location.address).zip(0..).collect();
-        Ok(Self { locations, by_address })
+        let locate = |range: PoolRange| {
+            Some((manifest.centers().position(|center| center.name == range.center)?, range))
+        };
+        let pools = manifest.pool_ranges().into_iter().filter_map(locate).collect();
+        Ok(Self { locations, by_address, pools, announcers: Mutex::default() })
     }
 
     /// Returns the host's port.
@@ -278,23 +297,66 @@ impl Topology {
 
     /// Returns the port that receives a frame sent from port `from`, or `None` to drop it.
     fn next_port(&self, from: usize, frame: &[u8]) -> Option<usize> {
-        let address_at = |offset: usize| {
-            let bytes: [u8; 4] = frame.get(offset..offset + 4)?.try_into().ok()?;
-            Some(Ipv4Addr::from(bytes))
-        };
-        let source = address_at(ETHERNET_HEADER_BYTES + 12)?;
-        let destination = address_at(ETHERNET_HEADER_BYTES + 16)?;
+        let source = address_at(frame, ETHERNET_HEADER_BYTES + 12)?;
+        let destination = address_at(frame, ETHERNET_HEADER_BYTES + 16)?;
         let is_ipv4 = frame[12..14] == ETHERTYPE_IPV4 && frame[ETHERNET_HEADER_BYTES] >> 4 == 4;
         if !is_ipv4 || frame[..2] != MAC_PREFIX {
             return None;
         }
-        let (next_hop, sender) = (address_at(MAC_PREFIX.len())?, self.locations[from]);
+        let (next_hop, sender) = (address_at(frame, MAC_PREFIX.len())?, self.locations[from]);
         if next_hop == ROUTER_ADDRESS {
-            return self.by_address.get(&destination).copied().filter(|_| source == sender.address);
+            let is_own = source == sender.address || self.is_in_pool(source, sender.center);
+            return self.by_address.get(&destination).copied().filter(|_| is_own);
         }
         let neighbor = self.by_address.get(&next_hop).copied();
         neighbor.filter(|neighbor| self.locations[*neighbor].center == sender.center)
     }
+
+    fn is_in_pool(&self, address: Ipv4Addr, center: usize) -> bool {
+        self.pools.iter().any(|(owner, range)| *owner == center && range.contains(address))
+    }
+
+    fn machines_of(&self, center: usize) -> impl Iterator<Item = usize> {
+        (0..self.host()).filter(move |machine| self.locations[*machine].center == center)
+    }
+
+    /// Shows an ARP frame from port `from` to the router, and returns the ports that receive it.
+    fn switch_arp(&self, from: usize, frame: &[u8]) -> Vec<usize> {
+        let center = self.locations[from].center;
+        let sender = address_at(frame, ETHERNET_HEADER_BYTES + 14);
+        if let Some(sender) = sender.filter(|sender| self.is_in_pool(*sender, center)) {
+            self.announcers.lock().unwrap_or_else(PoisonError::into_inner).insert(sender, from);
+        }
+        let is_addressed = |to: usize| {
+            frame.starts_with(&[0xff; 6]) || frame.starts_with(&mac(self.locations[to].address))
+        };
+        self.machines_of(center).filter(|to| *to != from && is_addressed(*to)).collect()
+    }
+
+    /// Returns the machine to which the router sends a frame for a load balancer address.
+    fn balanced_port(&self, frame: &[u8], is_powered: impl Fn(usize) -> bool) -> Option<usize> {
+        let destination = address_at(frame, ETHERNET_HEADER_BYTES + 16)?;
+        if frame[..6] != mac(ROUTER_ADDRESS) || frame[12..14] != ETHERTYPE_IPV4 {
+            return None;
+        }
+        let (center, range) = self.pools.iter().find(|(_, range)| range.contains(destination))?;
+        if !range.is_routed {
+            let announcers = self.announcers.lock().unwrap_or_else(PoisonError::into_inner);
+            return announcers.get(&destination).copied();
+        }
+        // The addresses and ports identify the flow. It moves only if its own machine stops.
+        let flow = frame.get(ETHERNET_HEADER_BYTES + 12..ETHERNET_HEADER_BYTES + 24)?;
+        self.machines_of(*center).filter(|machine| is_powered(*machine)).max_by_key(|machine| {
+            let mut hasher = DefaultHasher::new();
+            (flow, *machine).hash(&mut hasher);
+            hasher.finish()
+        })
+    }
+}
+
+fn address_at(frame: &[u8], offset: usize) -> Option<Ipv4Addr> {
+    let bytes: [u8; 4] = frame.get(offset..offset + 4)?.try_into().ok()?;
+    Some(Ipv4Addr::from(bytes))
 }
 
 /// Returns the MAC address of the interface that has `address`.
@@ -322,15 +384,32 @@ impl Shared {
         let start = self.frame_offset(from);
         while let Ok(bytes) = self.ports[from].device.recv(&mut buffer[start..]) {
             let frame = &buffer[..start + bytes];
-            let to = self.topology.next_port(from, frame);
-            let Some(to) = to.filter(|to| self.is_connected(from, *to)) else { continue };
-            let (sender, receiver) = (self.topology.locations[from], self.topology.locations[to]);
-            let mut frame = frame.to_vec();
-            frame[..6].copy_from_slice(&mac(receiver.address));
-            let (delay, queue) = &self.links[sender.center][receiver.center];
-            // Drop the packet if the queue is full; the sender retransmits.
-            let _ = queue.try_send(Packet { due: Instant::now() + *delay, from, to, frame });
+            let topology = &self.topology;
+            let balanced = || topology.balanced_port(frame, |port| self.is_powered(port));
+            if let Some(to) = topology.next_port(from, frame).or_else(balanced) {
+                self.enqueue(from, to, frame);
+            } else if frame.get(12..14) == Some(&ETHERTYPE_ARP[..]) && self.is_powered(from) {
+                for to in topology.switch_arp(from, frame) {
+                    self.enqueue(from, to, frame);
+                }
+            }
         }
+    }
+
+    fn enqueue(&self, from: usize, to: usize, frame: &[u8]) {
+        if !self.is_connected(from, to) {
+            return;
+        }
+        let (sender, receiver) = (self.topology.locations[from], self.topology.locations[to]);
+        let mut frame = frame.to_vec();
+        frame[..6].copy_from_slice(&mac(receiver.address));
+        let (delay, queue) = &self.links[sender.center][receiver.center];
+        // Drop the packet if the queue is full; the sender retransmits.
+        let _ = queue.try_send(Packet { due: Instant::now() + *delay, from, to, frame });
+    }
+
+    fn is_powered(&self, port: usize) -> bool {
+        self.ports[port].is_powered.load(Ordering::Relaxed)
     }
 
     /// Delivers packets once their delay has elapsed, unless a fault has occurred meanwhile.
@@ -355,10 +434,11 @@ impl Shared {
 
     /// Returns whether traffic between two ports passes. The host is never partitioned.
     fn is_connected(&self, from: usize, to: usize) -> bool {
-        let is_powered = |port: usize| self.ports[port].is_powered.load(Ordering::Relaxed);
         let partition = |port: usize| self.ports[port].partition.load(Ordering::Relaxed);
         let involves_host = [from, to].contains(&self.topology.host());
-        is_powered(from) && is_powered(to) && (involves_host || partition(from) == partition(to))
+        self.is_powered(from)
+            && self.is_powered(to)
+            && (involves_host || partition(from) == partition(to))
     }
 }
 
@@ -371,7 +451,7 @@ fn check_address_unused(address: Ipv4Addr) -> anyhow::Result<()> {
     ensure!(
         is_remote,
         "{address} is local or on a directly connected network ({}); check whether the \
-         cluster is already running, or use different member addresses",
+         cluster is already running, or use different addresses",
         route.lines().next().unwrap_or_default().trim()
     );
     Ok(())
@@ -412,6 +492,25 @@ mod tests {
         assert_eq!(from_p1(router, "10.81.1.1", "10.244.4.2"), None, "no route to pods");
         assert_eq!(from_p1(router, "10.244.0.2", "10.81.3.1"), None, "foreign source");
         assert_eq!(from_p1("10.81.3.1", "10.244.0.2", "10.244.4.2"), None, "not a neighbor");
+    }
+
+    #[test]
+    fn load_balancer_addresses_follow_arp_or_any_running_machine() {
+        let example = include_str!("../../../../examples/three-center/city-kubernetes.yaml");
+        let topology = Topology::new(&Manifest::parse(example).unwrap()).unwrap();
+        let packet = |destination: [u8; 4], port: u8| {
+            let link = [&mac(ROUTER_ADDRESS)[..], &[0; 6], &ETHERTYPE_IPV4].concat();
+            [&link[..], &[0x45; 16], &destination, &[0, port, 0, 80]].concat()
+        };
+        let announced = [10, 81, 1, 200];
+        assert_eq!(topology.balanced_port(&packet(announced, 1), |_| true), None);
+        let arp = [&[0xff; 12][..], &ETHERTYPE_ARP, &[0; 14], &announced].concat();
+        assert_eq!(topology.switch_arp(1, &arp), [0]);
+        assert_eq!(topology.switch_arp(2, &arp), [3], "stays in its center");
+        assert_eq!(topology.balanced_port(&packet(announced, 1), |_| true), Some(1));
+        let routed = |port| topology.balanced_port(&packet([10, 81, 30, 1], port), |to| to != 5);
+        let machines: std::collections::BTreeSet<usize> = (0..64).filter_map(routed).collect();
+        assert_eq!(Vec::from_iter(machines), [4, 6]);
     }
 
     #[test]
