@@ -393,11 +393,15 @@ def agent_restart(lab):
     before = {pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["containerID"] for pod in pods(lab)}
     overrides = json.dumps({"spec": {"nodeName": "a"}})
     lab.kubectl("run", "stray", "--image=lab.test/web:1", "--restart=Never", f"--overrides={overrides}", "--", "sleep", "98764")
+    # This pod gets a directory with a mounted token, but no sandbox.
+    overrides = json.dumps({"spec": {"nodeName": "a", "volumes": [{"name": "lost", "secret": {"secretName": "none-such"}}]}})
+    uid = lab.kubectl("run", "stuck", "--image=lab.test/web:1", f"--overrides={overrides}", "-o", "jsonpath={.metadata.uid}")
+    wait_for(lambda: uid in lab.machines["a"].sh("cat /proc/mounts"), "the token of the stuck pod")
     lab.kubectl("wait", "pod/stray", "--for=condition=Ready", "--timeout=20s")
     lab.agents["a"].kill()
     lab.machines["a"].run("pkill", "-9", "-f", "tripod node")
-    # The agent misses this deletion.
-    lab.kubectl("delete", "pod", "stray", "--force", "--grace-period=0")
+    # The agent misses these deletions.
+    lab.kubectl("delete", "pod", "stray", "stuck", "--force", "--grace-period=0")
     # Backdate the certificate by 200 days to trigger renewal.
     certificate = next(lab.machines["a"].dir.rglob("node.crt"))
     old = certificate.read_text()
@@ -405,6 +409,7 @@ def agent_restart(lab):
     lab.start_agent("a")
     wait_for(lambda: certificate.read_text() != old, "a new certificate", 20)
     wait_for(lambda: lab.machines["a"].run("pgrep", "-f", "^sleep 98764", check=False).returncode != 0, "the deleted pod to stop", 15)
+    wait_for(lambda: not (lab.machines["a"].dir / "node/pods" / uid).exists(), "the removal of the stuck pod's directory")
     time.sleep(4)
     assert_equal({pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["containerID"] for pod in pods(lab)}, before)
     assert_contains(lab.kubectl("exec", next(pod["metadata"]["name"] for pod in pods(lab) if pod["spec"]["nodeName"] == "a"), "--", "hostname"), "web-")

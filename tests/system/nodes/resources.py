@@ -55,14 +55,14 @@ def delete_pods(lab):
 
 
 def wait_for_eviction(lab, name, message):
-    """Waits until a pod is evicted and stopped, and returns it."""
+    """Waits until a pod is Failed, checks that it was evicted and has stopped, and returns it."""
     def evicted():
         pod = get(lab, "pod", name)
-        is_stopped = all("running" not in status["state"] for status in pod["status"].get("containerStatuses", []))
-        return pod["status"].get("reason") == "Evicted" and is_stopped and pod
+        return pod["status"]["phase"] == "Failed" and pod
 
     pod = wait_for(evicted, f"the eviction of {name}", 90)
-    assert_equal(pod["status"]["phase"], "Failed")
+    assert_equal(pod["status"].get("reason"), "Evicted")
+    assert_equal([status["name"] for status in pod["status"].get("containerStatuses", []) if "running" in status["state"]], [])
     assert_contains(pod["status"]["message"], message)
     return pod
 
@@ -146,6 +146,8 @@ def disk_pressure(lab):
                       "--eviction-hard=nodefs.available<32Mi", "--eviction-pressure-transition-period=1s")
         wait_for(tainted, "the disk-pressure taint")
         lab.kubectl("cordon", "small")
+        create_writer(lab, "latecomer", "small", "/data/file", 1)
+        wait_for_eviction(lab, "latecomer", "Pod was rejected: The node had condition: [DiskPressure].")
         machine.sh(f"rm {machine.dir}/node/ballast")
         wait_for(lambda: not tainted(), "the removal of the taint")
         create_writer(lab, "bystander", "small", "/data/file", 1)

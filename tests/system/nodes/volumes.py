@@ -171,6 +171,24 @@ def projected_volumes(lab):
         wait_for(lambda: lab.machines["a"].run("cat", key).stdout == "hunter2", "the volume after the broken one")
 
 
+@check
+def mount_limits(lab):
+    """Volumes in memory have a size, a pod with too many does not start, and the status lists mounts and resources."""
+    memory = {"emptyDir": {"medium": "Memory"}}
+    bounded = pod("bounded", {"memory": memory}, nodeName="a")
+    bounded["spec"]["containers"][0]["resources"] = {"limits": {"memory": "48Mi"}}
+    with cleanup(lab):
+        create(lab, bounded, pod("greedy", {f"v{index}": memory for index in range(512)}, nodeName="a"))
+        wait_until_ready(lab, "bounded")
+        sizes = exec_in(lab, "bounded", "stat", "-f", "-c", "%b %S", "/memory", TOKEN).splitlines()
+        assert_equal([int(blocks) * int(size) >> 20 for blocks, size in map(str.split, sizes)], [48, 128])
+        status = json.loads(field(lab, "pod/bounded", ".status.containerStatuses[0]"))
+        assert_equal(status["volumeMounts"][0], {"name": "memory", "mountPath": "/memory"})
+        assert_equal(status["volumeMounts"][1]["recursiveReadOnly"], "Disabled")
+        assert_equal((status["resources"]["limits"], status["allocatedResources"]), ({"memory": "48Mi"},) * 2)
+        wait_until_refused(lab, "greedy", "has 513 volumes in memory")
+
+
 def token_beside_a_lost_volume(lab):
     """A token is renewed although the ConfigMap of an earlier volume was deleted."""
     token = {"projected": {"sources": [{"serviceAccountToken": {"path": "token", "expirationSeconds": 600}}]}}
