@@ -372,8 +372,8 @@ impl Worker {
     }
 }
 
-/// Returns the version of a pod from which to build its status, if one is to be reported. `effective`
-/// differs from `stored` in that it is Failed from the moment of an eviction.
+/// Returns the version of a pod from which to build its status, if one is to be reported.
+/// `effective` differs from `stored` in that it is Failed from the moment of an eviction.
 fn pod_to_report<'a>(
     stored: Option<&'a Pod>,
     effective: Option<&'a Pod>,

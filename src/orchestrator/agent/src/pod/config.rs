@@ -412,8 +412,8 @@ pub(crate) fn container(
     })
 }
 
-/// Fails if a container asks for SELinux labels on a node that would enforce them, because the agent
-/// sets none. Other nodes ignore the labels, as the kubelet does.
+/// Fails if a container asks for SELinux labels on a node that would enforce them, because the
+/// agent sets none. Other nodes ignore the labels, as the kubelet does.
 pub(super) fn verify_no_labels(
     pod: &Pod,
     container: &Container,
