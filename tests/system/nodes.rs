@@ -37,3 +37,19 @@ fn load_balancer_addresses_are_announced_and_fail_over() -> Result<()> {
     let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
     run_checks("tests/system/nodes/load_balancing.py", &arguments, TIMEOUT)
 }
+
+#[test]
+fn cni_chains_work_as_documented() -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    run_checks("tests/system/nodes/cni.py", &arguments, TIMEOUT)
+}
+
+#[test]
+fn nine_network_principles_hold_across_centers() -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    run_checks("tests/system/nodes/network_model.py", &arguments, TIMEOUT)
+}

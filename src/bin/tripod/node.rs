@@ -10,7 +10,7 @@ use tripod::{
     net::tls::{Connector, Settings, Trust},
 };
 use tripod_agent::{
-    CertificateRequest, ClientConfig, EvictionThresholds, IngressPorts, Options, Stream,
+    CertificateRequest, ClientConfig, Cni, EvictionThresholds, IngressPorts, Options, Stream,
     TlsProvider,
 };
 use tripod_control_plane::ca;
@@ -62,6 +62,18 @@ pub(crate) struct NodeArgs {
     /// Apply the RuntimeDefault seccomp profile to containers that specify none
     #[arg(long)]
     seccomp_default: bool,
+    /// CNI configuration list to use instead of the default plugin chain, with placeholders for the
+    /// node's pod CIDR, MTU and address
+    #[arg(long, value_name = "FILE")]
+    cni_config: Option<PathBuf>,
+    /// Leave the pod network to another program, which writes to /etc/cni/net.d; requires
+    /// --disable-network-policy
+    #[arg(long, conflicts_with = "cni_config")]
+    disable_cni: bool,
+    /// Directory of the CNI plugins [default: that of the distribution's package, or /opt/cni/bin
+    /// with --disable-cni]
+    #[arg(long, value_name = "DIR")]
+    cni_bin_dir: Option<PathBuf>,
     /// Leave NetworkPolicies to another program
     #[arg(long)]
     disable_network_policy: bool,
@@ -182,6 +194,11 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
     if ingress.http == ingress.https {
         bail!("--ingress-http-port and --ingress-https-port must differ");
     }
+    let cni = match args.cni_config {
+        Some(file) => Cni::File(file),
+        None if args.disable_cni => Cni::ThirdParty,
+        None => Cni::BuiltIn,
+    };
     Ok(Options {
         name,
         dir: args.data_dir,
@@ -193,6 +210,8 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         allowed_unsafe_sysctls: args.allowed_unsafe_sysctls,
         seccomp_default: args.seccomp_default,
         labels: args.labels,
+        cni,
+        cni_bin_dir: args.cni_bin_dir.map(std::path::absolute).transpose()?,
         enforces_network_policy: !args.disable_network_policy,
         proxies_services: !args.disable_service_proxy,
         cluster_dns: args.cluster_dns,

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    Error, Options,
+    Cni, Error, Options, cni,
     cri::{CriClient, CriError},
     io_error,
 };
@@ -43,15 +43,13 @@ const PAUSE_IMAGE: &str = pause::IMAGE;
 #[cfg(not(target_arch = "x86_64"))]
 const PAUSE_IMAGE: &str = "registry.k8s.io/pause:3.10";
 
-/// Directories where distributions install CNI plugins.
-const CNI_PLUGIN_DIRS: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
 /// Hint appended to errors about missing dependencies.
 const INSTALL_HINT: &str =
     "on Debian and Ubuntu: sudo apt install containerd runc containernetworking-plugins nftables";
 
-/// Returns the directory from which containerd reads its CNI configuration.
-pub(crate) fn cni_config_dir(options: &Options, is_managed: bool) -> PathBuf {
-    if is_managed { options.dir.join("cni") } else { PathBuf::from("/etc/cni/net.d") }
+/// Returns whether the containerd that the agent has connected to was started by an agent.
+pub(crate) fn is_managed(options: &Options) -> bool {
+    config_file(options).exists()
 }
 
 fn config_file(options: &Options) -> PathBuf {
@@ -242,12 +240,16 @@ fn log_file(options: &Options) -> PathBuf {
 
 /// Starts the managed containerd.
 fn spawn(options: &Options) -> Result<Child, Error> {
-    let plugin_dir = CNI_PLUGIN_DIRS.into_iter().find(|dir| Path::new(dir).join("bridge").exists());
-    let plugin_dir = plugin_dir.ok_or_else(|| {
-        Error::Preflight(format!("CNI plugins are not installed; {INSTALL_HINT}"))
-    })?;
+    let cni = cni::Dirs::managed(options);
+    // containerd itself uses this plugin. A third party may install its plugins later.
+    if options.cni != Cni::ThirdParty && !cni.plugins[0].join("loopback").exists() {
+        let dir = cni.plugins[0].display();
+        return Err(Error::Preflight(format!(
+            "CNI plugins are not installed in {dir}; {INSTALL_HINT}"
+        )));
+    }
     let config = config_file(options);
-    crate::write_file(&config, render_config(options, plugin_dir).as_bytes(), 0o644)
+    crate::write_file(&config, render_config(options, &cni).as_bytes(), 0o644)
         .map_err(io_error(format!("write {}", config.display())))?;
     let log = log_file(options);
     let log = std::fs::File::options()
@@ -290,7 +292,8 @@ pub(crate) async fn import_images(socket: &Path, archive: &Path) -> Result<(), E
 
 /// Renders the managed containerd's configuration. Containers cannot get a lower OOM score
 /// adjustment than the agent.
-fn render_config(options: &Options, plugin_dir: &str) -> String {
+fn render_config(options: &Options, cni: &cni::Dirs) -> String {
+    let plugin_dir = cni.plugins[0].display();
     let dir = options.dir.display();
     let state = options.socket.parent().unwrap_or(&options.dir).join("state");
     format!(
@@ -303,7 +306,7 @@ fn render_config(options: &Options, plugin_dir: &str) -> String {
         state.display(),
         options.socket.display(),
         PAUSE_IMAGE,
-        cni_config_dir(options, true).display(),
+        cni.config.display(),
         options.registries.display(),
     )
 }

@@ -17,6 +17,7 @@
 //! | `stats`, `eviction` | resource usage; node pressure and storage limits |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
 //! | `local_volumes` | the directories of provisioned persistent volumes |
+//! | `cni` | the chain of CNI plugins that connects pods |
 //! | `network` | addresses, routes, Services, NetworkPolicies, DNS |
 //! | `ingress` | the HTTP reverse proxy that serves Ingresses |
 //! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
@@ -25,6 +26,7 @@
 //! through the API server. Pod traffic between subnets uses VXLAN.
 
 mod client;
+mod cni;
 mod containerd;
 mod cri;
 mod eviction;
@@ -57,6 +59,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use client::{ApiError, Client};
+pub use cni::Cni;
 pub use eviction::EvictionThresholds;
 pub use identity::ClientConfig;
 pub use ingress::IngressPorts;
@@ -127,6 +130,10 @@ pub struct Options {
     pub eviction_thresholds: EvictionThresholds,
     /// How long a pressure condition stays true after its shortage has ended.
     pub pressure_transition_period: Duration,
+    /// Who configures the network of pods.
+    pub cni: Cni,
+    /// The directory of the CNI plugins. Detected if `None`.
+    pub cni_bin_dir: Option<PathBuf>,
     /// Whether to enforce NetworkPolicies.
     pub enforces_network_policy: bool,
     /// Whether to forward traffic for Services, as kube-proxy does.
@@ -240,8 +247,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         address,
     };
     let node = Box::pin(node::register(&agent, "")).await?;
-    let node = serde_json::to_value(node).unwrap_or_default();
-    let network = network::Network::start(&agent, &node).await?;
+    let network = Box::pin(network::Network::start(&agent, &node)).await?;
     tracing::info!(name = agent.options.name, %address, pod_cidr = network.pod_cidr(), "node registered");
     let pods = pods::Pods::new(agent.clone(), network.clone());
     tokio::select! {

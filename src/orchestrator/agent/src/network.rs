@@ -22,28 +22,26 @@ use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use ipnet::Ipv4Net;
 use k8s_openapi::api::{
-    core::v1::{Pod, Service, ServicePort},
+    core::v1::{Node, Pod, Service, ServicePort},
     discovery::v1::EndpointSlice,
 };
-use serde_json::{Value, json};
 use tokio::{
     process::Command,
     sync::{Mutex, mpsc},
     time::{Interval, MissedTickBehavior},
 };
-use tripod_kube_api::meta::text;
 
 use self::objects::list;
 pub use self::standby::{DNS_STANDBY_COMMAND, run_dns_standby};
 use crate::{
-    AgentContext, Error,
-    containerd::cni_config_dir,
+    AgentContext, ApiError, Cni, Error, Options,
+    cni::{self, BRIDGE, Chain},
+    containerd,
+    cri::proto,
     informer::{Informer, key_of},
-    io_error,
+    node::pod_cidr_of,
 };
 
-/// The bridge of this node's pods.
-const BRIDGE: &str = "tripod0";
 /// Interval between periodic resyncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay that batches bursts of changes into one update.
@@ -75,6 +73,65 @@ struct NetworkConfig {
     dns: Ipv4Addr,
     domain: String,
     underlay: routes::Underlay,
+    /// The name or pattern of the interfaces behind which this node's pods are.
+    pod_links: &'static str,
+    /// Whether the agent routes and masquerades pod traffic, rather than a third party.
+    routes_pods: bool,
+}
+
+impl NetworkConfig {
+    /// Derives the settings from the Node, the `kubernetes` Service and the host's links.
+    async fn read(
+        agent: &AgentContext,
+        node: &Node,
+        links: &[netlink::Link],
+    ) -> Result<Self, Error> {
+        let pod_cidr = pod_cidr_of(node);
+        let node_cidr = pod_cidr
+            .parse()
+            .map(|cidr: Ipv4Net| cidr.trunc())
+            .map_err(|_| Error::Preflight(format!("node has an invalid pod CIDR: {pod_cidr:?}")))?;
+        // The `kubernetes` Service has the first address of the Service CIDR.
+        let services = agent.client.namespaced::<Service>("default");
+        let service = services.get("kubernetes").await.map_err(ApiError::from)?;
+        let api_address = service.spec.and_then(|spec| spec.cluster_ip?.parse().ok());
+        let api_address: Ipv4Addr = api_address.ok_or_else(|| {
+            Error::Preflight(
+                "service 'kubernetes' has no cluster IP; check that the cluster has a leader"
+                    .to_owned(),
+            )
+        })?;
+        // Older clusters lack the annotations and always use a /16.
+        let annotated_cidr = |name: &str, fallback_address| {
+            let annotation = node.metadata.annotations.as_ref().and_then(|all| all.get(name));
+            let cidr = annotation.and_then(|cidr| cidr.parse().ok());
+            cidr.unwrap_or(Ipv4Net::new_assert(fallback_address, 16)).trunc()
+        };
+        Ok(Self {
+            underlay: routes::Underlay::find(links, agent.address),
+            cluster_cidr: annotated_cidr("tripod.io/pod-network", node_cidr.addr()),
+            service_cidr: annotated_cidr("tripod.io/service-network", api_address),
+            node_cidr,
+            dns: Ipv4Addr::from(u32::from(api_address) - 1 + DNS_ADDRESS_OFFSET),
+            domain: "cluster.local".to_owned(),
+            pod_links: BRIDGE,
+            routes_pods: agent.options.cni != Cni::ThirdParty,
+        })
+    }
+
+    fn cni_variables(&self, agent: &AgentContext, links: &[netlink::Link]) -> cni::Variables {
+        let is_own = |address: &netlink::Address| address.cidr.addr() == agent.address;
+        let link = links.iter().find(|link| link.addresses.iter().any(is_own));
+        cni::Variables {
+            pod_cidr: self.node_cidr,
+            cluster_cidr: self.cluster_cidr,
+            service_cidr: self.service_cidr,
+            node_ip: agent.address,
+            node_interface: link.map(|link| link.name.clone()),
+            mtu: self.underlay.pod_mtu(),
+            data_dir: agent.options.dir.join("addresses"),
+        }
+    }
 }
 
 /// Manages this node's pod network. Cheap to clone.
@@ -86,6 +143,9 @@ pub(crate) struct Network {
     config: Arc<NetworkConfig>,
     /// The node's pod CIDR as its Node object spells it.
     pod_cidr: Arc<str>,
+    /// `None` if a third party provides the pod network.
+    chain: Option<Arc<Chain>>,
+    cni_dirs: Arc<cni::Dirs>,
     gate: policy::Gate,
     /// The other end of `gate`, which [`Self::run`] locks.
     starts: Arc<Mutex<mpsc::Receiver<policy::Start>>>,
@@ -111,52 +171,20 @@ fn resync_timer() -> Interval {
 
 impl Network {
     /// Prepares the host: CNI configuration, IP forwarding and the DNS address.
-    pub(crate) async fn start(agent: &AgentContext, node: &Value) -> Result<Self, Error> {
-        let pod_cidr = text(node, "spec.podCIDR");
-        let node_cidr = pod_cidr
-            .parse()
-            .map(|cidr: Ipv4Net| cidr.trunc())
-            .map_err(|_| Error::Preflight(format!("node has an invalid pod CIDR: {pod_cidr:?}")))?;
-        // The `kubernetes` Service has the first address of the Service CIDR.
-        let service = agent.client.get("/api/v1/namespaces/default/services/kubernetes").await?;
-        let api_address: Ipv4Addr = text(&service, "spec.clusterIP").parse().map_err(|_| {
-            Error::Preflight(
-                "service 'kubernetes' has no cluster IP; check that the cluster has a leader"
-                    .to_owned(),
-            )
-        })?;
-        let dns = Ipv4Addr::from(u32::from(api_address) - 1 + DNS_ADDRESS_OFFSET);
-        // Older clusters lack the annotations and always use a /16.
-        let annotated_cidr = |name: &str, fallback_address| {
-            let annotation = node["metadata"]["annotations"][name].as_str();
-            let cidr = annotation.and_then(|cidr| cidr.parse().ok());
-            cidr.unwrap_or(Ipv4Net::new_assert(fallback_address, 16)).trunc()
-        };
+    pub(crate) async fn start(agent: &AgentContext, node: &Node) -> Result<Self, Error> {
+        let options = &*agent.options;
         let links = netlink::links().await.map_err(Error::Preflight)?;
-        let config = NetworkConfig {
-            underlay: routes::Underlay::find(&links, agent.address),
-            cluster_cidr: annotated_cidr("tripod.io/pod-network", node_cidr.addr()),
-            service_cidr: annotated_cidr("tripod.io/service-network", api_address),
-            node_cidr,
-            dns,
-            domain: "cluster.local".to_owned(),
-        };
-        check_cidr_overlap(&config, &links)?;
-        let is_managed = agent.options.dir.join("containerd.toml").exists();
-        let dir = cni_config_dir(&agent.options, is_managed);
-        std::fs::create_dir_all(&dir).map_err(io_error(format!("create {}", dir.display())))?;
-        let conflist = json!({
-            "cniVersion": "1.0.0", "name": "tripod", "plugins": [
-                { "type": "bridge", "bridge": BRIDGE, "isDefaultGateway": true, "ipMasq": false, "hairpinMode": true,
-                  "mtu": config.underlay.pod_mtu(),
-                  "ipam": { "type": "host-local", "ranges": [[{ "subnet": pod_cidr }]],
-                            "dataDir": agent.options.dir.join("addresses").display().to_string() } },
-                { "type": "portmap", "capabilities": { "portMappings": true } },
-            ],
-        });
-        let file = dir.join("10-tripod.conflist");
-        crate::write_file(&file, conflist.to_string().as_bytes(), 0o644)
-            .map_err(io_error(format!("write {}", file.display())))?;
+        let mut config = Box::pin(NetworkConfig::read(agent, node, &links)).await?;
+        check_cidr_overlap(&config, &links, |cidr| {
+            is_cluster_address(&config, options, agent.address, cidr)
+        })?;
+        let is_managed = containerd::is_managed(options);
+        let dirs = cni::Dirs::of_runtime(options, &agent.runtime, is_managed).await?;
+        let chain = cni::load(options, &dirs, &config.cni_variables(agent, &links)).await?;
+        if let Some(Chain { pod_links: Ok(links), .. }) = chain {
+            config.pod_links = links;
+        }
+        cni::install(chain.as_ref(), &dirs)?;
         if !set_sysctl("/proc/sys/net/ipv4/ip_forward", "1") {
             return Err(Error::Preflight(
                 "failed to enable IP forwarding: run sysctl net.ipv4.ip_forward=1".to_owned(),
@@ -164,8 +192,8 @@ impl Network {
         }
         // The module may be built in. A policy that needs it reports its absence.
         let _ = Command::new("modprobe").arg("br_netfilter").output().await;
-        let added =
-            netlink::replace_address(netlink::LOOPBACK_INDEX, &Ipv4Net::from(dns).into()).await;
+        let dns = Ipv4Net::from(config.dns).into();
+        let added = netlink::replace_address(netlink::LOOPBACK_INDEX, &dns).await;
         added.map_err(Error::Preflight)?;
         let (gate, starts) = policy::Gate::new();
         Ok(Self {
@@ -173,7 +201,9 @@ impl Network {
             services: agent.informers.all(),
             slices: agent.informers.all(),
             config: Arc::new(config),
-            pod_cidr: pod_cidr.into(),
+            pod_cidr: pod_cidr_of(node).into(),
+            chain: chain.map(Arc::new),
+            cni_dirs: Arc::new(dirs),
             gate,
             starts: Arc::new(Mutex::new(starts)),
         })
@@ -201,6 +231,30 @@ impl Network {
         let api =
             services.get("default", "kubernetes").filter(|_| !links || namespace != "default");
         api.into_iter().chain(linked).flat_map(|service| service_env_vars(service)).collect()
+    }
+
+    /// Checks that a pod's sandbox can be created, and records a warning Event for each of its
+    /// network settings that has no effect on this node.
+    ///
+    /// # Errors
+    /// Fails if the runtime has no network, or would use one that escapes the NetworkPolicies.
+    pub(crate) async fn check_sandbox(&self, pod: &Pod) -> Result<(), String> {
+        if pod.spec.as_ref().is_none_or(|spec| spec.host_network != Some(true)) {
+            if self.agent.options.enforces_network_policy {
+                self.cni_dirs.check_precedence()?;
+            }
+            // A runtime that does not respond fails the sandbox with an error of its own.
+            let response = self.agent.runtime.status(proto::StatusRequest::default()).await.ok();
+            let mut conditions =
+                response.into_iter().flat_map(|it| it.status).flat_map(|it| it.conditions);
+            if let Some(network) = conditions.find(|it| it.r#type == "NetworkReady" && !it.status) {
+                return Err(format!("network is not ready: {}", network.message));
+            }
+        }
+        for (reason, message) in self.chain.iter().flat_map(|chain| chain.warnings(pod)) {
+            self.agent.record_event(pod, true, reason, &message);
+        }
+        Ok(())
     }
 
     /// Waits until the NetworkPolicies that select a pod are in force for its sandbox's `address`.
@@ -250,13 +304,30 @@ impl Network {
     }
 }
 
-/// Fails if the pod or Service CIDR overlaps a host network.
-fn check_cidr_overlap(config: &NetworkConfig, links: &[netlink::Link]) -> Result<(), Error> {
+/// Returns whether an address on the host may have been added by the CNI plugins or the Service
+/// proxy that the operator has chosen.
+fn is_cluster_address(
+    config: &NetworkConfig,
+    options: &Options,
+    node_ip: Ipv4Addr,
+    cidr: Ipv4Net,
+) -> bool {
+    let is_gateway = options.cni != Cni::BuiltIn && config.cluster_cidr.contains(&cidr);
+    let is_service = !options.proxies_services && config.service_cidr.contains(&cidr);
+    cidr.addr() != node_ip && (is_gateway || is_service)
+}
+
+/// Fails if the pod or Service CIDR overlaps a host network that is not exempt.
+fn check_cidr_overlap(
+    config: &NetworkConfig,
+    links: &[netlink::Link],
+    is_exempt: impl Fn(Ipv4Net) -> bool,
+) -> Result<(), Error> {
     for netlink::Link { name, addresses, .. } in links {
         if [BRIDGE, routes::VXLAN_DEVICE, "lo"].contains(&name.as_str()) {
             continue;
         }
-        for cidr in addresses.iter().map(|address| address.cidr) {
+        for cidr in addresses.iter().map(|address| address.cidr).filter(|cidr| !is_exempt(*cidr)) {
             for (flag, cluster_cidr) in [
                 ("--pod-network", &config.cluster_cidr),
                 ("--service-network", &config.service_cidr),
@@ -310,6 +381,8 @@ fn service_env_vars(service: &Service) -> Vec<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     /// Returns the settings of a node at 192.168.0.1/24.
@@ -322,6 +395,8 @@ mod tests {
             dns: Ipv4Addr::new(10, 96, 0, 10),
             domain: "cluster.local".into(),
             underlay: routes::Underlay::find(&[link], Ipv4Addr::new(192, 168, 0, 1)),
+            pod_links: BRIDGE,
+            routes_pods: true,
         }
     }
 

@@ -198,7 +198,7 @@ fn architecture() -> &'static str {
     }
 }
 
-fn pod_cidr_of(node: &Node) -> &str {
+pub(crate) fn pod_cidr_of(node: &Node) -> &str {
     node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref()).unwrap_or_default()
 }
 

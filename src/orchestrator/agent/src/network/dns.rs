@@ -24,7 +24,7 @@ use tokio::{
 
 use self::zone::{Lookup, TTL_S, Zone, owned_name, start_of_authority};
 use super::{
-    BRIDGE, NetworkConfig,
+    NetworkConfig,
     nftables::{
         Ruleset,
         rule::{
@@ -87,10 +87,11 @@ impl Resolver {
 /// Returns the rules that keep DNS working while the agent restarts: if no socket is bound to the
 /// DNS address, queries of pods go to other nodes, at the first address of their pod CIDR.
 pub(super) fn standby_rules(config: &NetworkConfig, peers: &[Peer]) -> Ruleset {
-    let NetworkConfig { dns, node_cidr, cluster_cidr, .. } = *config;
+    let NetworkConfig { dns, node_cidr, cluster_cidr, pod_links, .. } = *config;
     let is_dns = || vec![is(l4proto(), any_of(["tcp", "udp"])), is(dport(), 53_u16)];
     let own = node_cidr.network();
-    let from_pod = |rest| [vec![is(iifname(), BRIDGE), is(daddr(), dns)], is_dns(), rest].concat();
+    let from_pod =
+        |rest| [vec![is(iifname(), pod_links), is(daddr(), dns)], is_dns(), rest].concat();
     let mut rules = vec![
         [vec![is(saddr(), cluster_cidr), is(daddr(), own)], is_dns(), vec![dnat(dns, None)]]
             .concat(),

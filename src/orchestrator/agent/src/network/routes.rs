@@ -77,7 +77,8 @@ impl Peer {
     }
 }
 
-/// Returns the other nodes that have a valid pod CIDR and an IPv4 address.
+/// Returns the other nodes that have a valid pod CIDR and an IPv4 address, or none if a third party
+/// routes pod traffic.
 pub(super) fn peers(nodes: &Store<Node>, node_name: &str, config: &NetworkConfig) -> Vec<Peer> {
     let peer = |node: &Node| {
         let name = key_of(node).1;
@@ -94,7 +95,7 @@ pub(super) fn peers(nodes: &Store<Node>, node_name: &str, config: &NetworkConfig
             .any(|condition| condition.type_ == "Ready" && condition.status == "True");
         Some(Peer { pod_cidr, address, is_tunneled, is_ready })
     };
-    nodes.iter().filter_map(|node| peer(node)).collect()
+    nodes.iter().filter(|_| config.routes_pods).filter_map(|node| peer(node)).collect()
 }
 
 /// Parses another node's pod CIDR. Agents write their own Node objects, so the range must be a

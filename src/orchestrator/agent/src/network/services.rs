@@ -27,7 +27,7 @@ use nftables::{expr::FibFlag, types::NfHook};
 pub(super) use self::chains::Chain;
 use self::chains::{Affinity, MASQUERADE_MARK};
 use super::{
-    BRIDGE, NetworkConfig,
+    NetworkConfig,
     conntrack::Frontends,
     nftables::{
         Key, Ruleset, SetKind,
@@ -424,15 +424,17 @@ fn add_base_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
         vec![has_mark(MASQUERADE_MARK), toggle_mark(MASQUERADE_MARK), MASQUERADE],
         // A pod that reaches itself through a Service would otherwise reply to itself directly.
         vec![is_translated(), is(concat([saddr(), daddr()]), "@hairpin"), MASQUERADE],
-        vec![
+    ];
+    if input.config.routes_pods {
+        leave.push(vec![
             is(saddr(), cluster_cidr),
             is_not(daddr(), cluster_cidr),
             is_not(daddr(), dns),
-            is_not(oifname(), BRIDGE),
+            is_not(oifname(), input.config.pod_links),
             is_not(oifname(), "lo"),
             MASQUERADE,
-        ],
-    ];
+        ]);
+    }
     if !input.has_bridge_netfilter {
         // Replies between pods on one bridge would bypass reverse NAT.
         leave.push(vec![
@@ -467,7 +469,7 @@ fn add_overlay_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
     let has_id = || is(transport_bits(96, 24), VXLAN_ID);
     let rule = vec![has_port(), has_id(), is_not(saddr(), any_of(senders)), DROP];
     ruleset.filter("overlay_in", NfHook::Input, 0, vec![rule]);
-    let rule = vec![is(iifname(), BRIDGE), has_port(), has_id(), DROP];
+    let rule = vec![is(iifname(), input.config.pod_links), has_port(), has_id(), DROP];
     ruleset.filter("overlay_forward", NfHook::Forward, 0, vec![rule]);
     let rule = vec![
         is(oifname(), VXLAN_DEVICE),

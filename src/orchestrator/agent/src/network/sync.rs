@@ -142,7 +142,10 @@ impl Syncer<'_> {
             None => dns::standby_rules(config, &peers),
             Some(_) => Ruleset::default(),
         };
-        allow_forwarding(config.cluster_cidr).await;
+        // These rules would get ahead of those with which a third party enforces its policies.
+        if config.routes_pods {
+            allow_forwarding(config.cluster_cidr).await;
+        }
         self.router.apply(peers, config).await;
         if let Err(error) = self.dns_standby.apply(standby, is_resync).await
             && is_first

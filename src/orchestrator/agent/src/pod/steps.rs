@@ -53,6 +53,9 @@ impl Worker {
     ) {
         match (step, pod) {
             (Step::CreateSandbox { attempt }, Some(pod)) => {
+                if let Err(message) = self.network.check_sandbox(pod).await {
+                    return self.wait_for_network(pod, message, worker_state);
+                }
                 let created = match support::check_pod(&json!(pod.spec)) {
                     Ok(()) => {
                         let created = self.create_sandbox(pod, attempt).await;
@@ -128,6 +131,15 @@ impl Worker {
             tracing::warn!(%error, uid = self.uid, "container runtime call failed; retrying");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
+    }
+
+    /// Retries the sandbox without a growing delay, so that the pod starts as soon as it can.
+    fn wait_for_network(&self, pod: &Pod, message: String, worker_state: &mut WorkerState) {
+        if worker_state.backoffs.get("").is_none_or(|previous| previous.message != message) {
+            self.agent.record_event(pod, true, "NetworkNotReady", &message);
+        }
+        let backoff = Backoff::after_failure(None, "ContainerCreating", message, now());
+        worker_state.backoffs.insert(String::new(), backoff);
     }
 
     async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), String> {

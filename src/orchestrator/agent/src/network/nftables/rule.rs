@@ -181,6 +181,12 @@ pub(in crate::network) fn is_local(address: FibFlag) -> Statement {
     is(Expr::Named(NamedExpression::Fib(fib)), "local")
 }
 
+/// `fib saddr . iif oif missing`: the source is not routed to the interface that the packet came on.
+pub(in crate::network) fn has_no_return_route() -> Statement {
+    let fib = Fib { result: FibResult::Oif, flags: [FibFlag::Saddr, FibFlag::Iif].into() };
+    is(Expr::Named(NamedExpression::Fib(fib)), Expr::Boolean(false))
+}
+
 /// `socket wildcard 0`: a socket is bound to the packet's very destination.
 pub(in crate::network) fn has_bound_socket() -> Statement {
     is(Expr::Named(NamedExpression::Socket(Socket::default())), 0_u32)

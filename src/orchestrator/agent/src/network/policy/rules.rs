@@ -32,7 +32,10 @@ use crate::{
         BRIDGE, NetworkConfig,
         nftables::{
             Key, Ruleset, SetKind,
-            rule::{ACCEPT, DROP, any_of, ct, daddr, iifname, is, meta, oifname, saddr, vmap},
+            rule::{
+                ACCEPT, DROP, any_of, ct, daddr, has_no_return_route, iifname, is, meta, oifname,
+                saddr, vmap,
+            },
         },
         objects::{Problem, Protocol, list, port_number},
     },
@@ -64,6 +67,7 @@ pub(super) struct Input {
     pub(super) local: Vec<Member>,
     pub(super) remote: Vec<Member>,
     node_cidr: Ipv4Net,
+    pod_links: &'static str,
     dns: Ipv4Addr,
 }
 
@@ -75,6 +79,7 @@ impl Input {
             local: Vec::new(),
             remote: Vec::new(),
             node_cidr: config.node_cidr,
+            pod_links: config.pod_links,
             dns: config.dns,
         }
     }
@@ -476,12 +481,17 @@ impl Plan {
         }
         let replies = || vec![ct("state", &["established", "related"]), ACCEPT];
         // Link-local IPv6, broadcast and multicast would reach a pod without using its address.
-        let ipv6 = vec![is(iifname(), BRIDGE), is(meta(MetaKey::Nfproto), "ipv6"), DROP];
+        let ipv6 = vec![is(iifname(), input.pod_links), is(meta(MetaKey::Nfproto), "ipv6"), DROP];
         let groups = [Ipv4Addr::UNSPECIFIED, input.node_cidr.broadcast()].map(Ipv4Net::from);
         let groups = any_of(groups.into_iter().chain([MULTICAST_AND_RESERVED]));
-        let broadcast = vec![is(oifname(), BRIDGE), is(daddr(), groups), DROP];
+        let broadcast = vec![is(oifname(), input.pod_links), is(daddr(), groups), DROP];
         let egress = vec![replies(), ipv6, vec![vmap(saddr(), "@egress_pods")]];
         let ingress = vec![replies(), broadcast, vec![vmap(daddr(), "@ingress_pods")]];
+        if input.pod_links != BRIDGE {
+            // Each pod has a link of its own, and only its own address is routed to that.
+            let forged = vec![is(iifname(), input.pod_links), has_no_return_route(), DROP];
+            ruleset.filter("sources", NfHook::Prerouting, -300, vec![forged]);
+        }
         // Accepting ends only one base chain, so a packet must pass both directions. There is no
         // output hook, because a pod's node may always reach it.
         ruleset.filter("to_node", NfHook::Input, -10, egress.clone());
