@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 use k8s_openapi::{
     api::{
         coordination::v1::{Lease, LeaseSpec},
-        core::v1::{Node, NodeAddress, NodeCondition, NodeSpec, NodeStatus, NodeSystemInfo},
+        core::v1::{Node, NodeAddress, NodeCondition, NodeStatus, NodeSystemInfo},
     },
     apimachinery::pkg::{
         api::resource::Quantity,
@@ -14,7 +14,7 @@ use k8s_openapi::{
 };
 use kube::{
     Resource as _,
-    api::{ListParams, ObjectMeta, Patch, PatchParams, PostParams},
+    api::{ObjectMeta, Patch, PatchParams, PostParams},
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -249,25 +249,11 @@ async fn create(
     let mut status = status(agent).await;
     status.conditions = Some(merge_conditions(&node, &status, &timestamp(now())));
     node.status = Some(status);
-    // If the list fails, assume the CIDR is taken.
-    if !previous_cidr.is_empty()
-        && let Ok(others) = nodes.list(&ListParams::default()).await
-        && others.iter().all(|other| pod_cidr_of(other) != previous_cidr)
-    {
-        node.spec = Some(NodeSpec {
-            pod_cidr: Some(previous_cidr.to_owned()),
-            pod_cidrs: Some(vec![previous_cidr.to_owned()]),
-            ..NodeSpec::default()
-        });
+    if !previous_cidr.is_empty() {
+        let request = ("tripod.io/requested-pod-cidr".to_owned(), previous_cidr.to_owned());
+        node.metadata.annotations = Some([request].into());
     }
-    match nodes.create(&params, &node).await.map_err(ApiError::from) {
-        // Admission refuses a CIDR that is no longer available.
-        Err(error) if error.code == 403 && node.spec.is_some() => {
-            node.spec = Some(NodeSpec::default());
-            Ok(nodes.create(&params, &node).await?)
-        }
-        result => result,
-    }
+    Ok(nodes.create(&params, &node).await?)
 }
 
 async fn renew_lease(agent: &AgentContext) -> Result<(), ApiError> {

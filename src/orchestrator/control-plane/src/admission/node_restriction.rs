@@ -4,11 +4,10 @@
 //! a compromised node cannot attract other nodes' pods or obtain their credentials.
 //! Source: <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use ipnet::Ipv4Net;
-use k8s_openapi::api::{certificates::v1::CertificateSigningRequest, core::v1::Node};
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::Value;
 use tripod_kube_api::{
     local_volume::{DIRECTORY_ANNOTATION, FINALIZER, NODE_LABEL},
@@ -20,9 +19,7 @@ use super::{Attributes, Operation};
 use crate::{
     authz::node::{LEASE_NAMESPACE, USER_PREFIX, node_name, referenced_names},
     ca,
-    object::Object,
-    resources::{nodes, pods, signing_requests},
-    settings::NODE_CIDR_MASK_SIZE,
+    resources::{pods, signing_requests},
 };
 
 /// Labels in Kubernetes' own domains that a node may set.
@@ -68,9 +65,8 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
         "Node" if name != node => {
             Err(format!("node {node:?} is not allowed to modify node {name:?}"))
         }
-        "Node" if object.is_object() => {
-            check_node(node, attrs.old, object).and_then(|()| check_pod_cidr(node, attrs, object))
-        }
+        "Node" if object.is_object() => check_node(node, attrs.old, object)
+            .and_then(|()| check_pod_cidr(node, attrs.old, object)),
         "Pod" => check_pod(node, attrs, old, object),
         "Lease" if attrs.namespace != LEASE_NAMESPACE => {
             Err(format!("can only access leases in the {LEASE_NAMESPACE:?} system namespace"))
@@ -148,27 +144,11 @@ fn check_node(node: &str, old: Option<&Value>, new: &Value) -> Verdict {
     })
 }
 
-/// Lets a node choose only a block that the allocator could have assigned to it, as an agent does
-/// when it registers again. Other nodes route the block to this node.
-fn check_pod_cidr(node: &str, attrs: &Attributes<'_>, new: &Value) -> Verdict {
-    let cidr = text(new, "spec.podCIDR");
-    if cidr == attrs.old.map_or("", |old| text(old, "spec.podCIDR")) {
-        return Ok(());
-    }
-    let network = attrs.settings.pods;
-    let is_block = |block: &Ipv4Net| {
-        block.prefix_len() == NODE_CIDR_MASK_SIZE && network.contains(block.addr())
-    };
-    let block = cidr.parse().ok().filter(is_block).ok_or_else(|| {
-        format!("node {node:?} can only set podCIDR to a /{NODE_CIDR_MASK_SIZE} of {network}")
-    })?;
-    let overlaps = |other: &Arc<Object>| {
-        let used = || other.typed::<Node>()?.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok();
-        used().is_some_and(|used: Ipv4Net| used.contains(&block) || block.contains(&used))
-    };
-    let all = attrs.cache.objects(nodes(), "");
-    require(!all.iter().filter(|other| *other.key.name != *node).any(overlaps), || {
-        format!("node {node:?} cannot set podCIDR to {cidr}, which another node uses")
+/// Leaves pod CIDRs to the allocator, because other nodes route them to this node. Admission could
+/// not rule out that two nodes claim the same one at once.
+fn check_pod_cidr(node: &str, old: Option<&Value>, new: &Value) -> Verdict {
+    require(text(new, "spec.podCIDR") == old.map_or("", |old| text(old, "spec.podCIDR")), || {
+        format!("node {node:?} is not allowed to set podCIDR")
     })
 }
 

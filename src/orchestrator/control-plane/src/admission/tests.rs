@@ -376,17 +376,15 @@ fn external_ips_cannot_capture_cluster_traffic() {
 }
 
 #[test]
-fn node_chooses_only_a_free_pod_cidr() {
+fn node_cannot_choose_its_pod_cidr() {
     let request = Request::from_node();
     let node = |cidr: &str| {
         let metadata = json!({ "name": "n1" });
         json!({ "apiVersion": "v1", "kind": "Node", "metadata": metadata, "spec": { "podCIDR": cidr } })
     };
-    request.store(nodes(), "", "n2", node("10.244.2.0/24"));
-    assert!(request.validate(nodes(), &node("10.244.1.0/24")).is_ok());
-    request.assert_rejects(nodes(), &node("10.244.2.0/24"), "which another node uses");
-    for cidr in ["0.0.0.0/0", "10.244.0.0/16", "10.244.2.0/25", "10.96.0.0/24"] {
-        request.assert_rejects(nodes(), &node(cidr), "a /24 of 10.244.0.0/16");
+    assert!(request.validate(nodes(), &node("")).is_ok());
+    for cidr in ["10.244.1.0/24", "0.0.0.0/0", "10.244.0.0/16", "10.244.2.0/25", "10.96.0.0/24"] {
+        request.assert_rejects(nodes(), &node(cidr), "not allowed to set podCIDR");
     }
 }
 

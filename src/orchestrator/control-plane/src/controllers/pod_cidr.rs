@@ -20,8 +20,10 @@ use crate::{
 const BLOCK_SIZE: u32 = 1 << (32 - NODE_CIDR_MASK_SIZE);
 /// Node annotations that pass the cluster-wide pod and service CIDRs to the agent.
 const CLUSTER_CIDR_ANNOTATIONS: [&str; 2] = ["tripod.io/pod-network", "tripod.io/service-network"];
+/// The Node annotation with which an agent that registers again asks for the block that its pods use.
+const REQUEST_ANNOTATION: &str = "tripod.io/requested-pod-cidr";
 
-/// Hands out the lowest free block of the pod network.
+/// Hands out the block that a node requests if it is free, and otherwise the lowest free one.
 #[derive(Debug)]
 pub(super) struct PodCidrAllocator {
     pods: Subnet,
@@ -90,9 +92,15 @@ impl PodCidrAllocator {
         self.pods.subnet(NODE_CIDR_MASK_SIZE, u32::try_from(self.first_free).ok()?)
     }
 
-    fn allocate(&mut self, node: &Arc<str>) -> Option<Subnet> {
+    fn allocate(&mut self, node: &Arc<str>, requested: &str) -> Option<Subnet> {
         // An earlier allocation was not written, and its block may have been taken since.
         self.assign(node, 0..0);
+        let blocks = self.blocks_of(requested);
+        if blocks.len() == 1 && self.users.get(blocks.start).is_none_or(|users| *users == 0) {
+            let cidr = self.pods.subnet(NODE_CIDR_MASK_SIZE, u32::try_from(blocks.start).ok()?);
+            self.assign(node, blocks);
+            return cidr;
+        }
         let cidr = self.find_free()?;
         self.assign(node, self.first_free..self.first_free + 1);
         Some(cidr)
@@ -140,7 +148,11 @@ impl Controller for PodCidrAllocator {
         let Some(node) = node else { return plan };
         let mut cidr = None;
         if pod_cidr(&node).is_none() {
-            cidr = self.allocate(&key.name).map(|cidr| cidr.to_string());
+            let annotations = node.metadata.annotations.as_ref();
+            let requested = annotations.and_then(|all| all.get(REQUEST_ANNOTATION));
+            cidr = self
+                .allocate(&key.name, requested.map_or("", String::as_str))
+                .map(|cidr| cidr.to_string());
             if cidr.is_none() {
                 self.waiting.insert(key.clone());
                 let message = format!(
@@ -217,11 +229,25 @@ mod tests {
     }
 
     #[test]
+    fn grants_a_requested_cidr_to_only_one_node_before_any_is_written() {
+        let mut allocator = PodCidrAllocator::new(&Settings::default());
+        for (node, requested, granted) in [
+            ("a", "10.244.7.0/24", "10.244.7.0/24"),
+            ("b", "10.244.7.0/24", "10.244.0.0/24"),
+            ("c", "10.244.0.0/24", "10.244.1.0/24"),
+            ("d", "10.244.8.0/23", "10.244.2.0/24"),
+            ("e", "10.96.0.0/24", "10.244.3.0/24"),
+        ] {
+            assert_eq!(allocator.allocate(&node.into(), requested).unwrap().to_string(), granted);
+        }
+    }
+
+    #[test]
     fn allocates_distinct_cidrs_to_5000_nodes_before_any_is_written() {
         let settings = Settings { pods: "10.128.0.0/11".parse().unwrap(), ..Settings::default() };
         let mut allocator = PodCidrAllocator::new(&settings);
         let allocate =
-            |index: u32| allocator.allocate(&index.to_string().into()).unwrap().to_string();
+            |index: u32| allocator.allocate(&index.to_string().into(), "").unwrap().to_string();
         assert_eq!((0..5000).map(allocate).collect::<BTreeSet<_>>().len(), 5000);
     }
 }
