@@ -113,7 +113,13 @@ impl HandlerTarget {
         is_probe: bool,
     ) -> HandlerResult {
         let action = action.ok_or_else(|| HandlerError::NotRun("no handler is set".to_owned()))?;
+        let is_exec = matches!(action, Action::Exec(_));
         let result = tokio::time::timeout(timeout, self.dispatch(action, timeout, is_probe)).await;
+        if is_exec && result.is_err() {
+            // A runtime that hangs would otherwise fail the liveness probes of healthy containers.
+            let health = self.agent.runtime.ping().await;
+            health.map_err(|error| HandlerError::NotRun(error.message))?;
+        }
         let message = |_| format!("timed out after {} s", timeout.as_secs());
         result.map_err(message).map_err(HandlerError::Failed)?
     }
