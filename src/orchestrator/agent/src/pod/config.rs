@@ -21,6 +21,8 @@ use crate::{
 const CPU_PERIOD_US: i64 = 100_000;
 /// Minimum CPU shares.
 const CPU_SHARES_MIN: i64 = 2;
+/// Maximum CPU shares. More would convert to a weight that cgroup v2 rejects.
+const CPU_SHARES_MAX: i64 = 262_144;
 /// Maximum length of a hostname in the kernel.
 const HOSTNAME_BYTES_MAX: usize = 64;
 /// Resolvers read no more name servers and search domains than these.
@@ -265,7 +267,8 @@ fn resources(pod: &Pod, container: &Container) -> proto::LinuxContainerResources
     proto::LinuxContainerResources {
         cpu_period: if quota.is_some() { CPU_PERIOD_US } else { 0 },
         cpu_quota: quota.unwrap_or(0),
-        cpu_shares: shares.max(CPU_SHARES_MIN),
+        cpu_shares: shares.clamp(CPU_SHARES_MIN, CPU_SHARES_MAX),
+        unified: HashMap::new(),
         memory_limit_in_bytes: quantity("limits", "memory").map_or(0, Quantity::value),
         oom_score_adj: oom_score(pod, quantity("requests", "memory").map_or(0, Quantity::value)),
     }
@@ -356,6 +359,16 @@ pub(super) fn verify_non_root(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root"
         )),
         _ => Err("container has runAsNonRoot and image will run as root".to_owned()),
+    }
+}
+
+/// Makes the OOM killer end all processes of a container together, as the kubelet does on cgroup
+/// v2. `controllers` is the content of `cgroup.controllers`, which cgroup v1 lacks.
+pub(super) fn group_oom_kills(config: &mut proto::ContainerConfig, controllers: &str) {
+    if controllers.split_whitespace().any(|controller| controller == "memory")
+        && let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut())
+    {
+        resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
     }
 }
 
@@ -523,5 +536,17 @@ mod tests {
         assert!(verify_no_labels(&Pod::default(), &Container::default(), true).is_ok());
         assert!(verify_no_labels(&pod, &Container::default(), true).is_err());
         assert!(verify_no_labels(&Pod::default(), &labeled, true).is_err());
+    }
+
+    #[test]
+    fn oom_kills_are_grouped_only_with_the_v2_memory_controller() {
+        for (controllers, expected) in [("", None), ("hugetlb", None), ("cpu memory", Some("1"))] {
+            let resources = Some(proto::LinuxContainerResources::default());
+            let linux = Some(proto::LinuxContainerConfig { resources, security_context: None });
+            let mut config = proto::ContainerConfig { linux, ..proto::ContainerConfig::default() };
+            group_oom_kills(&mut config, controllers);
+            let unified = config.linux.unwrap().resources.unwrap().unified;
+            assert_eq!(unified.get("memory.oom.group").map(String::as_str), expected);
+        }
     }
 }

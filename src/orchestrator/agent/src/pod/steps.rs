@@ -28,6 +28,7 @@ use crate::{
     client::now,
     cri::{CriError, proto},
     images, log_files,
+    node::read_trimmed,
 };
 
 /// Maximum size of a termination message, matching the kubelet.
@@ -227,6 +228,7 @@ impl Worker {
         let mut config =
             config::container(pod, container, attempt, &variables, mounts, &image, &seccomp)
                 .map_err(config_error)?;
+        config::group_oom_kills(&mut config, &read_trimmed("/sys/fs/cgroup/cgroup.controllers"));
         let ephemeral = items(&pod.spec().ephemeral_containers).iter().find(|it| it.name == name);
         let target = ephemeral.map_or("", |it| text(&it.target_container_name));
         let is_target =
