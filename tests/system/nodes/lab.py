@@ -200,7 +200,7 @@ class Lab:
         subprocess.run(["ip", "link", "add", "name", f"to-{name}", "netns", str(lan.pid), "type", "veth", "peer", "name",
                         "eth0", "address", f"02:00:00:00:00:0{ip[-1]}", "netns", str(machine.pid)], check=True)
         lan.sh(f"ip link set dev to-{name} master {switch} up")
-        for host, address in (("lab.test", REGISTRY), (PRIVATE_REGISTRY, PRIVATE_REGISTRY)):
+        for host, address in (("lab.test", REGISTRY), ("docker.io", REGISTRY), (PRIVATE_REGISTRY, PRIVATE_REGISTRY)):
             directory = machine.dir / "certs.d" / host
             directory.mkdir(parents=True, exist_ok=True)
             (directory / "hosts.toml").write_text(
@@ -224,10 +224,10 @@ class Lab:
             "--eviction-hard=",
             "--label", f"topology.kubernetes.io/zone={CENTERS.get(name, 'north')}", *flags_for(self.agent_flags, name))
 
-    def stop_agent(self, name):
-        """Kills a node's agent, but not its containerd or containers."""
+    def stop_agent(self, name, signal_name="KILL"):
+        """Stops a node's agent, but not its containerd or containers."""
         # The machine's PID namespace limits the match to this node.
-        self.machines[name].run("pkill", "-9", "-f", f"^{self.tripod} node ")
+        self.machines[name].run("pkill", f"-{signal_name}", "-f", f"^{self.tripod} node ")
         self.agents[name].wait()
 
     def kubectl(self, *args, member=None, check=True, **options):
@@ -272,14 +272,18 @@ echo "pod=$(hostname) peer=$REMOTE_ADDR release=$RELEASE"
 
 
 def push_all():
-    """Pushes two releases of a web server that reports its pod name, and an image for the image GC check."""
+    """Pushes two releases of a web server that reports its pod name, an image for the image GC check, and
+    substitutes for Docker Hub's `busybox` and `perl`."""
     for release in "12":
         push("web", release, ["httpd", "-f", "-v", "-p", "80", "-h", "/www"], [f"RELEASE={release}"])
     push("once", "1", ["sleep", "1000"], ["ONCE=1"])
+    push("library/busybox", "latest", ["sh"], [])
+    libraries = [word for word in subprocess.check_output(["ldd", "/usr/bin/perl"], text=True).split() if word.startswith("/")]
+    push("library/perl", "latest", ["perl"], [], {"bin/perl": "/usr/bin/perl", **{path[1:]: path for path in libraries}})
 
 
-def push(name, tag, command, environment):
-    """Builds a busybox OCI image and pushes it to the registry."""
+def push(name, tag, command, environment, files=None):
+    """Builds a busybox OCI image and pushes it to the registry. `files` maps further paths to files of this machine."""
     archive = io.BytesIO()
     layer = tarfile.open(fileobj=archive, mode="w")
 
@@ -292,6 +296,8 @@ def push(name, tag, command, environment):
         add(directory, tarfile.DIRTYPE)
     add("bin/busybox", tarfile.REGTYPE, pathlib.Path("/bin/busybox").read_bytes())
     add("www/cgi-bin/who", tarfile.REGTYPE, IDENTITY_CGI.encode())
+    for path, source in (files or {}).items():
+        add(path, tarfile.REGTYPE, pathlib.Path(source).read_bytes())
     for applet in subprocess.check_output(["busybox", "--list"], text=True).split():
         if applet != "busybox":
             add(f"bin/{applet}", tarfile.SYMTYPE, link="busybox")

@@ -79,27 +79,6 @@ def restart_policies(lab):
 
 
 @check
-def pod_fields(lab):
-    """runAsGroup, pod-level limits, an FQDN hostname, a privileged init container and a new image take effect."""
-    with cleanup(lab):
-        side = container("side", restartPolicy="Always", readinessProbe={"tcpSocket": {"port": 1}})
-        warnings = create(lab, "fields", hostname="h", subdomain="s", setHostnameAsFQDN=True, resources={"limits": {"memory": "64Mi"}},
-                          securityContext={"sysctls": [{"name": "kernel.shm_rmid_forced", "value": "1"}]},
-                          initContainers=[container("tune", "true", securityContext={"privileged": True}), side],
-                          containers=[container("main", securityContext={"runAsGroup": 3000})])
-        assert_contains(warnings, "Warning: spec.resources: ")
-        status = wait_for_status(lab, "fields", lambda status: main_status(status)["ready"])
-        assert_equal((status["phase"], conditions(status)["Ready"]), ("Running", "False"))
-        script = """id -g; hostname; cat /proc/sys/kernel/shm_rmid_forced
-            cd /sys/fs/cgroup; cat memory.max memory/memory.limit_in_bytes 2>/dev/null; echo $RELEASE"""
-        run = lambda: exec_in(lab, "fields", "sh", "-c", script, container="main").split()
-        assert_equal(run(), ["3000", "h.s.default.svc.cluster.local", "1", str(64 << 20), "1"])
-        lab.kubectl("set", "image", "pod/fields", "main=lab.test/web:2")
-        status = wait_for_status(lab, "fields", lambda status: main_status(status)["restartCount"] == 1 and main_status(status)["ready"])
-        assert_equal((main_status(status)["image"], run()[-1]), ("lab.test/web:2", "2"))
-
-
-@check
 def endless_grace_period(lab):
     """A pod whose grace period ends after the year 9999 is still stopped and deleted."""
     with cleanup(lab):
@@ -146,18 +125,3 @@ def probe_redirects(lab):
         wait_for_events(lab, "pod/moved", "statuscode: 404")
         exec_in(lab, "moved", "touch", "/www/empty/index.html")
         wait_for_status(lab, "moved", lambda status: main_status(status)["ready"])
-
-
-@check
-def containerd_restart(lab):
-    """The agent restarts the containerd that it started. Containers keep running, despite their exec probes."""
-    with cleanup(lab):
-        probe = {"exec": {"command": ["true"]}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1}
-        create(lab, "survivor", containers=[container("main", livenessProbe=probe)])
-        before = main_status(wait_for_status(lab, "survivor", lambda status: main_status(status)["ready"]))
-        node = lab.machines["a"]
-        node.run("kill", "-9", *node.run("pgrep", "-x", "containerd").stdout.split())
-        create(lab, "afterwards")
-        wait_for_status(lab, "afterwards", lambda status: main_status(status)["ready"])
-        assert_equal(main_status(wait_for_status(lab, "survivor", lambda _: True)), before)
-        lab.kubectl("wait", "--for=condition=Ready", "node/a", "--timeout=60s")

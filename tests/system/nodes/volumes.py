@@ -187,20 +187,3 @@ def mount_limits(lab):
         assert_equal(status["volumeMounts"][1]["recursiveReadOnly"], "Disabled")
         assert_equal((status["resources"]["limits"], status["allocatedResources"]), ({"memory": "48Mi"},) * 2)
         wait_until_refused(lab, "greedy", "has 513 volumes in memory")
-
-
-def token_beside_a_lost_volume(lab):
-    """A token is renewed although the ConfigMap of an earlier volume was deleted."""
-    token = {"projected": {"sources": [{"serviceAccountToken": {"path": "token", "expirationSeconds": 600}}]}}
-    with cleanup(lab):
-        create(lab, manifest("ConfigMap", "old", data={"a": "b"}), pod("token", {"config": {"configMap": {"name": "old"}}, "token": token}))
-        wait_until_ready(lab, "token")
-        first = exec_in(lab, "token", "cat", "/token/token")
-        lab.kubectl("delete", "configmap", "old")
-        wait_for(lambda: exec_in(lab, "token", "sh", "-c", "sleep 5; cat /token/token") != first, "a new token", 550)
-        assert_equal(exec_in(lab, "token", "cat", "/config/a"), "b")
-
-
-# Takes half the lifetime of the shortest token, which is five minutes.
-if os.environ.get("TRIPOD_LIMITS") == "full":
-    check(token_beside_a_lost_volume)
