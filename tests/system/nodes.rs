@@ -1,5 +1,5 @@
-//! Runs real containers on two nodes that are isolated by namespaces. The checks are in
-//! `tests/system/nodes/checks.py`.
+//! Runs real containers on nodes that are isolated by namespaces. Each test starts a lab of its own
+//! with a script in `tests/system/nodes`.
 
 use std::time::Duration;
 
@@ -11,6 +11,14 @@ use tripod_test_support::{
 
 /// Timeout for all checks, which take about two minutes on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(840);
+
+/// Runs all checks of a script that needs only Tripod and kubectl.
+fn run_script(name: &str) -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    run_checks(&format!("tests/system/nodes/{name}"), &arguments, TIMEOUT)
+}
 
 #[test]
 fn containers_run_serve_and_reschedule() -> Result<()> {
@@ -24,32 +32,45 @@ fn containers_run_serve_and_reschedule() -> Result<()> {
 
 #[test]
 fn lone_node_keeps_dns_and_rules() -> Result<()> {
-    require_root()?;
-    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
-    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
-    run_checks("tests/system/nodes/lone_node.py", &arguments, TIMEOUT)
+    run_script("lone_node.py")
 }
 
 #[test]
 fn load_balancer_addresses_are_announced_and_fail_over() -> Result<()> {
-    require_root()?;
-    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
-    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
-    run_checks("tests/system/nodes/load_balancing.py", &arguments, TIMEOUT)
+    run_script("load_balancing.py")
 }
 
 #[test]
 fn cni_chains_work_as_documented() -> Result<()> {
-    require_root()?;
-    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
-    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
-    run_checks("tests/system/nodes/cni.py", &arguments, TIMEOUT)
+    run_script("cni.py")
 }
 
 #[test]
 fn nine_network_principles_hold_across_centers() -> Result<()> {
-    require_root()?;
-    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
-    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
-    run_checks("tests/system/nodes/network_model.py", &arguments, TIMEOUT)
+    run_script("network_model.py")
+}
+
+#[test]
+fn pod_scenarios_behave_as_on_kubernetes() -> Result<()> {
+    run_script("pod_scenarios.py")
+}
+
+#[test]
+fn node_outages_behave_as_on_kubernetes() -> Result<()> {
+    run_script("node_outages.py")
+}
+
+#[test]
+fn eight_isolation_dimensions_resist_violations() -> Result<()> {
+    run_script("isolation.py")
+}
+
+#[test]
+fn agent_handles_containerd_faults_and_configurations() -> Result<()> {
+    run_script("runtimes.py")
+}
+
+#[test]
+fn built_ins_can_be_turned_off() -> Result<()> {
+    run_script("built_ins.py")
 }
