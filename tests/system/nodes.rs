@@ -74,3 +74,11 @@ fn agent_handles_containerd_faults_and_configurations() -> Result<()> {
 fn built_ins_can_be_turned_off() -> Result<()> {
     run_script("built_ins.py")
 }
+
+#[test]
+fn full_disk_is_cleaned_up_before_pods_are_evicted() -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    run_checks("tests/system/nodes/disk_pressure.py", &arguments, TIMEOUT)
+}

@@ -49,7 +49,7 @@ const LIMIT_INTERVAL: Duration = Duration::from_secs(10);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The same for a memory shortage, as in the kubelet. The victim's volumes may be in memory.
 const MEMORY_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the removal of unused data may delay an eviction.
+/// How long each step of the removal of unused data may delay an eviction.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Grace period of an evicted pod. As with the kubelet's hard thresholds, its own is ignored.
 const GRACE_PERIOD_S: i64 = 1;
@@ -87,8 +87,9 @@ impl Eviction {
 /// The node's pressure conditions and evicted pods. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Evictions {
-    /// The pods that this process has evicted and that still exist, by UID.
-    evicted: watch::Sender<BTreeMap<String, Eviction>>,
+    /// The pods that this process has evicted and that still exist, by UID. `None` stands for a pod
+    /// that had finished and loses only its files.
+    evicted: watch::Sender<BTreeMap<String, Option<Eviction>>>,
     pressure: watch::Sender<BTreeSet<&'static str>>,
 }
 
@@ -104,7 +105,7 @@ impl Evictions {
         let _ = self.evicted.subscribe().wait_for(|evicted| evicted.contains_key(uid)).await;
     }
 
-    fn insert(&self, uid: &str, eviction: Eviction) {
+    fn insert(&self, uid: &str, eviction: Option<Eviction>) {
         self.evicted.send_modify(|evicted| drop(evicted.insert(uid.to_owned(), eviction)));
     }
 
@@ -116,10 +117,10 @@ impl Evictions {
     /// Returns the pod as its worker must see it: failed from the moment of its eviction, and
     /// `None`, which frees its storage, once the API server has its final status.
     pub(crate) fn overlay(&self, pod: Arc<Pod>) -> Option<Arc<Pod>> {
-        if let Some(status) = &pod.status
-            && status.reason.as_deref() == Some(EVICTED)
-            && status.phase.as_deref() == Some("Failed")
-        {
+        let (status, entry) = (pod.status(), self.evicted.borrow().get(uid(&pod)).cloned());
+        let is_evicted =
+            status.reason.as_deref() == Some(EVICTED) && status.phase.as_deref() == Some("Failed");
+        if is_evicted || matches!(entry, Some(None)) && pod.has_terminal_phase() {
             let lists = [&status.init_container_statuses, &status.container_statuses];
             let is_running = |status: &ContainerStatus| {
                 status.state.as_ref().is_some_and(|state| state.running.is_some())
@@ -127,9 +128,8 @@ impl Evictions {
             let is_stopping = lists.into_iter().flatten().flatten().any(is_running);
             return (is_stopping || pod.metadata.deletion_timestamp.is_some()).then_some(pod);
         }
-        let eviction = self.evicted.borrow().get(uid(&pod)).cloned();
         let has_succeeded = pod.status().phase.as_deref() == Some("Succeeded");
-        let Some(eviction) = eviction.filter(|_| !has_succeeded) else { return Some(pod) };
+        let Some(eviction) = entry.flatten().filter(|_| !has_succeeded) else { return Some(pod) };
         let mut pod = Arc::unwrap_or_clone(pod);
         eviction.apply(pod.status.get_or_insert_default());
         pod.spec.get_or_insert_default().termination_grace_period_seconds = Some(GRACE_PERIOD_S);
@@ -212,6 +212,7 @@ impl Manager<'_> {
                 continue;
             }
             let pods: Vec<_> = self.pods.store().iter().cloned().collect();
+            self.release_finished(&pods).await;
             let outcome = timeout(RECLAIM_TIMEOUT, reclaim::run(self.agent, &pods)).await;
             if !matches!(outcome, Ok(Ok(()))) {
                 tracing::warn!(?outcome, "failed to remove dead containers and unused images");
@@ -222,6 +223,23 @@ impl Manager<'_> {
                 self.evict_one(shortage, CLEANUP_TIMEOUT).await;
                 sleep(LIMIT_INTERVAL).await;
             }
+        }
+    }
+
+    /// Has the workers of finished pods remove their containers and files, and waits for that.
+    async fn release_finished(&self, pods: &[Arc<Pod>]) {
+        let evictions = &self.agent.evictions;
+        let finished = pods.iter().filter(|pod| pod.has_terminal_phase()).map(|pod| uid(pod));
+        let uids: Vec<_> = finished.filter(|uid| !evictions.contains(uid)).collect();
+        uids.iter().for_each(|uid| evictions.insert(uid, None));
+        self.wait_for_cleanup(&uids, RECLAIM_TIMEOUT).await;
+    }
+
+    async fn wait_for_cleanup(&self, uids: &[&str], timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline && uids.iter().any(|uid| pod_dir(self.agent, uid).exists())
+        {
+            sleep(PRESSURE_INTERVAL).await;
         }
     }
 
@@ -240,10 +258,7 @@ impl Manager<'_> {
             return self.report_overflow(&volumes);
         };
         self.evict(victim, policy::shortage_message(shortage), true).await;
-        let deadline = Instant::now() + cleanup_timeout;
-        while Instant::now() < deadline && pod_dir(self.agent, uid(victim)).exists() {
-            sleep(PRESSURE_INTERVAL).await;
-        }
+        self.wait_for_cleanup(&[uid(victim)], cleanup_timeout).await;
     }
 
     /// Tells the administrator which claim to clean up, because no eviction frees its space.
@@ -285,7 +300,7 @@ impl Manager<'_> {
         tracing::warn!(namespace, name, reason = message, "evicting pod");
         let eviction = Eviction { message, is_disruption, at: now() };
         agent.record_event(pod, true, EVICTED, &eviction.message);
-        agent.evictions.insert(uid(pod), eviction);
+        agent.evictions.insert(uid(pod), Some(eviction));
         // The worker may be busy, such as with a hook. It takes over after an error.
         let listed = agent.runtime.list_containers(proto::ListContainersRequest {}).await;
         let mut containers = listed.map(|list| list.containers).unwrap_or_default();
@@ -325,7 +340,7 @@ mod tests {
         assert_eq!(overlay(&pod), Some(json!(typed(&pod))));
 
         let eviction = Eviction { message: "low".to_owned(), is_disruption: true, at: 0 };
-        evictions.insert("u", eviction);
+        evictions.insert("u", Some(eviction));
         let mut failed = overlay(&pod).unwrap();
         assert_eq!(failed["status"]["phase"], "Failed");
         assert_eq!(failed["status"]["conditions"][0]["type"], "DisruptionTarget");

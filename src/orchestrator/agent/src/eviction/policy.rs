@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use tripod_kube_api::{defaults::pod_totals, quantity::Quantity};
 
 use super::thresholds::{Shortage, Signal};
-use crate::informer::key_of;
 use crate::pod::object::CRITICAL_PRIORITY;
+use crate::{informer::key_of, pod::object::PodExt as _};
 
 const STORAGE: &str = "ephemeral-storage";
 /// A pod that uses less than the threshold divided by this number does not matter to a disk shortage.
@@ -67,14 +67,9 @@ fn priority(pod: &Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
 }
 
-pub(super) fn is_finished(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
-}
-
 /// Returns whether a pod may be evicted: it is neither finished nor critical.
 pub(super) fn is_evictable(pod: &Pod) -> bool {
-    !is_finished(pod) && priority(pod) < CRITICAL_PRIORITY
+    !pod.has_terminal_phase() && priority(pod) < CRITICAL_PRIORITY
 }
 
 /// Returns the pod's effective `requests` or `limits` of a resource.

@@ -4,12 +4,11 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::policy::is_finished;
 use crate::{
     AgentContext,
     cri::{CriError, proto},
     images, log_files,
-    pod::{POD_UID_LABEL, pod_log_dir},
+    pod::{POD_UID_LABEL, object::PodExt as _, pod_log_dir},
 };
 
 /// Exited instances that each container keeps. With fewer, it would restart without a backoff.
@@ -28,7 +27,8 @@ pub(super) async fn run(agent: &AgentContext, pods: &[Arc<Pod>]) -> Result<(), C
         }
     }
     // A pod that is starting has pulled images that no container uses yet.
-    let specs = pods.iter().filter(|pod| !is_finished(pod)).filter_map(|pod| pod.spec.as_ref());
+    let specs =
+        pods.iter().filter(|pod| !pod.has_terminal_phase()).filter_map(|pod| pod.spec.as_ref());
     let needed = specs.flat_map(super::policy::containers).filter_map(|it| it.image.as_deref());
     let needed = needed.collect();
     images::remove_unused(agent, &needed).await
