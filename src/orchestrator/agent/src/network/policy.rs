@@ -24,13 +24,12 @@ use k8s_openapi::api::{
     core::v1::{Namespace, Pod},
     networking::v1::NetworkPolicy,
 };
+use kube::api::ListParams;
 use nftables::types::NfFamily;
-use serde_json::Value;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, timeout},
 };
-use tripod_kube_api::meta::{items, text};
 
 use self::{chains::Chain, sources::SourceFilter};
 use super::{
@@ -40,7 +39,7 @@ use super::{
     resync_timer,
 };
 use crate::{
-    AgentContext,
+    AgentContext, ApiError,
     informer::{Informer, Store, key_of},
 };
 
@@ -105,9 +104,10 @@ impl Gate {
 /// separate watches, so a pod can overtake a policy that was created before it.
 async fn catch_up(agent: &AgentContext, namespace: &str) -> Result<(), String> {
     let mut policies = agent.informers.all::<NetworkPolicy>();
-    let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
+    let (api, params) =
+        (agent.client.namespaced::<NetworkPolicy>(namespace), ListParams::default());
     loop {
-        let listed = agent.client.get(&path).await.map_err(|error| error.message)?;
+        let listed = api.list(&params).await.map_err(|error| ApiError::from(error).message)?.items;
         let cached = async {
             while !has_all(&policies.store(), &listed) {
                 policies.changed().await;
@@ -121,13 +121,11 @@ async fn catch_up(agent: &AgentContext, namespace: &str) -> Result<(), String> {
 }
 
 /// Returns whether the cache has every listed policy, in that version or a later one.
-fn has_all(cache: &Store<NetworkPolicy>, listed: &Value) -> bool {
-    items(listed, "items").all(|policy| {
-        let cached = cache.get(text(policy, "metadata.namespace"), text(policy, "metadata.name"));
-        let cached = cached.and_then(|cached| cached.metadata.resource_version.as_ref());
-        let revision = |version: &str| version.parse::<u64>().ok();
-        cached.and_then(|version| revision(version))
-            >= revision(text(policy, "metadata.resourceVersion"))
+fn has_all(cache: &Store<NetworkPolicy>, listed: &[NetworkPolicy]) -> bool {
+    let revision = |it: &NetworkPolicy| it.metadata.resource_version.as_ref()?.parse::<u64>().ok();
+    listed.iter().all(|policy| {
+        let (namespace, name) = key_of(policy);
+        cache.get(namespace, name).and_then(|cached| revision(cached)) >= revision(policy)
     })
 }
 

@@ -1,4 +1,4 @@
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::network::tests::config;
@@ -151,7 +151,7 @@ fn address_belongs_to_the_pod_that_the_runtime_gave_it() {
 #[test]
 fn start_waits_for_policies_that_the_cache_lacks() {
     let version = |version: &str| json!({ "metadata": { "namespace": "shop", "name": "p", "resourceVersion": version } });
-    let listed = json!({ "items": [version("10")] });
+    let listed = [serde_json::from_value(version("10")).unwrap()];
     assert!(!has_all(&Store::default(), &listed));
     assert!(!has_all(&Store::from_json([version("9")]), &listed));
     assert!(has_all(&Store::from_json([version("10")]), &listed));
