@@ -207,7 +207,8 @@ def hostile_neighbor(lab):
         mac["gateway"], gateway = mac_of(machine.sh("ip -j link show tripod0")), db.rsplit(".", 1)[0] + ".1"
         send = lambda name, *frames: subprocess.run([*t.enter(name), "python3", "-c", FRAME_SENDER, *(frame.hex() for frame in frames)], check=True, timeout=60)
         port_of_client = lambda: [entry["ifname"] for entry in json.loads(machine.sh("bridge -j fdb show br tripod0")) if entry["mac"] == mac["client"].hex(":")]
-        port, vlan_zero, lldp = port_of_client(), bytes.fromhex("81000000"), bytes.fromhex("0180c200000e")
+        port, vlan_zero = port_of_client(), bytes.fromhex("81000000")
+        link_local = [bytes.fromhex(f"0180c200000{group:x}") for group in range(16)]
         with subprocess.Popen([*t.enter("db"), "python3", "-c", DATAGRAM_PRINTER], stdout=subprocess.PIPE, text=True) as receiver:
             receiver.stdout.readline()
             send("forger",
@@ -218,7 +219,7 @@ def hostile_neighbor(lab):
                  mac["db"] + mac["forger"] + arp_request(mac["forger"], client, db),
                  mac["gateway"] + mac["forger"] + arp_request(mac["forger"], client, gateway),
                  mac["db"] + mac["client"] + udp_packet(client, db, "stolen-mac"),
-                 lldp + mac["client"] + udp_packet(forger, db, "link-local"))
+                 *(group + mac["client"] + udp_packet(forger, db, "link-local") for group in link_local))
             caches = t.output("db", "ip", "neighbor", "show", client) + machine.sh(f"ip neighbor show {client}")
             outcome = {"poisoned": caches.count(mac["forger"].hex(":")), "port": port_of_client()}
             send("client", mac["db"] + mac["client"] + udp_packet(client, db, "genuine"))

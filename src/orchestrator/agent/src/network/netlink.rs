@@ -14,7 +14,7 @@ use std::{
 use futures::TryStreamExt as _;
 use ipnet::Ipv4Net;
 use rtnetlink::{
-    AddressMessageBuilder, Error, Handle, LinkUnspec, LinkVxlan, NeighbourAddRequest,
+    AddressMessageBuilder, Error, Handle, LinkBridge, LinkUnspec, LinkVxlan, NeighbourAddRequest,
     RouteMessageBuilder,
     packet_route::{
         AddressFamily,
@@ -217,6 +217,16 @@ pub(super) async fn set_up(link: &Link) -> Result<(), String> {
     let message = LinkUnspec::new_with_index(link.index).up().build();
     call(format!("bring up interface {}", link.name), |handle| handle.link().set(message).execute())
         .await
+}
+
+/// Makes a bridge treat frames for 01:80:c2:00:00:0X like others if bit X of `mask` is set. Does
+/// nothing if there is no such bridge.
+pub(super) async fn set_group_forwarding(bridge: &str, mask: u16) -> Result<(), String> {
+    let message = LinkBridge::new(bridge).group_fwd_mask(mask).build();
+    call(format!("configure bridge {bridge}"), |handle| async move {
+        or_absent(handle.link().change(message).execute().await)
+    })
+    .await
 }
 
 /// Deletes a link, and with it its addresses, routes and neighbors.

@@ -21,7 +21,7 @@ use nftables::{
 use serde::Deserialize;
 
 use crate::network::{
-    BRIDGE,
+    BRIDGE, netlink,
     nftables::{
         ChainSpec, Key, Ruleset, SetKind, Table,
         rule::{ACCEPT, DROP, Rule, header, iifname, is, is_not, meta, saddr, vmap},
@@ -32,6 +32,9 @@ use crate::network::{
 const RESULTS_DIR: &str = "/var/lib/cni/results";
 /// Before `br_netfilter` passes a frame to connection tracking, at priority 0.
 const PRIORITY: i32 = -300;
+/// The bit of LLDP's address in `group_fwd_mask`. Unless the bridge forwards such frames, it learns
+/// their source and passes them to the host without calling any hook.
+const LLDP_GROUP: u16 = 1 << 0xe;
 
 #[derive(Deserialize)]
 struct Stored {
@@ -126,7 +129,7 @@ fn ruleset(bindings: BTreeMap<String, Binding>) -> Ruleset<Binding> {
         ruleset.set("ports", SetKind::Map, Key::INTERFACE);
         let rules = vec![vec![vmap(iifname(), "@ports")]];
         ruleset.filter("from_port", NfHook::Prerouting, PRIORITY, rules.clone());
-        // Frames for 01:80:c2:00:00:0X skip prerouting, but the bridge learns their source.
+        // Most frames for 01:80:c2:00:00:0X skip prerouting, but the bridge learns their source.
         ruleset.filter("to_bridge", NfHook::Input, PRIORITY, rules);
     }
     for (port, binding) in bindings {
@@ -149,7 +152,7 @@ impl SourceFilter {
     /// Binds the ports of all current sandboxes.
     ///
     /// # Errors
-    /// Fails if the results cannot be read or the rules applied. The table is then unchanged.
+    /// Fails if the results cannot be read or the rules applied. Existing bindings stay then.
     pub(super) async fn sync(&mut self, is_resync: bool) -> Result<(), String> {
         let dir = PathBuf::from(RESULTS_DIR);
         let bindings = tokio::task::spawn_blocking(move || read(&dir)).await;
@@ -158,8 +161,12 @@ impl SourceFilter {
             bindings.map_err(|error| format!("failed to read {RESULTS_DIR}: {error}"))?;
         let is_needed = !bindings.is_empty();
         let applied = self.0.apply(ruleset(bindings), is_resync).await;
-        // A node without a pod bridge does not need a kernel that can filter one.
-        applied.or_else(|error| if is_needed { Err(error) } else { Ok(()) })
+        if !is_needed {
+            // A node without a pod bridge does not need a kernel that can filter one.
+            return Ok(());
+        }
+        applied?;
+        netlink::set_group_forwarding(BRIDGE, LLDP_GROUP).await
     }
 
     /// Removes the table of an earlier agent. There is none if the kernel lacks the bridge family.
