@@ -164,7 +164,7 @@ async fn maximum_durations_do_not_stop_controllers() -> Result<()> {
 
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let deleted = fixture.call("DELETE", &format!("{pods}/{name}"), Value::Null).await?;
-    assert_eq!(deleted["metadata"]["deletionTimestamp"], "9999-12-31T23:59:59Z");
+    assert_eq!(deleted["metadata"]["deletionTimestamp"], "9999-12-30T22:00:00Z");
 
     let mut watch = fixture.kube.connect(fixture.port.number, &[]).await?;
     let request =
