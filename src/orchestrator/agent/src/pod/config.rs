@@ -1,7 +1,7 @@
 //! Pure functions that convert a pod spec to CRI sandbox and container configurations.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     path::Path,
 };
 
@@ -17,6 +17,13 @@ use crate::{
     network::DnsSettings,
 };
 
+/// Maximum size of a sandbox's labels, and again of its annotations. The runtime lists those of all
+/// pods in one response, and no pod can be managed once that exceeds 16 MiB.
+const METADATA_BYTES_MAX: usize = 8 << 10;
+/// Size charged for each label or annotation, in addition to its text.
+const ENTRY_OVERHEAD_BYTES: usize = 8;
+const BANDWIDTH_ANNOTATIONS: [&str; 2] =
+    ["kubernetes.io/egress-bandwidth", "kubernetes.io/ingress-bandwidth"];
 /// CFS period for CPU limits, in microseconds.
 const CPU_PERIOD_US: i64 = 100_000;
 /// Minimum CPU shares.
@@ -102,16 +109,29 @@ pub(crate) fn hostname(pod: &Pod) -> &str {
     name.get(..63).unwrap_or(name).trim_end_matches(['-', '.'])
 }
 
+/// Returns the labels that map a sandbox or container back to its pod.
 fn labels(pod: &Pod) -> HashMap<String, String> {
-    let mut labels: HashMap<_, _> = pod.metadata.labels.clone().into_iter().flatten().collect();
-    for (key, value) in [
+    let labels = [
         (POD_UID_LABEL, pod.uid()),
         (POD_NAME_LABEL, pod.name()),
         (POD_NAMESPACE_LABEL, pod.namespace()),
-    ] {
-        labels.insert(key.to_owned(), value.to_owned());
-    }
-    labels
+    ];
+    labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+}
+
+/// Returns the labels or annotations that fit in [`METADATA_BYTES_MAX`]: first the bandwidth
+/// limits, and then the smallest.
+fn bounded(entries: &Option<BTreeMap<String, String>>) -> impl Iterator<Item = (String, String)> {
+    let size = |key: &str, value: &str| ENTRY_OVERHEAD_BYTES + key.len() + value.len();
+    let mut entries: Vec<_> = entries.iter().flatten().collect();
+    entries.sort_by_key(|(key, value)| {
+        (!BANDWIDTH_ANNOTATIONS.contains(&key.as_str()), size(key, value))
+    });
+    let mut bytes_left = METADATA_BYTES_MAX;
+    entries.into_iter().filter_map(move |(key, value)| {
+        bytes_left = bytes_left.checked_sub(size(key, value))?;
+        Some((key.clone(), value.clone()))
+    })
 }
 
 fn namespaces(pod: &Pod) -> proto::NamespaceOption {
@@ -222,9 +242,9 @@ pub(crate) fn sandbox(
         log_directory: log_dir.display().to_string(),
         dns_config: Some(dns(pod, settings)),
         port_mappings: ports.filter_map(port_mapping).collect(),
-        labels: labels(pod),
+        labels: bounded(&pod.metadata.labels).chain(labels(pod)).collect(),
         // CNI plugins read some, such as the bandwidth limits.
-        annotations: pod.metadata.annotations.clone().into_iter().flatten().collect(),
+        annotations: bounded(&pod.metadata.annotations).collect(),
         linux: Some(proto::LinuxPodSandboxConfig {
             cgroup_parent: String::new(),
             sysctls: sysctls.collect(),
@@ -526,6 +546,30 @@ mod tests {
         let both = build(json!({ "seccompProfile": profile, "appArmorProfile": profile }), false);
         assert_eq!(both.seccomp.unwrap().localhost_ref, "/s/p");
         assert_eq!(both.apparmor.unwrap().localhost_ref, "p");
+    }
+
+    #[test]
+    fn large_metadata_does_not_reach_the_runtime() {
+        let mut entries: BTreeMap<_, _> =
+            (0..50_000).map(|key| (key.to_string(), "v".to_owned())).collect();
+        entries.insert(BANDWIDTH_ANNOTATIONS[0].to_owned(), "10M".to_owned());
+        let mut pod = Pod::default();
+        pod.metadata.uid = Some("u".to_owned());
+        (pod.metadata.labels, pod.metadata.annotations) = (Some(entries.clone()), Some(entries));
+        let settings = DnsSettings {
+            server: String::new(),
+            domain: String::new(),
+            host_resolv_conf: String::new(),
+        };
+        let config = sandbox(&pod, 0, &settings, Path::new("/l")).unwrap();
+        assert!(prost::Message::encoded_len(&config) < 2 * METADATA_BYTES_MAX + 1024);
+        assert_eq!(config.labels[POD_UID_LABEL], "u");
+        assert_eq!(config.annotations[BANDWIDTH_ANNOTATIONS[0]], "10M");
+        assert_eq!(config.annotations["0"], "v");
+        let seccomp = SeccompSettings { profile_dir: Path::new("/s"), is_default: false };
+        let (spec, image) = (Container::default(), proto::Image::default());
+        let config = container(&pod, &spec, 0, &[], vec![], &image, &seccomp).unwrap();
+        assert_eq!(config.labels.len(), 3);
     }
 
     #[test]
