@@ -303,7 +303,8 @@ pub(super) async fn replace_route(route: Route) -> Result<(), String> {
         (None, Some(link)) => message.output_interface(link).scope(RouteScope::Link),
         (None, None) => message,
     };
-    call(format!("add a route to {}", route.destination), |handle| {
+    let via = route.gateway.map(|gateway| format!(" via {gateway}")).unwrap_or_default();
+    call(format!("add a route to {}{via}", route.destination), |handle| {
         handle.route().add(message.build()).replace().execute()
     })
     .await
