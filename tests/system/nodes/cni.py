@@ -57,13 +57,14 @@ def restart(lab, flags):
 
 
 def refusal(lab, name, *flags):
-    """Returns the error with which an agent exits when it is started with `flags`."""
+    """Returns the output of an agent that must exit with an error when it is started with `flags`."""
     if lab.agents[name].poll() is None:
         lab.stop_agent(name)
-    lab.agent_flags = flags
+    lab.agent_flags, log = flags, lab.machines[name].dir / "agent.log"
+    start = len(log.read_text())
     lab.start_agent(name)
     assert_equal(lab.agents[name].wait(timeout=60), 1)
-    return (lab.machines[name].dir / "agent.log").read_text().splitlines()[-1]
+    return log.read_text()[start:]
 
 
 def config_flag(lab, name, text):
@@ -104,7 +105,7 @@ def check_policy(t):
 def compare(lab, column, is_refused=False):
     """Runs pods, and checks every cell of a column. `is_refused` says that the agent was seen to refuse NetworkPolicy."""
     expected = documented(column)
-    with tenant(lab, column.lower().replace(" ", "-")) as t:
+    with tenant(lab, "with-" + column.lower().replace(" ", "-")) as t:
         server = pod("server", "a", "server")
         server["metadata"]["annotations"] = LIMITS
         server["spec"]["containers"][0]["ports"][0]["hostPort"] = 8080
@@ -247,7 +248,7 @@ def third_party(lab):
             # This does what the agent of a network provider would.
             text = BRIDGE.replace("tripod0", "cni0").replace('"hairpinMode"', '"ipMasq": true, "hairpinMode"').replace("{{mtu}}", "1500")
             text = text.replace("{{podCIDR}}", cidrs[name]).replace("{{dataDir}}", "/run/addresses")
-            machine.run("sh", "-c", "cat > /etc/cni/new && mv /etc/cni/new /etc/cni/net.d/10-other.conflist", input=text)
+            machine.run("sh", "-c", "cd /etc/cni/net.d && cat > new && mv new 10-other.conflist", input=text)
             machine.sh(f"""ip route add {cidrs[other]} via {NODES[other]}; iptables -P FORWARD ACCEPT
                 iptables -t nat -A POSTROUTING -s 10.244.0.0/16 -d 10.244.0.0/16 -m conntrack ! --ctstate DNAT -j ACCEPT""")
         compare(lab, "Third party", is_refused=True)

@@ -77,13 +77,14 @@ def start_pods(lab):
     wait_for(lambda: lab.kubectl("get", "serviceaccount", "default"), "the service account")
     pods = [pod(name, node, "web", hostname=name, subdomain="peers") for name, node in PODS.items()]
     for item in pods:
-        item["metadata"]["labels"]["name"] = name = item["metadata"]["name"]
+        item["metadata"]["labels"]["name"] = item["metadata"]["name"]
         own_ip = {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}
         item["spec"]["containers"][0]["env"].append(own_ip)
     pods[0]["spec"]["containers"].append({"name": "second", "image": "lab.test/web:1", "command": ["httpd", "-f", "-p", "127.0.0.1:9000", "-h", "/www"]})
     hosts = [pod(node, node, "host", "exec httpd -f -p 8080 -h /www", hostNetwork=True) for node in NODES]
     t.run(service("web", "web", type="NodePort", ports=[{"port": 80, "nodePort": 30080}]), service("peers", "web", clusterIP="None"),
           service("only-far", "web", selector={"name": "far"}), *pods, *hosts)
+    t.kubectl("wait", "pod/one", "--for=condition=Ready", "--timeout=60s")
     for client, server in PAIRS:
         wait_for(lambda: t.get(client, t.ip(server), 2), f"a connection from {client} to {server}")
     assert_contains(in_network(lab, "n1", f"ip route get {t.ip('far')}"), "dev tripod-vxlan")
@@ -124,7 +125,7 @@ def principle_4_a_pod_is_like_a_machine(lab):
     """A pod has a host name, and pods in another center find it and its Service by name."""
     t = lab.tenant
     for client, name, server in (("one", "far.peers", "far"), ("far", "near.peers", "near"), ("near", "only-far", "far")):
-        fetch = lambda: t.kubectl("exec", client, "-c", "main", "--", "wget", "-T", "5", "-qO-", f"http://{name}/cgi-bin/who")
+        fetch = lambda: t.kubectl("exec", client, "-c", "main", "--", "timeout", "10", "wget", "-qO-", f"http://{name}/cgi-bin/who")
         assert_equal(responder(wait_for(fetch, name)), server)
 
 
