@@ -88,14 +88,14 @@ def is_limited(t):
 
 
 def check_policy(t):
-    """A policy lets only `near` reach `server`, which cannot leave its pod with a forged source either."""
+    """A policy lets only `near` reach `server`, and no other pod can pose as `near`."""
     server, far, node = t.ip("server"), t.ip("far"), t.lab.machines["a"]
     t.apply(policy("server", "server", ingress=[{"from": [selecting("near")]}], egress=[]), policy("near", "near", ingress=[]))
     t.expect([("near", server)], [("far", server), ("server", far), ("server", t.ip("near"))])
-    node.sh("nft 'add table ip probe; add chain ip probe in { type filter hook input priority 10; }; add rule ip probe in udp dport 9 counter'")
+    node.sh("nft 'add table ip probe; add chain ip probe in { type filter hook prerouting priority 10; }; add rule ip probe in udp dport 9 counter'")
     arrived = lambda: int(re.search(r"packets (\d+)", node.sh("nft list table ip probe"))[1])
-    for sender in ("server", "near"):
-        subprocess.run([*t.enter(sender), "python3", "-c", SPOOF, NODES["a"], t.ip("near")], check=True, timeout=60)
+    for sender in ("server", "far", "near"):
+        subprocess.run([*t.enter(sender), "python3", "-c", SPOOF, server, t.ip("near")], check=True, timeout=60)
     assert_equal(wait_for(arrived, "the datagram with its true source"), 1)
     node.sh("nft delete table ip probe")
     t.kubectl("delete", "networkpolicy", "--all")

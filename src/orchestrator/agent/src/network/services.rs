@@ -27,14 +27,14 @@ use nftables::{expr::FibFlag, types::NfHook};
 pub(super) use self::chains::Chain;
 use self::chains::{Affinity, MASQUERADE_MARK};
 use super::{
-    NetworkConfig,
+    BRIDGE, NetworkConfig,
     conntrack::Frontends,
     nftables::{
         Key, Ruleset, SetKind,
         rule::{
             DROP, MASQUERADE, REJECT, any_of, concat, ct, daddr, destination, dport, has_mark,
-            header, iifname, is, is_local, is_not, l4proto, oifname, saddr, toggle_mark,
-            transport_bits, vmap,
+            has_no_return_route, header, iifname, is, is_local, is_not, l4proto, oifname, saddr,
+            toggle_mark, transport_bits, vmap,
         },
     },
     objects::{Catalog, Problem, Protocol, is_ready, list, port_number},
@@ -425,6 +425,12 @@ fn add_base_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
         // A pod that reaches itself through a Service would otherwise reply to itself directly.
         vec![is_translated(), is(concat([saddr(), daddr()]), "@hairpin"), MASQUERADE],
     ];
+    if input.config.pod_links != BRIDGE {
+        // Each pod has a link of its own, to which only its address is routed. This is not in the
+        // table of the policies, because those of other nodes depend on it too.
+        let forged = vec![is(iifname(), input.config.pod_links), has_no_return_route(), DROP];
+        ruleset.filter("sources", NfHook::Prerouting, -300, vec![forged]);
+    }
     if input.config.routes_pods {
         leave.push(vec![
             is(saddr(), cluster_cidr),

@@ -29,13 +29,10 @@ use super::chains::{Chain, Condition, Ranges};
 use crate::{
     informer::key_of,
     network::{
-        BRIDGE, NetworkConfig,
+        NetworkConfig,
         nftables::{
             Key, Ruleset, SetKind,
-            rule::{
-                ACCEPT, DROP, any_of, ct, daddr, has_no_return_route, iifname, is, meta, oifname,
-                saddr, vmap,
-            },
+            rule::{ACCEPT, DROP, any_of, ct, daddr, iifname, is, meta, oifname, saddr, vmap},
         },
         objects::{Problem, Protocol, list, port_number},
     },
@@ -487,11 +484,6 @@ impl Plan {
         let broadcast = vec![is(oifname(), input.pod_links), is(daddr(), groups), DROP];
         let egress = vec![replies(), ipv6, vec![vmap(saddr(), "@egress_pods")]];
         let ingress = vec![replies(), broadcast, vec![vmap(daddr(), "@ingress_pods")]];
-        if input.pod_links != BRIDGE {
-            // Each pod has a link of its own, and only its own address is routed to that.
-            let forged = vec![is(iifname(), input.pod_links), has_no_return_route(), DROP];
-            ruleset.filter("sources", NfHook::Prerouting, -300, vec![forged]);
-        }
         // Accepting ends only one base chain, so a packet must pass both directions. There is no
         // output hook, because a pod's node may always reach it.
         ruleset.filter("to_node", NfHook::Input, -10, egress.clone());
