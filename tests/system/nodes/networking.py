@@ -216,6 +216,7 @@ def hostile_neighbor(lab):
                  mac["gateway"] + mac["forger"] + udp_packet(client, db, "routed"),
                  mac["db"] + mac["forger"] + vlan_zero + udp_packet(client, db, "tagged"),
                  mac["db"] + mac["forger"] + vlan_zero * 2 + udp_packet(client, db, "tagged-twice"),
+                 mac["db"] + mac["forger"] + vlan_zero + udp_packet(forger, db, "tagged-own-source"),
                  mac["db"] + mac["forger"] + arp_request(mac["forger"], client, db),
                  mac["gateway"] + mac["forger"] + arp_request(mac["forger"], client, gateway),
                  mac["db"] + mac["client"] + udp_packet(client, db, "stolen-mac"),

@@ -1,8 +1,8 @@
 //! Keeps pods from forging their source, in the table `bridge tripod-sources`.
 //!
-//! Each port of the pod bridge may send only IPv4 and ARP, and only with the addresses that CNI gave
-//! its pod. They come from the results that the runtime stores for as long as a sandbox exists, so
-//! neither a restart of the agent nor anything that a pod does changes them.
+//! Each port of the pod bridge may send only untagged IPv4 and ARP, and only with the addresses
+//! that CNI gave its pod. They come from the results that the runtime stores for as long as a
+//! sandbox exists, so neither a restart of the agent nor anything that a pod does changes them.
 //!
 //! Source: CNI specification 1.0, "Result types".
 
@@ -24,7 +24,7 @@ use crate::network::{
     BRIDGE, netlink,
     nftables::{
         ChainSpec, Key, Ruleset, SetKind, Table,
-        rule::{ACCEPT, DROP, Rule, header, iifname, is, is_not, meta, saddr, vmap},
+        rule::{ACCEPT, DROP, Rule, any_of, header, iifname, is, is_not, meta, saddr, vmap},
     },
 };
 
@@ -73,7 +73,12 @@ struct Binding {
 
 impl ChainSpec for Binding {
     fn rules(&self) -> Vec<Rule> {
-        let mut rules = vec![vec![is_not(header("ether", "saddr"), self.mac.clone()), DROP]];
+        let mut rules = vec![
+            // The rules below look past a VLAN tag. `br_netfilter` skips tagged frames, and pods
+            // accept those of VLAN 0, so they would escape all policies.
+            vec![is_not(header("ether", "type"), any_of(["ip", "arp", "ip6"])), DROP],
+            vec![is_not(header("ether", "saddr"), self.mac.clone()), DROP],
+        ];
         for &address in &self.addresses {
             rules.push(vec![is(saddr(), address), ACCEPT]);
             let own_mac = is(header("arp", "saddr ether"), self.mac.clone());
@@ -200,6 +205,7 @@ mod tests {
         let ruleset = ruleset(read(dir.path()).unwrap());
         assert!(ruleset.text().contains("ports { veth1 : goto from-veth1 }"));
         let expected = [
+            "ether type != { ip, arp, ip6 } drop",
             "ether saddr != 02:00:00:00:00:03 drop",
             "ip saddr 10.244.1.2 accept",
             "arp saddr ether 02:00:00:00:00:03 arp saddr ip 10.244.1.2 accept",
