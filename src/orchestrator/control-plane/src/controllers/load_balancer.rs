@@ -45,8 +45,11 @@ fn node_addresses(node: &Node) -> impl Iterator<Item = Ipv4Addr> {
     entries.filter_map(|entry| entry.address.parse().ok())
 }
 
+/// Returns the `loadBalancerIP` of a served Service. Other types can have the field too, and would
+/// reserve addresses without counting against a quota on `services.loadbalancers`.
 fn requested_ip(service: &Service) -> Option<&str> {
-    service.spec.as_ref()?.load_balancer_ip.as_deref().filter(|text| !text.is_empty())
+    let text = service.spec.as_ref()?.load_balancer_ip.as_deref();
+    text.filter(|text| !text.is_empty() && is_served(service))
 }
 
 /// Returns whether a node or a member has `address`.

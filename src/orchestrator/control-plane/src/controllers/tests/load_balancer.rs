@@ -105,6 +105,15 @@ fn requested_address_is_honored_and_a_bad_request_changes_nothing() {
 }
 
 #[test]
+fn service_of_another_type_reserves_no_address() {
+    let mut cluster = cluster();
+    let spec = json!({ "type": "ClusterIP", "loadBalancerIP": "192.0.2.1" });
+    cluster.create(services(), "ns", json!({ "metadata": { "name": "other" }, "spec": spec }));
+    let service = add(&mut cluster, "a", json!({}));
+    assert_eq!(addresses(&mut cluster, &service), ["192.0.2.1", "198.51.100.1"]);
+}
+
+#[test]
 fn addresses_of_machines_and_other_services_are_skipped() {
     let mut cluster = cluster();
     let status = json!({ "addresses": [{ "type": "InternalIP", "address": "192.0.2.1" }] });
