@@ -56,7 +56,7 @@ pub(super) struct Plan {
     routed: Vec<(Ipv4Addr, Ipv4Addr)>,
 }
 
-/// A node that has the same pool as this one.
+/// A node that has the pool of the same center as this one.
 struct Peer {
     address: Ipv4Addr,
     is_ready: bool,
@@ -90,8 +90,8 @@ fn revision<K: Object>(object: &K) -> u64 {
     object.metadata().resource_version.as_ref().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn pool_text(node: &Node) -> Option<&str> {
-    annotation(&node.metadata, NODE_POOL_ANNOTATION)
+fn pool_of(node: &Node) -> Option<Pool> {
+    serde_json::from_str(annotation(&node.metadata, NODE_POOL_ANNOTATION)?).ok()
 }
 
 /// Returns whether a Service has `externalTrafficPolicy: Local`.
@@ -119,18 +119,19 @@ fn ports(service: &Service) -> Vec<(Protocol, u16)> {
 
 impl Plan {
     pub(super) fn new(node_name: &str, nodes: &Store<Node>, catalog: Catalog<'_>) -> Self {
-        let text = nodes.get("", node_name).and_then(|node| pool_text(node));
-        let Some(pool) = text.and_then(|text| serde_json::from_str::<Pool>(text).ok()) else {
+        let Some(pool) = nodes.get("", node_name).and_then(|node| pool_of(node)) else {
             return Self::default();
         };
         if pool.mode == Mode::L3 {
             return Self { routed: pool.ranges, ..Self::default() };
         }
-        let center = || nodes.iter().map(|node| &**node).filter(|node| pool_text(node) == text);
+        // New ranges reach the nodes one by one. The first must not conclude that it is alone.
+        let is_peer = |node: &&Node| pool_of(node).is_some_and(|it| it.center == pool.center);
+        let center: Vec<&Node> = nodes.iter().map(|node| &**node).filter(is_peer).collect();
         let peers: BTreeMap<&str, Peer> =
-            center().filter_map(|node| Some((key_of(node).1, Peer::new(node)?))).collect();
+            center.iter().filter_map(|&node| Some((key_of(node).1, Peer::new(node)?))).collect();
         let node_ips: BTreeSet<Ipv4Addr> = peers.values().map(|peer| peer.address).collect();
-        let nodes_revision = center().map(revision).max().unwrap_or(0);
+        let nodes_revision = center.into_iter().map(revision).max().unwrap_or(0);
         let all = candidates(peers.values());
         let mut plan = Self::default();
         for service in catalog.services.iter().filter(|service| is_served(service)) {

@@ -208,3 +208,11 @@ fn candidates_are_the_ready_nodes_of_the_center() {
     nodes[0] = node(0, "a", "Unknown");
     assert_eq!(plan(&nodes, json!({}), ADDRESS), Some(view([0, 2], 5)), "none is ready");
 }
+
+#[test]
+fn nodes_remain_candidates_while_their_pool_is_extended() {
+    let mut nodes = [node(0, "a", "True"), node(1, "a", "True")];
+    let pool = json!({ "center": "a", "mode": "l2", "ranges": [["192.0.2.1", "192.0.2.250"]] });
+    nodes[0]["metadata"]["annotations"][NODE_POOL_ANNOTATION] = pool.to_string().into();
+    assert_eq!(plan(&nodes, json!({}), ADDRESS), Some(view([0, 1], 5)));
+}
