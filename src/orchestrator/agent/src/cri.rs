@@ -106,7 +106,10 @@ impl CriClient {
         &self,
         sandbox: Option<&mut proto::PodSandboxConfig>,
     ) -> Result<(), CriError> {
-        let info = self.status(proto::StatusRequest { verbose: true }).await?.info;
+        // This is no health check, so a slow runtime gets as long as for the call that follows.
+        let mut client = RuntimeServiceClient::new(self.channel.clone());
+        let status = client.status(proto::StatusRequest { verbose: true });
+        let info = within(RPC_TIMEOUT, status).await?.info;
         if info.get("config").is_some_and(|config| has_systemd_driver(config))
             && let Some(linux) = sandbox.and_then(|sandbox| sandbox.linux.as_mut())
         {
