@@ -165,6 +165,11 @@ def exec_(lab):
     result = lab.kubectl("exec", "-i", pod, "--", "sh", "-c", "wc -c; echo bad >&2; exit 7", input="x" * 100_000, check=False)
     assert_equal((result.returncode, result.stdout, result.stderr.splitlines()[0]), (7, "100000\n", "bad"))
     assert_contains(lab.kubectl("exec", pod, "--", "nothing", check=False).stderr, "nothing")
+    # containerd's streaming server truncates the first input, and hangs on the second.
+    text = "x" * 3_000_000
+    lab.kubectl("exec", "-i", pod, "--", "sh", "-c", "cat > /tmp/input", input=text)
+    assert_equal(exec_in(lab, pod, "sh", "-c", "wc -c < /tmp/input; rm /tmp/input"), f"{len(text)}\n")
+    assert_equal(lab.kubectl("exec", "-i", pod, "--", "head", "-c", "3", input=text), "xxx")
 
 
 @check

@@ -6,6 +6,7 @@
 //! Kubernetes WebSocket protocol.
 
 mod frames;
+mod runc;
 mod session;
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};

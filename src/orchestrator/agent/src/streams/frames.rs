@@ -14,6 +14,8 @@ pub(super) const STDERR: u8 = 2;
 pub(super) const STATUS: u8 = 3;
 pub(super) const RESIZE: u8 = 4;
 pub(super) const CLOSE: u8 = 255;
+/// Maximum size of a frame of output.
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum size of a received frame.
 const FRAME_BYTES_MAX: u32 = 8 << 20;
 /// Capacity of the outgoing frame queue.

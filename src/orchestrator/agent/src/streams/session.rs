@@ -18,8 +18,10 @@ use tokio::{
 use tripod_kube_api::meta::{items, text};
 
 use super::frames::{
-    CLOSE, FRAMES_MAX, Frame, RESIZE, STATUS, STDERR, STDIN, STDOUT, read_frame, write_frames,
+    CHUNK_BYTES, CLOSE, FRAMES_MAX, Frame, RESIZE, STATUS, STDERR, STDIN, STDOUT, read_frame,
+    write_frames,
 };
+use super::runc;
 use crate::{AgentContext, Stream, cri::proto};
 
 /// The SPDY stream type of each channel.
@@ -32,8 +34,6 @@ const STREAM_TYPES: [(u8, &str); 5] = [
 ];
 /// Flag that half-closes a stream.
 const FIN: u8 = 1;
-/// Maximum size of a frame of output.
-const CHUNK_BYTES: usize = 32 << 10;
 /// Timeout for connecting to the streaming server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -151,7 +151,14 @@ async fn relay(
     let (stdin, tty) = (request["stdin"] == true, request["tty"] == true);
     let (container_id, stdout, stderr) = (id.to_owned(), true, !tty);
     let url = if text(request, "kind") == "exec" {
-        let cmd = items(request, "command").filter_map(Value::as_str).map(str::to_owned).collect();
+        let cmd: Vec<_> =
+            items(request, "command").filter_map(Value::as_str).map(str::to_owned).collect();
+        if stdin
+            && !tty
+            && let Some(child) = runc::spawn(id, &cmd)
+        {
+            return runc::relay(child, from_client, frames).await;
+        }
         let exec = proto::ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
         agent.runtime.exec(exec).await.map_err(io::Error::other)?.url
     } else {
