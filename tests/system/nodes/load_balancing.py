@@ -65,6 +65,12 @@ def wait_for_holder(lab, address, node=None):
     return wait_for(lambda: is_settled(arp(lab, address)), f"{node or 'one node'} to answer ARP for {address}")
 
 
+def lifetime(lab, node):
+    """Returns the seconds for which a node's kernel will keep the address."""
+    entries = json.loads(lab.machines[node].sh("ip -json address show eth0"))[0]["addr_info"]
+    return next(entry["valid_life_time"] for entry in entries if entry["local"] == FIRST)
+
+
 def other(node):
     return "b" if node == "a" else "a"
 
@@ -204,13 +210,24 @@ def agent_restart(lab):
         responses = [requests.stdout.readline() for _ in range(40)]
         lab.machines["lan"].sh(f"ip neigh flush to {FIRST}")
         assert_equal(arp(lab, FIRST), [holder])
+        remaining = lifetime(lab, holder)
         lab.start_agent(holder)
+        wait_for(lambda: remaining < lifetime(lab, holder) <= 60, "the address to be renewed")
         assert_equal(arp(lab, FIRST, "listen"), [holder])
         responses += [requests.stdout.readline() for _ in range(5)]
         requests.stdin.close()
         responses += requests.stdout.readlines()
     assert_equal([response for response in responses if not response.startswith("pod=")], [])
     assert_equal(arp(lab, FIRST), [holder])
+
+
+def agent_loss(lab):
+    """The address expires on a node whose agent stays down, and moves."""
+    holder = wait_for_holder(lab, FIRST)
+    lab.stop_agent(holder)
+    wait_for(lambda: arp(lab, FIRST) == [other(holder)], "the address to move", 180)
+    lab.start_agent(holder)
+    lab.wait_for_nodes()
 
 
 def network_faults(lab):
@@ -276,4 +293,7 @@ def ecmp(lab):
 
 if __name__ == "__main__":
     checks = [node_ports_are_hidden, exhaustion_and_source_ranges, local_policy, agent_restart, network_faults, power_loss, ecmp]
-    runner.main(__doc__, checks, always=[allocation], members=["m1"], member_flags=["--load-balancer-pools", POOLS])
+    if os.environ.get("TRIPOD_LIMITS") == "full":
+        checks.insert(-1, agent_loss)
+    runner.main(__doc__, checks, always=[allocation], members=["m1"], member_flags=["--load-balancer-pools", POOLS],
+                agent_flags=["--label", "topology.kubernetes.io/zone=north"])
