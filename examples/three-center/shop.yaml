@@ -47,7 +47,7 @@ kind: Service
 metadata:
   name: shop
 spec:
-  type: NodePort
+  type: LoadBalancer
   selector: { app: shop }
   ports:
     - { name: http, port: 80, targetPort: http, nodePort: 30080 }

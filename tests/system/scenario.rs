@@ -139,6 +139,9 @@ fn check_pod_network(guide: &Guide, pods: &[Pod]) -> Result<()> {
 /// The Service reaches the pods of all centers from a pod, from a node and from outside.
 fn check_service_from_everywhere(guide: &Guide, pods: &[Pod]) -> Result<()> {
     check_service(guide, guide.find("curl -s 10.81.1.1:30080")?, pods)?;
+    // The load balancer addresses of a center in mode l2 and of one in mode l3.
+    check_service(guide, guide.find("curl -s 10.81.2.200")?, pods)?;
+    check_service(guide, "curl -s 10.81.30.1", pods)?;
     let ip = guide.sh("kubectl get service shop -o jsonpath={.spec.clusterIP}")?;
     check_service(guide, &format!("ip netns exec tripod-city-r1 curl -s {ip}"), pods)?;
     let calls = "for i in $(seq 30); do timeout 10 wget -qO- shop || exit 1; done";
