@@ -36,6 +36,8 @@ const STREAM_TYPES: [(u8, &str); 5] = [
 const FIN: u8 = 1;
 /// Timeout for connecting to the streaming server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for the member to close a session that has ended.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds a SYN_STREAM frame. The zlib header block is a stored block followed by a sync flush.
 fn syn_stream(stream: u8, stream_type: &str) -> io::Result<Vec<u8>> {
@@ -194,10 +196,10 @@ pub(super) async fn run(
     request: &Value,
     stream: Box<dyn Stream>,
 ) -> io::Result<()> {
-    let (from_client, to_client) = tokio::io::split(stream);
+    let (mut from_client, to_client) = tokio::io::split(stream);
     let (frames, outgoing) = mpsc::channel(FRAMES_MAX);
     let writer = tokio::spawn(write_frames(outgoing, to_client));
-    let status = relay(agent, id, request, from_client, &frames).await.unwrap_or_else(|error| {
+    let status = relay(agent, id, request, &mut from_client, &frames).await.unwrap_or_else(|error| {
         let message = format!("failed to {} in container {id}: {error}", text(request, "kind"));
         let status = json!({
             "metadata": {}, "status": "Failure", "reason": "InternalError", "message": message, "code": 500,
@@ -207,7 +209,11 @@ pub(super) async fn run(
     // If the client has gone, the writer returns the error.
     let _ = frames.send((STATUS, status)).await;
     drop(frames);
-    writer.await.map_err(io::Error::other)?
+    writer.await.map_err(io::Error::other)??;
+    // Closing a socket with unread input resets the connection, which can discard the status.
+    let _ =
+        timeout(LINGER_TIMEOUT, tokio::io::copy(&mut from_client, &mut tokio::io::sink())).await;
+    Ok(())
 }
 
 #[cfg(test)]
