@@ -135,7 +135,7 @@ impl CriClient {
     ) -> Result<proto::CreateContainerResponse, CriError> {
         self.set_cgroup_parent(request.sandbox_config.as_mut()).await?;
         let mut client = RuntimeServiceClient::new(self.channel.clone());
-        within(RPC_TIMEOUT, client.create_container(request)).await
+        within(RPC_TIMEOUT, Box::pin(client.create_container(request))).await
     }
 
     calls! { RuntimeServiceClient, HEALTH_TIMEOUT:
