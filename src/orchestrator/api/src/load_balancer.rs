@@ -6,6 +6,8 @@ use std::net::Ipv4Addr;
 use k8s_openapi::api::core::v1::Service;
 use serde::{Deserialize, Serialize};
 
+/// The older, comma-separated form of a Service's `loadBalancerSourceRanges`.
+pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The `loadBalancerClass` of the built-in load balancer, which also serves Services without one.
 pub const CLASS: &str = "tripod.io/load-balancer";
 /// Service annotation: the comma-separated centers whose pools it uses. By default it uses all.

@@ -26,6 +26,8 @@ use nftables::{expr::FibFlag, types::NfHook};
 
 pub(super) use self::chains::Chain;
 use self::chains::{Affinity, MASQUERADE_MARK};
+use tripod_kube_api::load_balancer::SOURCE_RANGES_ANNOTATION;
+
 use super::{
     BRIDGE, NetworkConfig,
     conntrack::Frontends,
@@ -118,6 +120,19 @@ impl<'a> Proxied<'a> {
             .then_some(timeout_s.unsigned_abs())
     }
 
+    /// Returns the CIDRs that may use the load balancer; none means all. As for kube-proxy, the field
+    /// takes precedence over the annotation.
+    fn source_ranges(&self) -> Vec<&'a str> {
+        let field = list(&self.spec.load_balancer_source_ranges);
+        let annotations = self.service.metadata.annotations.as_ref();
+        match annotations.and_then(|all| all.get(SOURCE_RANGES_ANNOTATION)) {
+            Some(ranges) if field.is_empty() && !ranges.trim().is_empty() => {
+                ranges.split(',').collect()
+            }
+            _ => field.iter().map(String::as_str).collect(),
+        }
+    }
+
     /// Returns the addresses at which a load balancer delivers packets without translating them.
     fn load_balancer_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
         let status = self.service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
@@ -137,7 +152,7 @@ fn size(proxied: &Proxied<'_>) -> usize {
     let per_port = 1
         + list(&spec.external_ips).len()
         + proxied.load_balancer_ips().count()
-        + list(&spec.load_balancer_source_ranges).len()
+        + proxied.source_ranges().len()
         + proxied.slices.len()
         + endpoints.count() * weight;
     list(&spec.ports).len().saturating_mul(per_port)
@@ -312,7 +327,7 @@ impl Plan {
     ) {
         let Proxied { service, spec, .. } = *proxied;
         let (external, firewall) = (format!("external-{}", port.id), format!("lb-{}", port.id));
-        let ranges = list(&spec.load_balancer_source_ranges);
+        let ranges = proxied.source_ranges();
         let balanced = if ranges.is_empty() { &external } else { &firewall };
         let external_ips = list(&spec.external_ips).iter().filter_map(|ip| ip.parse().ok());
         // Load balancer addresses go first, so that `externalIPs` cannot lift their source ranges.

@@ -23,7 +23,6 @@ pub(crate) const SERVICE: Rules = Rules::new(service)
     .status(service_status);
 
 const AFFINITY_TIMEOUT_MAX_S: i64 = 86_400;
-const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const SLICE_ENDPOINTS_MAX: usize = 1000;
 const SLICE_PORTS_MAX: usize = 20_000;
 const ENDPOINT_ADDRESSES_MAX: usize = 100;
@@ -146,7 +145,8 @@ fn load_balancer(service: &Field) {
     };
     // Kubernetes capitalizes this path.
     let ranges = spec.get("LoadBalancerSourceRanges").with(&spec.value["loadBalancerSourceRanges"]);
-    let annotation = service.get("metadata.annotations").key(SOURCE_RANGES_ANNOTATION);
+    let annotation =
+        service.get("metadata.annotations").key(crate::load_balancer::SOURCE_RANGES_ANNOTATION);
     if !ranges.is_empty() {
         only_for_load_balancer(&ranges);
         ranges.items().for_each(|range| _ = address::cidr(&range.with(&range.str().trim().into())));

@@ -161,3 +161,19 @@ fn source_ranges_guard_only_load_balancer_addresses() {
     assert!(text.contains("tcp . 30080 : goto external-"), "{text}");
     assert_eq!(problems(&plan), []);
 }
+
+#[test]
+fn source_ranges_annotation_applies_unless_the_field_is_set() {
+    let rules = |field: Value| {
+        let spec = json!({
+            "type": "LoadBalancer", "loadBalancerSourceRanges": field, "ports": [{ "port": 80 }],
+        });
+        let mut web = service("web", 7, spec);
+        web["metadata"]["annotations"] = json!({ SOURCE_RANGES_ANNOTATION: "::/0, 192.0.2.0/24" });
+        web["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": "1.2.3.4" }] } });
+        plan_for(vec![web], vec![one_endpoint("web")]).ruleset.rules("lb-10.96.0.7-tcp-80")
+    };
+    let allow = |range| format!("ip saddr {range} goto external-10.96.0.7-tcp-80");
+    assert_eq!(rules(json!([])), [&allow("192.0.2.0/24"), "drop"]);
+    assert_eq!(rules(json!(["10.0.0.0/8"])), [&allow("10.0.0.0/8"), "drop"]);
+}
