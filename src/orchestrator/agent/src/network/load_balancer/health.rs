@@ -24,7 +24,7 @@ use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 use tokio::{
     net::TcpListener,
-    sync::{Semaphore, watch},
+    sync::watch,
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
@@ -36,13 +36,14 @@ use crate::{
         DEBOUNCE, Network,
         objects::{Catalog, Problem, Reporter, port_number},
         resync_timer,
+        slots::Slots,
     },
 };
 
 /// Limits on open ports and on the connections to all of them, which take the agent's file
 /// descriptors.
 const PORTS_MAX: usize = 256;
-const CONNECTIONS_MAX: usize = 128;
+static CONNECTIONS: Slots = Slots::new(512);
 /// How long a connection may take for its one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The smallest buffer that hyper allows.
@@ -82,18 +83,13 @@ fn response(checks: &Checks, port: u16) -> Response<Full<Bytes>> {
     response
 }
 
-async fn serve(
-    listener: TcpListener,
-    port: u16,
-    checks: watch::Receiver<Checks>,
-    connections: Arc<Semaphore>,
-) {
+async fn serve(listener: TcpListener, port: u16, checks: watch::Receiver<Checks>) {
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, client)) = listener.accept().await else {
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let Ok(permit) = Arc::clone(&connections).acquire_owned().await else { return };
+        let Some(slot) = CONNECTIONS.try_acquire(client.ip()) else { continue };
         let checks = checks.clone();
         let service = service_fn(move |_| {
             std::future::ready(Ok::<_, Infallible>(response(&checks.borrow(), port)))
@@ -104,7 +100,7 @@ async fn serve(
             .serve_connection(TokioIo::new(stream), service);
         tokio::spawn(async move {
             let _ = timeout(CONNECTION_TIMEOUT, connection).await;
-            drop(permit);
+            drop(slot);
         });
     }
 }
@@ -116,8 +112,7 @@ pub(in crate::network) async fn run(network: &Network) {
         return;
     }
     let (mut services, mut slices) = (network.services.clone(), network.slices.clone());
-    let (current, connections) =
-        (watch::Sender::<Checks>::default(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    let current = watch::Sender::<Checks>::default();
     let (mut tasks, mut open) = (JoinSet::new(), BTreeMap::<u16, AbortHandle>::new());
     let (mut resync, mut reporter) = (resync_timer(), Reporter::default());
     loop {
@@ -152,8 +147,7 @@ pub(in crate::network) async fn run(network: &Network) {
             };
             match listener {
                 Ok(listener) => {
-                    let server =
-                        serve(listener, port, current.subscribe(), Arc::clone(&connections));
+                    let server = serve(listener, port, current.subscribe());
                     open.insert(port, tasks.spawn(server));
                 }
                 Err(cause) => {
