@@ -8,6 +8,7 @@
 mod pause;
 
 use std::{
+    ffi::OsStr,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
@@ -75,9 +76,17 @@ async fn listener(options: &Options) -> Listener {
     let Ok(socket) = UnixStream::connect(&options.socket).await else { return Listener::Nobody };
     let pid = socket.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Pid::from_raw);
     let Some(pid) = pid else { return Listener::System };
+    let process = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
+    // The agent that started it may have had another path to the same data directory.
     let config = config_file(options);
-    let is_config = |argument: &[u8]| argument == config.as_os_str().as_bytes();
-    let command = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
+    let resolved = config.canonicalize().ok();
+    let is_config = |argument: &[u8]| {
+        let path = Path::new(OsStr::from_bytes(argument));
+        let is_same =
+            |resolved| process.join("cwd").join(path).canonicalize().ok() == Some(resolved);
+        path == config || resolved.clone().is_some_and(is_same)
+    };
+    let command = std::fs::read(process.join("cmdline"));
     match command.unwrap_or_default() {
         // The process is exiting.
         command if command.is_empty() => Listener::Nobody,
