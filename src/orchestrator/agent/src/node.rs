@@ -32,6 +32,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const LEASE_DURATION_S: i32 = 40;
 /// Interval between status reports when nothing has changed.
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// How long the runtime may fail to respond before the node is NotReady, as for the kubelet. That
+/// removes its pods from Services and moves its load balancer addresses.
+const RUNTIME_GRACE: Duration = Duration::from_secs(30);
 /// Memory reserved for the system and excluded from allocatable.
 const RESERVED_BYTES: u64 = 256 << 20;
 const PODS_MAX: &str = "110";
@@ -114,14 +117,17 @@ pub(crate) fn capacity_and_allocatable(
     })
 }
 
-/// Builds the current node status. Its conditions have no timestamps.
-async fn status(agent: &AgentContext) -> NodeStatus {
+/// Builds the current node status, whose conditions have no timestamps. Also returns whether the
+/// runtime responded.
+async fn status(agent: &AgentContext) -> (NodeStatus, bool) {
     let version = agent.runtime.version(proto::VersionRequest { version: "v1".to_owned() }).await;
     let runtime = version.as_ref().map_or_else(
         |_| "containerd://unknown".to_owned(),
         |response| format!("{}://{}", response.runtime_name, response.runtime_version),
     );
-    let conditions = match agent.runtime.status(proto::StatusRequest::default()).await {
+    let response = agent.runtime.status(proto::StatusRequest::default()).await;
+    let has_responded = response.is_ok();
+    let conditions = match response {
         Ok(response) => response.status.map(|status| status.conditions).unwrap_or_default(),
         Err(error) => vec![proto::RuntimeCondition {
             r#type: "RuntimeReady".to_owned(),
@@ -159,14 +165,15 @@ async fn status(agent: &AgentContext) -> NodeStatus {
         [("InternalIP", agent.address.to_string()), ("Hostname", agent.options.name.clone())];
     let addresses =
         addresses.map(|(type_, address)| NodeAddress { type_: type_.to_owned(), address });
-    NodeStatus {
+    let status = NodeStatus {
         capacity: Some(capacity),
         allocatable: Some(allocatable),
         conditions: Some(conditions),
         addresses: Some(addresses.into()),
         node_info: Some(system_info(runtime)),
         ..NodeStatus::default()
-    }
+    };
+    (status, has_responded)
 }
 
 fn system_info(container_runtime_version: String) -> NodeSystemInfo {
@@ -246,7 +253,7 @@ async fn create(
     let mut node = Node::default();
     node.metadata.name = Some(agent.options.name.clone());
     node.metadata.labels = Some(labels.clone());
-    let mut status = status(agent).await;
+    let (mut status, _) = status(agent).await;
     status.conditions = Some(merge_conditions(&node, &status, &timestamp(now())));
     node.status = Some(status);
     if !previous_cidr.is_empty() {
@@ -310,6 +317,7 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last: Option<(Instant, NodeStatus)> = None;
     let mut pressure = agent.evictions.pressure();
+    let mut responded_at = Instant::now();
     loop {
         tokio::select! {
             _ = ticker.tick() => {}
@@ -320,7 +328,12 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
             ticker.reset_after(RETRY_INTERVAL);
             continue;
         }
-        let status = status(agent).await;
+        let (status, has_responded) = status(agent).await;
+        if has_responded {
+            responded_at = Instant::now();
+        } else if responded_at.elapsed() < RUNTIME_GRACE {
+            continue;
+        }
         let is_due = last.as_ref().is_none_or(|(reported_at, reported)| {
             *reported != status || reported_at.elapsed() >= STATUS_REPORT_INTERVAL
         });
