@@ -14,7 +14,7 @@ mod sources;
 mod tests;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
     sync::Arc,
     time::{Duration, Instant},
@@ -33,7 +33,7 @@ use tokio::{
 
 use self::{chains::Chain, sources::SourceFilter};
 use super::{
-    DEBOUNCE, NetworkConfig, enable_bridge_netfilter,
+    BRIDGE, DEBOUNCE, NetworkConfig, enable_bridge_netfilter,
     nftables::{Ruleset, Table},
     objects::Reporter,
     resync_timer,
@@ -287,7 +287,7 @@ impl Enforcer<'_> {
     }
 
     async fn sync(&mut self, is_resync: bool) {
-        let mut bound = Ok(());
+        let mut bound = Ok(BTreeSet::new());
         if is_resync || !self.waiting.is_empty() {
             bound = self.sources.sync(is_resync).await;
         }
@@ -295,6 +295,8 @@ impl Enforcer<'_> {
             tracing::error!(error, "failed to filter source addresses; pods can forge them");
         }
         let Some(input) = self.snapshot() else { return };
+        // Any pod that can forge its source could get past the policies of the others.
+        let needs_binding = !input.policies.is_empty() && self.config.pod_links == BRIDGE;
         let Ok(plan) = tokio::task::spawn_blocking(move || rules::plan(&input)).await else {
             return tracing::error!("failed to compute the rules for network policies");
         };
@@ -308,10 +310,11 @@ impl Enforcer<'_> {
         if let Err(error) = &result {
             tracing::error!(error, "failed to enforce network policies");
         }
-        let result = result.and(bound);
         for start in self.waiting.drain(..) {
             let is_isolated = plan.isolated.contains(&start.address);
-            let _ = start.done.send(if is_isolated { result.clone() } else { Ok(()) });
+            let isolated = if is_isolated { result.clone() } else { Ok(()) };
+            let bound = if needs_binding { sources::check(&bound, start.address) } else { Ok(()) };
+            let _ = start.done.send(isolated.and(bound));
         }
     }
 }

@@ -7,7 +7,7 @@
 //! Source: CNI specification 1.0, "Result types".
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     net::Ipv4Addr,
     path::{Path, PathBuf},
@@ -145,6 +145,20 @@ fn ruleset(bindings: BTreeMap<String, Binding>) -> Ruleset<Binding> {
     ruleset
 }
 
+/// Checks that the result of [`SourceFilter::sync`] covers the pod with `address`.
+///
+/// # Errors
+/// Fails if that pod could forge its source.
+pub(super) fn check(
+    bound: &Result<BTreeSet<Ipv4Addr>, String>,
+    address: Ipv4Addr,
+) -> Result<(), String> {
+    if bound.as_ref().map_err(String::clone)?.contains(&address) {
+        return Ok(());
+    }
+    Err(format!("{RESULTS_DIR} has no CNI result that attaches {address} to the bridge {BRIDGE}"))
+}
+
 /// Binds the ports of the pod bridge to their pods' addresses.
 #[derive(Debug)]
 pub(super) struct SourceFilter(Table<Binding>);
@@ -154,24 +168,26 @@ impl SourceFilter {
         Self(Table::new(NfFamily::Bridge, "tripod-sources"))
     }
 
-    /// Binds the ports of all current sandboxes.
+    /// Binds the ports of all current sandboxes, and returns their addresses.
     ///
     /// # Errors
     /// Fails if the results cannot be read or the rules applied. Existing bindings stay then.
-    pub(super) async fn sync(&mut self, is_resync: bool) -> Result<(), String> {
+    pub(super) async fn sync(&mut self, is_resync: bool) -> Result<BTreeSet<Ipv4Addr>, String> {
         let dir = PathBuf::from(RESULTS_DIR);
         let bindings = tokio::task::spawn_blocking(move || read(&dir)).await;
         let bindings = bindings.unwrap_or_else(|error| Err(error.into()));
         let bindings =
             bindings.map_err(|error| format!("failed to read {RESULTS_DIR}: {error}"))?;
         let is_needed = !bindings.is_empty();
+        let addresses = bindings.values().flat_map(|it| it.addresses.iter().copied()).collect();
         let applied = self.0.apply(ruleset(bindings), is_resync).await;
         if !is_needed {
             // A node without a pod bridge does not need a kernel that can filter one.
-            return Ok(());
+            return Ok(addresses);
         }
         applied?;
-        netlink::set_group_forwarding(BRIDGE, LLDP_GROUP).await
+        netlink::set_group_forwarding(BRIDGE, LLDP_GROUP).await?;
+        Ok(addresses)
     }
 
     /// Removes the table of an earlier agent. There is none if the kernel lacks the bridge family.
@@ -185,6 +201,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn pod_without_a_binding_is_rejected() {
+        let (known, unknown) = (Ipv4Addr::new(10, 244, 1, 2), Ipv4Addr::new(10, 244, 1, 3));
+        assert_eq!(check(&Ok([known].into()), known), Ok(()));
+        assert!(check(&Ok([known].into()), unknown).unwrap_err().contains("10.244.1.3"));
+        assert_eq!(check(&Err("nft failed".into()), known), Err("nft failed".into()));
+    }
 
     #[test]
     fn binds_only_ports_of_the_pod_bridge() {
