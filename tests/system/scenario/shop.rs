@@ -1,5 +1,5 @@
-//! The three-center walkthrough of examples/shop: Helm, Ingress, NetworkPolicy, autoscaling and a
-//! persistent volume, on rendered machines that lose their primary site.
+//! The three-center walkthrough of examples/shop: Helm, Ingress, load balancer addresses,
+//! NetworkPolicy, autoscaling and a volume, on rendered machines that lose their primary site.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,8 @@ use super::{
 
 /// `web.minReplicas` in the walkthrough.
 const REPLICAS: usize = 3;
+/// The first address of each center's pool: two announced by ARP, and one routed.
+const ADDRESSES: [&str; 3] = ["10.81.1.200", "10.81.2.200", "10.81.30.1"];
 const CURL: &str = "curl -sS --cacert shop.crt --connect-to";
 const REDIS_CLI: &str = "kubectl -n shop exec shop-redis-0 -- redis-cli";
 
@@ -32,6 +34,7 @@ fn shop_survives_the_loss_of_a_site_and_keeps_its_data() -> Result<()> {
 fn walk_through(guide: &Guide) -> Result<()> {
     install(guide)?;
     check_policy_across_centers(guide)?;
+    check_load_balancer(guide)?;
     lose_site(guide)?;
     fail_back(guide)
 }
@@ -112,11 +115,20 @@ fn check_policy_across_centers(guide: &Guide) -> Result<()> {
     Ok(())
 }
 
+/// The address of each center leads to the pods of all centers.
+fn check_load_balancer(guide: &Guide) -> Result<()> {
+    guide.run("kubectl -n shop expose")?;
+    wait_for_output(guide, "kubectl -n shop get service", &ADDRESSES.join(","))?;
+    let pods = web_pods(guide, "production", "dpr")?;
+    ADDRESSES.iter().try_for_each(|ip| check_responders(guide, &format!("curl -sS {ip}"), &pods))
+}
+
 fn lose_site(guide: &Guide) -> Result<()> {
     guide.run("tripod center fail")?;
     guide.run("tripod center promote")?;
     let pods = web_pods(guide, "remote", "r")?;
     check_responders(guide, guide.find(&format!("{CURL} ::10.81.3.1:"))?, &pods)?;
+    check_responders(guide, &format!("curl -sS {}", ADDRESSES[2]), &pods)?;
     wait_for_output(guide, "kubectl --context remote -n shop describe", "node affinity")?;
     let redis = "kubectl --context remote -n shop get pod shop-redis-0";
     let state = guide.sh(&format!("{redis} -o jsonpath={{.status.phase}}{{.spec.nodeName}}"))?;
@@ -133,5 +145,6 @@ fn fail_back(guide: &Guide) -> Result<()> {
     })?;
     guide.run("tripod center failback")?;
     wait_for_output(guide, &format!("{REDIS_CLI} get"), "teapot")?;
+    check_responders(guide, &format!("curl -sS {}", ADDRESSES[0]), &[])?;
     wait_for_output(guide, &format!("{CURL} ::10.81.1.1:"), "Welcome to the shop")
 }
