@@ -4,6 +4,7 @@
 directory, and is removed with them.
 """
 
+import contextlib
 import gzip
 import hashlib
 import http.client
@@ -11,6 +12,7 @@ import io
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import subprocess
@@ -82,9 +84,15 @@ class Machine:
         return subprocess.Popen(self.command(*args), stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True)
 
     def kill(self):
+        # The cgroups of containers belong to the host, and would outlive the machine.
+        listing = self.run("bash", "-c", "cat /proc/[0-9]*/cgroup", check=False).stdout if self.outer.poll() is None else ""
         self.outer.send_signal(signal.SIGKILL)
         self.outer.wait()
         wait_for(lambda: not pathlib.Path(f"/proc/{self.pid}").exists(), "the machine to stop")
+        for group in set(re.findall(r":/(k8s\.io/[0-9a-f]{64})$", listing, re.MULTILINE)):
+            for directory in pathlib.Path("/sys/fs/cgroup").glob(f"*/{group}"):
+                with contextlib.suppress(OSError):
+                    directory.rmdir()
 
 
 def wait_for(ready, description, seconds=60):
@@ -240,12 +248,6 @@ class Lab:
     def down(self):
         for machine in self.machines.values():
             machine.kill()
-        for directory, _, _ in os.walk("/sys/fs/cgroup", topdown=False):
-            if "tripod" in directory and not any(pathlib.Path(directory).rglob("cgroup.procs") and read(f"{directory}/cgroup.procs")):
-                try:
-                    os.rmdir(directory)
-                except OSError:
-                    pass
         shutil.rmtree(self.dir, ignore_errors=True)
 
     def _push(self):
@@ -256,13 +258,6 @@ class Lab:
 
 def flags_for(flags, name):
     return flags.get(name, ()) if isinstance(flags, dict) else flags
-
-
-def read(path):
-    try:
-        return pathlib.Path(path).read_text()
-    except OSError:
-        return ""
 
 
 IDENTITY_CGI = """#!/bin/sh
