@@ -9,7 +9,7 @@ use tripod_test_support::{
     process::{require_root, run_checks},
 };
 
-/// Timeout for all checks, which take about two minutes on an idle machine.
+/// Timeout for all checks of a script. The longest takes a few minutes.
 const TIMEOUT: Duration = Duration::from_secs(840);
 
 /// Runs all checks of a script that needs only Tripod and kubectl.
@@ -77,8 +77,5 @@ fn built_ins_can_be_turned_off() -> Result<()> {
 
 #[test]
 fn full_disk_is_cleaned_up_before_pods_are_evicted() -> Result<()> {
-    require_root()?;
-    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
-    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
-    run_checks("tests/system/nodes/disk_pressure.py", &arguments, TIMEOUT)
+    run_script("disk_pressure.py")
 }
