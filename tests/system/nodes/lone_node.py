@@ -46,5 +46,18 @@ def tables_are_repaired(lab):
         assert_equal(machine.sh("iptables -S FORWARD").count("tripod-"), 2)
 
 
+def foreign_certificate(lab):
+    """An agent whose certificate fails the TLS handshake, like one of an earlier cluster, requests a new one."""
+    directory = lab.machines["a"].dir / "node"
+    lab.stop_agent("a")
+    lab.machines["a"].run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+                          "-subj", "/O=system:nodes/CN=system:node:a", "-keyout", directory / "node.key", "-out", directory / "node.crt")
+    foreign = (directory / "node.crt").read_text()
+    lab.start_agent("a")
+    wait_for(lambda: (directory / "node.crt").read_text() != foreign, "a new certificate", 120)
+    with tenant(lab, "rejoined") as t:
+        t.run(pod("web", "a", "web"))
+
+
 if __name__ == "__main__":
-    runner.main(__doc__, [dns_without_agent, tables_are_repaired], members=["m1"], nodes=["a"])
+    runner.main(__doc__, [dns_without_agent, tables_are_repaired, foreign_certificate], members=["m1"], nodes=["a"])

@@ -189,13 +189,11 @@ pub(crate) async fn ensure_certificate(
     };
     if certificate.exists() && key.exists() {
         let bootstrap_config = client.config();
-        client.set_config(node_config.clone());
-        let nodes = client.api::<Node>();
-        match retry_transient(|| nodes.get(&options.name)).await {
-            Ok(_) if needs_renewal(&certificate) => {
+        match try_certificate(client, &options.name, &node_config, &bootstrap_config).await {
+            Ok(()) if needs_renewal(&certificate) => {
                 return request_certificate(client, options, tls, node_config).await;
             }
-            Ok(_) => return Ok(()),
+            Ok(()) => return Ok(()),
             Err(error) if error.is_not_found() => return Ok(()),
             // Expired or issued by another cluster: fall back to the bootstrap credentials.
             Err(error) => {
@@ -205,6 +203,36 @@ pub(crate) async fn ensure_certificate(
         }
     }
     request_certificate(client, options, tls, node_config).await
+}
+
+/// Reads the Node with the node certificate, and waits while the API server is down.
+///
+/// A certificate that is rejected during the TLS handshake looks like an unreachable server. It
+/// counts as rejected if the bootstrap credentials got a response just before.
+async fn try_certificate(
+    client: &Client,
+    name: &str,
+    node_config: &ClientConfig,
+    bootstrap_config: &ClientConfig,
+) -> Result<(), ApiError> {
+    let get_with = |config: &ClientConfig| {
+        client.set_config(config.clone());
+        let nodes = client.api::<Node>();
+        async move { Box::pin(nodes.get(name)).await.map(drop).map_err(ApiError::from) }
+    };
+    let mut can_bootstrap = false;
+    loop {
+        match get_with(node_config).await {
+            Err(error) if error.code == 0 && can_bootstrap => return Err(error),
+            Err(error) if error.is_transient() => {
+                tracing::info!(%error, "waiting for the API server");
+            }
+            result => return result,
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        let response = get_with(bootstrap_config).await;
+        can_bootstrap = !response.is_err_and(|error| error.is_transient() || error.code == 401);
+    }
 }
 
 /// Returns whether the certificate is due for renewal. Certificates are valid for one year.
