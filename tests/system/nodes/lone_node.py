@@ -5,6 +5,7 @@
 """
 
 import runner
+import workloads
 from lab import EXTERNAL_IP, wait_for
 from networking import pod, service, tenant
 from tools import assert_equal
@@ -46,6 +47,27 @@ def tables_are_repaired(lab):
         assert_equal(machine.sh("iptables -S FORWARD").count("tripod-"), 2)
 
 
+def restarts_without_control_plane(lab):
+    """While the only member is down, many crashed containers restart, including those with variables from a Secret."""
+    space, names = workloads.Namespace(lab, "outage"), [f"crash-{number}" for number in range(8)]
+    space.kubectl("create", "secret", "generic", "vault", "--from-literal=KEY=hunter2")
+    container = {"envFrom": [{"secretRef": {"name": "vault"}}]}
+    space.create(*(workloads.pod(name, "echo $KEY; exec sleep 3000", container=container) for name in names))
+    pids = [workloads.container_pid(lab, space.running(name)) for name in names]
+    # The machine's PID namespace limits the match to this lab.
+    lab.machines["lan"].run("pkill", "-9", "-f", f"^{lab.tripod} serve ")
+    lab.members["m1"].wait()
+    try:
+        lab.machines["a"].run("kill", "-9", *pids)
+        restarted = lambda: [log for log in lab.dir.glob("a/log/pods/outage_*/main/1.log") if "hunter2" in lab.machines["a"].sh(f"cat {log}")]
+        workloads.poll(lambda: len(restarted()) == len(names), "the restarts")
+    finally:
+        lab.start_member("m1")
+    workloads.poll(lambda: space.get(names[0]), "the member")
+    for name in names:
+        space.wait(name, lambda item: workloads.main_status(item)["restartCount"] == 1, "the reported restart")
+
+
 def foreign_certificate(lab):
     """An agent whose certificate fails the TLS handshake, like one of an earlier cluster, requests a new one."""
     directory = lab.machines["a"].dir / "node"
@@ -60,4 +82,4 @@ def foreign_certificate(lab):
 
 
 if __name__ == "__main__":
-    runner.main(__doc__, [dns_without_agent, tables_are_repaired, foreign_certificate], members=["m1"], nodes=["a"])
+    runner.main(__doc__, [dns_without_agent, tables_are_repaired, restarts_without_control_plane, foreign_certificate], members=["m1"], nodes=["a"])

@@ -110,6 +110,7 @@ pub struct Client {
     kube: Arc<OnceLock<kube::Client>>,
     events: Arc<OnceLock<mpsc::Sender<Event>>>,
     watch_query: Option<&'static str>,
+    fails_fast: bool,
 }
 
 impl fmt::Debug for Client {
@@ -123,11 +124,19 @@ impl Client {
     #[must_use]
     pub fn new(tls: Arc<dyn TlsProvider>, config: ClientConfig) -> Self {
         let members = Arc::new(Members::new(tls, config));
-        Self { members, kube: Arc::default(), events: Arc::default(), watch_query: None }
+        Self {
+            members,
+            kube: Arc::default(),
+            events: Arc::default(),
+            watch_query: None,
+            fails_fast: false,
+        }
     }
 
     fn kube(&self) -> kube::Client {
-        self.kube.get_or_init(|| Transport::new(&self.members).into_client()).clone()
+        self.kube
+            .get_or_init(|| Transport::new(&self.members, self.fails_fast).into_client())
+            .clone()
     }
 
     /// Returns the API of a cluster-scoped kind, or of a namespaced kind in all namespaces.
@@ -146,6 +155,17 @@ impl Client {
     /// Returns a client whose watches add `NAME=VALUE` to the query of their requests.
     pub(crate) fn with_watch_query(&self, query: &'static str) -> Self {
         Self { watch_query: Some(query), ..self.clone() }
+    }
+
+    /// Returns a client whose requests fail at once during an outage, instead of waiting in turn to
+    /// connect. It relies on other users of `self` to find a member again.
+    pub(crate) fn failing_fast(&self) -> Self {
+        Self { kube: Arc::default(), fails_fast: true, ..self.clone() }
+    }
+
+    /// Returns whether the last attempt to connect found no member that was ready.
+    pub(crate) fn has_outage(&self) -> bool {
+        self.members.has_outage()
     }
 
     pub(crate) fn config(&self) -> ClientConfig {

@@ -249,7 +249,9 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     let node = Box::pin(node::register(&agent, "")).await?;
     let network = Box::pin(network::Network::start(&agent, &node)).await?;
     tracing::info!(name = agent.options.name, %address, pod_cidr = network.pod_cidr(), "node registered");
-    let pods = pods::Pods::new(agent.clone(), network.clone());
+    // Containers must be restarted while the control plane is down, so workers cannot wait for it.
+    let client = agent.client.failing_fast();
+    let pods = pods::Pods::new(AgentContext { client, ..agent.clone() }, network.clone());
     tokio::select! {
         error = Box::pin(node::heartbeat(&agent, network.pod_cidr())) => Err(error),
         () = pods.run() => Ok(()),

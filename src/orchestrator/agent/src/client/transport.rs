@@ -18,7 +18,7 @@ use hyper::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
-use tokio::time::timeout;
+use tokio::{sync::watch, time::timeout};
 
 use super::{ApiError, connection::Connection};
 use crate::{ClientConfig, TlsProvider};
@@ -40,11 +40,34 @@ pub(super) struct Members {
     pub(super) tls: Arc<dyn TlsProvider>,
     config: RwLock<ClientConfig>,
     connection: futures::lock::Mutex<Option<Arc<Connection>>>,
+    /// The error of the last attempt to connect, until one succeeds.
+    outage: watch::Sender<Option<ApiError>>,
 }
 
 impl Members {
     pub(super) fn new(tls: Arc<dyn TlsProvider>, config: ClientConfig) -> Self {
-        Self { tls, config: config.into(), connection: None.into() }
+        Self {
+            tls,
+            config: config.into(),
+            connection: None.into(),
+            outage: watch::Sender::new(None),
+        }
+    }
+
+    pub(super) fn has_outage(&self) -> bool {
+        self.outage.borrow().is_some()
+    }
+
+    /// Like `connect`, but fails at once if no member is known to be ready. Other callers, such as
+    /// watches, keep trying to connect.
+    async fn connect_or_fail(&self) -> Result<Arc<Connection>, ApiError> {
+        let mut outage = self.outage.subscribe();
+        let failure = async { outage.wait_for(Option::is_some).await.ok()?.clone() };
+        tokio::select! {
+            biased;
+            Some(error) = failure => Err(error),
+            connected = self.connect() => connected,
+        }
     }
 
     pub(super) fn config(&self) -> ClientConfig {
@@ -68,7 +91,9 @@ impl Members {
         if let Some(connection) = &*current {
             return Ok(Arc::clone(connection));
         }
-        let connection = Connection::open(&*self.tls, &self.config()).await?;
+        let opened = Connection::open(&*self.tls, &self.config()).await;
+        self.outage.send_replace(opened.as_ref().err().cloned());
+        let connection = opened?;
         tracing::info!(server = connection.server, "connected to member");
         self.rotate_servers(&connection.server, 0);
         Ok(Arc::clone(current.insert(connection)))
@@ -130,15 +155,16 @@ pub(super) struct Transport {
     lists: Option<Mutex<ListHistory>>,
     /// A parameter that is added to each query.
     query: Option<&'static str>,
+    fails_fast: bool,
 }
 
 impl Transport {
-    pub(super) fn new(members: &Arc<Members>) -> Self {
-        Self { members: Arc::clone(members), lists: None, query: None }
+    pub(super) fn new(members: &Arc<Members>, fails_fast: bool) -> Self {
+        Self { members: Arc::clone(members), lists: None, query: None, fails_fast }
     }
 
     pub(super) fn for_watch(members: &Arc<Members>, query: Option<&'static str>) -> Self {
-        Self { members: Arc::clone(members), lists: Some(Mutex::default()), query }
+        Self { lists: Some(Mutex::default()), query, ..Self::new(members, false) }
     }
 
     pub(super) fn into_client(self) -> kube::Client {
@@ -155,7 +181,11 @@ impl Transport {
         let is_watch = query.split('&').any(|parameter| parameter == "watch=true");
         let (head, body) = request.into_parts();
         let request = Request::from_parts(head, Full::new(body.collect_bytes().await?));
-        let connection = self.members.connect().await?;
+        let connection = if self.fails_fast {
+            self.members.connect_or_fail().await?
+        } else {
+            self.members.connect().await?
+        };
         let response = send(&connection, self.address(request, &connection.server)?).await?;
         let is_success = response.status().is_success();
         if is_watch && is_success {

@@ -80,6 +80,18 @@ fn to_data<T>(values: Option<BTreeMap<String, T>>, to_bytes: fn(T) -> Vec<u8>) -
     values.into_iter().flatten().map(|(key, value)| (key, to_bytes(value))).collect()
 }
 
+fn references_of(container: &Container) -> impl Iterator<Item = Reference<'_>> {
+    let keys = items(&container.env).iter().filter_map(|it| it.value_from.as_ref());
+    let keys = keys.filter_map(Reference::of_one_key).map(|(reference, _)| reference);
+    let all = keys.chain(items(&container.env_from).iter().filter_map(Reference::of_all_keys));
+    all.filter(|reference| !reference.name.is_empty())
+}
+
+/// Returns whether a container's environment refers to a ConfigMap or Secret.
+pub(super) fn has_sources(container: &Container) -> bool {
+    references_of(container).next().is_some()
+}
+
 /// What variables can refer to, other than the pod.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
@@ -99,10 +111,7 @@ impl Sources {
         container: &Container,
     ) -> Result<Self, String> {
         let mut references: BTreeMap<(bool, &str), Reference<'_>> = BTreeMap::new();
-        let keys = items(&container.env).iter().filter_map(|it| it.value_from.as_ref());
-        let keys = keys.filter_map(Reference::of_one_key).map(|(reference, _)| reference);
-        let all = keys.chain(items(&container.env_from).iter().filter_map(Reference::of_all_keys));
-        for reference in all.filter(|reference| !reference.name.is_empty()) {
+        for reference in references_of(container) {
             let entry = references.entry((reference.is_secret, reference.name));
             entry.or_insert(reference).is_optional &= reference.is_optional;
         }

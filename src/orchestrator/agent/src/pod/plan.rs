@@ -132,6 +132,9 @@ pub(crate) struct WorkerState {
     pub(crate) pulled: BTreeSet<String>,
     /// IDs of the containers that were stopped in order to be restarted.
     pub(crate) restarting: BTreeSet<String>,
+    /// By container name, the environment of its last start in the current sandbox, if that refers
+    /// to ConfigMaps or Secrets.
+    pub(crate) environments: BTreeMap<String, Vec<(String, String)>>,
 }
 
 /// The worker's next action.

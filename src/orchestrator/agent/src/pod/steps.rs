@@ -54,6 +54,8 @@ impl Worker {
     ) {
         match (step, pod) {
             (Step::CreateSandbox { attempt }, Some(pod)) => {
+                // They may contain the address of the previous sandbox.
+                worker_state.environments.clear();
                 if let Err(message) = self.network.check_sandbox(pod).await {
                     return self.wait_for_network(pod, message, worker_state);
                 }
@@ -211,7 +213,17 @@ impl Worker {
         config::verify_non_root(pod, container, &image).map_err(config_error)?;
         let enforced = self.network.enforce_policies(pod, &sandbox.ip).await;
         enforced.map_err(|message| ("NetworkNotReady", message))?;
-        let variables = self.variables(pod, container, &sandbox.ip).await.map_err(config_error)?;
+        let variables = match self.variables(pod, container, &sandbox.ip).await {
+            // A restart must not depend on the API server for ConfigMaps and Secrets.
+            Err(message) if self.agent.client.has_outage() => {
+                worker_state.environments.get(name).cloned().ok_or(message)
+            }
+            variables => variables,
+        };
+        let variables = variables.map_err(config_error)?;
+        if environment::has_sources(container) {
+            worker_state.environments.insert(name.to_owned(), variables.clone());
+        }
         let mut mounts =
             volumes::mounts(&self.agent, pod, container, &variables).map_err(config_error)?;
         mounts.extend(
