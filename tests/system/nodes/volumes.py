@@ -172,6 +172,22 @@ def projected_volumes(lab):
 
 
 @check
+def nested_mounts(lab):
+    """Directories and files can be mounted inside ConfigMap and Secret volumes, and stay there when those are updated."""
+    volumes = {"app": {"configMap": {"name": "outer"}}, "vault": {"secret": {"secretName": "inner"}}}
+    nested = pod("nested", volumes, nodeName="a")
+    nested["spec"]["containers"][0]["volumeMounts"] = [
+        {"name": "app", "mountPath": "/app"}, {"name": "vault", "mountPath": "/app/deep/tls"},
+        {"name": "vault", "mountPath": "/app/key", "subPath": "key"}, {"name": "vault", "mountPath": "/var/run/secrets"}]
+    with cleanup(lab):
+        create(lab, manifest("ConfigMap", "outer", data={"mode": "old,"}), manifest("Secret", "inner", stringData={"key": "hunter2,"}), nested)
+        wait_until_ready(lab, "nested")
+        lab.kubectl("patch", "configmap", "outer", "-p", json.dumps({"data": {"mode": "new,"}}))
+        read = lambda: exec_in(lab, "nested", "sh", "-c", f"cat /app/mode /app/deep/tls/key /app/key; test -s {TOKEN}")
+        wait_for(lambda: read() == "new,hunter2,hunter2,", "the update", 120)
+
+
+@check
 def mount_limits(lab):
     """Volumes in memory have a size, a pod with too many does not start, and the status lists mounts and resources."""
     memory = {"emptyDir": {"medium": "Memory"}}

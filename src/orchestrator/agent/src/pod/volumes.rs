@@ -5,6 +5,7 @@
 
 mod atomic_writer;
 mod claims;
+mod mount_points;
 mod ownership;
 mod projection;
 
@@ -309,6 +310,8 @@ pub(super) fn mounts(
             propagation: propagation.into(),
         });
     }
+    let written = items(&pod.spec().volumes).iter().filter(|it| !is_writable(it) && !is_claim(it));
+    mount_points::create(&mounts, &written.map(|it| volume_dir(agent, pod, it)).collect())?;
     Ok(mounts)
 }
 

@@ -98,12 +98,15 @@ pub(super) fn write_atomically(
             std::os::unix::fs::symlink(Path::new(DATA_LINK).join(first), visible_link)?;
         }
     }
-    // Remove earlier data directories, and symlinks to deleted files.
+    // Remove earlier data directories, and symlinks to deleted files. The rest are mount points.
     for entry in fs::read_dir(volume_dir)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if entry.file_type()?.is_dir() && name != data_dir {
+        if name.starts_with("..") && entry.file_type()?.is_dir() && name != data_dir {
             fs::remove_dir_all(entry.path())?;
-        } else if !name.starts_with("..") && !visible.contains(&*name) {
+        } else if !name.starts_with("..")
+            && entry.file_type()?.is_symlink()
+            && !visible.contains(&*name)
+        {
             fs::remove_file(entry.path())?;
         }
     }
