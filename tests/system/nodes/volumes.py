@@ -90,6 +90,18 @@ def provisioned_volumes(lab):
 
 
 @check
+def read_write_once_pod(lab):
+    """A node gives a ReadWriteOncePod claim to one pod at a time, even if the other bypasses the scheduler."""
+    with cleanup(lab):
+        create(lab, claim("solo", accessModes=["ReadWriteOncePod"]), pod("first", {"data": use("solo")}, nodeSelector=on("a")))
+        wait_until_ready(lab, "first")
+        create(lab, pod("second", {"data": use("solo")}, nodeName="a"))
+        wait_until_refused(lab, "second", "already in use by another pod")
+        lab.kubectl("delete", "pod", "first")
+        wait_until_ready(lab, "second")
+
+
+@check
 def static_volumes(lab):
     """Claims bind to hostPath and local volumes without a class, which place their pods and are retained."""
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["b"]}]}]}}

@@ -36,6 +36,9 @@ const MOUNTS_MAX: usize = 512;
 /// Size of the tmpfs of a Secret or projected volume. An update holds two versions of the files.
 const SECRET_TMPFS_BYTES: usize = 2 * projection::POD_BYTES_MAX;
 
+/// Held while a claim is checked for other users and linked, so that two pods cannot both pass.
+static LINKING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 fn volume_dir(agent: &AgentContext, pod: &Pod, volume: &Volume) -> PathBuf {
     let parent = if is_claim(volume) { "claims" } else { "volumes" };
     pod_dir(agent, pod.uid()).join(parent).join(&volume.name)
@@ -147,7 +150,19 @@ async fn set_up_claim(
     if link.is_symlink() {
         return claim_target(link).map(drop);
     }
-    let claims::HostDirectory { path, takes_group } = claims::resolve(agent, pod, volume).await?;
+    let claims::HostDirectory { path, takes_group, is_exclusive } =
+        claims::resolve(agent, pod, volume).await?;
+    // A pod with `nodeName` has not passed the scheduler, which checks this too.
+    let check_unused = || {
+        if is_exclusive && is_used_by_another_pod(agent, pod, &path) {
+            return Err(
+                "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    };
+    check_unused()?;
     if let Some(group) = fs_group(pod).filter(|_| takes_group && is_writable(volume)) {
         let trusts_root = text(&pod.security().fs_group_change_policy) == "OnRootMismatch";
         let root = path.clone();
@@ -155,8 +170,24 @@ async fn set_up_claim(
         let result = task.await.unwrap_or_else(|error| Err(error.into()));
         result.map_err(|error| format!("failed to apply fsGroup: {error}"))?;
     }
+    let _guard = LINKING.lock();
+    check_unused()?;
     let linked = link.parent().map_or(Ok(()), fs::create_dir_all);
-    linked.and_then(|()| std::os::unix::fs::symlink(path, link)).map_err(|error| error.to_string())
+    linked.and_then(|()| std::os::unix::fs::symlink(&path, link)).map_err(|error| error.to_string())
+}
+
+/// Returns whether another pod that has not ended has a claim linked to `path`.
+fn is_used_by_another_pod(agent: &AgentContext, pod: &Pod, path: &Path) -> bool {
+    let pods = agent.informers.local_pods();
+    let others: Vec<_> = pods.store().in_namespace(pod.namespace()).cloned().collect();
+    others.iter().filter(|other| other.uid() != pod.uid() && !other.has_terminal_phase()).any(
+        |other| {
+            let mut claims = items(&other.spec().volumes).iter().filter(|volume| is_claim(volume));
+            claims.any(|it| {
+                fs::read_link(volume_dir(agent, other, it)).is_ok_and(|used| used == path)
+            })
+        },
+    )
 }
 
 /// Returns the directory of a claim. Fails if it is gone: the runtime would create an empty one.

@@ -22,6 +22,8 @@ pub(super) struct HostDirectory {
     pub(super) path: PathBuf,
     /// Whether `fsGroup` applies. As in Kubernetes, it does not to `hostPath` volumes.
     pub(super) takes_group: bool,
+    /// Whether only one pod at a time may use it.
+    pub(super) is_exclusive: bool,
 }
 
 /// Resolves a `persistentVolumeClaim` or `ephemeral` volume of a pod.
@@ -33,13 +35,14 @@ pub(super) async fn resolve(
     let volume = bound_volume(agent, pod, volume).await?;
     let name = key_of(&volume).1;
     let spec = volume.spec.as_ref().ok_or_else(|| format!("volume {name} has no spec"))?;
+    let is_exclusive = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod");
     if spec.volume_mode.as_deref() == Some("Block") {
         return Err(format!("volume {name} has volumeMode Block, which is not supported"));
     } else if spec.mount_options.iter().any(|options| !options.is_empty()) {
         return Err(format!("volume {name} has mountOptions, which are not supported"));
     } else if local_volumes::is_provisioned(&volume) {
         let path = local_volumes::open(agent, &volume).await?;
-        return Ok(HostDirectory { path, takes_group: true });
+        return Ok(HostDirectory { path, takes_group: true, is_exclusive });
     }
     // A pod with `nodeName` has not passed the scheduler.
     if let Some(required) = spec.node_affinity.as_ref().and_then(|it| it.required.as_ref()) {
@@ -54,7 +57,7 @@ pub(super) async fn resolve(
             if !path.is_dir() {
                 return Err(format!("path {} of volume {name} is not a directory", local.path));
             }
-            Ok(HostDirectory { path, takes_group: true })
+            Ok(HostDirectory { path, takes_group: true, is_exclusive })
         }
         (_, Some(source)) => {
             let path = PathBuf::from(&source.path);
@@ -62,7 +65,7 @@ pub(super) async fn resolve(
             let kind = source.type_.as_deref().unwrap_or_default();
             let is_implicit = kind.is_empty() && !path.exists();
             check_host_path(&path, if is_implicit { "DirectoryOrCreate" } else { kind })?;
-            Ok(HostDirectory { path, takes_group: false })
+            Ok(HostDirectory { path, takes_group: false, is_exclusive })
         }
         _ => Err(format!("volume {name} is not of a supported type: local or hostPath")),
     }
