@@ -83,7 +83,8 @@ fn check_autoscaler(guide: &Guide, center: &str, pods: &[Pod]) -> Result<()> {
 
 fn install(guide: &Guide) -> Result<()> {
     // Site durability is available once the remote members have caught up.
-    eventually_blocking("helm installs the chart", TIMEOUT, || guide.run("helm upgrade"))?;
+    eventually_blocking("a site-durable write", TIMEOUT, || guide.sh("tripod ctl put probe 1"))?;
+    guide.run("helm upgrade --install")?;
     guide.run("kubectl -n shop get secret")?;
     let pods = web_pods(guide, "production", "dpr")?;
     wait_for_output(guide, &format!("{CURL} ::10.81.1.1:"), "Welcome to the shop")?;
