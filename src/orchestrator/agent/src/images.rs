@@ -22,6 +22,9 @@ const GC_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// Minimum interval between garbage collection passes.
 const GC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// Maximum number of entries of one pull secret that a pull tries.
+const CREDENTIALS_MAX: usize = 8;
+
 fn spec(image: &str) -> Option<proto::ImageSpec> {
     Some(proto::ImageSpec { image: image.to_owned() })
 }
@@ -34,36 +37,57 @@ pub(crate) async fn inspect(
     Ok(agent.runtime.image_status(proto::ImageStatusRequest { image: spec(image) }).await?.image)
 }
 
-/// Returns the registry host of an image reference.
-fn registry_host(image: &str) -> &str {
+/// Splits an image reference into its registry host and the rest.
+fn split_registry(image: &str) -> (&str, &str) {
     match image.split_once('/') {
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
-        _ => "docker.io",
+        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
+        _ => ("docker.io", image),
     }
 }
 
-/// Returns the pull secret's credentials for the image's registry.
-fn credentials(secret: &Secret, image: &str) -> Option<proto::AuthConfig> {
-    let bytes = &secret.data.as_ref()?.get(".dockerconfigjson")?.0;
-    let config: Value = serde_json::from_slice(bytes).ok()?;
-    let registry = registry_host(image);
-    let (_, entry) = config["auths"].as_object()?.iter().find(|(host, _)| {
-        let host = host.trim_start_matches("https://").split('/').next().unwrap_or_default();
-        host == registry || registry == "docker.io" && host.ends_with("docker.io")
-    })?;
+/// Returns whether a key of a pull secret covers an image. The key may have a scheme, a wildcard in
+/// each label of its host, and a prefix of the image's path.
+fn covers(key: &str, image: &str) -> bool {
+    let key = key.split_once("://").map_or(key, |(_, rest)| rest);
+    let (pattern, prefix) = key.split_once('/').unwrap_or((key, ""));
+    let prefix = match prefix.split_once('/').unwrap_or((prefix, "")) {
+        ("v1" | "v2", rest) => rest,
+        _ => prefix,
+    };
+    let (host, path) = split_registry(image);
+    let is_hub = |host: &str| host == "docker.io" || host.ends_with(".docker.io");
+    let matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
+        Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        None => pattern == label,
+    };
+    let labels = |host| str::split(host, ['.', ':']);
+    let is_same_host = labels(pattern).count() == labels(host).count()
+        && labels(pattern).zip(labels(host)).all(matches);
+    (is_same_host || is_hub(pattern) && is_hub(host)) && path.starts_with(prefix)
+}
+
+/// Returns the pull secret's credentials for an image, the most specific first.
+fn credentials(secret: &Secret, image: &str) -> Vec<proto::AuthConfig> {
+    let parse = |key| serde_json::from_slice::<Value>(&secret.data.as_ref()?.get(key)?.0).ok();
+    let config = parse(".dockerconfigjson").and_then(|mut it| it.get_mut("auths").map(Value::take));
+    let config = config.or_else(|| parse(".dockercfg")).unwrap_or_default();
+    let entries = config.as_object().into_iter().flatten();
+    let mut entries: Vec<_> = entries.filter(|(key, _)| covers(key, image)).collect();
+    entries.sort_by_key(|(key, _)| std::cmp::Reverse(key.len()));
+    entries.into_iter().filter_map(|(_, entry)| auth_config(entry)).take(CREDENTIALS_MAX).collect()
+}
+
+fn auth_config(entry: &Value) -> Option<proto::AuthConfig> {
     let mut auth = proto::AuthConfig {
         username: text(entry, "username").to_owned(),
         password: text(entry, "password").to_owned(),
-        // Left empty: containerd would match it against the registry host, which was done above.
+        // Left empty: containerd would match it against the registry host, as `covers` has done.
         server_address: String::new(),
         identity_token: text(entry, "identitytoken").to_owned(),
         auth: String::new(),
     };
     if auth.username.is_empty() {
-        let decoded = STANDARD
-            .decode(text(entry, "auth"))
-            .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok())?;
+        let decoded = String::from_utf8(STANDARD.decode(text(entry, "auth")).ok()?).ok()?;
         let (name, password) = decoded.split_once(':')?;
         (auth.username, auth.password) = (name.to_owned(), password.to_owned());
     }
@@ -78,7 +102,7 @@ pub(crate) async fn pull(agent: &AgentContext, pod: &Pod, image: &str) -> Result
     for reference in references.unwrap_or_default() {
         let name = &reference.name;
         match secrets.get(name).await.map_err(ApiError::from) {
-            Ok(secret) => attempts.extend(credentials(&secret, image).map(Some)),
+            Ok(secret) => attempts.extend(credentials(&secret, image).into_iter().map(Some)),
             Err(error) => tracing::debug!(%error, name, "failed to read pull secret"),
         }
     }
@@ -88,7 +112,8 @@ pub(crate) async fn pull(agent: &AgentContext, pod: &Pod, image: &str) -> Result
         let request = proto::PullImageRequest { image: spec(image), auth, sandbox_config: None };
         match agent.runtime.pull_image(request).await {
             Ok(_) => return Ok(()),
-            Err(error) => result = Err(error),
+            // The first error says why the credentials did not help.
+            Err(error) => result = result.and(Err(error)),
         }
     }
     result
@@ -183,11 +208,36 @@ mod tests {
             json!({"auths": {"lab.test": {"auth": STANDARD.encode("me:secret")}}}).to_string();
         let secret = json!({"data": {".dockerconfigjson": STANDARD.encode(config)}});
         let secret = serde_json::from_value(secret).unwrap();
-        let auth = credentials(&secret, "lab.test/web:1").unwrap();
+        let auth = credentials(&secret, "lab.test/web:1").remove(0);
         assert_eq!((auth.username.as_str(), auth.password.as_str()), ("me", "secret"));
         assert!(
-            credentials(&secret, "other.test/web:1").is_none()
-                && credentials(&secret, "nginx").is_none()
+            credentials(&secret, "other.test/web:1").is_empty()
+                && credentials(&secret, "nginx").is_empty()
         );
+    }
+
+    #[test]
+    fn keys_have_schemes_wildcards_and_paths() {
+        for (key, image, expected) in [
+            ("http://lab.test:5000", "lab.test:5000/web", true),
+            ("lab.test", "lab.test:5000/web", false),
+            ("https://lab.test/v2/", "lab.test/web", true),
+            ("*.lab.test", "eu.lab.test/web", true),
+            ("*.test", "eu.lab.test/web", false),
+            ("lab.test/red", "lab.test/red/web", true),
+            ("lab.test/red", "lab.test/blue/web", false),
+            ("https://index.docker.io/v1/", "team/web", true),
+            ("notdocker.io", "team/web", false),
+        ] {
+            assert_eq!(covers(key, image), expected, "{key} {image}");
+        }
+    }
+
+    #[test]
+    fn legacy_secret_yields_each_matching_entry() {
+        let config = json!({"lab.test": {"username": "all"}, "lab.test/red": {"username": "red"}});
+        let secret = json!({"data": {".dockercfg": STANDARD.encode(config.to_string())}});
+        let found = credentials(&serde_json::from_value(secret).unwrap(), "lab.test/red/web");
+        assert_eq!(found.iter().map(|it| &it.username).collect::<Vec<_>>(), ["red", "all"]);
     }
 }
