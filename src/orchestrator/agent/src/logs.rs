@@ -21,7 +21,7 @@ use crate::{
     AgentContext,
     cri::proto,
     log_files::{attempts, files},
-    pod::pod_log_dir,
+    pod::{object::PodExt as _, pod_log_dir},
 };
 
 /// Poll interval when following a log.
@@ -65,20 +65,37 @@ impl LogOptions {
     }
 
     /// Formats a log line for the client. Returns `None` if it is malformed or too old.
-    fn format_line(&self, line: &str) -> Option<String> {
-        let mut fields = line.splitn(4, ' ');
+    /// `is_continued` tracks whether the previous line was partial. A message is not decoded,
+    /// because a partial line can end within a character.
+    fn format_line(&self, line: &[u8], is_continued: &mut bool) -> Option<Vec<u8>> {
+        let mut fields = line.splitn(4, |byte| *byte == b' ');
         let (timestamp, _, tag, message) =
-            (fields.next()?, fields.next()?, fields.next()?, fields.next().unwrap_or(""));
-        if self.since_micro != i64::MIN && time::parse_micro(timestamp)? < self.since_micro {
+            (fields.next()?, fields.next()?, fields.next()?, fields.next().unwrap_or_default());
+        if self.since_micro != i64::MIN
+            && time::parse_micro(str::from_utf8(timestamp).ok()?)? < self.since_micro
+        {
             return None;
         }
-        let end = if tag.starts_with('P') { "" } else { "\n" };
-        Some(if self.timestamps {
-            format!("{timestamp} {message}{end}")
+        let was_continued = std::mem::replace(is_continued, tag.starts_with(b"P"));
+        let end: &[u8] = if *is_continued { b"" } else { b"\n" };
+        Some(if self.timestamps && !was_continued {
+            [timestamp, b" ", message, end].concat()
         } else {
-            format!("{message}{end}")
+            [message, end].concat()
         })
     }
+}
+
+/// Returns the attempt that has just exited, if the pod's status says that the container is waiting
+/// to be restarted.
+fn attempt_before_wait(agent: &AgentContext, uid: &str, container: &str) -> Option<u32> {
+    let pods = agent.informers.local_pods();
+    let pod = pods.store().iter().find(|pod| pod.uid() == uid).cloned()?;
+    let lists = [&pod.status().init_container_statuses, &pod.status().container_statuses];
+    let status = lists.into_iter().flatten().flatten().find(|status| status.name == container)?;
+    status.state.as_ref()?.waiting.as_ref()?;
+    status.last_state.as_ref()?.terminated.as_ref()?;
+    status.restart_count.try_into().ok()
 }
 
 /// Finds the log of a container.
@@ -94,7 +111,9 @@ pub(crate) fn find(
     let dir = pod_log_dir(agent, uid).join(container);
     let logged_attempts = attempts(&dir);
     let index = if options.previous {
-        logged_attempts.len().checked_sub(2)
+        let exited = attempt_before_wait(agent, uid, container);
+        let index = logged_attempts.iter().position(|attempt| Some(*attempt) == exited);
+        index.or(logged_attempts.len().checked_sub(2))
     } else {
         logged_attempts.len().checked_sub(1)
     };
@@ -119,10 +138,10 @@ pub(crate) async fn send(
     let path = dir.join(format!("{attempt}.log"));
     // Open first, so that the handle stays valid across a concurrent rotation.
     let mut file = open(&path).await?;
-    let mut lines = VecDeque::new();
+    let (mut lines, mut is_continued) = (VecDeque::new(), false);
     let mut push_lines = |text: &[u8]| {
-        for line in String::from_utf8_lossy(text).lines() {
-            lines.extend(options.format_line(line));
+        for line in text.split(|byte| *byte == b'\n') {
+            lines.extend(options.format_line(line, &mut is_continued));
             if options.tail.is_some_and(|tail| lines.len() > tail) {
                 lines.pop_front();
             }
@@ -135,7 +154,7 @@ pub(crate) async fn send(
     file.read_to_end(&mut buffer)?;
     push_lines(&take_complete_lines(&mut buffer));
     let mut remaining = options.limit_bytes.unwrap_or(usize::MAX);
-    write(lines.make_contiguous().concat().as_bytes(), &mut remaining, writer).await?;
+    write(&lines.make_contiguous().concat(), &mut remaining, writer).await?;
     drop(lines);
     if !options.follow || options.previous {
         return Ok(());
@@ -148,11 +167,11 @@ pub(crate) async fn send(
         let length = buffer.len();
         file.read_to_end(&mut buffer)?;
         let grew = buffer.len() > length;
-        let output = String::from_utf8_lossy(&take_complete_lines(&mut buffer))
-            .lines()
-            .filter_map(|line| options.format_line(line))
-            .collect::<String>();
-        write(output.as_bytes(), &mut remaining, writer).await?;
+        let output: Vec<_> = take_complete_lines(&mut buffer)
+            .split(|byte| *byte == b'\n')
+            .filter_map(|line| options.format_line(line, &mut is_continued))
+            .collect();
+        write(&output.concat(), &mut remaining, writer).await?;
         if is_rotated && !grew {
             file = open(&path).await?;
         } else if !running && !grew {
@@ -224,7 +243,10 @@ pub(crate) async fn rotate(agent: &AgentContext) {
             };
             let dir = pod_log_dir(agent, uid).join(&metadata.name);
             let path = dir.join(format!("{}.log", metadata.attempt));
-            if fs::metadata(&path).map_or(0, |stat| stat.len()) < FILE_BYTES_MAX {
+            // The runtime reopens only the log of a running container.
+            if container.state != i32::from(proto::ContainerState::ContainerRunning)
+                || fs::metadata(&path).map_or(0, |stat| stat.len()) < FILE_BYTES_MAX
+            {
                 continue;
             }
             let rotated = dir.join(format!(
@@ -237,6 +259,9 @@ pub(crate) async fn rotate(agent: &AgentContext) {
                     proto::ReopenContainerLogRequest { container_id: container.id.clone() };
                 if let Err(error) = agent.runtime.reopen_container_log(request).await {
                     tracing::warn!(%error, "failed to reopen container log after rotation");
+                    if !path.exists() {
+                        let _ = fs::rename(&rotated, &path);
+                    }
                 }
             }
             let paths = files(&dir, metadata.attempt);
@@ -255,26 +280,26 @@ mod tests {
 
     #[test]
     fn formats_lines_according_to_options() {
+        let format = |request, line: &str| {
+            let line = LogOptions::from_request(&request).format_line(line.as_bytes(), &mut false);
+            line.map(|bytes| String::from_utf8(bytes).unwrap())
+        };
         let line = "2026-12-19T00:45:04.123456789Z stdout F hello there";
+        assert_eq!(format(json!({}), line).unwrap(), "hello there\n");
         assert_eq!(
-            LogOptions::from_request(&json!({})).format_line(line).as_deref(),
-            Some("hello there\n")
+            format(json!({"timestamps": true}), line).unwrap(),
+            "2026-12-19T00:45:04.123456789Z hello there\n"
         );
+        assert_eq!(format(json!({"sinceTime": "2026-12-19T00:45:05Z"}), line), None);
+        assert_eq!(format(json!({}), "2026-12-19T00:45:04Z stderr P part").unwrap(), "part");
+    }
+
+    #[test]
+    fn long_line_is_joined_unchanged() {
         let options = LogOptions::from_request(&json!({"timestamps": true}));
-        assert_eq!(
-            options.format_line(line).as_deref(),
-            Some("2026-12-19T00:45:04.123456789Z hello there\n")
-        );
-        assert_eq!(
-            LogOptions::from_request(&json!({"sinceTime": "2026-12-19T00:45:05Z"}))
-                .format_line(line),
-            None
-        );
-        assert_eq!(
-            LogOptions::from_request(&json!({}))
-                .format_line("2026-12-19T00:45:04Z stderr P part")
-                .as_deref(),
-            Some("part")
-        );
+        let mut is_continued = false;
+        let lines = [b"1 stdout P caf\xc3".as_slice(), b"2 stdout F \xa9\r", b"3 stdout F x"];
+        let output = lines.map(|line| options.format_line(line, &mut is_continued).unwrap());
+        assert_eq!(output.concat(), "1 caf\u{e9}\r\n3 x\n".as_bytes());
     }
 }
