@@ -60,6 +60,15 @@ pub(crate) struct DnsSettings {
     pub(crate) host_resolv_conf: String,
 }
 
+/// Returns the host's resolver configuration for pods. They cannot reach the stub of
+/// systemd-resolved, so they get the servers behind it.
+fn host_resolv_conf(read: impl Fn(&str) -> Option<String>) -> String {
+    let config = read("/etc/resolv.conf").unwrap_or_default();
+    let is_stub = |line: &str| line.split_whitespace().eq(["nameserver", "127.0.0.53"]);
+    let upstream = config.lines().any(is_stub).then(|| read("/run/systemd/resolve/resolv.conf"));
+    upstream.flatten().unwrap_or(config)
+}
+
 /// Network settings that are fixed for the agent's lifetime.
 #[derive(Clone, Debug)]
 struct NetworkConfig {
@@ -218,7 +227,7 @@ impl Network {
         DnsSettings {
             server: self.agent.options.cluster_dns.unwrap_or(self.config.dns).to_string(),
             domain: self.config.domain.clone(),
-            host_resolv_conf: std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
+            host_resolv_conf: host_resolv_conf(|path| std::fs::read_to_string(path).ok()),
         }
     }
 
@@ -412,5 +421,17 @@ mod tests {
         assert_eq!(value("MY_WEB_PORT_80_TCP"), Some("tcp://10.96.0.7:80"));
         let headless = json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "None", "ports": [{"port": 1}]}});
         assert!(service_env_vars(&serde_json::from_value(headless).unwrap()).is_empty());
+    }
+
+    #[test]
+    fn pods_get_the_servers_behind_systemd_resolved() {
+        for (host, expected) in
+            [("nameserver 127.0.0.53", "behind"), ("nameserver 9.9.9.9", "nameserver 9.9.9.9")]
+        {
+            let read = |path: &str| {
+                Some(if path == "/etc/resolv.conf" { host } else { "behind" }.to_owned())
+            };
+            assert_eq!(host_resolv_conf(read), expected);
+        }
     }
 }

@@ -154,14 +154,15 @@ fn namespaces(pod: &Pod) -> proto::NamespaceOption {
 
 fn dns(pod: &Pod, settings: &DnsSettings) -> proto::DnsConfig {
     let lines = |key: &str| -> Vec<String> {
-        let lines =
-            settings.host_resolv_conf.lines().filter_map(|line| line.trim().strip_prefix(key));
-        lines.flat_map(str::split_whitespace).map(str::to_owned).collect()
+        let lines = settings.host_resolv_conf.lines().map(str::split_whitespace);
+        let values = lines.filter_map(|mut words| (words.next()? == key).then_some(words));
+        // systemd writes `search .`, with which some versions of musl resolve nothing.
+        values.flatten().filter(|value| *value != ".").map(str::to_owned).collect()
     };
     let host_config = || proto::DnsConfig {
-        servers: lines("nameserver "),
-        searches: lines("search "),
-        options: lines("options "),
+        servers: lines("nameserver"),
+        searches: lines("search"),
+        options: lines("options"),
     };
     let host_network = pod.is_host_network();
     let mut config = match text(&pod.spec().dns_policy) {
@@ -174,7 +175,7 @@ fn dns(pod: &Pod, settings: &DnsSettings) -> proto::DnsConfig {
                 [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
             proto::DnsConfig {
                 servers: vec![settings.server.clone()],
-                searches: cluster_searches.into_iter().chain(lines("search ")).collect(),
+                searches: cluster_searches.into_iter().chain(lines("search")).collect(),
                 options: vec!["ndots:5".to_owned()],
             }
         }
@@ -470,7 +471,7 @@ mod tests {
         let settings = DnsSettings {
             server: "10.96.0.10".into(),
             domain: "cluster.local".into(),
-            host_resolv_conf: "nameserver 9.9.9.9\nsearch home\n".into(),
+            host_resolv_conf: "nameserver\t9.9.9.9\nsearch home .\n".into(),
         };
         let pod = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"dnsPolicy": "ClusterFirst"}});
         let config =
