@@ -263,8 +263,10 @@ def image_pull_secret(lab):
 
 @check
 def log_rotation_and_image_gc(lab):
-    """Large logs are rotated and unused images are garbage-collected."""
+    """Large logs are rotated, those of a finished pod stay readable, and unused images are garbage-collected."""
     script = "yes $(seq -s , 60) | head -c 11000000; while :; do echo now $(date +%s); sleep 0.2; done"
+    lab.kubectl("run", "finished", "--image=lab.test/web:1", "--restart=Never", "--", "sh", "-c", script.split(";")[0] + "; echo; echo end")
+    lab.kubectl("wait", "pod/finished", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=60s")
     lab.kubectl("run", "chatty", "--image=lab.test/web:1", "--", "sh", "-c", script)
     overrides = json.dumps({"spec": {"nodeName": "b"}})
     lab.kubectl("run", "once", "--image=lab.test/once:1", "--restart=Never", f"--overrides={overrides}")
@@ -274,13 +276,14 @@ def log_rotation_and_image_gc(lab):
     lab.kubectl("delete", "pod", "once", "--now")
     wait_for(lambda: "lab.test/once:1" not in images(), "removal of the unused image", 20)
     assert_contains(images(), "lab.test/web:")
-    wait_for(lambda: any(list(lab.machines[name].dir.glob("log/pods/*/*/0.log.*")) for name in NODES), "log rotation", 30)
+    wait_for(lambda: any(list(lab.machines[name].dir.glob("log/pods/*/chatty/0.log.*")) for name in NODES), "log rotation", 30)
     last_line = lambda: lab.kubectl("logs", "chatty", "--tail=1")
     first = last_line()
     assert_contains(first, "now ")
     wait_for(lambda: last_line() != first, "new lines", 5)
     assert_equal(len(lab.kubectl("logs", "chatty", "--limit-bytes=300000").splitlines()[0]), len(",".join(map(str, range(1, 61)))))
-    lab.kubectl("delete", "pod", "chatty", "--now")
+    assert_equal(lab.kubectl("logs", "finished", "--tail=1"), "end\n")
+    lab.kubectl("delete", "pod", "chatty", "finished", "--now")
 
 
 @check
@@ -399,7 +402,8 @@ def agent_restart(lab):
     overrides = json.dumps({"spec": {"nodeName": "a"}})
     lab.kubectl("run", "stray", "--image=lab.test/web:1", "--restart=Never", f"--overrides={overrides}", "--", "sleep", "98764")
     # This pod gets a directory with a mounted token, but no sandbox.
-    overrides = json.dumps({"spec": {"nodeName": "a", "volumes": [{"name": "lost", "secret": {"secretName": "none-such"}}]}})
+    stuck = {"name": "stuck", "image": "lab.test/web:1", "volumeMounts": [{"name": "lost", "mountPath": "/lost"}]}
+    overrides = json.dumps({"spec": {"nodeName": "a", "containers": [stuck], "volumes": [{"name": "lost", "secret": {"secretName": "none-such"}}]}})
     uid = lab.kubectl("run", "stuck", "--image=lab.test/web:1", f"--overrides={overrides}", "-o", "jsonpath={.metadata.uid}")
     wait_for(lambda: uid in lab.machines["a"].sh("cat /proc/mounts"), "the token of the stuck pod")
     lab.kubectl("wait", "pod/stray", "--for=condition=Ready", "--timeout=20s")

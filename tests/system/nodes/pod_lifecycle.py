@@ -125,3 +125,30 @@ def probe_redirects(lab):
         wait_for_events(lab, "pod/moved", "statuscode: 404")
         exec_in(lab, "moved", "touch", "/www/empty/index.html")
         wait_for_status(lab, "moved", lambda status: main_status(status)["ready"])
+
+
+@check
+def pods_in_trouble(lab):
+    """A crashing container gets its corrected ConfigMap, a hung one is unready while it is killed, and an unused volume is ignored."""
+    with cleanup(lab):
+        lab.kubectl("create", "configmap", "setting", "--from-literal=code=1")
+        volumes = [{"name": "shared", "configMap": {"name": "setting"}}, {"name": "unused", "secret": {"secretName": "none-such"}}]
+        create(lab, "crashing", restartPolicy="OnFailure", volumes=volumes,
+               containers=[container("main", "cat /proc/sys/kernel/random/uuid; exit $(cat /shared/code)", volumeMounts=SHARED)])
+        probe = {"exec": {"command": ["test", "!", "-e", "/tmp/hung"]}, "periodSeconds": 1, "timeoutSeconds": 10}
+        create(lab, "hung", terminationGracePeriodSeconds=600,
+               containers=[container("main", "while :; do sleep 1; done", livenessProbe={**probe, "failureThreshold": 1}, readinessProbe=probe)])
+        create(lab, "misnamed", containers=[container("main", image="lab.test/web:")])
+        wait_for_status(lab, "crashing", lambda status: main_status(status)["state"]["waiting"]["reason"] == "CrashLoopBackOff")
+        # Two reads of the latest log enclose the other, in case the container restarts meanwhile.
+        logs = lambda *flags: lab.kubectl("logs", "crashing", *flags)
+        wait_for(lambda: logs() == logs("--previous") == logs(), "the log of the last crash")
+        lab.kubectl("patch", "configmap", "setting", "-p", json.dumps({"data": {"code": "0"}}))
+        wait_for_status(lab, "hung", lambda status: main_status(status)["ready"])
+        exec_in(lab, "hung", "touch", "/tmp/hung")
+        assert_equal(main_status(wait_for_status(lab, "hung", lambda status: not main_status(status)["ready"]))["restartCount"], 0)
+        wait_for_status(lab, "misnamed", lambda status: main_status(status)["state"]["waiting"]["reason"] == "InvalidImageName")
+        wait_for_status(lab, "crashing", lambda status: status["phase"] == "Succeeded")
+        directory = lab.machines["a"].dir / "node/pods" / lab.kubectl("get", "pod", "crashing", "-o", "jsonpath={.metadata.uid}")
+        wait_for(lambda: not (directory / "volumes").exists(), "removal of the finished pod's volumes")
+        lab.kubectl("delete", "configmap", "setting")

@@ -195,8 +195,10 @@ def nested_mounts(lab):
         create(lab, manifest("ConfigMap", "outer", data={"mode": "old,"}), manifest("Secret", "inner", stringData={"key": "hunter2,"}), nested)
         wait_until_ready(lab, "nested")
         lab.kubectl("patch", "configmap", "outer", "-p", json.dumps({"data": {"mode": "new,"}}))
+        # As with the kubelet, a new annotation refreshes the volumes at once.
+        lab.kubectl("annotate", "pod", "nested", "refresh=now")
         read = lambda: exec_in(lab, "nested", "sh", "-c", f"cat /app/mode /app/deep/tls/key /app/key; test -s {TOKEN}")
-        wait_for(lambda: read() == "new,hunter2,hunter2,", "the update", 120)
+        wait_for(lambda: read() == "new,hunter2,hunter2,", "the update", 40)
 
 
 @check

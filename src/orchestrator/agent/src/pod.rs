@@ -50,6 +50,10 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const EXIT_REASON_DELAY_S: i64 = 3;
 /// Interval between refreshes of ConfigMap and Secret volumes.
 const VOLUME_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Volumes that are older than this are refreshed before a container starts.
+const START_VOLUME_AGE_MAX: Duration = Duration::from_secs(1);
+/// Longest time for which that refresh delays the start.
+const START_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the pod's data directory.
 pub(crate) fn pod_dir(agent: &AgentContext, uid: &str) -> PathBuf {
@@ -89,11 +93,12 @@ impl Worker {
             self.admit(&mut reported).await;
         }
         let mut worker_state = WorkerState::default();
-        let probe_changed = Arc::new(Notify::new());
-        let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
+        let mut probes = Probes::new(self.agent.clone());
         let (mut previous, mut refreshed_at) = (None::<Arc<Pod>>, Instant::now());
+        let mut has_new_metadata = false;
         loop {
             let is_evicted = self.agent.evictions.contains(&self.uid);
+            self.desired.mark_unchanged();
             let stored = self.latest_pod(&reported);
             let pod = stored.clone().and_then(|pod| self.agent.evictions.overlay(pod));
             let observed = match self.observe(pod.as_deref(), &mut worker_state).await {
@@ -110,7 +115,10 @@ impl Worker {
                     None => self.link_logs(pod, &observed),
                     // A corrected image must not wait for the backoff of the wrong one.
                     Some(old) if old.spec != pod.spec => worker_state.backoffs.clear(),
-                    Some(_) => {}
+                    Some(old) => {
+                        has_new_metadata |= old.metadata.labels != pod.metadata.labels
+                            || old.metadata.annotations != pod.metadata.annotations;
+                    }
                 }
             }
             worker_state.probes = probes.results();
@@ -146,39 +154,93 @@ impl Worker {
                     Duration::from_secs(1)
                 }
                 step => {
-                    self.execute(step, pod.as_deref(), &observed, &mut worker_state).await;
+                    let (snapshot, done) = (worker_state.clone(), Notify::new());
+                    let execution = async {
+                        let pod = pod.as_deref();
+                        self.refresh_before(&step, pod, &mut refreshed_at).await;
+                        self.execute(step, pod, &observed, &mut worker_state).await;
+                        done.notify_one();
+                    };
+                    let reports =
+                        self.report_probes(&probes, &observed, snapshot, &mut reported, &done);
+                    tokio::join!(execution, reports);
                     continue;
                 }
             };
-            if let Some(pod) = pod.as_deref().filter(|_| {
-                refreshed_at.elapsed() >= VOLUME_REFRESH_INTERVAL
-                    && observed.has_running_containers()
-            }) {
-                refreshed_at = Instant::now();
-                if let Err(reason) = volumes::mount(&self.agent, pod).await {
-                    tracing::debug!(error = reason, uid = self.uid, "failed to refresh volumes");
-                }
+            let is_due = has_new_metadata || refreshed_at.elapsed() >= VOLUME_REFRESH_INTERVAL;
+            if let Some(pod) =
+                pod.as_deref().filter(|_| is_due && observed.has_running_containers())
+            {
+                (refreshed_at, has_new_metadata) = (Instant::now(), false);
+                // Failures are recorded as Events.
+                let _ = volumes::mount(&self.agent, pod).await;
             }
             tokio::select! {
                 changed = self.desired.changed() => if changed.is_err() { return },
                 () = self.runtime_changed.notified() => {}
-                () = probe_changed.notified() => {}
+                () = probes.changed() => {}
                 () = self.agent.evictions.wait_for(&self.uid), if !is_evicted => {}
                 () = sleep_until(Instant::now() + delay) => {}
             }
         }
     }
 
+    /// Refreshes the volumes if `step` starts a container, so that one that crashes gets its
+    /// corrected ConfigMap. On failure, the container starts with the files that are there.
+    async fn refresh_before(&self, step: &Step, pod: Option<&Pod>, refreshed_at: &mut Instant) {
+        match (step, pod) {
+            (Step::CreateSandbox { .. }, _) => *refreshed_at = Instant::now(),
+            // An ephemeral container may be the first to use a volume.
+            (Step::Start { list, .. }, Some(pod))
+                if (*list == List::Ephemeral || refreshed_at.elapsed() >= START_VOLUME_AGE_MAX)
+                    && !self.agent.client.has_outage() =>
+            {
+                let refresh = volumes::mount(&self.agent, pod);
+                if tokio::time::timeout(START_REFRESH_TIMEOUT, refresh).await.is_ok() {
+                    *refreshed_at = Instant::now();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Reports changes of readiness until `done` is notified. A step can take a whole grace period
+    /// or image pull, during which a container that has failed must not keep getting traffic.
+    async fn report_probes(
+        &self,
+        probes: &Probes,
+        observed: &ObservedPod,
+        mut worker_state: WorkerState,
+        reported: &mut Reported,
+        done: &Notify,
+    ) {
+        let mut must_retry = false;
+        loop {
+            tokio::select! {
+                biased;
+                () = done.notified() => return,
+                () = probes.changed() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if must_retry => {}
+            }
+            let pod = self.latest_pod(reported).filter(|_| observed.has_running_containers());
+            let Some(pod) = pod else { continue };
+            worker_state.probes = probes.results();
+            let now = crate::client::now();
+            let status = status::build(&pod, observed, &worker_state, self.agent.address, now);
+            must_retry = self.report_status(&pod, status, reported).await.is_err();
+        }
+    }
+
     /// Returns the newest known version of the pod.
-    fn latest_pod(&mut self, reported: &Reported) -> Option<Arc<Pod>> {
-        let watched = self.desired.borrow_and_update().clone()?;
+    fn latest_pod(&self, reported: &Reported) -> Option<Arc<Pod>> {
+        let watched = self.desired.borrow().clone()?;
         let version = |pod: &Pod| text(&pod.metadata.resource_version).parse::<u64>().ok();
         let written = reported.pod.clone().filter(|written| version(written) > version(&watched));
         Some(written.unwrap_or(watched))
     }
 
     /// Returns once the pod has been admitted, has failed admission, or needs none any more.
-    async fn admit(&mut self, reported: &mut Reported) {
+    async fn admit(&self, reported: &mut Reported) {
         let options = Arc::clone(&self.agent.options);
         while let Some(pod) = self.latest_pod(reported)
             && !pod.has_terminal_phase()

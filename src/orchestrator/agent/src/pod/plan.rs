@@ -19,6 +19,9 @@ const BACKOFF_MIN_S: i64 = 10;
 const BACKOFF_MAX_S: i64 = 300;
 /// Waiting reasons for a failed sandbox or a missing Secret, ConfigMap or token.
 const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "CreateContainerConfigError"];
+/// Waiting reasons whose backoff grows to the maximum. The kubelet retries all others at each sync.
+const GROWING_REASONS: [&str; 4] =
+    ["ErrImagePull", "ImagePullBackOff", "InvalidImageName", "RunContainerError"];
 /// The backoff resets once a container has run for this many seconds.
 const BACKOFF_RESET_S: i64 = 600;
 
@@ -98,10 +101,13 @@ impl Backoff {
         message: String,
         now: i64,
     ) -> Self {
+        let grows = GROWING_REASONS.contains(&reason);
+        let previous = previous.filter(|it| GROWING_REASONS.contains(&&*it.reason) == grows);
         let failures = previous.map_or(0, |previous| previous.failures) + 1;
         // Transient failures start with a shorter delay.
         let initial = if TRANSIENT_REASONS.contains(&reason) { 1 } else { BACKOFF_MIN_S };
-        let delay = (initial << (failures - 1).min(8)).min(BACKOFF_MAX_S);
+        let limit = if grows { BACKOFF_MAX_S } else { BACKOFF_MIN_S };
+        let delay = (initial << (failures - 1).min(8)).min(limit);
         Self { reason: reason.to_owned(), message, failures, until: now + delay }
     }
 }
@@ -672,5 +678,17 @@ mod tests {
         let at = |now| next(Some(&pod), &running, &WorkerState::default(), now);
         assert_eq!(at(200), Step::Wait(Some(Duration::from_secs(5))));
         assert_eq!(at(205), Step::StopAll { grace_s: 30 });
+    }
+
+    #[test]
+    fn missing_secret_is_retried_soon_however_long_it_has_been_missing() {
+        let fail = |previous: Option<Backoff>, reason| {
+            Some(Backoff::after_failure(previous.as_ref(), reason, String::new(), 0))
+        };
+        let repeat = |reason| [reason; 20].into_iter().fold(None, fail);
+        assert_eq!(repeat("ContainerCreating").unwrap().until, 10);
+        assert_eq!(repeat("CreateContainerConfigError").unwrap().until, 10);
+        assert_eq!(repeat("ImagePullBackOff").unwrap().until, 300);
+        assert_eq!(fail(repeat("CreateContainerConfigError"), "ErrImagePull").unwrap().until, 10);
     }
 }

@@ -37,8 +37,18 @@ impl Drop for Probes {
 }
 
 impl Probes {
-    pub(super) fn new(agent: AgentContext, changed: Arc<Notify>) -> Self {
-        Self { agent, changed, results: Results::default(), running: HashMap::new() }
+    pub(super) fn new(agent: AgentContext) -> Self {
+        Self {
+            agent,
+            changed: Arc::default(),
+            results: Results::default(),
+            running: HashMap::new(),
+        }
+    }
+
+    /// Completes when a result has changed.
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     pub(super) fn results(&self) -> BTreeMap<String, ProbeState> {

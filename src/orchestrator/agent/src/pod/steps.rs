@@ -38,6 +38,8 @@ const MESSAGE_LOG_LINES_MAX: usize = 80;
 const MESSAGE_LOG_BYTES_MAX: usize = 2048;
 /// Timeout for the postStart hook. Kubernetes has none.
 const POST_START_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Seconds between SIGTERM and SIGKILL if a hook or other containers have used up the grace period.
+const EXTRA_GRACE_S: i64 = 2;
 /// Exited instances kept per container, for their logs and to compute the backoff.
 const EXITED_CONTAINERS_MAX: usize = 7;
 
@@ -113,6 +115,9 @@ impl Worker {
             (Step::StopSandbox { sandbox }, _) => {
                 let stop = proto::StopPodSandboxRequest { pod_sandbox_id: sandbox };
                 let stopped = self.agent.runtime.stop_pod_sandbox(stop).await.map(drop);
+                if let Err(error) = volumes::release(&self.agent, &self.uid).await {
+                    tracing::warn!(%error, uid = self.uid, "failed to remove pod volumes");
+                }
                 self.back_off_on_error(stopped).await;
             }
             (Step::Stop { id, name, reason, grace_s, restarts }, Some(pod)) => {
@@ -120,8 +125,12 @@ impl Worker {
                 let message = format!("Container {name} {reason}{sequel}");
                 self.agent.record_event(pod, false, "Killing", &message);
                 worker_state.restarting.extend(restarts.then(|| id.clone()));
-                let stopped = self.stop(Some(pod), observed, &id, &name, grace_s).await;
-                self.back_off_on_error(stopped).await;
+                tokio::select! {
+                    stopped = self.stop(Some(pod), observed, &id, &name, grace_s) => {
+                        self.back_off_on_error(stopped).await;
+                    }
+                    () = self.wait_for_shorter_grace(grace_s) => {}
+                }
             }
             (Step::StopAll { grace_s }, pod) => self.stop_all(pod, observed, grace_s).await,
             _ => {}
@@ -266,12 +275,10 @@ impl Worker {
         };
         worker_state.pulled.remove(text(&container.image));
         self.agent.record_event(pod, false, "Created", &format!("Created container: {name}"));
-        if let Err(error) = self
-            .agent
-            .runtime
-            .start_container(proto::StartContainerRequest { container_id: id.clone() })
-            .await
-        {
+        let request = proto::StartContainerRequest { container_id: id.clone() };
+        let started = self.agent.runtime.start_container(request).await;
+        self.remove_old_instances(observed, name).await;
+        if let Err(error) = started {
             self.agent.record_event(pod, true, "Failed", &format!("Error: {}", error.message));
             return Err(("RunContainerError", error.message));
         }
@@ -287,7 +294,6 @@ impl Worker {
             let stopped = self.stop(Some(pod), observed, &id, name, grace_period_s(pod)).await;
             self.back_off_on_error(stopped).await;
         }
-        self.remove_old_instances(observed, name).await;
         Ok(())
     }
 
@@ -322,6 +328,10 @@ impl Worker {
         if let Some(present) = images::inspect(&self.agent, image).await.map_err(inspect_error)?
             && (policy != "Always" || worker_state.pulled.contains(image))
         {
+            if !worker_state.pulled.contains(image) && !worker_state.backoffs.contains_key(name) {
+                let message = format!("Container image \"{image}\" already present on machine");
+                self.agent.record_event(pod, false, "Pulled", &message);
+            }
             return Ok(present);
         }
         if policy == "Never" {
@@ -350,7 +360,13 @@ impl Worker {
             }
             Err(error) => {
                 let message = format!("Failed to pull image \"{image}\": {}", error.message);
+                if error.message.contains("failed to parse image reference") {
+                    self.agent.record_event(pod, true, "InspectFailed", &message);
+                    return Err(("InvalidImageName", message));
+                }
                 self.agent.record_event(pod, true, "Failed", &message);
+                let backoff = format!("Back-off pulling image \"{image}\"");
+                self.agent.record_event(pod, false, "BackOff", &backoff);
                 let is_retry =
                     worker_state.backoffs.get(name).is_some_and(|backoff| backoff.failures > 0);
                 let reason = if is_retry { "ImagePullBackOff" } else { "ErrImagePull" };
@@ -399,7 +415,14 @@ impl Worker {
             items(&container.volume_mounts).iter().any(|it| it.mount_path == "/etc/hosts");
         if !mounts_hosts {
             let hosts = pod_dir(&self.agent, &self.uid).join("hosts");
-            fs::write(&hosts, volumes::hosts(pod, address))?;
+            let content = volumes::hosts(pod, address);
+            // Running containers share the file, and would see it empty for a moment.
+            let read =
+                |file: fs::File| std::io::read_to_string(file.take(content.len() as u64 + 1));
+            if !fs::File::open(&hosts).and_then(read).is_ok_and(|current| current == content) {
+                fs::write(&hosts, content)?;
+                fs::set_permissions(&hosts, fs::Permissions::from_mode(0o644))?;
+            }
             mounts.push(mount("/etc/hosts", &hosts));
         }
         Ok(mounts)
@@ -446,7 +469,8 @@ impl Worker {
             // The container is stopped even if the hook fails.
             let _ = self.run_hook(pod, observed, name, id, "preStop", timeout).await;
         }
-        let remaining_s = grace_s.saturating_sub(now() - started_at).max(1);
+        let remaining_s =
+            grace_s.saturating_sub(now() - started_at).max(grace_s.clamp(1, EXTRA_GRACE_S));
         self.agent.runtime.stop_container(id, remaining_s).await
     }
 
@@ -478,29 +502,27 @@ impl Worker {
                     .await;
             for name in sidecar_names.iter().rev() {
                 for instance in sidecars.iter().filter(|instance| instance.name == **name) {
-                    results.push(stop(instance, (grace_s - (now() - started_at)).max(1)).await);
+                    let remaining_s = grace_s - (now() - started_at);
+                    results.push(
+                        stop(instance, remaining_s.max(grace_s.clamp(1, EXTRA_GRACE_S))).await,
+                    );
                 }
             }
             results
         };
-        let mut desired = self.desired.clone();
-        // A later delete may shorten the grace period.
-        let has_shorter_grace = |pod: &Pod| {
-            pod.metadata.deletion_grace_period_seconds.is_some_and(|grace| grace < grace_s)
-        };
-        let grace_shortened = async {
-            if pod.is_none() {
-                // The pod object is gone, so the grace period cannot change.
-                std::future::pending::<()>().await;
-            }
-            drop(
-                desired.wait_for(|pod| pod.as_ref().is_none_or(|pod| has_shorter_grace(pod))).await,
-            )
-        };
         tokio::select! {
             results = stop_in_order => for result in results { self.back_off_on_error(result).await; },
-            _ = grace_shortened => {}
+            // Once the pod object is gone, the grace period cannot change.
+            () = self.wait_for_shorter_grace(grace_s), if pod.is_some() => {}
         }
+    }
+
+    /// Completes when the pod is gone, or is deleted with a grace period below `grace_s`.
+    async fn wait_for_shorter_grace(&self, grace_s: i64) {
+        let is_shorter = |pod: &Arc<Pod>| {
+            pod.metadata.deletion_grace_period_seconds.is_some_and(|grace| grace < grace_s)
+        };
+        drop(self.desired.clone().wait_for(|pod| pod.as_ref().is_none_or(is_shorter)).await);
     }
 
     /// Runs a lifecycle hook, if defined, with a timeout. Failures are recorded as Events.

@@ -10,6 +10,7 @@ mod ownership;
 mod projection;
 
 use std::{
+    collections::BTreeSet,
     fmt::Write as _,
     fs, io,
     os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
@@ -95,13 +96,19 @@ fn memory_volume_bytes(
 }
 
 /// Creates or refreshes each volume of a pod, whether or not others fail. A volume that cannot be
-/// refreshed keeps its files. Failures are recorded as `FailedMount` Events.
+/// refreshed keeps its files. Failures are recorded as `FailedMount` Events. As with the kubelet,
+/// a volume that no container mounts is skipped, so its source need not exist.
 ///
 /// # Errors
 /// Returns the kubelet-style messages of the volumes that could not be set up.
 pub(crate) async fn mount(agent: &AgentContext, pod: &Pod) -> Result<(), String> {
     let (mut failures, mut bytes_left) = (Vec::new(), projection::POD_BYTES_MAX);
-    for volume in items(&pod.spec().volumes) {
+    let ephemeral = items(&pod.spec().ephemeral_containers).iter().map(|it| &it.volume_mounts);
+    let mounts = pod.init_and_regular_containers().map(|it| &it.volume_mounts).chain(ephemeral);
+    let used: BTreeSet<&String> = mounts.flat_map(items).map(|mount| &mount.name).collect();
+    // A claim's link also marks it as in use.
+    let is_needed = |volume: &&Volume| is_claim(volume) || used.contains(&volume.name);
+    for volume in items(&pod.spec().volumes).iter().filter(is_needed) {
         if let Err(reason) = set_up(agent, pod, volume, &mut bytes_left).await
             && failures.len() < FAILURES_MAX
         {
@@ -283,6 +290,13 @@ pub(crate) async fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
     local_volumes::remove_tree(&dir).await
 }
 
+/// Frees the memory and disk space of a finished pod's volumes. Its termination messages stay.
+pub(super) async fn release(agent: &AgentContext, uid: &str) -> io::Result<()> {
+    let dir = pod_dir(agent, uid);
+    subpaths::unmount_all(&dir)?;
+    local_volumes::remove_tree(&dir.join("volumes")).await
+}
+
 /// Returns whether containers may write to the volume.
 fn is_writable(volume: &Volume) -> bool {
     let claim = volume.persistent_volume_claim.as_ref();
@@ -312,6 +326,10 @@ pub(super) fn mounts(
             None if is_claim(volume) => claim_target(&volume_dir(agent, pod, volume))?,
             None => volume_dir(agent, pod, volume),
         };
+        // The runtime would create an empty directory.
+        if volume.host_path.is_none() && !path.exists() {
+            return Err(format!("volume {name} is not set up"));
+        }
         if text(&mount.recursive_read_only) == "Enabled" {
             return Err(format!("volume {name}: recursiveReadOnly Enabled is not supported"));
         }
@@ -333,7 +351,7 @@ pub(super) fn mounts(
             _ => proto::MountPropagation::PropagationPrivate,
         };
         mounts.push(proto::Mount {
-            container_path: mount.mount_path.clone(),
+            container_path: Path::new("/").join(&mount.mount_path).display().to_string(),
             host_path: path.display().to_string(),
             // Volumes that the agent writes are read-only, so containers cannot plant symlinks in
             // them.

@@ -44,6 +44,11 @@ fn write_files(data_dir: &Path, files: &Files, group: Option<u32>) -> io::Result
     for (path, (bytes, mode, owner)) in files {
         let file = data_dir.join(path);
         file.parent().map_or(Ok(()), fs::create_dir_all)?;
+        // The agent's umask must not lock out containers that run as another user.
+        for dir in file.ancestors().skip(1).take_while(|dir| dir.starts_with(data_dir)) {
+            let mode = fs::metadata(dir)?.permissions().mode();
+            fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o755))?;
+        }
         fs::write(&file, bytes)?;
         std::os::unix::fs::chown(&file, *owner, group)?;
         let added = if group.is_some() { GROUP_READ_MODE } else { 0 };
