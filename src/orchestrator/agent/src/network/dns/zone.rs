@@ -117,6 +117,12 @@ impl Zone<'_> {
         let relative = name.strip_suffix(self.domain).and_then(|prefix| prefix.strip_suffix('.'));
         let Some(relative) = relative else { return Lookup::Forward };
         match relative.split('.').collect::<Vec<_>>().as_slice() {
+            // Many nginx configurations name their resolver like this, and do not load without it.
+            ["kube-dns", "kube-system", "svc"]
+                if self.catalog.services.get("kube-system", "kube-dns").is_none() =>
+            {
+                existing(vec![address_record(self.server.into())])
+            }
             [prefix @ .., service, namespace, "svc"] => {
                 let service = self.catalog.services.get(namespace, service);
                 service.map_or(Lookup::NxDomain, |service| self.service(service, prefix, wants_srv))
@@ -301,6 +307,8 @@ mod tests {
             ("dns-version.z", "1.1.0"),
             ("z", "SOA NS"),
             ("ns.dns.z", "10.96.0.10"),
+            ("kube-dns.kube-system.svc.z", "10.96.0.10"),
+            ("kube-dns.n.svc.z", "NxDomain"),
             ("web.n.svc.z", "10.96.0.7 web.n.svc.z:80"),
             ("_http._tcp.web.n.svc.z", "web.n.svc.z:80"),
             ("_http._udp.web.n.svc.z", "NxDomain"),
