@@ -278,6 +278,20 @@ def service_options(lab):
             return any(item.get("elem") for item in sets if item["name"].startswith(f"clients-{address}-"))
         wait_for(lambda: not remembers_client("brief"), "the affinity to expire", 20)
 
+        # A cluster IP leads to another node also from a host address to which that node has no route,
+        # and from a client that routes the Service CIDR to a node.
+        t.kubectl("label", "pod", "on-b", "far=yes")
+        t.apply(service("far", "server", selector={"far": "yes"}))
+        far, hidden = t.cluster_ip("far"), "203.0.113.77"
+        curl = f"curl -s --noproxy '*' --connect-timeout 1 http://{far}/cgi-bin/who"
+        for machine, kind, entry, options in (("a", "addr", f"{hidden}/32 dev lo", f"--interface {hidden}"), ("lan", "route", f"{far}/32 via {NODES['a']}", "")):
+            run = lab.machines[machine].sh
+            run(f"ip {kind} add {entry}")
+            try:
+                wait_for(lambda: "pod=on-b" in run(f"{curl} {options}"), f"the cluster IP on {machine}", 20)
+            finally:
+                run(f"ip {kind} delete {entry}")
+
         # A load balancer's address keeps the client's address and admits only the source ranges.
         lan, address = lab.machines["lan"], "198.51.100.8"
         t.kubectl("patch", "service", "outer", "--subresource=status", "--type=merge", "-p", json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": address}]}}}))

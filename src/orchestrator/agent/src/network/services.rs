@@ -35,8 +35,8 @@ use super::{
         Key, Ruleset, SetKind,
         rule::{
             DROP, MASQUERADE, REJECT, any_of, concat, ct, daddr, destination, dport, has_mark,
-            has_no_return_route, header, iifname, is, is_local, is_not, l4proto, oifname, saddr,
-            toggle_mark, transport_bits, vmap,
+            has_no_return_route, header, iifname, is, is_local, is_not, l4proto, oifname,
+            original_daddr, saddr, toggle_mark, transport_bits, vmap,
         },
     },
     objects::{Catalog, Problem, Protocol, is_ready, list, port_number},
@@ -422,7 +422,7 @@ fn is_reserved(input: &RulesetInput<'_>, address: SocketAddrV4) -> bool {
 }
 
 fn add_base_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
-    let NetworkConfig { cluster_cidr, node_cidr, dns, .. } = *input.config;
+    let NetworkConfig { cluster_cidr, node_cidr, service_cidr, dns, .. } = *input.config;
     ruleset.set("services", SetKind::Map, Key::DESTINATION);
     ruleset.set("ports", SetKind::Map, Key::PORT);
     ruleset.set("closed", SetKind::Plain, Key::DESTINATION);
@@ -451,6 +451,16 @@ fn add_base_chains(ruleset: &mut Ruleset<Chain>, input: &RulesetInput<'_>) {
             is(saddr(), cluster_cidr),
             is_not(daddr(), cluster_cidr),
             is_not(daddr(), dns),
+            is_not(oifname(), input.config.pod_links),
+            is_not(oifname(), "lo"),
+            MASQUERADE,
+        ]);
+        // The host chose its source for the route to the cluster IP, so the endpoint may have no
+        // route back to it. The reply to a client outside the cluster would bypass this node.
+        leave.push(vec![
+            is_translated(),
+            is_not(saddr(), cluster_cidr),
+            is(original_daddr(), service_cidr),
             is_not(oifname(), input.config.pod_links),
             is_not(oifname(), "lo"),
             MASQUERADE,
