@@ -124,6 +124,16 @@ def static_volumes(lab):
         wait_for(lambda: field(lab, "pv/disk", ".status.phase") == "Released", "the volume to be released")
         assert_equal((disk / "note").read_text(), "precious\n")
 
+        # Older manifests name the class in an annotation, on either side.
+        def annotated(item, name):
+            item["metadata"]["annotations"] = {"volume.beta.kubernetes.io/storage-class": name}
+            return item
+
+        source = {"hostPath": {"path": str(disk)}}
+        create(lab, volume("new", "1Gi", storageClassName="one", **source), annotated(claim("old"), "one"),
+               annotated(volume("old", "1Gi", **source), "two"), claim("new", storageClassName="two"))
+        wait_for(lambda: [field(lab, f"pvc/{name}", ".spec.volumeName") for name in ("old", "new")] == ["new", "old"], "the claims to bind")
+
 
 @check
 def volume_on_a_lost_node(lab):

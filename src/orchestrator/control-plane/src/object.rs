@@ -27,6 +27,8 @@ use self::projection::Projection;
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 /// Finalizer that protects a volume while it is bound. Added on create.
 pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
+/// Deprecated annotation of a claim or volume that takes precedence over `storageClassName`.
+pub(crate) const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// Annotation that marks a default StorageClass.
 pub(crate) const DEFAULT_STORAGE_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 

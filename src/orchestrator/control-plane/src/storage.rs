@@ -16,7 +16,7 @@ use tripod_kube_api::{local_volume, quantity::Quantity};
 
 use crate::{
     cache::snapshot::Snapshot,
-    object::{Key, Object},
+    object::{Key, Object, STORAGE_CLASS_ANNOTATION},
     runtime::controller::{Typed, Write, label_selector},
 };
 
@@ -79,14 +79,22 @@ pub(crate) fn reclaim_policy(volume: &PersistentVolume) -> &str {
 
 /// Returns the storage class and volume mode, which a volume and its claim must share.
 pub(crate) fn volume_class(volume: &PersistentVolume) -> [&str; 2] {
-    let fields = volume.spec.as_ref().map(|spec| [&spec.storage_class_name, &spec.volume_mode]);
-    fields.map_or([""; 2], |fields| fields.map(|field| field.as_deref().unwrap_or_default()))
+    let spec = volume.spec.as_ref();
+    let class = annotation(&volume.metadata, STORAGE_CLASS_ANNOTATION)
+        .or_else(|| spec?.storage_class_name.as_deref());
+    [class, spec.and_then(|spec| spec.volume_mode.as_deref())].map(Option::unwrap_or_default)
 }
 
 /// Like [`volume_class`], for a claim.
 pub(crate) fn claim_class(claim: &PersistentVolumeClaim) -> [&str; 2] {
-    let fields = claim.spec.as_ref().map(|spec| [&spec.storage_class_name, &spec.volume_mode]);
-    fields.map_or([""; 2], |fields| fields.map(|field| field.as_deref().unwrap_or_default()))
+    let mode = claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
+    [requested_class(claim), mode].map(Option::unwrap_or_default)
+}
+
+/// Returns the storage class that a claim asks for, or `None` if it takes the default.
+pub(crate) fn requested_class(claim: &PersistentVolumeClaim) -> Option<&str> {
+    annotation(&claim.metadata, STORAGE_CLASS_ANNOTATION)
+        .or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())
 }
 
 pub(crate) fn volume_modes(volume: &PersistentVolume) -> &[String] {

@@ -10,7 +10,10 @@ use tripod_kube_api::{
 
 use super::{Attributes, Operation};
 use crate::{
-    object::{DEFAULT_STORAGE_CLASS, PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
+    object::{
+        DEFAULT_STORAGE_CLASS, PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER,
+        STORAGE_CLASS_ANNOTATION,
+    },
     resources::{claims, kind, nodes, pods, volumes},
 };
 
@@ -71,7 +74,9 @@ pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<()
             DEFAULT_CLASS_ANNOTATION,
             "ingressClassName",
         ),
-        "PersistentVolumeClaim" => {
+        "PersistentVolumeClaim"
+            if object["metadata"]["annotations"][STORAGE_CLASS_ANNOTATION].is_null() =>
+        {
             (kind("storage.k8s.io/v1", "StorageClass"), DEFAULT_STORAGE_CLASS, "storageClassName")
         }
         _ => return Ok(()),

@@ -13,7 +13,10 @@ use tripod_kube_api::{
 };
 
 use super::Attributes;
-use crate::{object::ResourceList, resources::pods};
+use crate::{
+    object::{ResourceList, STORAGE_CLASS_ANNOTATION},
+    resources::pods,
+};
 
 /// Quantities by quota resource name.
 pub(crate) type Usage = BTreeMap<String, Quantity>;
@@ -27,9 +30,6 @@ const LEGACY_COUNT_RESOURCES: [&str; 6] = [
     "secrets",
     "services",
 ];
-
-/// Annotation that takes precedence over a claim's `storageClassName`.
-const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 fn count(number: usize) -> Quantity {
     Quantity::from_milli(i64::try_from(number).unwrap_or(0).saturating_mul(1000))

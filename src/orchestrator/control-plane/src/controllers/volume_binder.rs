@@ -46,8 +46,7 @@ static CLAIMS_BY_VOLUME: Index = Index::new::<PersistentVolumeClaim>("volume", |
 pub(super) static UNBOUND_CLAIMS_BY_CLASS: Index =
     Index::new::<PersistentVolumeClaim>("unbound", |claim| {
         let claim = claim.typed::<PersistentVolumeClaim>().filter(|_| volume_key(claim).is_none());
-        let classes = claim.iter().flat_map(|claim| &claim.spec).map(|it| &it.storage_class_name);
-        classes.map(|class| class.as_deref().unwrap_or(DEFAULT).to_owned()).collect()
+        claim.iter().map(|it| storage::requested_class(it).unwrap_or(DEFAULT).to_owned()).collect()
     });
 static DEFAULT_CLASSES: Index = Index::new::<StorageClass>("default", |class| {
     let class = class.typed::<StorageClass>();
@@ -213,7 +212,7 @@ impl VolumeBinder {
 /// Gives the newest default class to a claim that has none. The built-in class comes last, and only
 /// takes claims that it can serve.
 fn assign_default_class(claim: &Claim, snapshot: &Snapshot) -> Option<Write> {
-    if claim.spec.as_ref()?.storage_class_name.is_some() {
+    if storage::requested_class(claim).is_some() {
         return None;
     }
     let is_builtin = |class: &Typed<StorageClass>| {
