@@ -46,7 +46,8 @@ const IMAGE_ANNOTATION: &str = "tripod.io/image";
 const REJECTION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time between syncs of a pod.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// Seconds the runtime may take to report that a failed container was OOM-killed.
+/// Seconds the runtime may take to report that a failed container was OOM-killed. A container that
+/// backs off is reported as terminated for this long.
 const EXIT_REASON_DELAY_S: i64 = 3;
 /// Interval between refreshes of ConfigMap and Secret volumes.
 const VOLUME_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -448,12 +449,9 @@ fn pod_to_report<'a>(
     (!is_removed).then_some(if observed.has_running_containers() { stored } else { effective })
 }
 
-/// Returns `false` while the runtime may still change the container's exit reason.
+/// Returns `false` while a container's exit is so recent that its status may still change.
 fn is_status_final(instance: &ContainerInstance, now: i64) -> bool {
-    instance
-        .exit
-        .as_ref()
-        .is_none_or(|exit| exit.reason != "Error" || now - exit.finished_at > EXIT_REASON_DELAY_S)
+    instance.exit.as_ref().is_none_or(|exit| now - exit.finished_at > EXIT_REASON_DELAY_S)
 }
 
 fn container_from_status(sandbox: &str, mut status: proto::ContainerStatus) -> ContainerInstance {

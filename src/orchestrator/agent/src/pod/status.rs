@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::{
-    latest_by_name,
+    is_status_final, latest_by_name,
     object::{ContainerExt as _, EVICTED, List, PodExt as _, items, terminated, text},
     plan::{self, ContainerInstance, ObservedPod, WorkerState},
 };
@@ -299,6 +299,10 @@ impl Reporter<'_> {
         }
         let delay_s = plan::restart_delay_s(container, instance, self.observed);
         if instance.exit.as_ref()?.finished_at + delay_s > self.now && delay_s > 0 {
+            // Like the kubelet, show the exit first. Clients wait for `Error` or `OOMKilled`.
+            if !instance.must_restart && !is_status_final(instance, self.now) {
+                return None;
+            }
             let delay = match delay_s {
                 ..60 => format!("{delay_s}s"),
                 _ => format!("{}m{}s", delay_s / 60, delay_s % 60),
@@ -478,6 +482,15 @@ mod tests {
             "CrashLoopBackOff"
         );
         assert_eq!(crashing["containerStatuses"][0]["restartCount"], 1);
+    }
+
+    #[test]
+    fn crashed_container_is_terminated_before_it_backs_off() {
+        let mut containers = vec![instance(1, Some(1)), instance(0, Some(1))];
+        containers[0].exit.as_mut().unwrap().finished_at = 999;
+        let crashed = status("OnFailure", containers, &WorkerState::default());
+        assert_eq!(crashed["containerStatuses"][0]["state"]["terminated"]["reason"], "Error");
+        assert_eq!(crashed["phase"], "Running");
     }
 
     /// Builds the status of `pod`, in which every running container but `unready` is ready.
