@@ -195,9 +195,11 @@ impl HandlerTarget {
             let response = self.send(&url, get, user_agent).await;
             let response = response
                 .map_err(|error| HandlerError::Failed(format!("Get \"{url}\": {error}")))?;
-            match response.redirect.map(|location| url.follow(&location)) {
-                Some(Some(next)) => url = next,
-                Some(None) => return Ok(Some("Probe terminated redirects".to_owned())),
+            match response.redirect.map(|location| url.follow(&location).ok_or(location)) {
+                Some(Ok(next)) => url = next,
+                Some(Err(to)) => {
+                    return Ok(Some(format!("Probe terminated redirects to {to:.256}")));
+                }
                 None if !is_probe || (200..400).contains(&response.code) => return Ok(None),
                 None => {
                     let message = format!("HTTP probe failed with statuscode: {}", response.code);
