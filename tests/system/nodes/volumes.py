@@ -222,6 +222,7 @@ def mount_limits(lab):
         wait_until_ready(lab, "bounded")
         sizes = exec_in(lab, "bounded", "stat", "-f", "-c", "%b %S", "/memory", TOKEN).splitlines()
         assert_equal([int(blocks) * int(size) >> 20 for blocks, size in map(str.split, sizes)], [48, 128])
+        assert_equal(exec_in(lab, "bounded", "stat", "-c", "%a", "/memory"), "1777\n")
         status = json.loads(field(lab, "pod/bounded", ".status.containerStatuses[0]"))
         assert_equal(status["volumeMounts"][0], {"name": "memory", "mountPath": "/memory"})
         assert_equal(status["volumeMounts"][1]["recursiveReadOnly"], "Disabled")

@@ -257,7 +257,8 @@ fn set_up_empty_dir(
     if is_in_memory {
         mount_tmpfs(dir, MountFlags::empty(), format!("size={}", memory_bytes()))?;
     }
-    set_root_mode(dir, 0o777, group)
+    // As with the kubelet, a tmpfs keeps its sticky bit. Ruby requires it of a temporary directory.
+    set_root_mode(dir, if is_in_memory { 0o1777 } else { 0o777 }, group)
 }
 
 /// Checks the type of a hostPath, creating it for the `*OrCreate` types.
