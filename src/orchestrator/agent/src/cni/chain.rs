@@ -238,7 +238,7 @@ mod tests {
             ("{{mtu}}", "{{size}}", "unknown placeholder \"size\""),
             ("{{mtu}}", "{{mtu", "closing }}"),
             ("{{dataDir}}", "{{nodeInterface}}", "nodeInterface has no value"),
-            ("{{mtu}},", "{{mtu}}", "line 11"),
+            ("{{mtu}},", "{{mtu}}", "line 12"),
             ("\"plugins\"", "\"other\"", "missing field `plugins`"),
             ("\"plugins\"", "\"plugins\": [], \"other\"", "no plugins"),
             ("\"portmap\"", "\"../sh\"", "not a valid name"),
