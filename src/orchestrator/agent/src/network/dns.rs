@@ -3,6 +3,7 @@
 mod zone;
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
@@ -11,6 +12,7 @@ use std::{
 
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use nftables::types::NfHook;
+use parking_lot::Mutex;
 use simple_dns::{
     CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE,
     rdata::{OPT, RData},
@@ -19,7 +21,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use self::zone::{Lookup, TTL_S, Zone, owned_name, start_of_authority};
@@ -41,6 +43,8 @@ use crate::informer::Informer;
 
 /// Timeout for a query to an upstream server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an upstream server that has not responded is asked last.
+const UPSTREAM_PENALTY: Duration = Duration::from_secs(10);
 /// Delay after a failed `accept`, such as when no file descriptor is left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum size of a UDP message.
@@ -60,6 +64,23 @@ const STANDBYS_MAX: usize = 3;
 static FORWARDS: Slots = Slots::new(256);
 static QUERIES: Slots = Slots::new(1024);
 static CONNECTIONS: Slots = Slots::new(256);
+static UPSTREAMS: Mutex<Upstreams> = Mutex::new(Upstreams(BTreeMap::new()));
+
+/// When each upstream server has last failed. One that is down must not delay every query.
+struct Upstreams(BTreeMap<Ipv4Addr, Instant>);
+
+impl Upstreams {
+    /// Returns the name servers of a `resolv.conf` in the order in which to ask them.
+    fn order(&mut self, config: &str, now: Instant) -> Vec<Ipv4Addr> {
+        self.0.retain(|_, failed_at| now - *failed_at < UPSTREAM_PENALTY);
+        let parse = |line: &str| {
+            line.trim().strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
+        };
+        let mut servers: Vec<Ipv4Addr> = config.lines().filter_map(parse).collect();
+        servers.sort_by_key(|server| self.0.contains_key(server));
+        servers
+    }
+}
 
 /// The source of the cluster's records.
 #[derive(Debug)]
@@ -288,10 +309,8 @@ async fn forward(
     // Without a permit the query fails at once, so a slow upstream never delays cluster names.
     let _permit = FORWARDS.try_acquire(client)?;
     let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let servers = config.lines().filter_map(|line| {
-        line.trim().strip_prefix("nameserver ")?.trim().parse::<Ipv4Addr>().ok()
-    });
-    for server in servers.filter(|server| *server != resolver.address) {
+    let servers = UPSTREAMS.lock().order(&config, Instant::now());
+    for server in servers.into_iter().filter(|server| *server != resolver.address) {
         let query = async {
             let address = SocketAddr::from((server, 53));
             if !is_udp {
@@ -309,6 +328,7 @@ async fn forward(
         if let Ok(Some(response)) = timeout(UPSTREAM_TIMEOUT, query).await {
             return Some(response);
         }
+        UPSTREAMS.lock().0.insert(server, Instant::now());
     }
     None
 }
@@ -388,6 +408,15 @@ mod tests {
     use simple_dns::rdata::A;
 
     use super::*;
+
+    #[test]
+    fn failed_upstream_is_asked_last_for_a_while() {
+        let config = "# nameserver 10.0.0.9\nnameserver 10.0.0.1 # first\nnameserver\t10.0.0.2\n";
+        let ([first, second], now) = ([1, 2].map(|it| Ipv4Addr::new(10, 0, 0, it)), Instant::now());
+        let mut upstreams = Upstreams([(first, now)].into());
+        assert_eq!(upstreams.order(config, now), [second, first]);
+        assert_eq!(upstreams.order(config, now + UPSTREAM_PENALTY), [first, second]);
+    }
 
     #[test]
     fn masks_unknown_query_type() {
