@@ -35,9 +35,14 @@ class SmallDiskLab(Lab):
     def join(self, name):
         machine = self.machines[name]
         machine.sh(f"mkdir {machine.dir}/node; mount -t tmpfs -o size=80m tmpfs {machine.dir}/node")
-        machine.start("agent", self.tripod, "node", "--kubeconfig", self.kubeconfig, "--name", name, "--data-dir", machine.dir / "node",
-                      "--containerd", machine.dir / "c.sock", "--registries", machine.dir / "certs.d",
-                      f"--eviction-hard=nodefs.available<{THRESHOLD_MIB}Mi", "--eviction-pressure-transition-period=1s")
+        self.start_agent(name)
+
+    def start_agent(self, name, join_args=None):
+        machine = self.machines[name]
+        self.agents[name] = machine.start(
+            "agent", self.tripod, "node", "--kubeconfig", self.kubeconfig, "--name", name, "--data-dir", machine.dir / "node",
+            "--containerd", machine.dir / "c.sock", "--registries", machine.dir / "certs.d",
+            f"--eviction-hard=nodefs.available<{THRESHOLD_MIB}Mi", "--eviction-pressure-transition-period=1s")
 
 
 def available_mib(lab):
@@ -97,6 +102,15 @@ def full_volume_evicts_only_its_pod(lab):
     assert_equal(phase(lab, "bystander"), "Running")
 
 
+def agent_starts_on_a_full_disk(lab):
+    """An agent that restarts without a free block runs, so that it can free some."""
+    node = lab.machines["a"]
+    lab.stop_agent("a")
+    node.sh(f"head -c 80M /dev/zero > {node.dir}/node/ballast || true")
+    lab.start_agent("a")
+    wait_for(lambda: lab.kubectl("logs", "bystander", check=False).returncode == 0, "the agent's tunnel")
+
+
 if __name__ == "__main__":
-    runner.main(__doc__, [unused_data_is_removed_first, full_volume_evicts_only_its_pod], [start_bystander], SmallDiskLab,
-                members=["m1"], nodes=["a"])
+    runner.main(__doc__, [unused_data_is_removed_first, full_volume_evicts_only_its_pod, agent_starts_on_a_full_disk],
+                [start_bystander], SmallDiskLab, members=["m1"], nodes=["a"])

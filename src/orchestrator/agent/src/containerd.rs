@@ -24,7 +24,7 @@ use tokio::{
 
 use crate::{
     Cni, Error, Options, cni,
-    cri::{CriClient, CriError},
+    cri::{CriClient, CriError, proto},
     io_error,
 };
 
@@ -144,8 +144,11 @@ pub(crate) async fn connect_or_start(options: &Options) -> Result<(CriClient, Su
             .map_err(io_error(format!("write {}", marker.display())))?;
         // The presence of this file tells the other modules that containerd is managed.
         let _ = std::fs::remove_file(config_file(options));
-    } else {
-        import_pause_image(options).await?;
+    } else if let Err(error) = import_pause_image(options).await {
+        // Only a running agent can free a full disk, by evicting pods.
+        let image = Some(proto::ImageSpec { image: PAUSE_IMAGE.to_owned() });
+        let status = runtime.image_status(proto::ImageStatusRequest { image }).await;
+        status.ok().and_then(|status| status.image).ok_or(error)?;
     }
     tracing::info!(
         runtime = version.runtime_name,

@@ -113,9 +113,17 @@ impl ClientConfig {
         let ca_file = file("certificate-authority", ca_file, ca_data)?
             .ok_or_else(|| invalid("certificate-authority is not set"))?;
         let certificate =
-            file("client-certificate", user.client_certificate, user.client_certificate_data)?;
+            file("client-certificate", user.client_certificate, user.client_certificate_data);
         let certificate =
-            certificate.zip(file("client-key", user.client_key, user.client_key_data)?);
+            match (certificate, file("client-key", user.client_key, user.client_key_data)) {
+                // The disk may be full. A node that has joined can do with its own certificate.
+                (Err(Error::Io { .. }), _) | (_, Err(Error::Io { .. }))
+                    if dir.join("node.crt").exists() =>
+                {
+                    Some((dir.join("node.crt"), dir.join("node.key")))
+                }
+                (certificate, key) => certificate?.zip(key?),
+            };
         let token = non_empty(user.token);
         if certificate.is_none() && token.is_none() {
             return Err(invalid("user has neither a client certificate nor a token"));
@@ -314,7 +322,7 @@ async fn request_certificate(
 }
 
 /// Retries transient errors indefinitely, since the agent may start before the cluster.
-async fn retry_transient<K, F>(call: impl Fn() -> F) -> Result<K, ApiError>
+pub(crate) async fn retry_transient<K, F>(call: impl Fn() -> F) -> Result<K, ApiError>
 where
     F: Future<Output = kube::Result<K>>,
 {

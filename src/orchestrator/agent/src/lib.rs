@@ -169,9 +169,12 @@ pub(crate) fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> E
     move |source| Error::Io { action, source }
 }
 
-/// Writes a file atomically.
+/// Writes a file atomically, unless it has these contents: the agent must start on a full disk.
 pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
+    if std::fs::read(path).is_ok_and(|current| current == bytes) {
+        return Ok(());
+    }
     let temp_path = path.with_extension("tripod-new");
     let _ = std::fs::remove_file(&temp_path);
     let mut file =

@@ -34,10 +34,11 @@ use tokio::{
 use self::objects::list;
 pub use self::standby::{DNS_STANDBY_COMMAND, run_dns_standby};
 use crate::{
-    AgentContext, ApiError, Cni, Error, Options,
+    AgentContext, Cni, Error, Options,
     cni::{self, BRIDGE, Chain},
     containerd,
     cri::proto,
+    identity::retry_transient,
     informer::{Informer, key_of},
     node::pod_cidr_of,
 };
@@ -102,7 +103,7 @@ impl NetworkConfig {
             .map_err(|_| Error::Preflight(format!("node has an invalid pod CIDR: {pod_cidr:?}")))?;
         // The `kubernetes` Service has the first address of the Service CIDR.
         let services = agent.client.namespaced::<Service>("default");
-        let service = services.get("kubernetes").await.map_err(ApiError::from)?;
+        let service = retry_transient(|| services.get("kubernetes")).await?;
         let api_address = service.spec.and_then(|spec| spec.cluster_ip?.parse().ok());
         let api_address: Ipv4Addr = api_address.ok_or_else(|| {
             Error::Preflight(

@@ -3,7 +3,7 @@
 //! It is generated here so that a node needs no registry for it. The executable is a few
 //! instructions that make the kernel reap its children and then sleep forever.
 
-use std::{io::Write as _, path::Path};
+use std::path::Path;
 
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -121,9 +121,8 @@ fn image() -> Vec<u8> {
 /// Imports the image into containerd.
 pub(super) async fn import(socket: &Path, dir: &Path) -> Result<(), Error> {
     let path = dir.join("pause.tar");
-    let mut file =
-        std::fs::File::create(&path).map_err(io_error(format!("write {}", path.display())))?;
-    file.write_all(&image()).map_err(io_error(format!("write {}", path.display())))?;
+    crate::write_file(&path, &image(), 0o644)
+        .map_err(io_error(format!("write {}", path.display())))?;
     super::import_images(socket, &path).await
 }
 
