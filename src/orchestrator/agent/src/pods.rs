@@ -168,8 +168,8 @@ impl Pods {
         current.sort_unstable();
         let changed = current
             .iter()
-            .filter(|entry| !previous.contains(entry))
-            .chain(previous.iter().filter(|entry| !current.contains(entry)));
+            .filter(|entry| previous.binary_search(entry).is_err())
+            .chain(previous.iter().filter(|entry| current.binary_search(entry).is_err()));
         for (uid, _, _) in changed {
             if let Some(handle) = self.workers.get(uid) {
                 handle.runtime_changed.notify_one();
