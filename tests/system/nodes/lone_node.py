@@ -4,6 +4,8 @@
   tests/system/nodes/lone_node.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl [CHECK...]
 """
 
+import json
+
 import runner
 import workloads
 from lab import EXTERNAL_IP, wait_for
@@ -81,5 +83,33 @@ def foreign_certificate(lab):
         t.run(pod("web", "a", "web"))
 
 
+def finished_pod_is_released(lab):
+    """A pod that ends with its sandbox, as in a reboot, frees its address and volumes, and keeps its log."""
+    space, machine = workloads.Namespace(lab, "released"), lab.machines["a"]
+    space.create(workloads.pod("once", "echo ran; exec sleep 3000", restartPolicy="Never", volumes=[{"name": "m", "emptyDir": {"medium": "Memory"}}],
+                               container={"volumeMounts": [{"name": "m", "mountPath": "/m"}]}))
+    item = space.running("once")
+    held = [machine.dir / "node/addresses/tripod" / item["status"]["podIP"], machine.dir / "node/pods" / item["metadata"]["uid"] / "volumes"]
+    assert_equal([path.exists() for path in held], [True, True])
+    machine.sh(f"pkill -9 -P $(ps -o ppid= -p {workloads.container_pid(lab, item)}) -x pause")
+    assert_equal(space.ended("once")["status"]["phase"], "Failed")
+    wait_for(lambda: not any(path.exists() for path in held), "the release")
+    assert_equal(space.kubectl("logs", "once"), "ran\n")
+
+
+def new_pod_cidr(lab):
+    """A node that was deleted, and whose pod CIDR another has taken, runs pods when it joins again."""
+    cidr = lab.kubectl("get", "node", "a", "-o", "jsonpath={.spec.podCIDR}")
+    lab.stop_agent("a")
+    lab.kubectl("delete", "node", "a")
+    lab.kubectl("create", "-f", "-", input=json.dumps({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "heir"}, "spec": {"podCIDR": cidr}}))
+    lab.start_agent("a")
+    wait_for(lambda: lab.kubectl("get", "node", "a"), "the registration")
+    with tenant(lab, "renumbered") as t:
+        t.run(pod("client", "a", "client"))
+        wait_for(lambda: t.dig("client", "example.com") == f"{EXTERNAL_IP}\n", "an external name")
+
+
 if __name__ == "__main__":
-    runner.main(__doc__, [dns_without_agent, tables_are_repaired, restarts_without_control_plane, foreign_certificate], members=["m1"], nodes=["a"])
+    runner.main(__doc__, [dns_without_agent, tables_are_repaired, restarts_without_control_plane, foreign_certificate,
+                          finished_pod_is_released, new_pod_cidr], members=["m1"], nodes=["a"])

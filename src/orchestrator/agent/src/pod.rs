@@ -138,6 +138,9 @@ impl Worker {
                     step = Step::Wait(None);
                 }
             }
+            if matches!(step, Step::Wait(_)) && stored.is_some_and(|it| it.has_terminal_phase()) {
+                self.release(&observed).await;
+            }
             let is_final =
                 observed.containers.iter().all(|container| is_status_final(container, now));
             let delay = match step {

@@ -22,6 +22,8 @@ const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "CreateContainerConfi
 /// Waiting reasons whose backoff grows to the maximum. The kubelet retries all others at each sync.
 const GROWING_REASONS: [&str; 4] =
     ["ErrImagePull", "ImagePullBackOff", "InvalidImageName", "RunContainerError"];
+/// The exit code of a container that the runtime no longer has.
+pub(super) const LOST_EXIT_CODE: i32 = 137;
 /// The backoff resets once a container has run for this many seconds.
 const BACKOFF_RESET_S: i64 = 600;
 
@@ -220,6 +222,13 @@ pub(super) fn final_status<'a>(
     (!may_repeat && !restarts_after(pod, list, container, code)).then_some(stored)
 }
 
+/// Returns whether a container that the runtime does not have was running, and must not run again.
+pub(super) fn is_lost(pod: &Pod, list: List, container: &Container) -> bool {
+    let state = stored_status(pod, list, &container.name).and_then(|it| it.state.as_ref());
+    state.is_some_and(|state| state.running.is_some())
+        && !restarts_after(pod, list, container, LOST_EXIT_CODE)
+}
+
 /// Returns the Unix time at which the pod exceeds `activeDeadlineSeconds`.
 pub(super) fn deadline(pod: &Pod) -> Option<i64> {
     let limit = pod.spec().active_deadline_seconds?;
@@ -236,6 +245,7 @@ pub(super) fn outcome(pod: &Pod, observed: &ObservedPod, now: i64) -> Option<&'s
     let latest = latest_by_name(&observed.containers);
     let exit_code = |list, container: &Container| match latest.get(&*container.name) {
         Some(instance) => final_exit_code(pod, list, container, instance),
+        None if is_lost(pod, list, container) => Some(LOST_EXIT_CODE),
         None => Some(terminated(final_status(pod, list, container)?)?.exit_code),
     };
     let has_failed = |container| exit_code(List::Init, container).is_some_and(|it| it != 0);
@@ -421,6 +431,7 @@ impl Planner<'_> {
             None if list != List::Init && final_status(pod, list, container).is_some() => {
                 return None;
             }
+            None if is_lost(pod, list, container) => return None,
             None => {
                 let stored = stored_status(pod, list, name);
                 let count = stored
@@ -667,6 +678,27 @@ mod tests {
         let stopped = ContainerInstance { must_restart: true, ..old(Some((0, 199))) };
         assert_eq!(plan(&spec, vec![stopped]), start("a", 1, false));
         assert_eq!(plan(&spec, vec![instance("a", 0, None)]), Step::Wait(None), "image unknown");
+    }
+
+    #[test]
+    fn lost_container_runs_again_only_if_its_policy_allows() {
+        let step = |policy: &str, observed: &ObservedPod| {
+            let pod = json!({
+                "spec": { "restartPolicy": policy, "containers": [{ "name": "a" }, { "name": "b" }] },
+                "status": { "containerStatuses": [
+                    { "name": "a", "state": { "running": {} } },
+                    { "name": "b", "state": { "running": {} } },
+                ] },
+            });
+            next(Some(&pod), observed, &WorkerState::default(), 200)
+        };
+        let (wiped, partial) = (ObservedPod::default(), observed(vec![instance("b", 0, None)]));
+        assert_eq!(
+            [step("Never", &wiped), step("Never", &partial)],
+            [const { Step::Wait(None) }; 2]
+        );
+        assert_eq!(step("OnFailure", &wiped), Step::CreateSandbox { attempt: 0 });
+        assert_eq!(step("OnFailure", &partial), start("a", 0, false));
     }
 
     #[test]

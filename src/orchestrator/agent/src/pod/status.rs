@@ -102,11 +102,11 @@ fn names<'a>(statuses: impl Iterator<Item = &'a ContainerStatus>) -> String {
     statuses.map(|status| status.name.as_str()).collect::<Vec<_>>().join(" ")
 }
 
-/// Terminates the status of a container that is still waiting when its pod ends.
+/// Terminates the status of a container that is gone, or still waiting when its pod ends.
 fn mark_as_lost(status: &mut ContainerStatus) {
     if waiting_state(status).is_some() {
         status.state = Some(state_after(Some(ContainerStateTerminated {
-            exit_code: 137,
+            exit_code: plan::LOST_EXIT_CODE,
             reason: optional("ContainerStatusUnknown"),
             message: optional("The container could not be located when the pod was terminated"),
             ..ContainerStateTerminated::default()
@@ -198,7 +198,10 @@ impl Reporter<'_> {
         let latest = latest_by_name(&self.observed.containers);
         let status = |container: &Container| {
             let instance = latest.get(&*container.name).copied();
-            let status = self.container_status(list, container, instance);
+            let mut status = self.container_status(list, container, instance);
+            if instance.is_none() && plan::is_lost(self.pod, list, container) {
+                mark_as_lost(&mut status);
+            }
             // Containers are removed with their sandbox, but the API server rejects a status in
             // which one that has finished is no longer terminated.
             match plan::final_status(self.pod, list, container) {

@@ -137,6 +137,24 @@ impl Worker {
         }
     }
 
+    /// Frees the address, host ports and volumes of a finished pod, which keeps its logs. The
+    /// directory of the volumes goes last, so that the next sync retries a failure.
+    pub(super) async fn release(&self, observed: &ObservedPod) {
+        if !volumes::root(&self.agent, &self.uid).exists() {
+            return;
+        }
+        // A sandbox that ended by itself, such as in a reboot, keeps its address until it is stopped.
+        for sandbox in &observed.sandboxes {
+            let stop = proto::StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() };
+            if let Err(error) = self.agent.runtime.stop_pod_sandbox(stop).await {
+                return tracing::warn!(%error, uid = self.uid, "failed to stop sandbox; retrying");
+            }
+        }
+        if let Err(error) = volumes::release(&self.agent, &self.uid).await {
+            tracing::warn!(%error, uid = self.uid, "failed to remove volumes; retrying");
+        }
+    }
+
     /// Logs a runtime error and sleeps before the retry.
     async fn back_off_on_error(&self, result: Result<(), CriError>) {
         if let Err(error) = result {
@@ -156,6 +174,8 @@ impl Worker {
 
     async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), String> {
         volumes::check_mount_count(pod)?;
+        let root = volumes::root(&self.agent, &self.uid);
+        fs::create_dir_all(&root).map_err(|error| format!("{}: {error}", root.display()))?;
         volumes::mount(&self.agent, pod).await?;
         let log_dir = pod_log_dir(&self.agent, &self.uid);
         let log_dir = log_files::create_pod_dir(&log_dir, pod)
@@ -341,7 +361,15 @@ impl Worker {
             return Err(("ErrImageNeverPull", message));
         }
         self.agent.record_event(pod, false, "Pulling", &format!("Pulling image \"{image}\""));
+        let mut desired = self.desired.clone();
+        let has_new_image = |pod: &Option<Arc<Pod>>| {
+            let current = pod.as_ref().and_then(|pod| pod.container(name));
+            current.is_some_and(|current| current.image != container.image)
+        };
+        let image_changed = async { drop(desired.wait_for(has_new_image).await) };
         let pulled = tokio::select! {
+            // A registry that hangs must not hold up a corrected image.
+            () = image_changed => return Err(("ContainerCreating", String::new())),
             pulled = images::pull(&self.agent, pod, image) => pulled,
             // Abort the pull if the pod is deleted or evicted.
             () = self.wait_for_end() => return Err(("ContainerCreating", String::new())),

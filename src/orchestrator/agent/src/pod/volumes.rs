@@ -284,6 +284,11 @@ fn check_host_path(path: &Path, kind: &str) -> Result<(), String> {
     Err(format!("hostPath type check failed: {} is not a {expected}", path.display()))
 }
 
+/// Returns the directory of the volumes that end with a pod.
+pub(super) fn root(agent: &AgentContext, uid: &str) -> PathBuf {
+    pod_dir(agent, uid).join("volumes")
+}
+
 /// Unmounts a pod's volumes and removes its directory.
 pub(crate) async fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
     let dir = pod_dir(agent, uid);
