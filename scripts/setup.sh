@@ -40,12 +40,14 @@ nft nftables
 node nodejs
 npm npm
 openssl openssl
+pgrep procps
 protoc protobuf-compiler
 python3 python3
 runc runc
 strace strace
 systemd-analyze systemd
 unshare util-linux
+wget wget
 wrk wrk
 PACKAGES
 [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
