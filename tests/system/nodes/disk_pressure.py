@@ -108,7 +108,7 @@ def agent_starts_on_a_full_disk(lab):
     lab.stop_agent("a")
     node.sh(f"head -c 80M /dev/zero > {node.dir}/node/ballast || true")
     lab.start_agent("a")
-    wait_for(lambda: lab.kubectl("logs", "bystander", check=False).returncode == 0, "the agent's tunnel")
+    wait_for(lambda: (node.dir / "agent.log").read_text().count("node registered") == 2, "the agent's start")
 
 
 if __name__ == "__main__":
