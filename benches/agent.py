@@ -8,15 +8,12 @@ import argparse
 import json
 import pathlib
 import re
-import shutil
-import signal
 import sys
-import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests/system/nodes"))
-from lab import Lab, wait_for  # noqa: E402
+from lab import single_node, wait_for  # noqa: E402
 from resources import AUTOSCALED, get  # noqa: E402
 from tools import exec_in  # noqa: E402
 
@@ -71,17 +68,10 @@ def main():
     parser.add_argument("--pods", type=int, default=50, choices=range(1, 101), metavar="1..100")
     parser.add_argument("--rounds", type=int, default=3, help="how often the autoscaler is measured")
     args = parser.parse_args()
-    directory = tempfile.mkdtemp(prefix="tripod-nodes-")
-    lab = Lab(directory + "/lab", args.tripod, args.kubectl, members=["m1"], nodes=["a"])
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # run the cleanup below
-    try:
-        lab.up()
+    with single_node(args.tripod, args.kubectl) as lab:
         report = {"idle_memory_mb": memory_mb(lab), "autoscaler_reaction_s": autoscaler_reactions_s(lab, args.rounds)}
         report |= {"pods": args.pods, "memory_mb": memory_with_pods(lab, args.pods)}
         print(json.dumps(report))
-    finally:
-        lab.down()
-        shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

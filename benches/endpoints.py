@@ -13,11 +13,8 @@ import json
 import math
 import pathlib
 import re
-import shutil
-import signal
 import subprocess
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -25,7 +22,7 @@ REPOSITORY = pathlib.Path(__file__).resolve().parents[1]
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(REPOSITORY / "tests/system/nodes"))
 
-from lab import Lab, wait_for  # noqa: E402
+from lab import single_node, wait_for  # noqa: E402
 from networking import pod, tenant  # noqa: E402
 
 NAMESPACE, PROXY_PORT = "measured", 8001
@@ -122,15 +119,8 @@ def main():
     options = parser.parse_args()
     if options.on_node:
         return measure(options.services, options.changes, options.on_node)
-    directory = tempfile.mkdtemp(prefix="tripod-endpoints-")
-    lab = Lab(directory + "/lab", options.tripod, options.kubectl, members=["m1"], nodes=["a"])
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    try:
-        lab.up()
+    with single_node(options.tripod, options.kubectl) as lab:
         run(lab, options)
-    finally:
-        lab.down()
-        shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

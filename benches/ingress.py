@@ -13,19 +13,16 @@ import json
 import os
 import pathlib
 import re
-import shutil
-import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 
 REPOSITORY = pathlib.Path(__file__).resolve().parents[1]
 TOOLS = REPOSITORY / "target/tools"
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(REPOSITORY / "tests/system/nodes"))
 
-from lab import NODES, Lab, wait_for  # noqa: E402
+from lab import NODES, single_node, wait_for  # noqa: E402
 
 HOST = "shop.example.com"
 PORTS = {"http": {"tripod": 80, "traefik": 8080}, "https": {"tripod": 443, "traefik": 8443}}
@@ -94,16 +91,9 @@ def main():
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=3)
     options = parser.parse_args()
-    directory = tempfile.mkdtemp(prefix="tripod-ingress-")
     flags = ["--image-gc-high-threshold=100", *(f"--image-archive={TOOLS}/shop-images/{image}.tar" for image in ("nginx", "redis"))]
-    lab = Lab(directory + "/lab", options.tripod, TOOLS / "kubectl/bin/kubectl", members=["m1"], nodes=["a"], agent_flags=flags)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    try:
-        lab.up()
+    with single_node(options.tripod, TOOLS / "kubectl/bin/kubectl", agent_flags=flags) as lab:
         compare(lab, options)
-    finally:
-        lab.down()
-        shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,9 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import tarfile
+import tempfile
 import time
 
 # A minimal init process that reaps orphans.
@@ -258,6 +260,20 @@ class Lab:
 
 def flags_for(flags, name):
     return flags.get(name, ()) if isinstance(flags, dict) else flags
+
+
+@contextlib.contextmanager
+def single_node(tripod, kubectl, **options):
+    """Runs a lab of one member and one node in a temporary directory, and removes it even after SIGTERM."""
+    directory = tempfile.mkdtemp(prefix="tripod-nodes-")
+    lab = Lab(directory + "/lab", tripod, kubectl, members=["m1"], nodes=["a"], **options)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    try:
+        lab.up()
+        yield lab
+    finally:
+        lab.down()
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 IDENTITY_CGI = """#!/bin/sh
