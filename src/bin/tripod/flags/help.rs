@@ -13,7 +13,7 @@ pub(crate) fn usage(bin_name: &str) -> String {
          environment variables are ignored.\n\nEach flag can also be set in the environment, \
          e.g. ETCD_DATA_DIR for --data-dir.\nCommand-line flags take precedence.\n"
     );
-    for group in &table::GROUPS {
+    for group in table::GROUPS {
         let _ = write!(text, "\n{}:\n", group.title);
         for flag in group.flags {
             let [name, aliases @ ..] = flag.names else { continue };

@@ -43,20 +43,20 @@ pub(super) struct Group {
 }
 
 /// All groups, in the order of the help text.
-pub(super) static GROUPS: [Group; 9] = [
-    Group { title: "Member", flags: &MEMBER },
-    Group { title: "Clustering", flags: &CLUSTERING },
-    Group { title: "Security", flags: &SECURITY },
-    Group { title: "Auth", flags: &AUTH },
-    Group { title: "Monitoring", flags: &MONITORING },
-    Group { title: "Logging", flags: &LOGGING },
-    Group { title: "Watch, compaction, integrity", flags: &STORE },
-    Group { title: "Recovery", flags: &RECOVERY },
-    Group { title: "Ignored or unsupported etcd flags", flags: &COMPAT },
+pub(super) static GROUPS: &[Group] = &[
+    Group { title: "Member", flags: MEMBER },
+    Group { title: "Clustering", flags: CLUSTERING },
+    Group { title: "Security", flags: SECURITY },
+    Group { title: "Auth", flags: AUTH },
+    Group { title: "Monitoring", flags: MONITORING },
+    Group { title: "Logging", flags: LOGGING },
+    Group { title: "Watch, compaction, integrity", flags: STORE },
+    Group { title: "Recovery", flags: RECOVERY },
+    Group { title: "Ignored or unsupported etcd flags", flags: COMPAT },
 ];
 
 #[rustfmt::skip]
-static MEMBER: [Flag; 43] = [
+static MEMBER: &[Flag] = &[
     set(&["name"], "name", Str, "default", "Name of this member, unique in the cluster."),
     set(&["data-dir"], "data-dir", Str, "${name}.etcd", "Data directory."),
     set(&["wal-dir"], "wal-dir", Str, "", "Dedicated WAL directory; by default the WAL is in the data directory."),
@@ -103,7 +103,7 @@ static MEMBER: [Flag; 43] = [
 ];
 
 #[rustfmt::skip]
-static CLUSTERING: [Flag; 12] = [
+static CLUSTERING: &[Flag] = &[
     set(&["initial-advertise-peer-urls"], "initial-advertise-peer-urls", Url, "http://localhost:2380", "Peer URLs advertised to other members."),
     set(&["initial-cluster"], "initial-cluster", Str, "${name}=${initial-advertise-peer-urls}", "Initial members, as comma-separated NAME=URL pairs."),
     set(&["initial-learners"], "initial-learners", Str, "", "Initial non-voting members, as comma-separated NAME=URL pairs; they wait for the leader to add them."),
@@ -119,7 +119,7 @@ static CLUSTERING: [Flag; 12] = [
 ];
 
 #[rustfmt::skip]
-static SECURITY: [Flag; 26] = [
+static SECURITY: &[Flag] = &[
     set(&["cert-file"], "client-transport-security.cert-file", Str, "", "Server certificate for client connections."),
     set(&["key-file"], "client-transport-security.key-file", Str, "", "Private key for --cert-file."),
     set(&["client-cert-file"], "client-transport-security.client-cert-file", Str, "", "Client certificate for the member's connections to itself; defaults to --cert-file."),
@@ -149,7 +149,7 @@ static SECURITY: [Flag; 26] = [
 ];
 
 #[rustfmt::skip]
-static AUTH: [Flag; 4] = [
+static AUTH: &[Flag] = &[
     set(&["auth-token"], "auth-token", Str, "simple", "Token type: 'simple' or 'jwt,pub-key=..,priv-key=..,sign-method=..,ttl=..'."),
     set(&["auth-token-ttl"], "auth-token-ttl", Uint, "300", "Seconds after which an unused simple token expires."),
     set(&["bcrypt-cost"], "bcrypt-cost", Uint32, "10", "bcrypt cost for password hashes (4 to 31)."),
@@ -157,7 +157,7 @@ static AUTH: [Flag; 4] = [
 ];
 
 #[rustfmt::skip]
-static MONITORING: [Flag; 5] = [
+static MONITORING: &[Flag] = &[
     set(&["metrics"], "metrics", Str, "basic", "Metrics level: 'basic', or 'extensive' to add per-method latency histograms."),
     set(&["enable-pprof"], "enable-pprof", Bool, "false", "Serve process diagnostics at /debug/pprof/."),
     set(&["listen-metrics-urls"], "listen-metrics-urls", Url, "", "Additional URLs that serve /metrics and /health."),
@@ -166,14 +166,14 @@ static MONITORING: [Flag; 5] = [
 ];
 
 #[rustfmt::skip]
-static LOGGING: [Flag; 3] = [
+static LOGGING: &[Flag] = &[
     set(&["log-level"], "log-level", Str, "info", "Log level: debug, info, warn, error, panic or fatal."),
     set(&["log-format"], "log-format", Str, "json", "Log format: 'json' or 'console'."),
     set(&["log-outputs", "log-output"], "log-outputs", List, "default", "Log destinations: stderr, stdout or file paths; 'default' means stderr."),
 ];
 
 #[rustfmt::skip]
-static STORE: [Flag; 8] = [
+static STORE: &[Flag] = &[
     set(&["watch-progress-notify-interval", "experimental-watch-progress-notify-interval"], "watch-progress-notify-interval", Dur, "10m", "Interval between watch progress notifications."),
     set(&["compaction-batch-limit", "experimental-compaction-batch-limit"], "compaction-batch-limit", Uint32, "1000", "Maximum number of keys processed per compaction batch."),
     set(&["compaction-sleep-interval", "experimental-compaction-sleep-interval"], "compaction-sleep-interval", Dur, "10ms", "Delay between compaction batches."),
@@ -185,7 +185,7 @@ static STORE: [Flag; 8] = [
 ];
 
 #[rustfmt::skip]
-static RECOVERY: [Flag; 1] = [
+static RECOVERY: &[Flag] = &[
     set(&["force-new-cluster"], "force-new-cluster", Bool, "false", "Start a new single-member cluster from this member's data."),
 ];
 
@@ -203,7 +203,7 @@ const ROTATION: &str = "log rotation is not built in; use logrotate with copytru
 const DEFRAG: &str = "the store reclaims space online";
 
 #[rustfmt::skip]
-static COMPAT: [Flag; 44] = [
+static COMPAT: &[Flag] = &[
     ignored(&["lost-center-timeout"], Dur, "vote suspension was removed; the members of an unreachable center remain voters"),
     ignored(&["unsafe-no-fsync"], Bool, "writes are always synced; for disposable data, put --data-dir on tmpfs"),
     unsupported(&["discovery"], Str, &[""], DISCOVERY),
