@@ -3,6 +3,7 @@
 //! Run `scripts/setup.sh`, then `cargo test --test system` as root.
 
 mod centers;
+mod deployed_benchmark;
 mod disk;
 mod interrupted_startup;
 mod leader_faults;
