@@ -228,15 +228,16 @@ pub fn assess(observations: &Observations) -> Assessment {
 }
 
 fn summary(view: &View<'_>, health: Health) -> String {
+    let has_alarm = |name: &str| view.alarms().iter().any(|alarm| alarm == name);
     match (health, view.promoted_site()) {
         (Health::Healthy, _) => "All members are up and the cluster accepts writes.".into(),
         (Health::Degraded, Some(site)) => {
             format!("Site {site} is promoted. It accepts quorum writes, but no site writes.")
         }
-        (Health::Degraded, None) if view.alarms().iter().any(|alarm| alarm != "REMOTE") => {
+        (Health::Degraded, None) if has_alarm("NOSPACE") || has_alarm("CORRUPT") => {
             "An alarm makes the cluster reject writes.".into()
         }
-        (Health::Degraded, None) if !view.alarms().is_empty() => {
+        (Health::Degraded, None) if has_alarm("REMOTE") => {
             "The cluster accepts quorum writes, but cannot confirm site writes.".into()
         }
         (Health::Degraded, None) => "The cluster accepts writes, but needs attention.".into(),

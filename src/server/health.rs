@@ -44,8 +44,8 @@ impl HealthSource for Health {
         let kind = |(_, alarm)| match alarm {
             AlarmKind::NoSpace => Some(AlarmType::Nospace),
             AlarmKind::Corrupt => Some(AlarmType::Corrupt),
-            // An unavailable site does not make this member unhealthy.
-            AlarmKind::Remote | AlarmKind::Promoted => None,
+            // An unavailable site or backup target does not make this member unhealthy.
+            AlarmKind::Remote | AlarmKind::Promoted | AlarmKind::Backup => None,
         };
         let alarms = self.client.alarms(None);
         alarms.map_or_else(

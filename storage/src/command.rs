@@ -288,7 +288,7 @@ pub enum AlarmAction {
     Deactivate,
 }
 
-/// etcd's alarm types, plus the Tripod-specific `Remote` and `Promoted`.
+/// etcd's alarm types, plus the Tripod-specific `Remote`, `Promoted` and `Backup`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
     /// The database is over its quota.
@@ -300,6 +300,8 @@ pub enum AlarmKind {
     /// The cluster runs on a promoted site. Derived from the promotion, so it is never stored and
     /// only failback clears it.
     Promoted,
+    /// The newest verified backup is too old.
+    Backup,
 }
 
 impl AlarmKind {
@@ -311,6 +313,7 @@ impl AlarmKind {
             Self::Corrupt => "CORRUPT",
             Self::Remote => "REMOTE",
             Self::Promoted => "PROMOTED",
+            Self::Backup => "BACKUP",
         }
     }
 
@@ -322,6 +325,7 @@ impl AlarmKind {
             Self::Corrupt => 2,
             Self::Remote => 3,
             Self::Promoted => 4,
+            Self::Backup => 5,
         }
     }
 
@@ -332,6 +336,7 @@ impl AlarmKind {
             1 => Some(Self::NoSpace),
             2 => Some(Self::Corrupt),
             3 => Some(Self::Remote),
+            5 => Some(Self::Backup),
             _ => None,
         }
     }

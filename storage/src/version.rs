@@ -42,6 +42,7 @@ impl Command {
             Self::Alarm { alarm, .. } => match alarm {
                 AlarmKind::NoSpace | AlarmKind::Corrupt | AlarmKind::Remote => 1,
                 AlarmKind::Promoted => 2,
+                AlarmKind::Backup => 3,
             },
             Self::Put(_)
             | Self::DeleteRange(_)

@@ -53,6 +53,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::Starting => Some(read_log(MemberState::Starting)),
             ProblemKind::Leaderless => Some(read_log(MemberState::Leaderless)),
         })
+        .or_else(|| check_backups(view, problems))
         .or_else(|| (!problems.is_empty()).then(|| check_network(view)))
 }
 
@@ -82,6 +83,13 @@ fn check_unreachable(view: &View<'_>) -> Option<NextStep> {
     let names = view.names(MemberState::Unreachable).join(", ");
     let reason = format!("Check the machine, the network and the service of {names}.");
     (!names.is_empty()).then(|| step(reason, "systemctl status tripod"))
+}
+
+/// Comes last, because any other problem may be the reason that backups fail.
+fn check_backups(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
+    let reason = "Look for the cause of the failed backups on each member.";
+    let is_only_problem = problems.len() == 1 && view.alarms() == ["BACKUP"];
+    is_only_problem.then(|| step(reason, "journalctl -u tripod --grep backup"))
 }
 
 fn clear_alarm(view: &View<'_>) -> Option<NextStep> {

@@ -146,6 +146,7 @@ fn alarm_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, String)
                  accepted here will be lost"
             }
             "REMOTE" => ": the remote site is not confirming writes",
+            "BACKUP" => ": the newest verified backup is too old",
             "NOSPACE" => ": the storage quota is exceeded",
             "CORRUPT" => ": the members' data differs",
             _ => " is active",

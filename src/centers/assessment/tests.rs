@@ -284,6 +284,7 @@ fn alarms_degrade_the_cluster() {
         ("NOSPACE", "tripod ctl alarm disarm"),
         ("CORRUPT", "tripod ctl endpoint hashkv --cluster"),
         ("REMOTE", "tripod center status"),
+        ("BACKUP", "journalctl -u tripod --grep backup"),
     ] {
         let raised = healthy().raft("p1", |raft| raft.alarms = vec![alarm.into()]);
         assert_eq!(check(&raised, Health::Degraded, ALL_UP, command).alarms, [alarm]);

@@ -213,6 +213,7 @@ pub(super) async fn alarm(
         2 => Some(AlarmKind::Corrupt),
         3 => Some(AlarmKind::Remote),
         4 => Some(AlarmKind::Promoted),
+        5 => Some(AlarmKind::Backup),
         _ => None,
     };
     let is_known = pb::AlarmType::try_from(request.alarm).is_ok();
@@ -248,5 +249,6 @@ fn alarm_number(alarm: AlarmKind) -> i32 {
         AlarmKind::Corrupt => pb::AlarmType::Corrupt as i32,
         AlarmKind::Remote => pb::AlarmType::Remote as i32,
         AlarmKind::Promoted => pb::AlarmType::Promoted as i32,
+        AlarmKind::Backup => pb::AlarmType::Backup as i32,
     }
 }

@@ -122,7 +122,9 @@ async fn check_health(client: &Client) -> Result<(), String> {
         .await
         .map_err(|_| "Unable to fetch the alarm list".to_owned())?;
     let mut alarms = alarms.alarms;
-    alarms.retain(|alarm| !matches!(alarm.alarm(), AlarmType::Remote | AlarmType::Promoted));
+    alarms.retain(|alarm| {
+        !matches!(alarm.alarm(), AlarmType::Remote | AlarmType::Promoted | AlarmType::Backup)
+    });
     if alarms.is_empty() {
         return Ok(());
     }
