@@ -105,6 +105,26 @@ groups:
         annotations:
           summary: "the cluster runs on the promoted remote site"
           description: "New writes exist at one site only. Run tripod center failback once the primary site is back."
+      - alert: BackupTooOld
+        # The second condition also holds while no leader can raise the alarm.
+        expr: tripod_alarms{type="BACKUP"} > 0 or time() - tripod_backup_last_success_timestamp_seconds > tripod_backup_max_age_seconds > 0 and tripod_backup_last_success_timestamp_seconds > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the newest verified backup is too old"
+          description: "Search the members' logs for 'backup failed'. See docs/runbooks/backup.md."
+      - alert: BackupFailed
+        expr: increase(tripod_backup_attempts_total{result="failure"}[2h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "a backup failed on {{ $labels.instance }}"
+          description: "Another member takes over if it can. Search this member's log for 'backup failed'."
+      - alert: BackupCleanupFailed
+        expr: increase(tripod_backup_cleanup_failures_total[2h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot delete expired or interrupted backups"
+          description: "The target will fill up. Check that the member may delete from it."
       - alert: ProposalsFailed
         expr: rate(etcd_server_proposals_failed_total[15m]) * 900 > 5
         labels: {severity: warning}

@@ -20,7 +20,7 @@ mod metrics;
 pub(crate) mod overview;
 mod policy;
 mod reserved;
-mod snapshot;
+pub(crate) mod snapshot;
 mod thread;
 mod txn;
 pub mod v2;

@@ -12,6 +12,7 @@
 //! Source: etcd `--help` of 3.5.1 and 3.6 (`server/embed`, `server/etcdmain`).
 
 mod auth_token;
+mod backup;
 mod center_member;
 mod cluster;
 mod compaction;
@@ -35,6 +36,7 @@ use std::{
 };
 
 pub use auth_token::{AuthToken, AuthTokenError, JwtOptions};
+pub use backup::Backup;
 pub use center_member::CenterMember;
 pub use cluster::{ClusterError, InitialCluster};
 pub use compaction::{AutoCompaction, CompactionMode};
@@ -300,6 +302,8 @@ pub struct Config {
     pub lease_checkpoint: bool,
 
     // ---- recovery
+    /// Settings of scheduled backups.
+    pub backup: Backup,
     /// Start a new single-member cluster from this member's data.
     pub force_new_cluster: bool,
     /// The highest format version that this member supports. Only tests lower it, to act as an
@@ -385,6 +389,7 @@ impl Default for Config {
             initial_corrupt_check: false,
             compact_hash_check: false,
             lease_checkpoint: false,
+            backup: Backup::default(),
             force_new_cluster: false,
             format_version_max: FORMAT_VERSION_MAX,
         }

@@ -37,6 +37,7 @@
 //! | `kubernetes` | the Kubernetes API server, scheduler and controllers (`orchestrator`) |
 //! | `dns-discovery` | cluster bootstrap from DNS SRV records |
 //! | `grpc-client` | tonic clients for remote etcd-compatible servers (`proto`) |
+//! | `s3` | scheduled backups to S3-compatible storage |
 //! | `cli` (default) | all of the above, and the `tripod` binary |
 
 pub mod config;
@@ -46,6 +47,8 @@ mod embed;
 // Internal modules, shared with the binary, tests and benchmarks. They are not a stable API.
 #[doc(hidden)]
 pub mod auth;
+#[doc(hidden)]
+pub mod backup;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod bench;

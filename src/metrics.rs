@@ -5,6 +5,7 @@
 //! keeps members in the same process separate. etcd metrics that have no accurate equivalent are
 //! omitted. `docs/metrics.md` lists both.
 
+mod backups;
 pub mod calls;
 mod components;
 mod families;

@@ -173,6 +173,7 @@ impl Member {
         // settings.
         config.validate_tls()?;
         config.auto_compaction()?;
+        config.backup.validate().map_err(crate::config::ConfigError::Backup)?;
         check_format_version(&config)?;
         let mut frontend = if supervisor.is_none() { bind_clients(&config)? } else { None };
         let tls = security::peer_tls(&config)?;
@@ -454,6 +455,11 @@ fn check_features(config: &Config) -> Result<(), StartError> {
     if !cfg!(feature = "kubernetes") && !config.orchestrator.listen.is_empty() {
         return Err(StartError::Unsupported(
             "the orchestrator requires the `kubernetes` feature of the tripod crate",
+        ));
+    }
+    if !cfg!(feature = "s3") && config.backup.s3_location().is_some() {
+        return Err(StartError::Unsupported(
+            "backups to S3 require the `s3` feature of the tripod crate",
         ));
     }
     if !cfg!(feature = "dns-discovery") && !config.discovery_srv.is_empty() {

@@ -10,7 +10,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufWriter, Read, Seek, SeekFrom, Write},
+    io::{self, BufWriter, Read, Seek, Write},
     path::Path,
     sync::{
         Arc,
@@ -156,32 +156,16 @@ fn write(
     is_active: &AtomicBool,
     slot: OwnedSemaphorePermit,
 ) -> Result<Snapshot, Error> {
-    if node.is_installing_snapshot() {
-        return Err(Error::Snapshot);
-    }
-    let file =
-        create_unlinked(&node.config().data_dir, id).map_err(|error| snapshot_error(&error))?;
-    let metadata = backup_metadata(node);
-    let mut backup = node.state().write().backup();
-    let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, file);
-    let mut writer =
-        BackupWriter::begin(out, &backup, &metadata).map_err(|e| snapshot_error(&e))?;
-    while let Some(page) = next_page(node, &mut backup)? {
-        if !is_active.load(Ordering::Relaxed) || node.is_stopped() {
-            return Err(Error::Stopped);
-        }
-        writer.write_page(&page).map_err(|error| snapshot_error(&error))?;
-    }
-    let (out, size_bytes) =
-        writer.finish(&backup, &metadata).map_err(|error| snapshot_error(&error))?;
-    let rewind = |out: BufWriter<File>| {
-        let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        file.flush()?;
-        file.seek(SeekFrom::Start(0))?;
-        Ok::<_, io::Error>(file)
+    let write = || {
+        let mut file = create_unlinked(&node.config().data_dir, id)?;
+        let revision = export(node, &mut file, READ_BYTES, is_active)?;
+        file.rewind()?;
+        Ok::<_, io::Error>((file.metadata()?.len(), revision, file))
     };
-    let file = rewind(out).map_err(|error| snapshot_error(&bbolt::Error::from(error)))?;
-    let revision = backup.revision();
+    let (size_bytes, revision, file) = write().map_err(|error| {
+        let is_canceled = !is_active.load(Ordering::Relaxed) || node.is_stopped();
+        if is_canceled || node.has_failed() { Error::Stopped } else { snapshot_error(&error) }
+    })?;
     Ok(Snapshot {
         file,
         revision,
@@ -192,16 +176,47 @@ fn write(
     })
 }
 
+/// Writes the database of a snapshot to `out`, and returns its revision. Blocks, and holds the state
+/// lock for about `page_bytes` at a time but never while writing, so `out` may be slow.
+pub(crate) fn export(
+    node: &RaftNode,
+    out: impl Write + Seek,
+    page_bytes: usize,
+    is_active: &AtomicBool,
+) -> io::Result<Revision> {
+    let interrupted = || io::Error::other("the member stopped or received a Raft snapshot");
+    let write_error = |error| match error {
+        bbolt::Error::Io(error) => error,
+        error => io::Error::other(error),
+    };
+    if node.is_installing_snapshot() {
+        return Err(interrupted());
+    }
+    let metadata = backup_metadata(node);
+    let mut backup = node.state().write().backup();
+    let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
+    let mut writer = BackupWriter::begin(out, &backup, &metadata).map_err(write_error)?;
+    while let Some(page) = next_page(node, &mut backup, page_bytes).map_err(|_| interrupted())? {
+        if !is_active.load(Ordering::Relaxed) || node.is_stopped() {
+            return Err(interrupted());
+        }
+        writer.write_page(&page).map_err(write_error)?;
+    }
+    writer.finish(&backup, &metadata).map_err(write_error)?.0.flush()?;
+    Ok(backup.revision())
+}
+
 fn next_page(
     node: &RaftNode,
     backup: &mut Backup,
+    page_bytes: usize,
 ) -> Result<Option<tripod_storage::etcd::Page>, Error> {
     let state = node.state().read();
     if !backup.belongs_to(&state) {
         // A Raft snapshot from the leader replaced the state mid-backup.
         return Err(Error::Snapshot);
     }
-    backup.next_page(&state).map_err(|error| {
+    backup.next_page_of(&state, page_bytes).map_err(|error| {
         node.fail(&error);
         Error::Stopped
     })

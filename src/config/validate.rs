@@ -108,6 +108,8 @@ pub enum ConfigError {
     UnixSocket { flag: &'static str, url: String },
     #[error("{0}")]
     Orchestrator(String),
+    #[error("backup: {0}")]
+    Backup(String),
     #[error(
         "--center-members must list each member once, including {name:?} with its --site and \
          --center, and a member of the first center in --leader-preference"
@@ -136,6 +138,7 @@ impl Config {
             return Err(ConfigError::CenterMembers { name: self.name.clone() });
         }
         self.orchestrator.validate().map_err(ConfigError::Orchestrator)?;
+        self.backup.validate().map_err(ConfigError::Backup)?;
         self.validate_urls()?;
         self.validate_timing()?;
         self.auto_compaction()?;

@@ -74,6 +74,8 @@ pub struct MetricsSource {
     pub health: Arc<HealthCounts>,
     /// Number of open client connections.
     pub connections: Arc<AtomicUsize>,
+    /// Scheduled backups.
+    pub backups: crate::backup::Monitor,
 }
 
 impl MetricsSource {
@@ -91,6 +93,7 @@ impl MetricsSource {
         maintenance(&mut text, self.client.maintenance_metrics());
         self.peers(&mut text, &status, &raft_metrics);
         self.sites(&mut text);
+        super::backups::families(&mut text, self.backups.stats());
         versions(&mut text, self.client.node(), &status);
         self.tripod_specific(&mut text, &status, &raft_metrics, stats);
         self.grpc(&mut text);
@@ -325,6 +328,7 @@ impl MetricsSource {
             ("CORRUPT", AlarmKind::Corrupt),
             ("REMOTE", AlarmKind::Remote),
             ("PROMOTED", AlarmKind::Promoted),
+            ("BACKUP", AlarmKind::Backup),
         ] {
             let raised = status.alarms.iter().filter(|(_, alarm)| *alarm == kind).count();
             alarms.sample(&[("type", name)], raised);

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     auth,
     auth::AuthService,
+    backup::Scheduler,
     centers,
     centers::{durability, history, history::History},
     client::{
@@ -134,6 +135,8 @@ impl StartingMember {
         let history = History::default();
         let has_ui = config.enable_ui && !config.listen_client_urls.is_empty();
         let sampler = has_ui.then(|| history.clone().record(node.clone()));
+        let backups = Scheduler::new(&node, config, client.identity().cluster_id);
+        let backup_monitor = backups.monitor();
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {
             Box::pin(async move {
@@ -147,6 +150,7 @@ impl StartingMember {
                 tokio::task::spawn_local(task_v2.submitter().drive());
                 tokio::task::spawn_local(task_v2.run());
                 tokio::task::spawn_local(centers);
+                tokio::task::spawn_local(backups.run());
                 if let Some(sampler) = sampler {
                     tokio::task::spawn_local(sampler);
                 }
@@ -158,7 +162,8 @@ impl StartingMember {
         if node.spawn_on_consensus(tasks).is_err() {
             tracing::debug!("the member has stopped already");
         }
-        let source = observe::source(client.clone(), config);
+        let mut source = observe::source(client.clone(), config);
+        source.backups = backup_monitor;
         let diagnostics = observe::Diagnostics {
             source,
             has_profiles: config.enable_pprof,

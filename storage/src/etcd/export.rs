@@ -20,8 +20,8 @@ use crate::{
 
 /// A page of changes is closed once it has this many bytes.
 const PAGE_BYTES_TARGET: usize = 1 << 20;
-/// Maximum number of changes scanned per page. Bounds how long a reader holds the lock.
-const PAGE_CHANGES_MAX: usize = 20_000;
+/// A page scans at most one change per this many bytes. Bounds how long a reader holds the lock.
+const PAGE_BYTES_PER_CHANGE: usize = 50;
 
 /// The etcd schema version that the file conforms to.
 const STORAGE_VERSION: &[u8] = b"3.6.0";
@@ -102,9 +102,21 @@ impl Backup {
     /// # Errors
     /// Any [`Error`] is fatal.
     pub fn next_page(&mut self, machine: &StateMachine) -> Result<Option<Page>, Error> {
+        self.next_page_of(machine, PAGE_BYTES_TARGET)
+    }
+
+    /// Like [`Backup::next_page`], for a page of about `page_bytes`, which must not be zero.
+    ///
+    /// # Errors
+    /// Any [`Error`] is fatal.
+    pub fn next_page_of(
+        &mut self,
+        machine: &StateMachine,
+        page_bytes: usize,
+    ) -> Result<Option<Page>, Error> {
         let mut page = Page::default();
         let (mut bytes, mut scanned) = (0, 0);
-        while bytes < PAGE_BYTES_TARGET && scanned < PAGE_CHANGES_MAX {
+        while bytes < page_bytes && scanned < page_bytes.div_ceil(PAGE_BYTES_PER_CHANGE) {
             let block = machine.history_block(self.from)?;
             let block = block.filter(|block| block.last() >= self.from);
             let Some(block) = block.filter(|block| block.first().main <= self.revision) else {
@@ -163,7 +175,7 @@ impl<W: Write + Seek> BackupWriter<W> {
         let mut alarms: Vec<_> = backup
             .alarms
             .iter()
-            .filter(|(_, alarm)| *alarm != AlarmKind::Promoted)
+            .filter(|(_, alarm)| !matches!(alarm, AlarmKind::Promoted | AlarmKind::Backup))
             .map(|&(member_id, alarm)| wire::encode_alarm(member_id, alarm.number()))
             .collect();
         alarms.sort_unstable();

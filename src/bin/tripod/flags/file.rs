@@ -16,8 +16,13 @@ const REMOVED_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional
 const CATCH_UP_ALIASES: [&str; 2] =
     ["experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"];
 /// Sections that map directly to nested configuration structs.
-const SECTIONS: &[&str] =
-    &["client-transport-security", "peer-transport-security", "socket-options", "orchestrator"];
+const SECTIONS: &[&str] = &[
+    "client-transport-security",
+    "peer-transport-security",
+    "socket-options",
+    "backup",
+    "orchestrator",
+];
 
 /// Reads the file at `path`.
 pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {

@@ -51,6 +51,7 @@ pub(super) static GROUPS: &[Group] = &[
     Group { title: "Monitoring", flags: MONITORING },
     Group { title: "Logging", flags: LOGGING },
     Group { title: "Watch, compaction, integrity", flags: STORE },
+    Group { title: "Backups", flags: BACKUP },
     Group { title: "Recovery", flags: RECOVERY },
     Group { title: "Ignored or unsupported etcd flags", flags: COMPAT },
 ];
@@ -182,6 +183,22 @@ static STORE: &[Flag] = &[
     set(&["experimental-compact-hash-check-enabled"], "compact-hash-check", Bool, "false", "Enable the CompactHashCheck feature gate."),
     set(&["experimental-initial-corrupt-check"], "initial-corrupt-check", Bool, "false", "Enable the InitialCorruptCheck feature gate."),
     set(&["experimental-enable-lease-checkpoint"], "lease-checkpoint", Bool, "false", "Enable the LeaseCheckpoint feature gate."),
+];
+
+#[rustfmt::skip]
+static BACKUP: &[Flag] = &[
+    set(&["backup-target"], "backup.target", Str, "", "Directory or s3://BUCKET/PREFIX for scheduled backups; they are disabled if unset."),
+    set(&["backup-name"], "backup.name", Str, "${initial-cluster-token}", "First part of each backup's file name."),
+    set(&["backup-interval"], "backup.interval", Dur, "1h", "Time between backups."),
+    set(&["backup-keep"], "backup.keep", Uint32, "24", "Number of backups to keep (0: no limit)."),
+    set(&["backup-keep-for"], "backup.keep-for", Dur, "0s", "Age at which a backup is deleted (0: no limit)."),
+    set(&["backup-max-age"], "backup.max-age", Dur, "0s", "Age of the newest backup that raises the BACKUP alarm (0: two intervals plus a minute)."),
+    set(&["backup-bytes-per-second"], "backup.bytes-per-second", Uint, "16777216", "Limit on the rate at which a backup reads and writes (0: no limit)."),
+    set(&["backup-reserve-bytes"], "backup.reserve-bytes", Uint, "1073741824", "Free space that a backup leaves on any disk that it writes to."),
+    set(&["backup-s3-endpoint"], "backup.s3-endpoint", Str, "", "URL of the S3 service."),
+    set(&["backup-s3-region"], "backup.s3-region", Str, "us-east-1", "Region for which S3 requests are signed."),
+    set(&["backup-s3-credentials-file"], "backup.s3-credentials-file", Str, "", "File with the S3 keys, in the format of ~/.aws/credentials."),
+    set(&["backup-s3-ca-file"], "backup.s3-ca-file", Str, "", "CA bundle for --backup-s3-endpoint; defaults to the system's."),
 ];
 
 #[rustfmt::skip]
