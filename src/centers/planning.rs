@@ -8,12 +8,15 @@
 //! | [`manifest`] | the manifest format and its validation |
 //! | [`plan`] | RTO and RPO for each failure, as a table or an HTML page |
 //! | [`deploy`] | per-machine configuration and systemd units |
+//! | [`backup`] | what scheduled backups add to those files |
 //! | [`durability`] | the members that acknowledge site-durable writes |
 //! | [`preference`] | leader preference |
 //! | [`promotion`] | the safety rules of site promotion and fencing |
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
 
+#[cfg(feature = "cli")]
+pub mod backup;
 #[cfg(feature = "cli")]
 pub mod deploy;
 pub mod durability;

@@ -76,6 +76,15 @@ fn manifests(subnet: u16) -> [Value; 5] {
             let pool = json!({ "mode": "l2", "addresses": ["192.0.2.8/29", "192.0.2.20"] });
             manifest["centers"][0]["load-balancer"] = pool;
         }
+        if manifest["pod-security"] == "restricted" {
+            // A target that cannot work must not keep the member from serving.
+            manifest["backup"] = json!({
+                "target": "s3://bucket/prefix", "name": "nightly", "interval": "24h", "keep": 7,
+                "keep-for": "240h", "max-age": "30h", "bytes-per-second": 0, "reserve-bytes": 1,
+                "s3-endpoint": "https://127.0.0.1:1", "s3-region": "no",
+                "s3-credentials-file": "/dev/null", "s3-ca-file": "/dev/null",
+            });
+        }
         manifest["round-trip-ms"] =
             json!({ "within-center": 0.2, "within-site": 1, "between-sites": 120 });
         manifest

@@ -3,6 +3,7 @@
 //! Parsing and planning are in the library. This module handles files, processes and requests to
 //! members.
 
+mod backup_files;
 mod control;
 mod deployment;
 mod divergence;
@@ -159,6 +160,12 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
 fn send_to_up(dir: &Path, request: &control::Request) -> anyhow::Result<()> {
     output::print_line(&runtime()?.block_on(control::send(dir, request))?);
     Ok(())
+}
+
+/// Returns the manifest and the operator's client environment of a rendered directory.
+pub(crate) fn read_deployment(dir: &Path) -> anyhow::Result<(Manifest, Vec<(String, String)>)> {
+    let env = render::read_client_env(dir)?;
+    Ok((render::load_manifest(dir)?, env))
 }
 
 /// Returns the parsed manifest and its source text.

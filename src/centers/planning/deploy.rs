@@ -11,7 +11,10 @@ use std::net::{IpAddr, SocketAddr};
 use serde::Serialize;
 
 use crate::{
-    centers::planning::manifest::{Center, Manifest, Member},
+    centers::planning::{
+        backup,
+        manifest::{Center, Manifest, Member},
+    },
     config::CenterMember,
 };
 
@@ -183,6 +186,7 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     if !learners.is_empty() {
         text += &format!("initial-learners: {learners}\n");
     }
+    text += &backup::config_section(manifest);
     if manifest.sites().len() > 1 {
         text += &format!(
             "default-durability: {}\nwhen-site-lost: {}\n",
@@ -280,10 +284,11 @@ fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
          PrivateTmp=yes\n\
          ProtectHome=yes\n\
          ProtectSystem=strict\n\
-         ReadWritePaths=/var/lib/tripod\n\
+         ReadWritePaths=/var/lib/tripod{backup_dir}\n\
          \n\
          [Install]\n\
          WantedBy=multi-user.target\n",
+        backup_dir = backup::writable_path(manifest),
         name = member.name,
         cluster = manifest.cluster.value,
         center = center.name,
@@ -311,7 +316,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
          if [ ! -x /usr/local/bin/tripod ]; then\n  \
            echo 'copy the binary to /usr/local/bin/tripod first' >&2\n  exit 1\n\
          fi\n\
-         install -d -m 700 /var/lib/tripod\n\
+         install -d -m 700 /var/lib/tripod\n{backup}\
          install -m 600 {CONFIG_FILE}{secrets} /var/lib/tripod/\n\
          install -m 644 {UNIT_FILE}{node_unit} /etc/systemd/system/\n\
          systemctl daemon-reload\n\
@@ -325,6 +330,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
          else\n  \
            systemctl restart --no-block tripod\n\
          fi\n{node_restart}",
+        backup = backup::install_commands(manifest),
         name = member.name,
     )
 }

@@ -11,7 +11,7 @@ use serde_saphyr::{Location, Spanned};
 
 use crate::{
     centers::planning::durability::majority,
-    config::{Orchestrator, PoolRange},
+    config::{Backup, Orchestrator, PoolRange},
     durability::{Durability, WhenSiteLost},
 };
 
@@ -58,6 +58,10 @@ pub struct Manifest {
     /// How site-durable writes behave while the remote site is unavailable.
     #[serde(default)]
     pub when_site_lost: WhenSiteLost,
+    /// Scheduled backups. `render` copies the S3 files from this machine to the members.
+    #[serde(default)]
+    #[schemars(with = "Option<Backup>")]
+    pub backup: Option<Spanned<Backup>>,
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,
@@ -310,6 +314,11 @@ impl Manifest {
     fn validate(&self) -> Result<(), ManifestError> {
         validate_name("the cluster", &self.cluster.value, self.cluster.referenced)?;
         self.validate_round_trips()?;
+        if let Some(Spanned { value, referenced: location, .. }) = &self.backup
+            && let Err(reason) = validate_backup(value)
+        {
+            return invalid(*location, format!("backup: {reason}"));
+        }
         let root = self.cluster.referenced;
         if self.centers.is_empty() || self.centers.len() > CENTERS_MAX {
             return invalid(root, format!("a cluster must have 1 to {CENTERS_MAX} centers"));
@@ -422,6 +431,23 @@ impl Manifest {
         }
         Ok(())
     }
+}
+
+fn validate_backup(backup: &Backup) -> Result<(), String> {
+    backup.validate()?;
+    // A directory appears unquoted in the systemd unit and the install script.
+    let is_plain = backup.target.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.".contains(c));
+    let is_directory = is_plain && !backup.target.trim_matches('/').is_empty();
+    if backup.s3_location().is_none() && (!is_directory || backup.target.contains("..")) {
+        return Err("target must be s3://BUCKET/PREFIX, or a directory whose path has only \
+                    letters, digits, '-', '_' and '.', without '..'"
+            .to_owned());
+    }
+    let files = [&backup.s3_credentials_file, &backup.s3_ca_file];
+    if files.iter().any(|path| path.is_relative() && !path.as_os_str().is_empty()) {
+        return Err("s3-credentials-file and s3-ca-file must be absolute paths".to_owned());
+    }
+    Ok(())
 }
 
 /// Names are used in labels, file names and certificates.

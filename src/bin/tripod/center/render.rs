@@ -60,11 +60,13 @@ pub(super) fn write(
     }
     check_output_dir(manifest, dir)?;
     let joining = &joining_members(manifest, dir, joining)?[..];
+    let backup_files = super::backup_files::BackupFiles::read(manifest)?;
     create_private_dir(dir)?;
     let ca = if manifest.tls { Some(load_or_create_ca(manifest, dir)?) } else { None };
     for machine in deploy::machines(manifest, joining) {
         let member_dir = dir.join(&machine.member);
         create_private_dir(&member_dir)?;
+        backup_files.write(&member_dir)?;
         for (name, text) in &machine.files {
             write_atomic(&member_dir.join(name), text)?;
         }
@@ -85,6 +87,7 @@ pub(super) fn write(
         }
         write_atomic(&client_dir.join(ENV_FILE), &client_env(manifest, &client_dir)?)?;
     }
+    backup_files.write(&dir.join(CLIENT_DIR))?;
     // Written last, to mark the directory as complete.
     write_atomic(&dir.join(MANIFEST_FILE), text)
 }

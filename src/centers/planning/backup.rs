@@ -1,0 +1,95 @@
+//! What the manifest's `backup` section adds to each machine's files.
+
+use std::path::{Path, PathBuf};
+
+use super::manifest::Manifest;
+use crate::config::Backup;
+
+/// The copy of `s3-credentials-file` in each member's directory, and in the operator's.
+const CREDENTIALS_FILE: &str = "s3-credentials";
+/// The copy of `s3-ca-file`.
+const CA_FILE: &str = "s3-ca.pem";
+
+/// Returns the path of each file that `render` copies, and the name of its copy.
+#[must_use]
+pub fn files(manifest: &Manifest) -> Vec<(&Path, &'static str)> {
+    let Some(backup) = manifest.backup.as_ref().map(|backup| &backup.value) else {
+        return Vec::new();
+    };
+    let files = [(&*backup.s3_credentials_file, CREDENTIALS_FILE), (&*backup.s3_ca_file, CA_FILE)];
+    files.into_iter().filter(|(path, _)| !path.as_os_str().is_empty()).collect()
+}
+
+/// Returns the settings for a process that has the copies in `dir`.
+#[must_use]
+pub fn settings(manifest: &Manifest, dir: &Path) -> Option<Backup> {
+    let backup = &manifest.backup.as_ref()?.value;
+    let copy = |path: &Path, name| {
+        if path.as_os_str().is_empty() { PathBuf::new() } else { dir.join(name) }
+    };
+    Some(Backup {
+        name: backup.name_or(&manifest.cluster.value),
+        s3_credentials_file: copy(&backup.s3_credentials_file, CREDENTIALS_FILE),
+        s3_ca_file: copy(&backup.s3_ca_file, CA_FILE),
+        ..backup.clone()
+    })
+}
+
+/// Returns the section of a member's configuration file. JSON values are valid YAML.
+pub(super) fn config_section(manifest: &Manifest) -> String {
+    let Some(settings) = settings(manifest, Path::new("")) else { return String::new() };
+    let settings = serde_json::to_value(settings).expect("the paths are UTF-8");
+    let set = settings.as_object().into_iter().flatten().filter(|(_, value)| *value != "");
+    set.fold("backup:\n".to_owned(), |text, (key, value)| text + &format!("  {key}: {value}\n"))
+}
+
+/// Returns the target if it is a directory outside the member's.
+fn absolute_directory(manifest: &Manifest) -> Option<&str> {
+    let target = manifest.backup.as_ref()?.value.target.as_str();
+    target.starts_with('/').then_some(target)
+}
+
+/// Returns the addition to the unit's `ReadWritePaths`. With the `-`, the member starts even if the
+/// directory is missing.
+pub(super) fn writable_path(manifest: &Manifest) -> String {
+    absolute_directory(manifest).map(|dir| format!(" -{dir}")).unwrap_or_default()
+}
+
+/// Returns the lines of the install script.
+pub(super) fn install_commands(manifest: &Manifest) -> String {
+    let Some(dir) = absolute_directory(manifest) else {
+        let install = |(_, name)| ["install -m 600 ", name, " /var/lib/tripod/\n"].concat();
+        return files(manifest).into_iter().map(install).collect();
+    };
+    // The unit's PrivateTmp and ProtectHome hide these. `center up` can use them.
+    let hidden = ["/tmp", "/var/tmp", "/home", "/root", "/run/user"];
+    match hidden.iter().find(|hidden| Path::new(dir).starts_with(hidden)) {
+        Some(hidden) => format!(
+            "echo 'the service cannot write backups under {hidden}; choose another target' >&2\n\
+             exit 1\n"
+        ),
+        None => format!("[ -d {dir} ] || install -d -m 700 {dir}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::centers::planning::manifest::tests::EXAMPLE;
+
+    #[test]
+    fn gives_the_service_access_to_its_target() {
+        let parse = |backup: &str| Manifest::parse(&format!("{EXAMPLE}\nbackup: {{{backup}}}\n"));
+        let manifest = parse("target: /srv/b").unwrap();
+        assert_eq!(writable_path(&manifest), " -/srv/b");
+        assert_eq!(install_commands(&manifest), "[ -d /srv/b ] || install -d -m 700 /srv/b\n");
+        assert!(install_commands(&parse("target: /tmp/b").unwrap()).ends_with("exit 1\n"));
+        let s3 = "target: 's3://b', s3-endpoint: 'https://s3', s3-credentials-file: /keys";
+        let manifest = parse(s3).unwrap();
+        assert_eq!(install_commands(&manifest), "install -m 600 s3-credentials /var/lib/tripod/\n");
+        assert!(config_section(&manifest).contains("  s3-credentials-file: \"s3-credentials\"\n"));
+        for invalid in ["", "target: /", "target: 'a; b'", "target: ../b", &s3.replace("/k", "k")] {
+            assert!(parse(invalid).unwrap_err().message.starts_with("backup: "), "{invalid}");
+        }
+    }
+}
