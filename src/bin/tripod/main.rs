@@ -8,6 +8,7 @@
 //! environment or configuration file; 128 plus the signal number if a second signal aborts
 //! shutdown.
 
+mod backup;
 mod bench;
 mod center;
 mod certs;
@@ -66,6 +67,9 @@ enum Command {
     /// Plan, deploy and test clusters that span multiple data centers
     #[command(subcommand)]
     Center(center::CenterCommand),
+    /// List, create and verify backups in a directory or in S3
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Create, inspect and revoke cluster certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -142,6 +146,7 @@ fn run(args: &[OsString]) -> ExitCode {
                 ExitCode::from(EXIT_FAILURE)
             }
         },
+        Some(Command::Backup(command)) => backup::run(command),
         Some(Command::Center(command)) => center::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
         // Handled above.

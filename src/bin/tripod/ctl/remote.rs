@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 
 use tripod::etcd::proto::etcdserverpb::{
-    Member, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest,
-    StatusResponse,
+    Member, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, SnapshotRequest,
+    SnapshotResponse, StatusRequest, StatusResponse, maintenance_client::MaintenanceClient,
 };
 
 use super::{
@@ -45,6 +45,13 @@ impl RemoteClient {
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
         let call = self.client.call(Retry::Allowed, &StatusRequest {});
         call.await.map_err(into_error)
+    }
+
+    /// Starts a snapshot of the member. The last 32 bytes of the stream are its SHA-256.
+    pub(crate) async fn snapshot(&self) -> anyhow::Result<tonic::Streaming<SnapshotResponse>> {
+        let mut client = MaintenanceClient::new(self.client.dial().await.map_err(into_error)?);
+        let response = client.snapshot(SnapshotRequest {}).await;
+        Ok(response.map_err(|status| into_error(status.into()))?.into_inner())
     }
 
     /// Returns the membership that the member has applied. Needs no quorum.
