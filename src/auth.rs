@@ -35,8 +35,8 @@ use tokio::time::Instant;
 use tripod_raft::RaftNode;
 use tripod_storage::auth::{Caller, TokenDigest};
 
-use crate::config::{AuthToken, Config};
-use jwt::Jwt;
+use crate::{config::{AuthToken, Config}, net::tls::Inventory};
+use jwt::KeyRing;
 use password::Hasher;
 use tokens::Tokens;
 
@@ -118,7 +118,7 @@ pub struct AuthService {
 #[derive(Debug)]
 enum TokenProvider {
     Simple(Mutex<Tokens>),
-    Jwt(Box<Jwt>),
+    Jwt(Arc<KeyRing>),
 }
 
 impl AuthService {
@@ -130,7 +130,7 @@ impl AuthService {
         let enabled = node.state().read().auth_enabled_flag();
         let provider = match &options.token {
             AuthToken::Simple => TokenProvider::Simple(Mutex::new(Tokens::new(options.token_ttl))),
-            AuthToken::Jwt(jwt) => TokenProvider::Jwt(Box::new(Jwt::load(jwt)?)),
+            AuthToken::Jwt(jwt) => TokenProvider::Jwt(Arc::new(KeyRing::load(jwt)?)),
         };
         Ok(Arc::new(Self {
             node,
@@ -142,7 +142,7 @@ impl AuthService {
         }))
     }
 
-    /// Applies login changes and removes expired tokens until the member stops.
+    /// Applies login changes, removes expired tokens and reloads keys until the member stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -154,12 +154,30 @@ impl AuthService {
                     self.apply_login_changes(&mut tokens);
                     tokens.expire(self.now_ms());
                 }
-                TokenProvider::Jwt(_) => {
+                TokenProvider::Jwt(keys) => {
                     if self.node.state().read().has_login_changes() {
                         let _ = self.node.state().write().take_login_changes();
                     }
+                    let (keys, now_s) = (Arc::clone(keys), self.node.unix_time().as_secs());
+                    // Fails only during shutdown.
+                    let _ = tokio::task::spawn_blocking(move || keys.reload(now_s)).await;
                 }
             }
+        }
+    }
+
+    /// Makes `inventory` report key files that cannot be loaded.
+    pub(crate) fn report_to(&self, inventory: &Inventory) {
+        if let TokenProvider::Jwt(keys) = &self.provider {
+            inventory.track(Arc::clone(keys));
+        }
+    }
+
+    /// Returns the file names of the additional keys that verify tokens.
+    pub(crate) fn trusted_keys(&self) -> Vec<String> {
+        match &self.provider {
+            TokenProvider::Jwt(keys) => keys.trusted_files(),
+            TokenProvider::Simple(_) => Vec::new(),
         }
     }
 

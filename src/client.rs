@@ -6,6 +6,7 @@
 
 mod auth;
 mod budget;
+mod certificates;
 mod concurrency;
 mod convenience;
 mod delete;
@@ -57,7 +58,7 @@ use tripod_storage::{
 };
 use watch::dispatcher::Dispatcher;
 
-use crate::{auth::AuthService, centers::durability::SitePolicy, durability::Durability};
+use crate::{auth::AuthService, centers::durability::SitePolicy, durability::Durability, net::tls::Inventory};
 
 /// Overhead of an etcd log entry, which counts toward `max_request_bytes`.
 const ENTRY_OVERHEAD_BYTES: usize = 20;
@@ -148,6 +149,7 @@ pub struct Client {
     durability: Option<Durability>,
     site_policy: Arc<SitePolicy>,
     workloads: overview::Workloads,
+    certificates: Inventory,
     /// Restrictions in addition to those of `caller`.
     policy: AccessPolicy,
     /// Whether this is the member's internal client, which also works on a learner.
@@ -189,6 +191,7 @@ impl Client {
             durability: Some(Durability::Quorum),
             site_policy: Arc::default(),
             workloads: overview::Workloads::default(),
+            certificates: Inventory::default(),
             policy: AccessPolicy::Open,
             is_internal: false,
             snapshots,

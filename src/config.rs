@@ -233,6 +233,9 @@ pub struct Config {
     /// Lifetime of generated certificates, in years.
     #[serde(rename = "self-signed-cert-validity")]
     pub self_signed_cert_validity_years: u32,
+    /// Lifetime of generated certificates, which overrides the years unless it is zero.
+    #[serde(with = "go_duration")]
+    pub self_signed_cert_lifetime: Duration,
     /// TLS 1.2 cipher suites by IANA name, in order of preference. Empty selects the defaults.
     pub cipher_suites: Vec<String>,
     /// Minimum TLS version.
@@ -366,6 +369,7 @@ impl Default for Config {
             peer_transport_security: TlsFiles::default(),
             client_cert_roles: false,
             self_signed_cert_validity_years: 1,
+            self_signed_cert_lifetime: Duration::ZERO,
             cipher_suites: Vec::new(),
             tls_min_version: TlsVersion::Tls12,
             tls_max_version: None,

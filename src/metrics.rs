@@ -7,6 +7,7 @@
 
 mod backups;
 pub mod calls;
+mod certificates;
 mod components;
 mod families;
 mod process;

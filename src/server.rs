@@ -4,6 +4,7 @@
 //! background tasks, member attributes, client port. [`Member::shutdown`] stops them in reverse
 //! order.
 
+mod certificates;
 mod clients;
 mod cluster_version;
 mod compactor;
@@ -110,6 +111,7 @@ pub struct Member {
     client: Client,
     v2: Arc<V2Service>,
     diagnostics: observe::Diagnostics,
+    _certificates: certificates::Certificates,
     /// The running front ends, which are stopped in reverse order.
     frontends: Vec<FrontendHandle>,
     client_addrs: Vec<SocketAddr>,
@@ -175,8 +177,13 @@ impl Member {
         config.auto_compaction()?;
         config.backup.validate().map_err(crate::config::ConfigError::Backup)?;
         check_format_version(&config)?;
-        let mut frontend = if supervisor.is_none() { bind_clients(&config)? } else { None };
-        let tls = security::peer_tls(&config)?;
+        let certificates = match &recovery {
+            Some(recovery) => recovery.certificates.clone(),
+            None => certificates::Certificates::start(&config)?,
+        };
+        let inventory = &certificates.inventory;
+        let mut frontend = if supervisor.is_none() { bind_clients(&config, inventory)? } else { None };
+        let tls = security::peer_tls(&config, inventory)?;
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
         #[cfg(feature = "dns-discovery")]
         let config = if config.discovery_srv.is_empty() {
@@ -200,7 +207,7 @@ impl Member {
                 error = fenced() => return Err(error),
             }
         };
-        let metrics_frontend = observe::bind(&config)?;
+        let metrics_frontend = observe::bind(&config, inventory)?;
         let io =
             |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
         let dir_lock = dirs::lock(&member_dir).await.map_err(io)?;
@@ -221,7 +228,7 @@ impl Member {
         if let Some(recovery) = &recovery {
             recovery.attach(opened.node.clone(), Arc::clone(&opened.engine));
         }
-        let mut member = opened.start_services(&config).await?;
+        let mut member = opened.start_services(&config, certificates.clone()).await?;
         if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
             match handle {
@@ -246,7 +253,7 @@ impl Member {
         }
         if let Some(supervisor) = supervisor {
             supervisor.close_standby().await;
-            frontend = bind_clients(&config)?;
+            frontend = bind_clients(&config, inventory)?;
         }
         let member = member.serve_clients(&config, frontend, recovery.clone())?;
         // Loading the cluster CA needs a quorum. Dropping the member stops it.

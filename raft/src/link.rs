@@ -348,6 +348,10 @@ struct SharedLinkInner {
 #[derive(Default)]
 struct Connection {
     open: Option<OpenConnection>,
+    /// The transport's credentials generation when `open` was dialed.
+    generation: u64,
+    /// Whether a replacement for `open` is being dialed.
+    is_replacing: bool,
     backoff: Backoff,
 }
 
@@ -456,12 +460,17 @@ impl SharedLink {
 
     async fn ensure_connected(&self) -> Result<OpenConnection, LinkError> {
         let mut connection = self.inner.connection.clone().lock_owned().await;
-        if let Some(open) = &connection.open
+        let generation = self.inner.dialer.transport.credentials_generation();
+        if let Some(open) = connection.open.clone()
             && !open.requests.broken.load(Ordering::SeqCst)
         {
-            return Ok(open.clone());
+            if connection.generation != generation && !connection.is_replacing {
+                connection.is_replacing = true;
+                tokio::spawn(self.clone().replace(generation));
+            }
+            return Ok(open);
         }
-        connection.open = None;
+        (connection.open, connection.generation) = (None, generation);
         let inner = self.inner.clone();
         // Dial in a separate task: a long-distance handshake can outlast a heartbeat's timeout.
         let dialing = tokio::spawn(async move {
@@ -472,6 +481,22 @@ impl SharedLink {
             Ok::<_, LinkError>(open)
         });
         dialing.await.unwrap_or_else(|error| Err(LinkError::NotSent(error.to_string())))
+    }
+
+    /// Dials with new credentials while the old connection stays in use. That one closes after its
+    /// last response, so no request is lost, and it is kept if the peer rejects the new credentials.
+    async fn replace(self, generation: u64) {
+        let SharedLinkInner { dialer, target, lane, connection, .. } = &*self.inner;
+        let dialed = dialer.dial(*target, *lane, &mut Backoff::default()).await;
+        if dialed.is_err() {
+            tokio::time::sleep(BACKOFF_MAX).await;
+        }
+        let mut connection = connection.lock().await;
+        connection.is_replacing = false;
+        if let Ok((reader, writer)) = dialed {
+            connection.open = Some(spawn_connection(reader, writer));
+            connection.generation = generation;
+        }
     }
 }
 

@@ -78,4 +78,10 @@ pub trait PeerTransport: Debug + Send + Sync + 'static {
         urls: &'a [String],
         lane: Lane,
     ) -> BoxFuture<'a, io::Result<Box<dyn PeerStream>>>;
+
+    /// Returns a number that changes when certificates do. Connections that carry forwarded writes
+    /// are then replaced, before a peer has a reason to close them. Called for every request.
+    fn credentials_generation(&self) -> u64 {
+        0
+    }
 }

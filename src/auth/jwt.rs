@@ -9,6 +9,7 @@
 //! Encryption, key IDs and other claims are not supported.
 //! Source: RFC 7515, RFC 7518, RFC 8037; claims and options as etcd's `--auth-token jwt`.
 
+mod key_ring;
 mod keys;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::TokenError;
 use crate::config::JwtOptions;
 
+pub(super) use key_ring::KeyRing;
 pub use keys::KeyError;
 
 /// etcd's JWT claims.
@@ -127,19 +129,6 @@ impl std::fmt::Debug for Jwt {
 }
 
 impl Jwt {
-    /// Loads the configured keys.
-    ///
-    /// # Errors
-    /// Returns [`KeyError`] if a key is unreadable or invalid, or the keys do not match.
-    pub(super) fn load(options: &JwtOptions) -> Result<Self, KeyError> {
-        let read = |path: &str| {
-            let bytes = (!path.is_empty()).then(|| std::fs::read(path)).transpose();
-            bytes.map_err(|source| KeyError::Read { path: path.to_owned(), source })
-        };
-        let (private, public) = (read(&options.priv_key)?, read(&options.pub_key)?);
-        Self::new(options, private.as_deref(), public.as_deref())
-    }
-
     fn new(
         options: &JwtOptions,
         private: Option<&[u8]>,

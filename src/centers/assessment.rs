@@ -6,6 +6,7 @@
 //! Pure: no clock or I/O.
 
 mod advice;
+mod certificates;
 mod links;
 mod problems;
 #[cfg(test)]
@@ -20,10 +21,12 @@ use tripod_storage::Revision;
 use self::view::View;
 pub use self::{
     advice::NextStep,
+    certificates::{CertificateWarning, EXPIRY_WARNING_S, OPERATOR_CERTIFICATE, TrustedCa},
     links::{Link, LinkState},
     problems::{Problem, ProblemKind},
 };
 use super::recovery::MemberReport;
+use crate::net::tls::CertificateStatus;
 
 /// Everything that an observer knows about a cluster.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +41,8 @@ pub struct Observations {
     pub site_losses: Vec<SiteLoss>,
     /// The `--dir` to add to suggested `tripod center` commands, quoted for a shell.
     pub dir: Option<String>,
+    /// The observer's own certificates, each with the path of its file.
+    pub local_certificates: Vec<(String, CertificateStatus)>,
     /// When the observations were made.
     pub time: Timestamp,
 }
@@ -152,6 +157,10 @@ pub struct Assessment {
     pub links: Vec<Link>,
     /// The RPO of each site for which there is one.
     pub rpo: Vec<SiteRpo>,
+    /// The CAs that the members trust.
+    pub trusted_cas: Vec<TrustedCa>,
+    /// Certificates that expire within 30 days or cannot be loaded. These are not yet problems.
+    pub certificate_warnings: Vec<CertificateWarning>,
     /// The problems, most severe first. Empty if and only if the cluster is healthy.
     pub problems: Vec<Problem>,
     /// What to do about them.
@@ -200,7 +209,11 @@ pub struct SiteRpo {
 #[must_use]
 pub fn assess(observations: &Observations) -> Assessment {
     let view = View::new(observations);
-    let problems = problems::find(&view);
+    let certificate_warnings = certificates::warnings(observations);
+    let mut problems = problems::find(&view);
+    let advice = advice::next_step(&view, &problems);
+    let advice = advice.filter(|_| !certificates::is_locked_out(&certificate_warnings));
+    problems.extend(certificates::problems(&certificate_warnings));
     let health = if problems.iter().any(|problem| problem.kind == ProblemKind::SplitBrain) {
         Health::SplitBrain
     } else if view.leader.is_none() {
@@ -221,7 +234,9 @@ pub fn assess(observations: &Observations) -> Assessment {
         alarms: view.alarms().to_vec(),
         links: links::between_centers(&view),
         rpo: rpo(&view),
-        next: advice::next_step(&view, &problems),
+        next: advice.or_else(|| certificates::next_step(&certificate_warnings)),
+        trusted_cas: certificates::trusted_cas(observations),
+        certificate_warnings,
         problems,
         members: view.members,
     }

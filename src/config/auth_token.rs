@@ -23,6 +23,8 @@ pub struct JwtOptions {
     pub pub_key: String,
     /// Path to the signing key.
     pub priv_key: String,
+    /// Path to a directory of further keys that verify tokens, for key rotation. May be empty.
+    pub trusted_keys: String,
     /// Algorithm by JWA name, such as `RS256`.
     pub sign_method: String,
     /// Token lifetime.
@@ -52,6 +54,7 @@ fn parse_jwt(options: &str) -> Result<JwtOptions, AuthTokenError> {
     let mut jwt = JwtOptions {
         pub_key: String::new(),
         priv_key: String::new(),
+        trusted_keys: String::new(),
         sign_method: String::new(),
         ttl: DEFAULT_JWT_TTL,
     };
@@ -60,6 +63,7 @@ fn parse_jwt(options: &str) -> Result<JwtOptions, AuthTokenError> {
         match name {
             "pub-key" => value.clone_into(&mut jwt.pub_key),
             "priv-key" => value.clone_into(&mut jwt.priv_key),
+            "trusted-keys" => value.clone_into(&mut jwt.trusted_keys),
             "sign-method" => value.clone_into(&mut jwt.sign_method),
             "ttl" => jwt.ttl = duration::parse(value).map_err(|_| AuthTokenError)?,
             _ => return Err(AuthTokenError),

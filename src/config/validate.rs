@@ -8,6 +8,8 @@ use super::{AuthTokenError, ClusterError, Config, TlsFiles, TlsVersion, UrlError
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
 /// Minimum ratio of election timeout to heartbeat interval, as in etcd.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
+/// Minimum lifetime of a self-signed certificate. A third of it must cover a renewal and a reload.
+const SELF_SIGNED_LIFETIME_MIN_S: u64 = 6;
 /// Maximum validity of a self-signed certificate.
 const SELF_SIGNED_YEARS_MAX: u32 = 1_000;
 /// Range of bcrypt's work factor.
@@ -99,6 +101,8 @@ pub enum ConfigError {
     RolesWithoutCertificates,
     #[error("--self-signed-cert-validity must be >0 years, at most {max} (set to {years})")]
     SelfSignedValidity { years: u32, max: u32 },
+    #[error("--self-signed-cert-lifetime must be 0 or at least {SELF_SIGNED_LIFETIME_MIN_S}s")]
+    SelfSignedLifetime,
     #[error(
         "--{flag} {name:?} must be at most {LOCATION_BYTES_MAX} letters, digits, '-', '_' and '.', \
          with a letter or digit at both ends"
@@ -258,6 +262,10 @@ impl Config {
         let years = self.self_signed_cert_validity_years;
         if !(1..=SELF_SIGNED_YEARS_MAX).contains(&years) {
             return Err(ConfigError::SelfSignedValidity { years, max: SELF_SIGNED_YEARS_MAX });
+        }
+        let lifetime = self.self_signed_cert_lifetime;
+        if !lifetime.is_zero() && lifetime.as_secs() < SELF_SIGNED_LIFETIME_MIN_S {
+            return Err(ConfigError::SelfSignedLifetime);
         }
         let client_urls =
             [&self.listen_client_urls, &self.listen_client_http_urls, &self.listen_metrics_urls];

@@ -96,6 +96,7 @@ impl MetricsSource {
         super::backups::families(&mut text, self.backups.stats());
         versions(&mut text, self.client.node(), &status);
         self.tripod_specific(&mut text, &status, &raft_metrics, stats);
+        super::certificates::families(&mut text, &self.client);
         self.grpc(&mut text);
         process::families(&mut text);
         text.finish()

@@ -34,6 +34,7 @@ impl MetricsSource {
             .collect();
         let document = json!({
             "file_descriptor_limit": Process::read().fds_max,
+            "tripod.tls": self.client.certificates().report(),
             "raft.status": {
                 "id": hex(status.node_id),
                 "term": status.term,

@@ -21,7 +21,7 @@ use crate::{
     net::{
         frontend::UnixSocketGuard,
         tls,
-        tls::{Acceptor, CertInfo, ClientStream, Connector, Settings},
+        tls::{Acceptor, CertInfo, ClientStream, Connector, Inventory, Settings, TrustedStream},
     },
     role::ClientRole,
 };
@@ -70,6 +70,11 @@ pub trait PeerSecurity: Debug + Send + Sync + 'static {
     /// Secures an inbound connection and returns the peer's certificate. Must enforce its own
     /// timeout.
     fn accept(&self, stream: TcpStream) -> BoxFuture<'static, io::Result<Accepted>>;
+
+    /// See [`PeerTransport::credentials_generation`].
+    fn credentials_generation(&self) -> u64 {
+        0
+    }
 }
 
 /// No encryption or authentication. For trusted networks and tests.
@@ -119,6 +124,12 @@ impl PeerTls {
     pub fn with_roles_enforced(self, enforces_roles: bool) -> Self {
         Self { enforces_roles, ..self }
     }
+
+    /// Adds the certificates to `inventory`.
+    pub fn report_to(&self, inventory: &Inventory) {
+        inventory.track(Arc::clone(&self.acceptor));
+        inventory.track(Arc::clone(&self.connector));
+    }
 }
 
 /// Returns whether a certificate was issued to a member. A server certificate without a role
@@ -136,7 +147,7 @@ impl PeerSecurity for PeerTls {
     ) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
         let (connector, host) = (Arc::clone(&self.connector), host.to_owned());
         Box::pin(async move {
-            let stream = connector.connect(stream, &host).await?;
+            let stream = connector.connect_watched(stream, &host).await?;
             Ok(Box::new(ClientStream(stream)) as Box<dyn PeerStream>)
         })
     }
@@ -151,11 +162,17 @@ impl PeerSecurity for PeerTls {
                 tracing::warn!(?subject, "rejected peer connection: not a member certificate");
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
+            let distrusted = acceptor.distrusted(&session);
             let certificate = session.client.filter(|_| checks_membership);
             let certificate =
                 certificate.map(|info| Arc::new(Certificate(info)) as Arc<dyn PeerCertificate>);
-            Ok((Box::new(session.stream) as Box<dyn PeerStream>, certificate))
+            let stream = TrustedStream::new(session.stream, distrusted);
+            Ok((Box::new(stream) as Box<dyn PeerStream>, certificate))
         })
+    }
+
+    fn credentials_generation(&self) -> u64 {
+        self.connector.generation()
     }
 }
 
@@ -222,6 +239,10 @@ impl PeerTransport for TcpTransport {
             }
             Err(last_error)
         })
+    }
+
+    fn credentials_generation(&self) -> u64 {
+        self.tls.as_ref().map_or(0, |tls| tls.credentials_generation())
     }
 }
 

@@ -12,11 +12,14 @@
 //! | `server`, `client` | the acceptor and the connector |
 //! | `in_memory` | client handshakes with certificates that come from API objects |
 //! | `alert` | Go-compatible messages for received alerts |
-//! | `generate` | certificate generation |
+//! | `generate`, `self_signed` | certificate generation, and renewal for `auto-tls` |
+//! | `inventory` | the certificates in use and their expiry |
+//! | `distrust` | closing connections whose certificate is no longer trusted |
 //!
 //! Invariants:
 //! - every new connection, including a resumed session, is verified against the current files
 //!   (checked at most once a second). If a reload fails, the last valid configuration stays in use;
+//! - an established connection ends once its CA is removed or its certificate is revoked;
 //! - as in etcd, a certificate listed in any configured CRL is rejected on every port, regardless
 //!   of the CRL's issuer. An expired CRL still applies and logs a warning;
 //! - an identity comes only from a verified leaf certificate that allows client authentication;
@@ -28,13 +31,16 @@ mod alert;
 mod cert_info;
 mod client;
 mod crl;
+mod distrust;
 mod files;
 mod generate;
 mod half_open;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod in_memory;
+mod inventory;
 mod rejections;
 mod reload;
+mod self_signed;
 mod server;
 mod suites;
 #[cfg(test)]
@@ -48,7 +54,11 @@ pub use alert::ClientStream;
 pub use cert_info::{CertInfo, read_cert_info};
 pub use client::{Connector, Trust};
 pub use crl::revoked_serials;
-pub use generate::{CertKeyPair, CertificateAuthority, Subject, self_signed};
+pub use distrust::TrustedStream;
+pub use files::replace_file;
+pub use generate::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject};
+pub use inventory::{CertificateReport, CertificateSource, CertificateStatus, Inventory};
+pub use self_signed::{renew_self_signed, self_signed};
 pub use half_open::HANDSHAKES_MAX;
 pub use reload::RELOAD_INTERVAL;
 pub use server::{Acceptor, HANDSHAKE_TIMEOUT, Handshake, HandshakeError};
@@ -89,6 +99,8 @@ pub struct Settings {
     pub allowed_hostname: Vec<String>,
     /// Whether `auto-tls` is in use, which encrypts without verifying certificates.
     pub self_signed: bool,
+    /// If the member renews `cert_file` itself, the lifetime of a new certificate in seconds.
+    pub renewal_lifetime_s: Option<i64>,
     /// TLS 1.2 cipher suites by Go/IANA name. Empty enables all secure suites.
     pub cipher_suites: Vec<String>,
     /// Enabled TLS versions.

@@ -13,6 +13,7 @@ use crate::{
     net::{
         frontend,
         frontend::{Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
+        tls::Inventory,
         transport::{connection::Http1Limits, h2},
     },
 };
@@ -64,8 +65,8 @@ fn h2_limits(config: &Config) -> h2::Limits {
 }
 
 /// Binds the client port, if there is one, before anything is started.
-pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFrontend>, StartError> {
-    let tls = security::client_tls(config)?;
+pub(super) fn bind_clients(config: &Config, inventory: &Inventory) -> Result<Option<frontend::BoundFrontend>, StartError> {
+    let tls = security::client_tls(config, inventory)?;
     let listen = client_listeners(config, tls.as_ref())?;
     if listen.is_empty() {
         return Ok(None);
@@ -91,8 +92,8 @@ pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFron
 
 /// Binds the client port of a member that is not serving. It refuses HTTP/2, so that gRPC load
 /// balancers skip the member instead of sending it a share of their requests.
-pub(super) fn bind_standby(config: &Config) -> Result<frontend::BoundFrontend, StartError> {
-    let listen = client_listeners(config, security::standby_tls(config)?.as_ref())?;
+pub(super) fn bind_standby(config: &Config, inventory: &Inventory) -> Result<frontend::BoundFrontend, StartError> {
+    let listen = client_listeners(config, security::standby_tls(config, inventory)?.as_ref())?;
     let frontend = Frontend {
         listen,
         workers: Some(NonZeroUsize::MIN),

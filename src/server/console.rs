@@ -129,17 +129,22 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
         })
     });
     let contact_age_max = UNREACHABLE_ELECTION_TIMEOUTS * node.config().election_timeout();
+    let tls = client.certificates().report();
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);
         let responds = known.any(|member| {
             member.id == id && Duration::from_millis(member.last_contact_ms) < contact_age_max
         });
+        let tls = if id == status.node_id { tls.clone() } else { Default::default() };
         let report = (responds || id == status.node_id).then(|| MemberReport {
             phase: Phase::Serving,
             cluster_id: client.identity().cluster_id,
             member_id: id,
             raft: Some(raft.clone()),
             peers: contacts.clone().collect(),
+            certificates: tls.certificates,
+            trusted_cas: tls.trusted_cas,
+            certificate_errors: tls.certificate_errors,
             ..MemberReport::default()
         });
         let (center, site) = (peer.center.clone(), peer.site.clone());

@@ -20,6 +20,7 @@ use crate::{
     net::{
         frontend,
         frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
+        tls::Inventory,
         transport::service::NoServices,
     },
 };
@@ -106,9 +107,9 @@ impl Observer for Diagnostics {
 }
 
 /// Binds the metrics URLs, if there are any, before anything is started.
-pub(super) fn bind(config: &Config) -> Result<Option<frontend::BoundFrontend>, StartError> {
+pub(super) fn bind(config: &Config, inventory: &Inventory) -> Result<Option<frontend::BoundFrontend>, StartError> {
     let mut listen = Vec::new();
-    let tls = security::metrics_tls(config)?;
+    let tls = security::metrics_tls(config, inventory)?;
     for url in config.listen_metrics_urls.iter() {
         let tls = tls.as_ref().filter(|_| url.scheme().is_secure()).cloned();
         listen.push(ListenerConfig {

@@ -1,80 +1,71 @@
 //! Builds the TLS settings of the listeners from the configuration.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{path::PathBuf, sync::Arc};
 
-use super::StartError;
+use super::{StartError, certificates::Generated};
 use crate::{
     config::{Config, TlsFiles, TlsVersion, Urls},
     net::{
         frontend::ListenerTls,
         peer::{PeerSecurity, PeerTls},
-        tls,
-        tls::{Acceptor, Connector, Endpoint, Settings, Versions},
+        tls::{Acceptor, Connector, Endpoint, Inventory, Settings, Versions},
     },
 };
 
-/// Subdirectory of the data directory for generated certificates, as in etcd.
-const GENERATED_DIR: &str = "fixtures";
 /// ALPN protocols of the client port.
 const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
 /// Returns the TLS settings of the client listeners, or `None` if no client URL uses TLS.
-pub(super) fn client_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
+pub(super) fn client_tls(config: &Config, inventory: &Inventory) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
     warn_if_cleartext("client", &config.client_transport_security, &listen);
-    listener_tls(config, &listen, CLIENT_PROTOCOLS)
+    listener_tls(config, inventory, &listen, CLIENT_PROTOCOLS)
 }
 
 /// Like [`client_tls`], but offers only HTTP/1.1.
-pub(super) fn standby_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
+pub(super) fn standby_tls(config: &Config, inventory: &Inventory) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
-    listener_tls(config, &listen, &[b"http/1.1"])
+    listener_tls(config, inventory, &listen, &[b"http/1.1"])
 }
 
 /// Returns a connector for the other members' client ports, or `None` if this member's has no TLS.
-pub(super) fn client_connector(config: &Config) -> Result<Option<Arc<Connector>>, StartError> {
+pub(super) fn client_connector(config: &Config, inventory: &Inventory) -> Result<Option<Arc<Connector>>, StartError> {
     let (files, listen) = (&config.client_transport_security, [&config.listen_client_urls]);
-    let advertised = [&config.listen_client_urls, &config.advertise_client_urls];
-    let settings = settings(config, Endpoint::Client, files, &listen, &advertised)?;
-    Ok(settings.map(Connector::for_peers).transpose()?.map(Arc::new))
+    let settings = settings(config, Endpoint::Client, files, &listen)?;
+    let connector = settings.map(Connector::for_peers).transpose()?;
+    Ok(connector.map(|connector| inventory.track(Arc::new(connector))))
 }
 
 /// Returns the TLS settings of the metrics listeners, or `None` if no metrics URL uses TLS. As in
 /// etcd, they use the client TLS configuration even if the client port is cleartext.
-pub(super) fn metrics_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
-    listener_tls(config, &[&config.listen_metrics_urls], CLIENT_PROTOCOLS)
+pub(super) fn metrics_tls(config: &Config, inventory: &Inventory) -> Result<Option<ListenerTls>, StartError> {
+    listener_tls(config, inventory, &[&config.listen_metrics_urls], CLIENT_PROTOCOLS)
 }
 
 fn listener_tls(
     config: &Config,
+    inventory: &Inventory,
     listen: &[&Urls],
     protocols: &'static [&'static [u8]],
 ) -> Result<Option<ListenerTls>, StartError> {
     let files = &config.client_transport_security;
-    let advertised = [&config.listen_client_urls, &config.advertise_client_urls];
-    let Some(settings) = settings(config, Endpoint::Client, files, listen, &advertised)? else {
+    let Some(settings) = settings(config, Endpoint::Client, files, listen)? else {
         return Ok(None);
     };
     let settings = Settings { protocols, ..settings };
     Ok(Some(ListenerTls {
-        acceptor: Arc::new(Acceptor::new(settings)?),
+        acceptor: inventory.track(Arc::new(Acceptor::new(settings)?)),
         common_name_is_user: files.client_cert_auth,
         is_optional: false,
     }))
 }
 
 /// Returns the TLS settings for peer connections, or `None` if no peer URL uses TLS.
-pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
+pub(super) fn peer_tls(config: &Config, inventory: &Inventory) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
     let files = &config.peer_transport_security;
     warn_if_cleartext("peer", files, &[&config.listen_peer_urls]);
-    let hosts = [&config.listen_peer_urls, &config.initial_advertise_peer_urls];
     let listen = [&config.listen_peer_urls];
-    let Some(settings) = settings(config, Endpoint::Peer, files, &listen, &hosts)? else {
+    let Some(settings) = settings(config, Endpoint::Peer, files, &listen)? else {
         return Ok(None);
     };
     if files.skip_client_san_verification && !settings.trusted_ca_file.as_os_str().is_empty() {
@@ -84,6 +75,7 @@ pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>,
         );
     }
     let tls = PeerTls::new(settings, !files.skip_client_san_verification)?;
+    tls.report_to(inventory);
     Ok(Some(Arc::new(tls.with_roles_enforced(config.client_cert_roles))))
 }
 
@@ -115,7 +107,6 @@ fn settings(
     endpoint: Endpoint,
     files: &TlsFiles,
     listen: &[&Urls],
-    san_urls: &[&Urls],
 ) -> Result<Option<Settings>, StartError> {
     if !listen.iter().flat_map(|urls| urls.iter()).any(|url| url.scheme().is_secure()) {
         return Ok(None);
@@ -127,9 +118,9 @@ fn settings(
     let mut settings = Settings { endpoint, ..from_files(config, files) };
     if files.auto_tls && files.has_certificate() {
         tracing::warn!(port, "ignoring auto TLS since certs given");
-    } else if files.auto_tls {
-        let dir = config.data_dir.join(GENERATED_DIR).join(port);
-        (settings.cert_file, settings.key_file) = generate_self_signed(config, &dir, san_urls)?;
+    } else if let Some(generated) = Generated::new(config, endpoint) {
+        (settings.cert_file, settings.key_file) = generated.ensure()?;
+        settings.renewal_lifetime_s = generated.renews.then_some(generated.lifetime_s);
         // Without a CA, a self-signed certificate cannot be verified.
         settings.self_signed = settings.trusted_ca_file.as_os_str().is_empty();
     }
@@ -149,6 +140,7 @@ fn from_files(config: &Config, files: &TlsFiles) -> Settings {
         allowed_cn: files.allowed_cn.clone(),
         allowed_hostname: files.allowed_hostname.clone(),
         self_signed: false,
+        renewal_lifetime_s: None,
         cipher_suites: config.cipher_suites.clone(),
         versions: Versions {
             tls12: config.tls_min_version == TlsVersion::Tls12,
@@ -156,17 +148,4 @@ fn from_files(config: &Config, files: &TlsFiles) -> Settings {
         },
         protocols: &[],
     }
-}
-
-fn generate_self_signed(
-    config: &Config,
-    dir: &Path,
-    san_urls: &[&Urls],
-) -> Result<(PathBuf, PathBuf), tls::Error> {
-    let urls = san_urls.iter().flat_map(|urls| urls.iter()).filter(|url| !url.scheme().is_unix());
-    let hosts: BTreeSet<String> = urls.map(|url| url.host().to_owned()).collect();
-    let hosts: Vec<String> = hosts.into_iter().collect();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let now = i64::try_from(now).unwrap_or(i64::MAX);
-    tls::self_signed(dir, &hosts, config.self_signed_cert_validity_years, now)
 }

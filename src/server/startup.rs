@@ -8,7 +8,7 @@ use tripod_raft::{Bootstrap, Config as RaftConfig, FatalHook, Platform};
 use tripod_storage::engine::Engine;
 
 use super::{
-    EngineKind, MEMBER_DIR, Member, StartError, cluster_version, corruption, dirs,
+    EngineKind, MEMBER_DIR, Member, StartError, certificates::Certificates, cluster_version, corruption, dirs,
     guard::RaftGuard,
     housekeeping, identity,
     identity::LoadedIdentity,
@@ -87,7 +87,7 @@ impl StartingMember {
     }
 
     /// Starts the background services.
-    pub(super) async fn start_services(self, config: &Config) -> Result<Member, StartError> {
+    pub(super) async fn start_services(self, config: &Config, certificates: Certificates) -> Result<Member, StartError> {
         let Self { node, engine, identity, failed } = self;
         let auth = match AuthService::new(node.clone(), &auth::Options::from_config(config)) {
             Ok(auth) => auth,
@@ -122,6 +122,7 @@ impl StartingMember {
         );
         let site_policy = Arc::new(durability::SitePolicy::from_config(config));
         let client = client.with_site_policy(Arc::clone(&site_policy));
+        let client = client.with_certificates(certificates.inventory.clone());
         let compaction = config.effective_auto_compaction();
         corruption::register_handler(&node);
         let checks = corruption::Checks::from_config(config);
@@ -175,6 +176,7 @@ impl StartingMember {
             client,
             v2,
             diagnostics,
+            _certificates: certificates,
             frontends: Vec::new(),
             client_addrs: Vec::new(),
             metrics_addrs: Vec::new(),

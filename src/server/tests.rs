@@ -86,12 +86,12 @@ fn port_reuse_is_opt_in() {
         listen_client_urls: format!("http://127.0.0.1:{port}").parse().unwrap(),
         ..Config::default()
     };
-    let first = bind_clients(&config(0)).unwrap().unwrap();
+    let first = bind_clients(&config(0), &Default::default()).unwrap().unwrap();
     let port = first.addresses()[0].port();
-    assert!(bind_clients(&config(port)).is_err(), "not shared by default");
+    assert!(bind_clients(&config(port), &Default::default()).is_err(), "not shared by default");
     drop(first);
     let mut sharing = config(port);
     sharing.socket_options.reuse_port = true;
-    let _first = bind_clients(&sharing).unwrap().unwrap();
-    assert!(bind_clients(&sharing).is_ok(), "shared with --socket-reuse-port");
+    let _first = bind_clients(&sharing, &Default::default()).unwrap().unwrap();
+    assert!(bind_clients(&sharing, &Default::default()).is_ok(), "shared with --socket-reuse-port");
 }

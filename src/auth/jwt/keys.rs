@@ -45,6 +45,12 @@ pub enum KeyError {
          type (at least 2048 bits for RSA)"
     )]
     Unusable,
+    /// A file in the `trusted-keys` directory contains no valid key.
+    #[error("{0} in trusted-keys is not a key for sign-method; replace or remove it")]
+    UnusableTrusted(String),
+    /// The `trusted-keys` directory has more files than this.
+    #[error("trusted-keys has more than {0} files; remove the keys that are no longer in use")]
+    TooManyTrusted(usize),
     /// The public key does not match the private key.
     #[error("pub-key does not match priv-key, or ttl is zero")]
     Mismatch,

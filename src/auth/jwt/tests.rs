@@ -20,6 +20,7 @@ fn options(method: &str) -> JwtOptions {
     JwtOptions {
         pub_key: String::new(),
         priv_key: String::new(),
+        trusted_keys: String::new(),
         sign_method: method.to_owned(),
         ttl: Duration::from_secs(60),
     }

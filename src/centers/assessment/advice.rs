@@ -48,6 +48,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
             ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
             ProblemKind::Unreachable => check_unreachable(view),
+            ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
             ProblemKind::Starting => Some(read_log(MemberState::Starting)),

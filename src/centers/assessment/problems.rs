@@ -38,6 +38,8 @@ pub enum ProblemKind {
     Starting,
     /// Members are in this state, although there is a leader: [`MemberState::Leaderless`].
     Leaderless,
+    /// A certificate that a member or the operator presents has expired.
+    Certificate,
 }
 
 /// Something that needs an operator's attention.

@@ -54,6 +54,8 @@ fn unreachable(error: impl std::fmt::Display) -> RequestError {
 pub struct RecoveryClient {
     url: Url,
     tls: Option<Arc<Connector>>,
+    /// The generation of `tls` that `connection` was opened with.
+    generation: u64,
     /// The request sender, and the task that drives the connection until it is dropped.
     connection: Option<(http1::SendRequest<Full<Bytes>>, JoinSet<()>)>,
 }
@@ -62,7 +64,7 @@ impl RecoveryClient {
     /// Creates a client for the client port at `url`. `tls` is required for an `https` URL.
     #[must_use]
     pub fn new(url: Url, tls: Option<Arc<Connector>>) -> Self {
-        Self { url, tls, connection: None }
+        Self { url, tls, generation: 0, connection: None }
     }
 
     /// Fetches the member's report.
@@ -137,6 +139,11 @@ impl RecoveryClient {
             .header(header::HOST, self.url.authority())
             .body(Full::from(body))
             .map_err(unreachable)?;
+        let generation = self.tls.as_ref().map_or(0, |tls| tls.refresh());
+        if std::mem::replace(&mut self.generation, generation) != generation {
+            // Present the new certificate, and verify the member against the new CAs.
+            self.connection = None;
+        }
         let connection = match self.connection.take().filter(|(sender, _)| !sender.is_closed()) {
             Some(connection) => connection,
             None => self.connect().await?,

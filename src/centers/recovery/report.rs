@@ -8,6 +8,7 @@ use tripod_raft::LogSummary;
 use tripod_storage::{Revision, apply::Promotion, version::FormatVersion};
 
 use super::Decision;
+use crate::net::tls::CertificateStatus;
 
 /// The lifecycle phase of a member's process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -77,6 +78,12 @@ pub struct MemberReport {
     pub error: Option<String>,
     /// The data directories that it set aside when it rejoined.
     pub archives: Vec<Archive>,
+    /// The certificates and CRLs that it uses.
+    pub certificates: Vec<CertificateStatus>,
+    /// The fingerprints of the CAs that it trusts on all of the store's ports.
+    pub trusted_cas: Vec<String>,
+    /// Why it has not loaded changed certificate or key files.
+    pub certificate_errors: Vec<String>,
     /// Its contact with each other member of the manifest.
     pub peers: Vec<PeerContact>,
 }

@@ -17,9 +17,9 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::TcpStream,
     sync::{Notify, mpsc, watch},
+    task::JoinSet,
     time::{sleep, timeout},
 };
-use tokio_rustls::server::TlsStream;
 
 use super::{
     HandlersFactory, ListenerOptions, ListenerTls,
@@ -328,14 +328,27 @@ async fn serve_tls(
     tls: ListenerTls,
     socket: TcpStream,
     info: ConnectionInfo,
-    environment: Rc<Environment>,
+    mut environment: Rc<Environment>,
 ) {
+    // Dropped with the connection. A separate task keeps the check off the request path.
+    let mut watcher = JoinSet::new();
     let (stream, info): (Box<dyn Duplex>, _) = if tls.is_optional
         && is_cleartext(&socket, &environment).await
     {
         (Box::new(socket), info)
-    } else if let Some((stream, info)) = handshake(&tls, socket, info, &environment.drain).await {
-        (Box::new(stream), info)
+    } else if let Some((session, info)) = handshake(&tls, socket, info, &environment.drain).await {
+        if info.has_certificate {
+            // The connection drains with its thread, or alone once its certificate is distrusted.
+            let (thread, drain) = (Rc::clone(&environment.drain), Rc::<Drain>::default());
+            let own = Environment { drain: Rc::clone(&drain), ..Environment::clone(&environment) };
+            environment = Rc::new(own);
+            let distrusted = Box::pin(tls.acceptor.distrusted(&session));
+            watcher.spawn_local(async move {
+                thread.run_until_draining(distrusted).await;
+                drain.start();
+            });
+        }
+        (Box::new(session.stream), info)
     } else {
         return;
     };
@@ -354,23 +367,24 @@ async fn is_cleartext(socket: &TcpStream, environment: &Environment) -> bool {
     matches!(peeked, Some(Ok(Ok(1..)))) && first != [TLS_HANDSHAKE]
 }
 
-/// Performs the TLS handshake and returns the stream and client identity. Returns `None` if the
+/// Performs the TLS handshake and returns the session and client identity. Returns `None` if the
 /// handshake fails or shutdown starts.
 async fn handshake(
     tls: &ListenerTls,
     socket: TcpStream,
     info: ConnectionInfo,
     drain: &Rc<Drain>,
-) -> Option<(TlsStream<TcpStream>, ConnectionInfo)> {
+) -> Option<(Handshake, ConnectionInfo)> {
     match drain.run_until_draining(tls.acceptor.accept(socket)).await? {
-        Ok(Handshake { stream, client }) => {
+        Ok(mut session) => {
+            let client = session.client.take();
             let has_certificate = client.is_some();
             let certificate = client.filter(|_| tls.common_name_is_user).map(|cert_info| {
                 let CertInfo { common_name, organizations, .. } = cert_info;
                 Rc::new(CertificateIdentity { common_name, organizations })
             });
             let info = ConnectionInfo { certificate, has_certificate, is_tls: true, ..info };
-            Some((stream, info))
+            Some((session, info))
         }
         Err(error) => {
             // The TLS acceptor already logs this, rate-limited.

@@ -1,4 +1,4 @@
-//! Reading PEM files.
+//! Reading and writing PEM files.
 
 use std::{
     fs,
@@ -52,7 +52,8 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(list)
 }
 
-/// Loads a certificate chain and its private key.
+/// Loads a certificate chain and its private key. The key file may also hold other keys, as it does
+/// during [`CertKeyPair::replace`](super::CertKeyPair::replace).
 pub(super) fn certified_key(
     cert_file: &Path,
     key_file: &Path,
@@ -60,26 +61,24 @@ pub(super) fn certified_key(
 ) -> Result<CertifiedKey, Error> {
     let chain = certificates(cert_file)?;
     let bytes = read(key_file)?;
+    let mut reason = "no unencrypted private key found in PEM file".to_owned();
     // Drop the underlying errors, which could leak key material.
-    let key = PrivateKeyDer::from_pem_slice(&bytes)
-        .map_err(|_| invalid_file(key_file, "no unencrypted private key found in PEM file"))?;
-    let key = provider.key_provider.load_private_key(key).map_err(|_| {
-        invalid_file(
-            key_file,
-            "unsupported private key type; use ECDSA P-256 or P-384, Ed25519 or RSA",
-        )
-    })?;
-    let certified = CertifiedKey::new(chain, key);
-    // Other errors mean that rustls cannot parse the certificate, which clients may still accept.
-    match certified.keys_match() {
-        Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
-            Err(invalid_file(
-                key_file,
-                format!("not the private key of the certificate in {}", cert_file.display()),
-            ))
+    for key in PrivateKeyDer::pem_slice_iter(&bytes).map_while(Result::ok) {
+        let Ok(key) = provider.key_provider.load_private_key(key) else {
+            "unsupported private key type; use ECDSA P-256 or P-384, Ed25519 or RSA"
+                .clone_into(&mut reason);
+            continue;
+        };
+        let certified = CertifiedKey::new(chain.clone(), key);
+        // Other errors mean that rustls cannot parse the certificate, which clients may still accept.
+        match certified.keys_match() {
+            Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
+                reason = format!("not the private key of the certificate in {}", cert_file.display());
+            }
+            _ => return Ok(certified),
         }
-        _ => Ok(certified),
     }
+    Err(invalid_file(key_file, reason))
 }
 
 /// Returns whether a certificate may sign others: it is marked as a CA, or is X.509 v1, which has
@@ -111,6 +110,27 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Erro
         file.sync_all()
     };
     write().map_err(|source| Error::Io { action: "create", path: path.to_owned(), source })
+}
+
+/// Creates or replaces a file atomically and durably. A replaced file keeps its owner.
+///
+/// # Errors
+/// Returns [`Error::Io`] if the file or its directory cannot be written.
+pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
+    use std::os::unix::fs::{MetadataExt as _, chown};
+    let mut part = path.to_owned();
+    part.as_mut_os_string().push(".part");
+    // An interrupted call may have left it behind.
+    let _ = fs::remove_file(&part);
+    write_new(&part, bytes, mode)?;
+    if let Ok(old) = fs::metadata(path) {
+        // Only root can give a file away, and only root needs to.
+        let _ = chown(&part, Some(old.uid()), Some(old.gid()));
+    }
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    fs::rename(&part, path)
+        .and_then(|()| fs::File::open(dir)?.sync_all())
+        .map_err(|source| Error::Io { action: "replace", path: path.to_owned(), source })
 }
 
 /// Loads the system's root CAs.

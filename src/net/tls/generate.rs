@@ -1,12 +1,8 @@
 //! Generates CAs, CA-signed certificates and self-signed certificates.
 //!
-//! Keys are ECDSA P-256. Key files are readable only by their owner, and existing files are never
-//! overwritten.
+//! Keys are ECDSA P-256. Key files are readable only by their owner.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
@@ -15,14 +11,12 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-use super::{Error, files};
+use super::{Error, files, suites};
 
 const KEY_MODE: u32 = 0o600;
 const CERT_MODE: u32 = 0o644;
-/// Certificates are backdated by this much to tolerate clock skew.
-const BACKDATE_S: i64 = 300;
-/// Seconds in a 365-day year, as used for etcd's certificates.
-const YEAR_S: i64 = 365 * 24 * 3600;
+/// Certificates are backdated by this many seconds to tolerate clock skew.
+pub const BACKDATE_S: i64 = 300;
 
 /// The parameters of a new certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +60,32 @@ impl CertKeyPair {
     pub fn write(&self, cert_file: &Path, key_file: &Path) -> Result<(), Error> {
         files::write_new(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
         files::write_new(cert_file, self.cert_pem.as_bytes(), CERT_MODE)
+    }
+
+    /// Reads a certificate chain and its key.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or the key belongs to another certificate.
+    pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
+        files::certified_key(cert_file, key_file, &*suites::provider(&[])?)?;
+        let text = |path| files::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        Ok(Self { cert_pem: text(cert_file)?, key_pem: text(key_file)? })
+    }
+
+    /// Creates or replaces both files. Two files cannot change at once, so the key file holds both
+    /// keys while the certificate changes, and an interruption always leaves a usable pair.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if a file cannot be written.
+    pub fn replace(&self, cert_file: &Path, key_file: &Path) -> Result<(), Error> {
+        if let Ok(old_keys) = fs::read(key_file) {
+            let both = [self.key_pem.as_bytes(), b"\n", &old_keys].concat();
+            files::replace_file(key_file, &both, KEY_MODE)?;
+            files::replace_file(cert_file, self.cert_pem.as_bytes(), CERT_MODE)?;
+            return files::replace_file(key_file, self.key_pem.as_bytes(), KEY_MODE);
+        }
+        files::replace_file(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
+        files::replace_file(cert_file, self.cert_pem.as_bytes(), CERT_MODE)
     }
 }
 
@@ -155,6 +175,16 @@ impl CertificateAuthority {
         Ok(Self { issuer, key_pair })
     }
 
+    /// Loads a CA from memory.
+    ///
+    /// # Errors
+    /// Returns [`Error::Generate`] if the certificate or the key is invalid.
+    pub fn from_pair(key_pair: CertKeyPair) -> Result<Self, Error> {
+        let key = KeyPair::from_pem(&key_pair.key_pem).map_err(generate_error)?;
+        let issuer = Issuer::from_ca_cert_pem(&key_pair.cert_pem, key).map_err(generate_error)?;
+        Ok(Self { issuer, key_pair })
+    }
+
     /// Returns the CA's certificate and key.
     #[must_use]
     pub fn key_pair(&self) -> &CertKeyPair {
@@ -220,73 +250,16 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
         .collect()
 }
 
-/// Returns the paths of the `auto-tls` certificate and key in `dir`, generating them if needed. As
-/// in etcd, they are named `cert.pem` and `key.pem`.
-///
-/// # Errors
-/// Returns an [`Error`] if generation fails or only one of the two files exists.
-pub fn self_signed(
-    dir: &Path,
-    hosts: &[String],
-    years: u32,
-    now: i64,
-) -> Result<(PathBuf, PathBuf), Error> {
-    let (cert_file, key_file) = (dir.join("cert.pem"), dir.join("key.pem"));
-    match (cert_file.exists(), key_file.exists()) {
-        (true, true) => return Ok((cert_file, key_file)),
-        (false, false) => {}
-        _ => {
-            let reason =
-                "contains a certificate or a key, but not both; remove it to regenerate them"
-                    .to_owned();
-            return Err(Error::File { path: dir.to_owned(), reason });
-        }
-    }
-    fs::create_dir_all(dir).map_err(|source| Error::Io {
-        action: "create",
-        path: dir.to_owned(),
-        source,
-    })?;
-    let subject = Subject {
-        common_name: String::new(),
-        organization: "tripod".to_owned(),
-        hosts: hosts.to_vec(),
-        server_auth: true,
-        client_auth: true,
-        not_before: now - BACKDATE_S,
-        not_after: now + i64::from(years) * YEAR_S,
-    };
-    let params = params(&subject)?;
+/// Generates a self-signed certificate.
+pub(super) fn sign_itself(subject: &Subject) -> Result<CertKeyPair, Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)?;
-    let certificate = params.self_signed(&key).map_err(generate_error)?;
-    let issued = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
-    issued.write(&cert_file, &key_file)?;
-    tracing::info!(file = %cert_file.display(), "generated self-signed certificate");
-    Ok((cert_file, key_file))
+    let certificate = params(subject)?.self_signed(&key).map_err(generate_error)?;
+    Ok(CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
-
-    #[test]
-    fn generates_self_signed_once_with_private_key_mode() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path().join("fixtures/client");
-        let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let (cert, key) = self_signed(&dir, &hosts, 1, 1_000_000).unwrap();
-        let first = fs::read(&cert).unwrap();
-        assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, KEY_MODE);
-        let info = crate::net::tls::read_cert_info(&cert).unwrap().remove(0);
-        assert!(info.matches_host("127.0.0.1") && info.matches_host("localhost"));
-        assert_eq!(info.not_after, 1_000_000 + YEAR_S);
-        self_signed(&dir, &hosts, 1, 2_000_000).unwrap();
-        assert_eq!(fs::read(&cert).unwrap(), first);
-        fs::remove_file(&key).unwrap();
-        assert!(self_signed(&dir, &hosts, 1, 1_000_000).is_err(), "the key is missing");
-    }
 
     #[test]
     fn reloaded_ca_issues_and_revokes() {

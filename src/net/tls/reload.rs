@@ -13,6 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::Error;
 
@@ -48,6 +49,10 @@ pub(super) struct Reloadable<T> {
     interval: Duration,
     load: Load<T>,
     state: Mutex<State<T>>,
+    /// The number of successful reloads.
+    generation: watch::Sender<u64>,
+    /// Held by the one caller of [`Self::changed`] that checks the files for all of them.
+    polling: tokio::sync::Mutex<()>,
 }
 
 struct State<T> {
@@ -81,7 +86,41 @@ impl<T> Reloadable<T> {
         let stamps = paths.iter().map(|path| FileStamp::read(path)).collect();
         let current = Arc::new(load()?);
         let state = State { current, stamps, checked_at: now, last_error: None };
-        Ok(Self { paths, interval, load, state: Mutex::new(state) })
+        let (generation, polling) = (watch::Sender::new(0), tokio::sync::Mutex::new(()));
+        Ok(Self { paths, interval, load, state: Mutex::new(state), generation, polling })
+    }
+
+    /// Returns a number that changes with each reload. Does not check the files.
+    pub(super) fn generation(&self) -> u64 {
+        *self.generation.borrow()
+    }
+
+    /// Returns why the last reload failed, if it did.
+    pub(super) fn last_error(&self) -> Option<String> {
+        self.state.lock().last_error.clone()
+    }
+
+    /// Waits until the value is no longer `known`, and returns the new one.
+    pub(super) async fn changed(&self, known: &Arc<T>) -> Arc<T> {
+        let mut reloads = self.generation.subscribe();
+        loop {
+            let current = self.current(Instant::now());
+            if !Arc::ptr_eq(&current, known) {
+                return current;
+            }
+            let poll = async {
+                let _turn = self.polling.lock().await;
+                loop {
+                    // Also before the first sleep, because the turn may pass on quickly.
+                    self.current(Instant::now());
+                    tokio::time::sleep(RELOAD_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                _ = reloads.changed() => {}
+                () = poll => {}
+            }
+        }
     }
 
     /// Returns the latest valid value, reloading it if needed.
@@ -101,6 +140,7 @@ impl<T> Reloadable<T> {
                 state.current = Arc::new(new);
                 state.stamps = stamps;
                 state.last_error = None;
+                self.generation.send_modify(|generation| *generation += 1);
             }
             Err(error) => {
                 let message = error.display_chain();

@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
-    CertInfo, Endpoint, Error, Settings, alert, files,
+    CertInfo, CertificateReport, CertificateSource, Endpoint, Error, Settings, alert,
+    distrust::until_distrusted, files,
     half_open::{HANDSHAKES_MAX, HalfOpen},
     rejections::Rejections,
     reload::{RELOAD_INTERVAL, Reloadable},
@@ -36,6 +37,8 @@ pub struct Handshake {
     pub stream: TlsStream<TcpStream>,
     /// The verified client certificate, if any.
     pub client: Option<CertInfo>,
+    /// The configuration that the handshake used, and when it ended.
+    verified: (Arc<LoadedConfig>, UnixTime),
 }
 
 /// An error accepting a TLS connection.
@@ -81,6 +84,7 @@ impl HandshakeError {
 struct LoadedConfig {
     config: Arc<ServerConfig>,
     policy: Option<Arc<ClientPolicy>>,
+    report: CertificateReport,
 }
 
 /// Accepts TLS connections for one listener, or several that share certificates.
@@ -183,13 +187,16 @@ impl Acceptor {
                 return Err(HandshakeError::Failed(alert::translate(error)));
             }
         };
-        let Some(policy) = &loaded.policy else { return Ok(Handshake { stream, client: None }) };
+        let verified = (Arc::clone(&loaded), UnixTime::now());
+        let Some(policy) = &loaded.policy else {
+            return Ok(Handshake { stream, client: None, verified });
+        };
         let connection = stream.get_ref().1;
         let no_certificate =
             || HandshakeError::Failed(io::Error::other("no client certificate was presented"));
         let chain = connection.peer_certificates().and_then(<[_]>::split_first);
         if chain.is_none() && !policy.client_auth_mandatory() {
-            return Ok(Handshake { stream, client: None });
+            return Ok(Handshake { stream, client: None, verified });
         }
         let (leaf, intermediates) = chain.ok_or_else(no_certificate)?;
         // On resumption, rustls reports the original certificate without verifying it again.
@@ -199,7 +206,39 @@ impl Acceptor {
                 .map_err(HandshakeError::ResumptionRejected)?;
         }
         let client = Some(CertInfo::parse(leaf).ok_or_else(no_certificate)?);
-        Ok(Handshake { stream, client })
+        Ok(Handshake { stream, client, verified })
+    }
+
+    /// Returns a future that resolves once the client certificate of `handshake` has been revoked or
+    /// its CA has been removed. Never resolves for a client without a certificate.
+    pub fn distrusted(
+        self: &Arc<Self>,
+        handshake: &Handshake,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (acceptor, (loaded, at)) = (Arc::clone(self), handshake.verified.clone());
+        let chain = handshake.stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        async move {
+            let Some((leaf, intermediates)) = chain.split_first() else {
+                return std::future::pending().await;
+            };
+            let still_trusts = |old: &LoadedConfig, new: &LoadedConfig| {
+                old.policy.as_ref().zip(new.policy.as_ref()).is_none_or(|(old, new)| {
+                    new.includes(old) || new.check(leaf, intermediates, at).is_ok()
+                })
+            };
+            until_distrusted(&acceptor.config, loaded, still_trusts).await;
+            if let Some(count) = acceptor.rejections.record(Instant::now()) {
+                let subject = CertInfo::parse(leaf).map(|info| info.subject);
+                tracing::info!(subject, count, "closing connection: certificate no longer trusted");
+            }
+        }
+    }
+}
+
+impl CertificateSource for Acceptor {
+    fn report(&self) -> CertificateReport {
+        let report = self.config.current(Instant::now()).report.clone();
+        CertificateReport { certificate_errors: Vec::from_iter(self.config.last_error()), ..report }
     }
 }
 
@@ -213,6 +252,10 @@ impl LoadedConfig {
             let roots = files::root_store(&settings.trusted_ca_file)?;
             Some(Arc::new(ClientPolicy::new(settings, roots, Arc::clone(&provider))?))
         };
+        let trusted = policy.as_ref().map_or(&[][..], |policy| &policy.pinned.0);
+        let revoked = policy.as_ref().map(|policy| &policy.revoked);
+        let report =
+            CertificateReport::describe(settings, "serving", &certified.cert, trusted, revoked);
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&settings.versions.list())
             .map_err(|error| Error::Settings(error.to_string()))?;
@@ -224,6 +267,6 @@ impl LoadedConfig {
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
         config.alpn_protocols = settings.protocols.iter().map(|name| name.to_vec()).collect();
-        Ok(Self { config: Arc::new(config), policy })
+        Ok(Self { config: Arc::new(config), policy, report })
     }
 }

@@ -138,7 +138,7 @@ impl Server {
                 let (acceptor, sender) = (acceptor.clone(), sender.clone());
                 tokio::spawn(async move {
                     match acceptor.accept(socket).await {
-                        Ok(Handshake { stream, client }) => {
+                        Ok(Handshake { stream, client, .. }) => {
                             let _ = sender.send(Ok(client));
                             let (mut reader, mut writer) = tokio::io::split(stream);
                             let _ = tokio::io::copy(&mut reader, &mut writer).await;

@@ -88,9 +88,9 @@ impl PinnedCerts {
 pub(super) struct ClientPolicy {
     /// `None` if the trust file contains only leaf certificates.
     ca_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    pinned: PinnedCerts,
+    pub(super) pinned: PinnedCerts,
     algorithms: WebPkiSupportedAlgorithms,
-    revoked: RevokedSerials,
+    pub(super) revoked: RevokedSerials,
     allowed_cn: Vec<String>,
     allowed_hostname: Vec<String>,
     is_optional: bool,
@@ -120,6 +120,11 @@ impl ClientPolicy {
             allowed_hostname: settings.allowed_hostname.clone(),
             is_optional: settings.client_cert_optional,
         })
+    }
+
+    /// Returns whether this policy certainly accepts everything that `older` does.
+    pub(super) fn includes(&self, older: &Self) -> bool {
+        self.revoked == older.revoked && older.pinned.0.iter().all(|ca| self.pinned.0.contains(ca))
     }
 
     /// Verifies a chain as of `now`.
@@ -214,8 +219,8 @@ pub(super) struct ServerPolicy {
     skip_verify: bool,
     /// `None` if only leaf certificates are trusted.
     ca_verifier: Option<Arc<WebPkiServerVerifier>>,
-    pinned: PinnedCerts,
-    revoked: RevokedSerials,
+    pub(super) pinned: PinnedCerts,
+    pub(super) revoked: RevokedSerials,
     provider: Arc<CryptoProvider>,
 }
 

@@ -68,6 +68,7 @@ pub struct ConnectionInfo {
 }
 
 /// State shared by all connections on a thread.
+#[derive(Clone)]
 pub struct Environment {
     /// The gRPC services.
     pub services: Rc<dyn Services>,

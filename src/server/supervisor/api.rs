@@ -91,7 +91,7 @@ pub(in crate::server) fn with_recovery_api(
 
 /// Serves only the recovery API and `/ui` on the client port.
 pub(super) fn serve_standby(recovery: &Arc<Recovery>) -> Result<FrontendHandle, StartError> {
-    let frontend = clients::bind_standby(&recovery.config)?;
+    let frontend = clients::bind_standby(&recovery.config, &recovery.certificates.inventory)?;
     let recovery = Arc::clone(recovery);
     Ok(frontend.run(Arc::new(move || Handlers {
         services: Rc::new(NoServices("this member is not serving")),

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts one task per peer. They run until the set is dropped.
 pub(super) fn poll(recovery: &Arc<Recovery>) -> Result<JoinSet<()>, StartError> {
-    let tls = security::client_connector(&recovery.config)?;
+    let tls = security::client_connector(&recovery.config, &recovery.certificates.inventory)?;
     let mut tasks = JoinSet::new();
     for peer in recovery.other_members() {
         let client = RecoveryClient::new(peer.client_url.clone(), tls.clone());

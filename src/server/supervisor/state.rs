@@ -23,7 +23,7 @@ use crate::{
         },
     },
     config::{CenterMember, Config},
-    server::{MEMBER_DIR, StartError, dirs, identity},
+    server::{MEMBER_DIR, StartError, certificates::Certificates, dirs, identity},
 };
 
 /// Name of the file in the data directory. It is outside the member directory, so it stays when
@@ -92,6 +92,8 @@ struct Polled {
 /// State shared by the supervisor, the peer pollers and the recovery API.
 pub(in crate::server) struct Recovery {
     pub(super) config: Config,
+    /// Outlives the member, because the standby front end also needs renewed certificates.
+    pub(in crate::server) certificates: Certificates,
     state: watch::Sender<State>,
     /// Serializes updates. Readers never wait for the disk.
     writer: Mutex<()>,
@@ -111,6 +113,7 @@ impl Recovery {
             stored.promise.epoch = 0;
         }
         Ok(Self {
+            certificates: Certificates::start(&config)?,
             config,
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
             writer: Mutex::default(),
@@ -285,6 +288,7 @@ impl Recovery {
         };
         let node = self.node().filter(|_| !promise.is_fenced() && pending.is_none());
         let config = &self.config;
+        let tls = self.certificates.inventory.report();
         MemberReport {
             format_version_max: self.config.format_version_max,
             cluster: config.initial_cluster_token.clone(),
@@ -308,6 +312,9 @@ impl Recovery {
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err),
             archives,
+            certificates: tls.certificates,
+            trusted_cas: tls.trusted_cas,
+            certificate_errors: tls.certificate_errors,
             peers: self.other_members().map(|member| self.contact(member)).collect(),
         }
     }

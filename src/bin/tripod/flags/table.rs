@@ -143,6 +143,7 @@ static SECURITY: &[Flag] = &[
     set(&["peer-auto-tls"], "peer-transport-security.auto-tls", Bool, "false", "Generate a self-signed certificate for peer connections."),
     set(&["peer-skip-client-san-verification", "experimental-peer-skip-client-san-verification"], "peer-transport-security.skip-client-san-verification", Bool, "false", "Do not check a peer certificate's SANs against its remote address."),
     set(&["self-signed-cert-validity"], "self-signed-cert-validity", Uint32, "1", "Validity of self-signed certificates in years."),
+    set(&["self-signed-cert-lifetime"], "self-signed-cert-lifetime", Dur, "0s", "Validity of self-signed certificates as a duration; 0 uses --self-signed-cert-validity. They are renewed after two thirds of it."),
     set(&["cipher-suites"], "cipher-suites", List, "", "Comma-separated TLS 1.2 cipher suites."),
     set(&["tls-min-version"], "tls-min-version", Str, "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3."),
     set(&["tls-max-version"], "tls-max-version", Str, "", "Maximum TLS version: TLS1.2 or TLS1.3."),

@@ -11,7 +11,7 @@ async fn accepts_only_valid_client_certificates_from_ca() {
     let base = subject("alice");
     let self_signed_pair = {
         let dir = pki.dir.path().join("self");
-        let (cert, key) = self_signed(&dir, &base.hosts, 1, now()).unwrap();
+        let (cert, key) = self_signed(&dir, &base.hosts, 3_600, now()).unwrap();
         CertKeyPair {
             cert_pem: fs::read_to_string(cert).unwrap(),
             key_pem: fs::read_to_string(key).unwrap(),
@@ -81,7 +81,7 @@ async fn trusted_leaf_cannot_act_as_ca() {
     let pki = Pki::new();
     // The trust file contains only Alice's self-signed leaf certificate.
     let dir = pki.dir.path().join("alice");
-    let (cert, key) = self_signed(&dir, &["alice".to_owned()], 1, now()).unwrap();
+    let (cert, key) = self_signed(&dir, &["alice".to_owned()], 3_600, now()).unwrap();
     let alice = CertKeyPair {
         cert_pem: fs::read_to_string(cert).unwrap(),
         key_pem: fs::read_to_string(key).unwrap(),
