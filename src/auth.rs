@@ -35,7 +35,10 @@ use tokio::time::Instant;
 use tripod_raft::RaftNode;
 use tripod_storage::auth::{Caller, TokenDigest};
 
-use crate::{config::{AuthToken, Config}, net::tls::Inventory};
+use crate::{
+    config::{AuthToken, Config},
+    net::tls::Inventory,
+};
 use jwt::KeyRing;
 use password::Hasher;
 use tokens::Tokens;

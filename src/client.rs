@@ -58,7 +58,9 @@ use tripod_storage::{
 };
 use watch::dispatcher::Dispatcher;
 
-use crate::{auth::AuthService, centers::durability::SitePolicy, durability::Durability, net::tls::Inventory};
+use crate::{
+    auth::AuthService, centers::durability::SitePolicy, durability::Durability, net::tls::Inventory,
+};
 
 /// Overhead of an etcd log entry, which counts toward `max_request_bytes`.
 const ENTRY_OVERHEAD_BYTES: usize = 20;

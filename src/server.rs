@@ -182,7 +182,8 @@ impl Member {
             None => certificates::Certificates::start(&config)?,
         };
         let inventory = &certificates.inventory;
-        let mut frontend = if supervisor.is_none() { bind_clients(&config, inventory)? } else { None };
+        let mut frontend =
+            if supervisor.is_none() { bind_clients(&config, inventory)? } else { None };
         let tls = security::peer_tls(&config, inventory)?;
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
         #[cfg(feature = "dns-discovery")]

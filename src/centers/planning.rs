@@ -21,6 +21,7 @@ pub mod backup;
 pub mod deploy;
 pub mod durability;
 #[cfg(feature = "cli")]
+pub mod lifetime;
 pub mod manifest;
 #[cfg(feature = "cli")]
 pub mod plan;

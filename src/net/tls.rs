@@ -57,10 +57,10 @@ pub use crl::revoked_serials;
 pub use distrust::TrustedStream;
 pub use files::replace_file;
 pub use generate::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject};
-pub use inventory::{CertificateReport, CertificateSource, CertificateStatus, Inventory};
-pub use self_signed::{renew_self_signed, self_signed};
 pub use half_open::HANDSHAKES_MAX;
+pub use inventory::{CertificateReport, CertificateSource, CertificateStatus, Inventory};
 pub use reload::RELOAD_INTERVAL;
+pub use self_signed::{renew_self_signed, self_signed};
 pub use server::{Acceptor, HANDSHAKE_TIMEOUT, Handshake, HandshakeError};
 pub use suites::{Versions, check_cipher_suites};
 

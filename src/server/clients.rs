@@ -65,7 +65,10 @@ fn h2_limits(config: &Config) -> h2::Limits {
 }
 
 /// Binds the client port, if there is one, before anything is started.
-pub(super) fn bind_clients(config: &Config, inventory: &Inventory) -> Result<Option<frontend::BoundFrontend>, StartError> {
+pub(super) fn bind_clients(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<frontend::BoundFrontend>, StartError> {
     let tls = security::client_tls(config, inventory)?;
     let listen = client_listeners(config, tls.as_ref())?;
     if listen.is_empty() {
@@ -92,7 +95,10 @@ pub(super) fn bind_clients(config: &Config, inventory: &Inventory) -> Result<Opt
 
 /// Binds the client port of a member that is not serving. It refuses HTTP/2, so that gRPC load
 /// balancers skip the member instead of sending it a share of their requests.
-pub(super) fn bind_standby(config: &Config, inventory: &Inventory) -> Result<frontend::BoundFrontend, StartError> {
+pub(super) fn bind_standby(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<frontend::BoundFrontend, StartError> {
     let listen = client_listeners(config, security::standby_tls(config, inventory)?.as_ref())?;
     let frontend = Frontend {
         listen,

@@ -107,7 +107,10 @@ impl Observer for Diagnostics {
 }
 
 /// Binds the metrics URLs, if there are any, before anything is started.
-pub(super) fn bind(config: &Config, inventory: &Inventory) -> Result<Option<frontend::BoundFrontend>, StartError> {
+pub(super) fn bind(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<frontend::BoundFrontend>, StartError> {
     let mut listen = Vec::new();
     let tls = security::metrics_tls(config, inventory)?;
     for url in config.listen_metrics_urls.iter() {

@@ -16,20 +16,29 @@ use crate::{
 const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
 /// Returns the TLS settings of the client listeners, or `None` if no client URL uses TLS.
-pub(super) fn client_tls(config: &Config, inventory: &Inventory) -> Result<Option<ListenerTls>, StartError> {
+pub(super) fn client_tls(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
     warn_if_cleartext("client", &config.client_transport_security, &listen);
     listener_tls(config, inventory, &listen, CLIENT_PROTOCOLS)
 }
 
 /// Like [`client_tls`], but offers only HTTP/1.1.
-pub(super) fn standby_tls(config: &Config, inventory: &Inventory) -> Result<Option<ListenerTls>, StartError> {
+pub(super) fn standby_tls(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
     listener_tls(config, inventory, &listen, &[b"http/1.1"])
 }
 
 /// Returns a connector for the other members' client ports, or `None` if this member's has no TLS.
-pub(super) fn client_connector(config: &Config, inventory: &Inventory) -> Result<Option<Arc<Connector>>, StartError> {
+pub(super) fn client_connector(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<Arc<Connector>>, StartError> {
     let (files, listen) = (&config.client_transport_security, [&config.listen_client_urls]);
     let settings = settings(config, Endpoint::Client, files, &listen)?;
     let connector = settings.map(Connector::for_peers).transpose()?;
@@ -38,7 +47,10 @@ pub(super) fn client_connector(config: &Config, inventory: &Inventory) -> Result
 
 /// Returns the TLS settings of the metrics listeners, or `None` if no metrics URL uses TLS. As in
 /// etcd, they use the client TLS configuration even if the client port is cleartext.
-pub(super) fn metrics_tls(config: &Config, inventory: &Inventory) -> Result<Option<ListenerTls>, StartError> {
+pub(super) fn metrics_tls(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<ListenerTls>, StartError> {
     listener_tls(config, inventory, &[&config.listen_metrics_urls], CLIENT_PROTOCOLS)
 }
 
@@ -61,7 +73,10 @@ fn listener_tls(
 }
 
 /// Returns the TLS settings for peer connections, or `None` if no peer URL uses TLS.
-pub(super) fn peer_tls(config: &Config, inventory: &Inventory) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
+pub(super) fn peer_tls(
+    config: &Config,
+    inventory: &Inventory,
+) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
     let files = &config.peer_transport_security;
     warn_if_cleartext("peer", files, &[&config.listen_peer_urls]);
     let listen = [&config.listen_peer_urls];

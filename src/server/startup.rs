@@ -8,7 +8,9 @@ use tripod_raft::{Bootstrap, Config as RaftConfig, FatalHook, Platform};
 use tripod_storage::engine::Engine;
 
 use super::{
-    EngineKind, MEMBER_DIR, Member, StartError, certificates::Certificates, cluster_version, corruption, dirs,
+    EngineKind, MEMBER_DIR, Member, StartError,
+    certificates::Certificates,
+    cluster_version, corruption, dirs,
     guard::RaftGuard,
     housekeeping, identity,
     identity::LoadedIdentity,
@@ -87,7 +89,11 @@ impl StartingMember {
     }
 
     /// Starts the background services.
-    pub(super) async fn start_services(self, config: &Config, certificates: Certificates) -> Result<Member, StartError> {
+    pub(super) async fn start_services(
+        self,
+        config: &Config,
+        certificates: Certificates,
+    ) -> Result<Member, StartError> {
         let Self { node, engine, identity, failed } = self;
         let auth = match AuthService::new(node.clone(), &auth::Options::from_config(config)) {
             Ok(auth) => auth,

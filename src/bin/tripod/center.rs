@@ -8,6 +8,7 @@ mod control;
 mod deployment;
 mod divergence;
 mod drill;
+mod expiry;
 mod failback;
 mod faults;
 mod fence;
@@ -29,7 +30,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use tripod::{
     bench::output,
-    centers::planning::{manifest::Manifest, plan::Plan},
+    centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan},
 };
 
 use super::{EXIT_FAILURE, runtime};
@@ -64,6 +65,9 @@ pub(crate) enum CenterCommand {
         /// bootstrap a new one
         #[arg(long, value_name = "NAMES", value_delimiter = ',')]
         joining: Vec<String>,
+        /// Validity period of the certificates, such as 730d or 12h; overrides the manifest
+        #[arg(long, value_name = "DURATION")]
+        certificate_lifetime: Option<Lifetime>,
     },
     /// Run all members and nodes locally, simulating the latencies in the manifest (requires root)
     Up {
@@ -116,7 +120,9 @@ pub(crate) enum CenterCommand {
 pub(crate) fn run(command: CenterCommand) -> ExitCode {
     let result = match command {
         CenterCommand::Plan { file, json, html } => plan(&file, json, html.as_deref()),
-        CenterCommand::Render { file, out, joining } => render(&file, &out, &joining),
+        CenterCommand::Render { file, out, joining, certificate_lifetime } => {
+            render(&file, &out, &joining, certificate_lifetime)
+        }
         CenterCommand::Up { file, image_archives, dir } => runtime()
             .and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir, &image_archives))),
         CenterCommand::Status(args) => {
@@ -207,8 +213,14 @@ fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn render(file: &Path, out: &Path, joining: &[String]) -> anyhow::Result<()> {
-    let (manifest, text) = read_manifest(file)?;
+fn render(
+    file: &Path,
+    out: &Path,
+    joining: &[String],
+    lifetime: Option<Lifetime>,
+) -> anyhow::Result<()> {
+    let (mut manifest, text) = read_manifest(file)?;
+    manifest.certificate_lifetime = lifetime.unwrap_or(manifest.certificate_lifetime);
     render::write(&manifest, &text, out, joining)?;
     output::print_line(&render::instructions(&manifest, out));
     Ok(())

@@ -1,7 +1,11 @@
-//! `tripod certs`: creates and inspects a CA and member and client certificates.
+//! `tripod certs`: creates, inspects and replaces a CA and member and client certificates.
 //!
-//! Intended for clusters without an existing PKI. Certificates are never overwritten, and a CA
-//! already in the directory is reused.
+//! Intended for clusters without an existing PKI. `create` never overwrites a certificate, and reuses
+//! a CA that is already in the directory.
+
+pub(crate) mod authority;
+mod directory;
+mod rotate;
 
 use std::{
     collections::BTreeSet,
@@ -13,8 +17,12 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
-use tripod::net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials};
+use tripod::{
+    centers::planning::lifetime::Lifetime,
+    net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials},
+};
 
+use self::authority::Authority;
 use super::EXIT_FAILURE;
 
 const DAY_SECS: i64 = 24 * 3600;
@@ -46,6 +54,12 @@ pub(crate) enum CertsCommand {
     /// Create or update a certificate revocation list (CRL) for --client-crl-file and
     /// --peer-crl-file
     Revoke(RevokeArgs),
+    /// Reissue the certificates that are close to expiry
+    Renew(directory::RenewArgs),
+    /// Check new certificate files and put them in place; a running member loads them
+    Install(directory::InstallArgs),
+    /// Replace the CA without downtime, in steps
+    RotateCa(rotate::RotateArgs),
 }
 
 /// Arguments of `certs create`.
@@ -64,6 +78,9 @@ pub(crate) struct CreateArgs {
     #[arg(long, default_value_t = 365, value_name = "DAYS",
           value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
     days: i64,
+    /// Validity period of the certificates as a duration, such as 12h
+    #[arg(long, value_name = "DURATION", conflicts_with = "days")]
+    lifetime: Option<Lifetime>,
     /// Validity period of a new CA
     #[arg(long, default_value_t = 3_650, value_name = "DAYS",
           value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
@@ -82,8 +99,7 @@ pub(crate) struct RevokeArgs {
     /// Days until the next CRL update is due
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
     days: i64,
-    /// Certificates to revoke
-    #[arg(required = true)]
+    /// Certificates to revoke; without any, only the CRL's dates are updated
     files: Vec<PathBuf>,
 }
 
@@ -96,6 +112,9 @@ pub(crate) fn run(command: &CertsCommand) -> ExitCode {
         }
         CertsCommand::List { dir } => list(dir, now()),
         CertsCommand::Revoke(args) => revoke(args, now()),
+        CertsCommand::Renew(args) => directory::renew(args, now()),
+        CertsCommand::Install(args) => directory::install(args, now()),
+        CertsCommand::RotateCa(args) => rotate::run(args, now()),
     };
     match result {
         Ok(text) => {
@@ -130,7 +149,7 @@ fn cert_requests(args: &CreateArgs, now: i64) -> anyhow::Result<Vec<CertRequest>
         server_auth,
         client_auth: true,
         not_before: now - BACKDATE_SECS,
-        not_after: now + args.days * DAY_SECS,
+        not_after: now + args.lifetime.map_or(args.days * DAY_SECS, |lifetime| lifetime.seconds),
     };
     let mut requests = Vec::new();
     for member in &args.members {
@@ -183,7 +202,7 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
         .with_context(|| format!("cannot create {}", args.dir.display()))?;
     let (ca, ca_key) = cert_and_key_paths(&args.dir, "ca");
     let issuer = if ca.exists() {
-        CertificateAuthority::read(&ca, &ca_key)?
+        Authority::load(&args.dir)?.signer
     } else {
         let issuer = CertificateAuthority::new(&Subject {
             common_name: "Tripod certificate authority".to_owned(),
@@ -221,8 +240,7 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
 
 /// Writes a CRL with the serial numbers of the files' certificates.
 fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
-    let (ca, ca_key) = cert_and_key_paths(&args.dir, "ca");
-    let issuer = CertificateAuthority::read(&ca, &ca_key)?;
+    let issuer = Authority::load(&args.dir)?.signer;
     let out = args.out.clone().unwrap_or_else(|| args.dir.join("crl.pem"));
     let mut serials = if out.exists() { revoked_serials(&out)? } else { BTreeSet::new() };
     for file in &args.files {
@@ -317,6 +335,7 @@ mod tests {
             members: strings(members),
             clients: strings(clients),
             days: 10,
+            lifetime: None,
             ca_days: 20,
         }
     }

@@ -47,7 +47,8 @@ pub struct TrustedCa {
 /// left for the renewal must also have passed.
 fn is_expiring(status: &CertificateStatus, now: i64) -> bool {
     let is_overdue = |renew_at: i64| now > renew_at.midpoint(status.not_after);
-    status.not_after.saturating_sub(now) < EXPIRY_WARNING_S && status.renew_at.is_none_or(is_overdue)
+    status.not_after.saturating_sub(now) < EXPIRY_WARNING_S
+        && status.renew_at.is_none_or(is_overdue)
 }
 
 fn push_new(list: &mut Vec<String>, item: &str) {
@@ -114,7 +115,14 @@ fn warning(
     let is_in_use = status.name == OPERATOR_CERTIFICATE || holders.iter().any(is_member);
     let is_outage = left_s < 0 && status.is_leaf() && is_in_use;
     let command = command(observations, status);
-    Some(CertificateWarning { names, holders, not_after: Some(not_after), message, command, is_outage })
+    Some(CertificateWarning {
+        names,
+        holders,
+        not_after: Some(not_after),
+        message,
+        command,
+        is_outage,
+    })
 }
 
 fn command(observations: &Observations, status: &CertificateStatus) -> String {
@@ -168,7 +176,11 @@ pub(super) fn trusted_cas(observations: &Observations) -> Vec<TrustedCa> {
             match cas.iter_mut().find(|ca| ca.fingerprint == fingerprint) {
                 Some(ca) => push_new(&mut ca.members, &member.name),
                 None => {
-                    cas.push(TrustedCa { subject, fingerprint, members: vec![member.name.clone()] });
+                    cas.push(TrustedCa {
+                        subject,
+                        fingerprint,
+                        members: vec![member.name.clone()],
+                    });
                 }
             }
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
 use crate::{
-    centers::planning::durability::majority,
+    centers::planning::{durability::majority, lifetime::Lifetime},
     config::{Backup, Orchestrator, PoolRange},
     durability::{Durability, WhenSiteLost},
 };
@@ -72,6 +72,10 @@ pub struct Manifest {
     /// full access.
     #[serde(default = "default_tls")]
     pub tls: bool,
+    /// Validity period of the members' and clients' certificates, such as `730d` or `12h`.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub certificate_lifetime: Lifetime,
 }
 
 fn default_tls() -> bool {

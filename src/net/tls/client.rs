@@ -7,13 +7,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustls::{ClientConfig, client::{Resumption, danger::ServerCertVerifier}, pki_types::{ServerName, UnixTime}, sign::SingleCertAndKey};
+use rustls::{
+    ClientConfig,
+    client::{Resumption, danger::ServerCertVerifier},
+    pki_types::{ServerName, UnixTime},
+    sign::SingleCertAndKey,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
     CertificateReport, CertificateSource, Error, Settings, alert,
-    distrust::{TrustedStream, until_distrusted}, files,
+    distrust::{TrustedStream, until_distrusted},
+    files,
     reload::{RELOAD_INTERVAL, Reloadable},
     suites,
     verify::{PinnedCerts, ServerPolicy},

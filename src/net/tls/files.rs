@@ -73,7 +73,8 @@ pub(super) fn certified_key(
         // Other errors mean that rustls cannot parse the certificate, which clients may still accept.
         match certified.keys_match() {
             Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
-                reason = format!("not the private key of the certificate in {}", cert_file.display());
+                reason =
+                    format!("not the private key of the certificate in {}", cert_file.display());
             }
             _ => return Ok(certified),
         }

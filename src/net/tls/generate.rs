@@ -68,7 +68,8 @@ impl CertKeyPair {
     /// Fails if a file is unreadable or invalid, or the key belongs to another certificate.
     pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
         files::certified_key(cert_file, key_file, &*suites::provider(&[])?)?;
-        let text = |path| files::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let text =
+            |path| files::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Ok(Self { cert_pem: text(cert_file)?, key_pem: text(key_file)? })
     }
 

@@ -15,7 +15,8 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
     CertInfo, CertificateReport, CertificateSource, Endpoint, Error, Settings, alert,
-    distrust::until_distrusted, files,
+    distrust::until_distrusted,
+    files,
     half_open::{HANDSHAKES_MAX, HalfOpen},
     rejections::Rejections,
     reload::{RELOAD_INTERVAL, Reloadable},

@@ -25,7 +25,7 @@ use tripod_raft::{ReplicationLag, SiteLoss};
 use super::{
     DEFAULT_DIR,
     deployment::{Deployment, REPORT_TIMEOUT},
-    render,
+    expiry, render,
 };
 use crate::ctl::RemoteClient;
 
@@ -81,6 +81,7 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
     Ok(Observations {
         cluster: manifest.cluster.value.clone(),
         primary_site: deployment.sites().primary.to_owned(),
+        local_certificates: expiry::local_certificates(dir, &observed),
         members: observed,
         site_losses: status.map(site_losses).unwrap_or_default(),
         dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
@@ -176,13 +177,14 @@ fn format(assessment: &Assessment) -> String {
     let problems = problems.iter().map(|problem| format!("- {}", problem.message));
     let next =
         assessment.next.iter().map(|next| format!("Next: {}\n  {}", next.reason, next.command));
-    let sections: [Vec<String>; 5] = [
+    let sections: &[Vec<String>] = &[
         vec![format!(
             "Cluster {cluster}: {summary}\nEpoch {epoch}, revision {revision}, alarms: {alarms}"
         )],
         vec![output::table(&headings, &members.iter().map(row).collect::<Vec<_>>())],
         links.chain(rpo).collect(),
         problems.chain(members.iter().filter_map(explain)).collect(),
+        expiry::format(assessment),
         next.collect(),
     ];
     let sections = sections.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n"));

@@ -1,8 +1,8 @@
 //! Writes the output of `tripod center render`: one directory per machine and one per client role.
 //!
 //! Rendering again updates the output in place. Configuration files follow the manifest,
-//! certificates are reused until they no longer match or are close to expiry, and the CA is never
-//! replaced.
+//! certificates are reused until they no longer match or are close to expiry, and only
+//! `tripod certs rotate-ca` replaces the CA.
 
 use std::{
     fs,
@@ -19,8 +19,10 @@ use tripod::{
         deploy::{CA_FILE, CERT_FILE, KEY_FILE},
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
     },
-    net::tls::{CertificateAuthority, Subject, read_cert_info},
+    net::tls::{CertKeyPair, CertificateAuthority, Subject, replace_file},
 };
+
+use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
 
 /// Copy of the manifest from which the directory was rendered.
 const MANIFEST_FILE: &str = "manifest.yaml";
@@ -38,9 +40,6 @@ const CLIENTS: [(&str, ClientRole, &str); 3] = [
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
 const BACKDATE_SECS: i64 = 300;
-/// Certificate lifetime, and the minimum remaining lifetime for reuse.
-const CERT_DAYS: i64 = 730;
-const DAYS_LEFT_MIN: i64 = 365;
 /// CA lifetime.
 const CA_DAYS: i64 = 7_300;
 
@@ -63,6 +62,7 @@ pub(super) fn write(
     let backup_files = super::backup_files::BackupFiles::read(manifest)?;
     create_private_dir(dir)?;
     let ca = if manifest.tls { Some(load_or_create_ca(manifest, dir)?) } else { None };
+    let lifetime_s = manifest.certificate_lifetime.seconds;
     for machine in deploy::machines(manifest, joining) {
         let member_dir = dir.join(&machine.member);
         create_private_dir(&member_dir)?;
@@ -72,7 +72,14 @@ pub(super) fn write(
         }
         if let Some(ca) = &ca {
             let hosts = vec![machine.address.to_string()];
-            ensure_certificate(ca, &member_dir, ClientRole::Member, &machine.member, hosts)?;
+            ensure_certificate(
+                ca,
+                lifetime_s,
+                &member_dir,
+                ClientRole::Member,
+                &machine.member,
+                hosts,
+            )?;
         }
     }
     for (name, role, common_name) in CLIENTS {
@@ -83,7 +90,7 @@ pub(super) fn write(
         let client_dir = dir.join(name);
         create_private_dir(&client_dir)?;
         if let Some(ca) = &ca {
-            ensure_certificate(ca, &client_dir, role, common_name, Vec::new())?;
+            ensure_certificate(ca, lifetime_s, &client_dir, role, common_name, Vec::new())?;
         }
         write_atomic(&client_dir.join(ENV_FILE), &client_env(manifest, &client_dir)?)?;
     }
@@ -235,11 +242,13 @@ fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX / 2)
 }
 
-fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<CertificateAuthority> {
+fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Authority> {
     let dir = root.join(CA_DIR);
-    let (cert, key) = (dir.join(CA_FILE), dir.join("ca-key.pem"));
+    let (cert, key) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
     if cert.exists() {
-        return Ok(CertificateAuthority::read(&cert, &key)?);
+        let authority = Authority::load(&dir)?;
+        authority.check_not_stale(&root.join(CLIENT_DIR).join(CERT_FILE))?;
+        return Ok(authority);
     }
     let has_certificate = |entry: fs::DirEntry| entry.path().join(CERT_FILE).exists();
     if fs::read_dir(root)?.flatten().any(has_certificate) {
@@ -257,50 +266,40 @@ fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Certifi
         ..Subject::default()
     })?;
     ca.key_pair().write(&cert, &key)?;
-    Ok(ca)
+    Authority::load(&dir)
 }
 
-/// Writes a certificate and the CA certificate to `dir`. An existing certificate is reused if it
+/// Writes a certificate and the trusted CAs to `dir`. An existing certificate is reused if it
 /// still matches and is not close to expiry.
 fn ensure_certificate(
-    ca: &CertificateAuthority,
+    ca: &Authority,
+    lifetime_s: i64,
     dir: &Path,
     role: ClientRole,
     name: &str,
     hosts: Vec<String>,
 ) -> anyhow::Result<()> {
     let (cert, key) = (dir.join(CERT_FILE), dir.join(KEY_FILE));
-    let min_expiry = now() + DAYS_LEFT_MIN * DAY_SECS;
-    let ca_pem = &ca.key_pair().cert_pem;
-    let is_reusable = key.exists()
-        && fs::read_to_string(dir.join(CA_FILE)).is_ok_and(|signed_by| signed_by == *ca_pem)
-        && read_cert_info(&cert).is_ok_and(|certs| {
-            let leaf = certs.first();
-            leaf.is_some_and(|leaf| {
-                leaf.not_after > min_expiry
-                    && leaf.organizations == [role.organization()]
-                    && hosts.iter().all(|host| leaf.matches_host(host))
-            })
-        });
+    let current = CertKeyPair::read(&cert, &key).ok().filter(|pair| ca.has_issued(&pair.cert_pem));
+    let is_reusable = current.and_then(|pair| parse_leaf(&pair.cert_pem)).is_some_and(|leaf| {
+        !is_due(&leaf, lifetime_s, now())
+            && leaf.organizations == [role.organization()]
+            && hosts.iter().all(|host| leaf.matches_host(host))
+    });
+    replace_file(&dir.join(CA_FILE), ca.bundle.as_bytes(), 0o644)?;
     if !is_reusable {
-        for old in [&cert, &key] {
-            if old.exists() {
-                fs::remove_file(old)
-                    .with_context(|| format!("cannot replace {}", old.display()))?;
-            }
-        }
-        let issued = ca.issue(&Subject {
+        let issued = ca.signer.issue(&Subject {
             common_name: name.to_owned(),
             organization: role.organization().to_owned(),
             server_auth: !hosts.is_empty(),
             client_auth: true,
             hosts,
             not_before: now() - BACKDATE_SECS,
-            not_after: now() + CERT_DAYS * DAY_SECS,
+            not_after: now() + lifetime_s,
         })?;
-        issued.write(&cert, &key)?;
+        issued.replace(&cert, &key)?;
     }
-    write_atomic(&dir.join(CA_FILE), ca_pem)
+    Ok(())
 }
 
 fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
@@ -320,6 +319,8 @@ fn write_atomic(path: &Path, text: &str) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use tripod::net::tls::read_cert_info;
+
     use super::*;
 
     const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
@@ -365,9 +366,10 @@ mod tests {
             (BROWSER_DIR, ClientRole::Viewer),
         ];
         for (name, _) in roles {
-            let (hosts, not_after) = (vec!["10.81.1.1".to_owned()], now() + CERT_DAYS * DAY_SECS);
-            let old = ca.issue(&Subject { hosts, not_after, ..Subject::default() }).unwrap();
-            fs::write(dir.path().join(name).join(CERT_FILE), old.cert_pem).unwrap();
+            let (hosts, not_after) = (vec!["10.81.1.1".to_owned()], now() + 730 * DAY_SECS);
+            let old = ca.signer.issue(&Subject { hosts, not_after, ..Subject::default() }).unwrap();
+            let dir = dir.path().join(name);
+            old.replace(&dir.join(CERT_FILE), &dir.join(KEY_FILE)).unwrap();
         }
         write(&manifest, CITY, dir.path(), &[]).unwrap();
         for (name, role) in roles {

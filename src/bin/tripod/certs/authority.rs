@@ -1,0 +1,169 @@
+//! A CA directory, which holds two CAs during a rotation.
+//!
+//! Invariant: while the rotation file exists, it alone determines the signing CA and the trust
+//! bundle. Each step replaces it atomically and then derives all other files from it, so an
+//! interrupted step can be repeated.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, ensure};
+use serde::{Deserialize, Serialize};
+use tripod::{
+    centers::{assessment::EXPIRY_WARNING_S, planning::deploy::CA_FILE},
+    net::tls::{CertInfo, CertKeyPair, CertificateAuthority, replace_file},
+};
+use x509_parser::pem::Pem;
+
+/// The key of the signing CA.
+pub(crate) const CA_KEY_FILE: &str = "ca-key.pem";
+/// The state of a rotation, including the keys of both CAs.
+const ROTATION_FILE: &str = "ca-rotation.json";
+
+/// The steps of a rotation, in order.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Step {
+    /// Create a new CA and add it to the trust bundles
+    TrustNew,
+    /// Reissue all certificates from the new CA, once every member trusts it
+    IssueNew,
+    /// Remove the old CA from the trust bundles, once every member has its new certificate
+    DropOld,
+    /// Delete the old CA's key, once no member trusts it
+    Finish,
+}
+
+/// A CA in PEM form. It has no `Debug`, to keep the key out of logs.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct StoredCa {
+    pub(super) certificate: String,
+    key: String,
+}
+
+impl StoredCa {
+    pub(super) fn new(ca: &CertificateAuthority) -> Self {
+        let CertKeyPair { cert_pem, key_pem } = ca.key_pair();
+        Self { certificate: format!("{}\n", cert_pem.trim_end()), key: key_pem.clone() }
+    }
+}
+
+/// The contents of [`ROTATION_FILE`].
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Rotation {
+    /// The last step that was started.
+    pub(super) step: Step,
+    pub(super) old: StoredCa,
+    pub(super) new: StoredCa,
+}
+
+/// The CA that signs, and the CAs to trust.
+pub(crate) struct Authority {
+    dir: PathBuf,
+    pub(crate) signer: CertificateAuthority,
+    /// The PEM trust bundle, starting with the signer.
+    pub(crate) bundle: String,
+    pub(super) rotation: Option<Rotation>,
+}
+
+impl Authority {
+    /// Loads the CA in `dir`.
+    pub(crate) fn load(dir: &Path) -> anyhow::Result<Self> {
+        let path = dir.join(ROTATION_FILE);
+        let context = || format!("cannot read {}", path.display());
+        match fs::read(&path) {
+            Ok(bytes) => Self::during(dir, serde_json::from_slice(&bytes).with_context(context)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let signer =
+                    CertificateAuthority::read(&dir.join(CA_FILE), &dir.join(CA_KEY_FILE))?;
+                let bundle = signer.key_pair().cert_pem.clone();
+                Ok(Self { dir: dir.to_owned(), signer, bundle, rotation: None })
+            }
+            Err(error) => Err(error).with_context(context),
+        }
+    }
+
+    fn during(dir: &Path, rotation: Rotation) -> anyhow::Result<Self> {
+        let (signer, other) = match rotation.step {
+            Step::TrustNew => (&rotation.old, rotation.new.certificate.as_str()),
+            Step::IssueNew => (&rotation.new, rotation.old.certificate.as_str()),
+            Step::DropOld | Step::Finish => (&rotation.new, ""),
+        };
+        let bundle = format!("{}{other}", signer.certificate);
+        let pair =
+            CertKeyPair { cert_pem: signer.certificate.clone(), key_pem: signer.key.clone() };
+        let signer = CertificateAuthority::from_pair(pair)?;
+        Ok(Self { dir: dir.to_owned(), signer, bundle, rotation: Some(rotation) })
+    }
+
+    /// Commits a step of the rotation.
+    pub(super) fn advance(&mut self, rotation: Rotation) -> anyhow::Result<()> {
+        let bytes = serde_json::to_vec_pretty(&rotation)?;
+        let next = Self::during(&self.dir, rotation)?;
+        replace_file(&self.dir.join(ROTATION_FILE), &bytes, 0o600)?;
+        *self = next;
+        Ok(())
+    }
+
+    /// Writes the bundle and the signer's key to the CA directory.
+    pub(super) fn write(&self) -> anyhow::Result<()> {
+        let pair = CertKeyPair { cert_pem: self.bundle.clone(), ..self.signer.key_pair().clone() };
+        Ok(pair.replace(&self.dir.join(CA_FILE), &self.dir.join(CA_KEY_FILE))?)
+    }
+
+    /// Ends the rotation, which deletes the old CA's key. [`Self::write`] must have succeeded.
+    pub(super) fn finish(self) -> anyhow::Result<()> {
+        let path = self.dir.join(ROTATION_FILE);
+        fs::remove_file(&path)
+            .and_then(|()| fs::File::open(&self.dir)?.sync_all())
+            .with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    /// Returns whether the signing CA has issued the certificate in `pem`.
+    pub(crate) fn has_issued(&self, pem: &str) -> bool {
+        is_issued_by(pem, &self.signer.key_pair().cert_pem)
+    }
+
+    /// Fails if `cert_file` is from a CA that this directory does not know. Going on would replace
+    /// every certificate with one that the running members reject.
+    pub(crate) fn check_not_stale(&self, cert_file: &Path) -> anyhow::Result<()> {
+        let pem = fs::read_to_string(cert_file).ok().filter(|pem| parse_leaf(pem).is_some());
+        ensure!(
+            pem.is_none_or(|pem| is_issued_by(&pem, &self.bundle)),
+            "{} was not issued by the CA in {}; if the CA was rotated, restore the copy from after \
+             the rotation",
+            cert_file.display(),
+            self.dir.display()
+        );
+        Ok(())
+    }
+}
+
+fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
+    Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok)
+}
+
+/// Parses the first certificate in `pem`.
+pub(crate) fn parse_leaf(pem: &str) -> Option<CertInfo> {
+    CertInfo::parse(&blocks(pem).next()?.contents)
+}
+
+/// Returns whether any certificate in `bundle` has signed the first one in `pem`.
+pub(super) fn is_issued_by(pem: &str, bundle: &str) -> bool {
+    let Some(leaf) = blocks(pem).next() else { return false };
+    let Ok(leaf) = leaf.parse_x509() else { return false };
+    blocks(bundle).any(|ca| {
+        ca.parse_x509().is_ok_and(|ca| leaf.verify_signature(Some(ca.public_key())).is_ok())
+    })
+}
+
+/// Returns whether a certificate should be replaced by one with `lifetime_s`: it has less than half
+/// of that left, `status` warns about it, or it would outlive its replacement.
+pub(crate) fn is_due(certificate: &CertInfo, lifetime_s: i64, now: i64) -> bool {
+    let left_s = certificate.not_after - now;
+    left_s <= EXPIRY_WARNING_S.max(lifetime_s / 2) || left_s > lifetime_s
+}
