@@ -155,6 +155,29 @@ groups:
         annotations:
           summary: "watchers on {{ $labels.instance }} are lagging"
           description: "Clients read too slowly, or a front-end thread is starved."
+      - alert: CertificateExpiresSoon
+        expr: >-
+          tripod_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          unless (tripod_certificate_renewal_timestamp_seconds + tripod_certificate_expiry_timestamp_seconds) / 2 > time()
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }} of {{ $labels.instance }} expires within 30 days"
+          description: "Run tripod center status for the next command, or see docs/runbooks/certificates.md."
+      - alert: CertificateAboutToExpire
+        expr: >-
+          tripod_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+          unless (tripod_certificate_renewal_timestamp_seconds + tripod_certificate_expiry_timestamp_seconds) / 2 > time()
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.name }} of {{ $labels.instance }} expires within 7 days"
+          description: "Run tripod center status for the next command, or see docs/runbooks/certificates.md."
+      - alert: CertificateReloadFailed
+        expr: tripod_certificate_reload_errors > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its certificate or token key files"
+          description: "It uses the previous ones, but cannot restart. Its log names the file; install it again."
       - alert: FdExhaustionClose
         expr: process_open_fds / process_max_fds > 0.8
         for: 10m

@@ -3,6 +3,7 @@
 
 mod auth;
 mod centers;
+mod certificates;
 mod chaos;
 mod concurrency;
 mod config;

@@ -177,3 +177,22 @@ fn token_is_valid_from_nbf_to_exp() {
         assert_eq!(jwt.verify(&token(times), 1000).is_some(), is_valid, "{times:?}");
     }
 }
+
+#[test]
+fn trusted_keys_may_be_public_or_private() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let next = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    std::fs::write(path("key"), next.serialize_pem()).unwrap();
+    std::fs::create_dir(path("trusted")).unwrap();
+    let options =
+        JwtOptions { priv_key: path("key"), trusted_keys: path("trusted"), ..options("ES256") };
+    let token = jwt("ES256", Some(P256), None).unwrap().sign("anna", 7, 1000).unwrap();
+    assert_eq!(KeyRing::load(&options).unwrap().verify(&token, 1000), None);
+    for key in [P256, P256_PUBLIC] {
+        std::fs::write(path("trusted/old"), key).unwrap();
+        assert!(KeyRing::load(&options).unwrap().verify(&token, 1000).is_some());
+    }
+    std::fs::write(path("trusted/old"), "junk").unwrap();
+    assert!(matches!(KeyRing::load(&options), Err(KeyError::UnusableTrusted(_))));
+}
