@@ -67,8 +67,7 @@ fn manifests(subnet: u16) -> [Value; 5] {
         json!({ "tls": false, "lost-center-seconds": 300, "durability": "site", "when-site-lost": "fail" }),
     ];
     options.map(|mut manifest| {
-        // Peer certificates are checked against the source address, which on loopback is always
-        // 127.0.0.1. The `centers` tests cover TLS between members, in network namespaces.
+        // The `certificates` tests cover TLS between members.
         let count = if manifest["tls"] == false { centers.len() } else { 1 };
         manifest["cluster"] = "rendered".into();
         manifest["centers"] = json!(centers[..count]);
