@@ -238,6 +238,7 @@ fn backup_metadata(node: &RaftNode) -> BackupMetadata {
         is_learner: member.is_learner,
     });
     BackupMetadata {
+        cluster_id: node.config().cluster_id,
         term: status.term,
         cluster_version: CLUSTER_VERSION.to_owned(),
         members: members.collect(),

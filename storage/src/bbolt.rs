@@ -66,6 +66,12 @@ pub enum Error {
     /// A required bucket is missing, or its contents are not in etcd's format.
     #[error("invalid etcd data: {0}; save the file again from a running etcd")]
     NotEtcd(String),
+    /// A newer release wrote the file.
+    #[error("the file is from a cluster of version {version}; use a release that supports it")]
+    Unsupported {
+        /// The cluster version in the file.
+        version: u64,
+    },
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@
 //! | `meta` | `consistent_index`, `term` | 8 bytes |
 //! | | `finishedCompactRev`, `scheduledCompactRev` | as a key of bucket `key` |
 //! | | `confState` | JSON |
+//! | `tripod` | `clusterId`, `clusterVersion`, `v2Index` | 8 bytes |
+//! | `tripodV2` | position (8), parents first | path, value, indexes and deadline of a v2 node |
 //!
 //! Invariants:
 //! - history from the compact revision onward is transferred change by change, preserving pairs,
@@ -22,6 +24,7 @@
 
 mod auth;
 mod export;
+mod extension;
 mod import;
 mod status;
 pub(crate) mod wire;
@@ -29,7 +32,8 @@ pub(crate) mod wire;
 pub use self::{
     auth::{AuthTables, Permission, Role, User},
     export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page},
-    import::{ImportError, ImportSummary, RevisionBump, import},
+    extension::{Origin, read_origin},
+    import::{ImportError, ImportSummary, RevisionBump, clear_alarms, import},
     status::{FileStatus, file_status},
 };
 
@@ -45,6 +49,8 @@ pub(crate) mod bucket {
     pub(crate) const MEMBERS: &[u8] = b"members";
     pub(crate) const MEMBERS_REMOVED: &[u8] = b"members_removed";
     pub(crate) const META: &[u8] = b"meta";
+    pub(crate) const TRIPOD: &[u8] = b"tripod";
+    pub(crate) const TRIPOD_V2: &[u8] = b"tripodV2";
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ mod watchers;
 
 pub use change::{Change, Condition, Op, Write};
 pub use event::{Action, Error, ErrorCode, Event, NodeView};
+pub(crate) use rows::{ExportedNode, counters_without_history};
 pub use tree::{Stats, Tree};
 pub use watchers::{WATCHERS_MAX, Watch};
 

@@ -313,7 +313,7 @@ impl StateMachine {
     /// Starts exporting the current state as an etcd backend. See [`Backup`].
     pub fn backup(&mut self) -> Backup {
         self.store.history.seal();
-        Backup::new(self, self.auth.to_backend(), Arc::clone(&self.pin))
+        Backup::new(self, self.auth.to_backend(), &self.v2, Arc::clone(&self.pin))
     }
 
     /// Returns the number of history blocks waiting to be removed or rewritten, or 0 while an

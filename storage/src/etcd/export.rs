@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    AuthTables, bucket,
+    AuthTables, Origin, bucket, extension,
     wire::{self, put_change, put_rev_key},
 };
 use crate::{
@@ -16,6 +16,8 @@ use crate::{
     command::AlarmKind,
     history::{Block, next_rev},
     types::Rev,
+    v2::{ExportedNode, Tree},
+    version::FormatVersion,
 };
 
 /// A page of changes is closed once it has this many bytes.
@@ -29,6 +31,8 @@ const STORAGE_VERSION: &[u8] = b"3.6.0";
 /// Cluster metadata stored in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupMetadata {
+    /// Cluster ID.
+    pub cluster_id: u64,
     /// Raft term.
     pub term: u64,
     /// For example `3.5.0`.
@@ -65,12 +69,15 @@ pub struct Backup {
     alarms: Vec<(u64, AlarmKind)>,
     member_attributes: Vec<(u64, String, Vec<String>)>,
     auth: AuthTables,
+    cluster_version: FormatVersion,
+    v2_index: u64,
+    v2_nodes: Vec<ExportedNode>,
     from: Rev,
     pin: Arc<()>,
 }
 
 impl Backup {
-    pub(crate) fn new(machine: &StateMachine, auth: AuthTables, pin: Arc<()>) -> Self {
+    pub(crate) fn new(machine: &StateMachine, auth: AuthTables, v2: &Tree, pin: Arc<()>) -> Self {
         Self {
             revision: machine.revision(),
             compact_revision: machine.compact_revision(),
@@ -79,6 +86,9 @@ impl Backup {
             alarms: machine.alarms(),
             member_attributes: machine.all_member_attributes(),
             auth,
+            cluster_version: machine.cluster_version(),
+            v2_index: v2.index(),
+            v2_nodes: v2.export(),
             from: Rev::default(),
             pin,
         }
@@ -252,6 +262,9 @@ impl<W: Write + Seek> BackupWriter<W> {
         // Added in etcd 3.6. Earlier releases ignore it.
         writer.put(b"storageVersion", STORAGE_VERSION)?;
         writer.put(b"term", &metadata.term.to_be_bytes())?;
+        let Backup { cluster_version, v2_index, .. } = *backup;
+        let origin = Origin { cluster_id: metadata.cluster_id, cluster_version, v2_index };
+        extension::write(writer, origin, &backup.v2_nodes)?;
         self.writer.finish()
     }
 }

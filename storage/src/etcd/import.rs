@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    AuthTables, Role, User, bucket,
+    AuthTables, Role, User, bucket, read_origin,
     wire::{decode_change, decode_rev_key, decode_three_ints},
 };
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
     apply::LastApplied,
     auth::Auth,
     bbolt::{self, Reader, Source},
+    codec,
     command::AlarmKind,
     engine::{Engine, WriteBatch},
     history::{BlockBuilder, ChangeRef, History},
@@ -21,6 +22,8 @@ use crate::{
     mvcc::{FIRST_REVISION, NEVER_COMPACTED},
     snapshot::{mark_complete, mark_incomplete},
     types::Rev,
+    v2::{ExportedNode, FIRST_INDEX, Tree, counters_without_history},
+    version::{FORMAT_VERSION_MIN, VERSION_MEMBER_ID},
 };
 
 /// Approximate size of a write batch.
@@ -34,7 +37,8 @@ const AUTH_BYTES_MAX: usize = 64 << 20;
 /// reused for different data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RevisionBump {
-    /// The amount to add. The store is marked as compacted at the resulting revision.
+    /// The amount to add, also to the v2 index. The store is marked as compacted at the resulting
+    /// revision.
     pub amount: u64,
 }
 
@@ -63,6 +67,8 @@ pub struct ImportSummary {
     pub leases: u64,
     /// Number of keys detached from a lease that no longer exists.
     pub orphans: u64,
+    /// Number of v2 keys and directories.
+    pub v2_nodes: u64,
     /// Number of users.
     pub users: u64,
     /// Whether authentication is enabled.
@@ -96,10 +102,10 @@ impl RowWriter<'_> {
 }
 
 /// Imports a backend into `engine` and records `last_applied`. On success the engine is durable and
-/// ready to open. Members, the cluster version and Raft metadata are skipped, because a restored
-/// cluster has its own.
+/// ready to open. Members, promotions and Raft metadata are skipped, because a restored cluster has
+/// its own.
 ///
-/// Holds only the lease IDs, the auth tables and one batch in memory.
+/// Holds only the lease IDs, the auth tables, the v2 tree and one batch in memory.
 ///
 /// # Errors
 /// Returns [`ImportError`]. The engine is then unusable and must be removed.
@@ -115,7 +121,9 @@ pub fn import<S: Source>(
         RowWriter { engine: &**engine, batch: WriteBatch::default(), bytes: 0, unsynced: 0 };
     let leases = import_leases(reader, &mut rows)?;
     summary.leases = leases.len() as u64;
-    import_alarms(reader, &mut rows)?;
+    for (member_id, alarm) in read_alarms(reader)? {
+        rows.put(keys::alarm_key(member_id, alarm.number()), Vec::new())?;
+    }
     let tables = read_auth(reader)?;
     let auth =
         Auth::from_backend(&tables).ok_or_else(|| invalid_backend("invalid user or role"))?;
@@ -123,6 +131,7 @@ pub fn import<S: Source>(
         rows.put(key, row)?;
     }
     (summary.users, summary.auth_enabled) = (tables.users.len() as u64, tables.enabled);
+    summary.v2_nodes = import_extension(reader, &mut rows, bump)?;
     let compacted = read_compact_revision(reader)?;
     let changes = import_history(reader, &mut rows, &leases)?;
     summary.changes = changes.count;
@@ -151,6 +160,55 @@ fn invalid_backend(detail: &str) -> ImportError {
     ImportError::File(bbolt::Error::NotEtcd(detail.to_owned()))
 }
 
+/// Imports the cluster version and the v2 tree. Returns the number of v2 nodes.
+fn import_extension<S: Source>(
+    reader: &Reader<S>,
+    rows: &mut RowWriter<'_>,
+    bump: Option<RevisionBump>,
+) -> Result<u64, ImportError> {
+    let Some(origin) = read_origin(reader)? else { return Ok(0) };
+    if origin.cluster_version > FORMAT_VERSION_MIN {
+        let attributes = (origin.cluster_version.to_string(), Vec::<String>::new());
+        rows.put(keys::member_key(VERSION_MEMBER_ID), codec::encode(&attributes))?;
+    }
+    let index = origin.v2_index.checked_add(bump.map_or(0, |bump| bump.amount));
+    let index = index.filter(|index| *index < u64::MAX / 2);
+    let index = index.ok_or_else(|| invalid_backend("revision bump is too large"))?;
+    if index > FIRST_INDEX {
+        rows.put(keys::V2_ROW.to_vec(), counters_without_history(index))?;
+    }
+    // Loading the nodes here finds what would otherwise stop the member when it starts.
+    let (mut tree, mut count, mut last) = (Tree::default(), 0, Vec::new());
+    reader.pairs(bucket::TRIPOD_V2, |_, value| {
+        let node = ExportedNode::to_row(value);
+        let node = node.filter(|(key, row)| *key > last && tree.load_node(key, row).is_ok());
+        let (key, row) = node.ok_or_else(|| invalid_backend("a v2 key is malformed"))?;
+        last.clone_from(&key);
+        count += 1;
+        rows.put(key, row).map(|()| true)
+    })?;
+    Ok(count)
+}
+
+/// Durably removes the alarms that [`import`] took from `reader`, and returns their kinds.
+///
+/// # Errors
+/// Same as [`import`].
+pub fn clear_alarms<S: Source>(
+    reader: &Reader<S>,
+    engine: &dyn Engine,
+) -> Result<BTreeSet<AlarmKind>, ImportError> {
+    let (alarms, mut batch) = (read_alarms(reader)?, WriteBatch::default());
+    for (member_id, alarm) in &alarms {
+        batch.delete(keys::alarm_key(*member_id, alarm.number()));
+    }
+    if !alarms.is_empty() {
+        engine.write(batch)?;
+        engine.sync()?;
+    }
+    Ok(alarms.into_iter().map(|(_, alarm)| alarm).collect())
+}
+
 fn import_leases<S: Source>(
     reader: &Reader<S>,
     rows: &mut RowWriter<'_>,
@@ -175,20 +233,18 @@ fn import_leases<S: Source>(
     Ok(ids)
 }
 
-fn import_alarms<S: Source>(
-    reader: &Reader<S>,
-    rows: &mut RowWriter<'_>,
-) -> Result<(), ImportError> {
+fn read_alarms<S: Source>(reader: &Reader<S>) -> Result<Vec<(u64, AlarmKind)>, ImportError> {
+    let mut alarms = Vec::new();
     reader.pairs(bucket::ALARM, |key, _| {
         let [member_id, alarm, _] =
             decode_three_ints(key).ok_or_else(|| invalid_backend("an alarm is malformed"))?;
         // Skip alarm types added by later etcd releases.
         if let Some(alarm) = u8::try_from(alarm).ok().and_then(AlarmKind::from_number) {
-            rows.put(keys::alarm_key(member_id.cast_unsigned(), alarm.number()), Vec::new())?;
+            alarms.push((member_id.cast_unsigned(), alarm));
         }
         Ok::<_, ImportError>(true)
     })?;
-    Ok(())
+    Ok(alarms)
 }
 
 fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {

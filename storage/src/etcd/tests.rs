@@ -20,7 +20,12 @@ fn last_applied() -> LastApplied {
 
 fn metadata() -> BackupMetadata {
     let member = BackupMember { id: 7, peer_urls: vec!["http://a:1".into()], is_learner: false };
-    BackupMetadata { term: 3, cluster_version: "3.5.0".into(), members: vec![member] }
+    BackupMetadata {
+        cluster_id: 5,
+        term: 3,
+        cluster_version: "3.5.0".into(),
+        members: vec![member],
+    }
 }
 
 fn delete(key: &str) -> Command {

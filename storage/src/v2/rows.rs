@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A stored node.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct NodeRow {
     /// `None`: a directory.
     value: Option<Bytes>,
@@ -24,7 +24,37 @@ struct NodeRow {
     expires_ns: Option<i64>,
 }
 
+/// A node in a backup file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ExportedNode {
+    path: Bytes,
+    row: NodeRow,
+}
+
+impl ExportedNode {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        codec::encode(self)
+    }
+
+    /// Converts an encoded node to an engine key and row. Returns `None` if it is malformed.
+    pub(crate) fn to_row(encoded: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+        let Self { path, row } = codec::decode(encoded).ok()?;
+        Some((keys::v2_node_key(&path), codec::encode(&row)))
+    }
+}
+
+/// Returns the counters row of a tree at `index` that has no past events to watch.
+pub(crate) fn counters_without_history(index: u64) -> Vec<u8> {
+    codec::encode(&(index, index.saturating_add(1)))
+}
+
 impl Tree {
+    /// Returns all nodes, parents first. It runs under the state lock, so it copies no values.
+    pub(crate) fn export(&self) -> Vec<ExportedNode> {
+        let nodes = self.nodes.iter().filter(|(path, _)| path.len() > 1);
+        nodes.map(|(path, node)| ExportedNode { path: path.clone(), row: node.into() }).collect()
+    }
+
     /// Passes each row changed since the last call to `put`. A `None` value deletes the row.
     pub(crate) fn take_dirty(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let dirty = std::mem::take(&mut self.dirty);
@@ -99,11 +129,17 @@ impl Tree {
     }
 }
 
+impl From<&Node> for NodeRow {
+    fn from(node: &Node) -> Self {
+        let value = match &node.data {
+            Data::File(value) => Some(value.clone()),
+            Data::Dir(_) => None,
+        };
+        let Node { modified, created, expires_ns, .. } = *node;
+        Self { value, modified, created, expires_ns }
+    }
+}
+
 fn node_row(node: &Node) -> Vec<u8> {
-    let value = match &node.data {
-        Data::File(value) => Some(value.clone()),
-        Data::Dir(_) => None,
-    };
-    let Node { modified, created, expires_ns, .. } = *node;
-    codec::encode(&NodeRow { value, modified, created, expires_ns })
+    codec::encode(&NodeRow::from(node))
 }

@@ -157,3 +157,35 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn backup_file_keeps_the_tree_and_the_cluster_version() {
+    use crate::{
+        apply::LastApplied,
+        bbolt::Reader,
+        etcd::{BackupMetadata, BackupWriter, RevisionBump, import},
+    };
+    let mut machine = open(&(Arc::new(MemoryEngine::default()) as Arc<dyn Engine>));
+    machine.apply_one(Command::raise_cluster_version(3));
+    // Longer than a bbolt key.
+    let long = format!("/{}", "k".repeat(40_000));
+    for write in [with_ttl(set("/d/ttl", "1"), 60), set_dir("/empty"), set(&long, "2")] {
+        apply(&mut machine, &Change::Write(write));
+    }
+    let (index, _, all, _, bytes, deadline) = visible_state(&machine);
+    let (backup, metadata) = (machine.backup(), BackupMetadata::default());
+    apply(&mut machine, &Change::Write(set("/after", "1")));
+    let writer = BackupWriter::begin(std::io::Cursor::new(Vec::new()), &backup, &metadata).unwrap();
+    let reader = Reader::open(writer.finish(&backup, &metadata).unwrap().0.into_inner()).unwrap();
+    for amount in [0, 1000] {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
+        let applied = LastApplied { index: 0, payload: Bytes::new() };
+        let bump = (amount > 0).then_some(RevisionBump { amount });
+        assert_eq!(import(&reader, &engine, &applied, bump).unwrap().v2_nodes, 4);
+        let copy = open(&engine);
+        let got = visible_state(&copy);
+        assert_eq!((got.0, got.1), (index + amount, index + amount + 1), "watchers must relist");
+        assert_eq!((&got.2.node.nodes, got.4, got.5), (&all.node.nodes, bytes, deadline));
+        assert_eq!(copy.cluster_version(), 3);
+    }
+}
