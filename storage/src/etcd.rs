@@ -26,6 +26,7 @@ mod auth;
 mod export;
 mod extension;
 mod import;
+mod pairs;
 mod status;
 pub(crate) mod wire;
 
@@ -33,7 +34,10 @@ pub use self::{
     auth::{AuthTables, Permission, Role, User},
     export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page},
     extension::{Origin, read_origin},
-    import::{ImportError, ImportSummary, RevisionBump, clear_alarms, import},
+    import::{
+        ImportError, ImportSummary, RevisionBump, clear_alarms, import, read_compact_revision,
+    },
+    pairs::read_pairs,
     status::{FileStatus, file_status},
 };
 

@@ -289,7 +289,10 @@ fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {
 
 /// Returns the later of the finished and scheduled compactions, because etcd would resume the
 /// scheduled one.
-fn read_compact_revision<S: Source>(reader: &Reader<S>) -> Result<Revision, ImportError> {
+///
+/// # Errors
+/// Returns [`ImportError::File`] if the file is corrupt.
+pub fn read_compact_revision<S: Source>(reader: &Reader<S>) -> Result<Revision, ImportError> {
     let mut revision = NEVER_COMPACTED;
     reader.pairs(bucket::META, |key, value| {
         if key == b"finishedCompactRev" || key == b"scheduledCompactRev" {

@@ -300,3 +300,21 @@ fn status_matches_file_contents() {
     assert!(status.total_keys > 300 && status.hash != 0);
     assert_eq!(status.version, "3.6.0");
 }
+
+#[test]
+fn live_pairs_are_read_in_key_order_within_any_memory_limit() {
+    let mut machine = populated_machine();
+    let reader = Reader::open(backup_bytes(&mut machine)).unwrap();
+    let mut want = range_at(&machine, 0);
+    want.retain(|pair| pair.key.starts_with(b"key"));
+    for bytes_max in [0, 5000, usize::MAX] {
+        let (mut got, mut start) = (Vec::new(), Some(bytes::Bytes::from_static(b"key")));
+        while let Some(from) = start {
+            let (pairs, next) = read_pairs(&reader, &from, b"kez", bytes_max).unwrap();
+            assert!(pairs.len() <= 1 + bytes_max / 256);
+            got.extend(pairs);
+            start = next;
+        }
+        assert_eq!(got, want, "{bytes_max}");
+    }
+}
