@@ -89,7 +89,7 @@ pub use node::{RaftNode, SiteLoss, WeakRaftNode};
 pub use platform::{Platform, SystemPlatform};
 pub use repair::{fetch_snapshot, log_owner};
 pub use responses::ProposeResponse;
-pub use restored::bootstrap_restored;
+pub use restored::{bootstrap_restored, bootstrap_restored_with_learners};
 pub use server::CallHandler;
 pub use slow_log::SlowLogLimiter;
 pub use status::{MemberStatus, Metrics, Status};

@@ -27,7 +27,20 @@ pub fn bootstrap_restored(
     config: &Config,
     members: BTreeMap<NodeId, Peer>,
 ) -> Result<LastApplied, Error> {
+    bootstrap_restored_with_learners(config, members, BTreeMap::new())
+}
+
+/// Like [`bootstrap_restored`], for a cluster that also starts with `learners`.
+///
+/// # Errors
+/// Same as [`bootstrap_restored`].
+pub fn bootstrap_restored_with_learners(
+    config: &Config,
+    mut members: BTreeMap<NodeId, Peer>,
+    learners: BTreeMap<NodeId, Peer>,
+) -> Result<LastApplied, Error> {
     let voters: BTreeSet<NodeId> = members.keys().copied().collect();
+    members.extend(learners);
     let membership = Membership::new(vec![voters], members)
         .map_err(|error| Error::Bootstrap(error.to_string()))?;
     // Errors are returned to the caller; there is no running member to stop.

@@ -9,6 +9,8 @@
 //!   differently, or not at all, reject each other instead of diverging;
 //! - the file is never modified.
 
+mod cluster;
+
 use std::{
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom},
@@ -24,6 +26,7 @@ use tripod_storage::{
     etcd::{self, FileStatus, ImportError, ImportSummary, RevisionBump},
 };
 
+pub use self::cluster::{ClusterRestore, default_bump};
 use super::{MEMBER_DIR, identity, initial_cluster::initial_peers, startup::raft_config, store};
 use crate::config::{Config, ConfigError, member_id};
 

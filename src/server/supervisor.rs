@@ -28,7 +28,7 @@ use std::{sync::Arc, time::Duration};
 
 pub(super) use api::with_recovery_api;
 use parking_lot::RwLock;
-pub(super) use state::{Recovery, check_not_fenced, local_raft_report};
+pub(super) use state::{Recovery, check_not_fenced, local_raft_report, record_restore};
 use tokio::task::JoinSet;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};

@@ -33,12 +33,13 @@ use tripod::{
     centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan},
 };
 
+pub(crate) use self::render::INCOMPLETE_FILE;
 use super::{EXIT_FAILURE, runtime};
 
 /// Maximum manifest size. A typical manifest is a few kilobytes.
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// Default deployment directory for `up`, `status` and `drill`.
-const DEFAULT_DIR: &str = "tripod-centers";
+pub(crate) const DEFAULT_DIR: &str = "tripod-centers";
 
 /// Subcommands of `center`.
 #[derive(Debug, clap::Subcommand)]

@@ -59,7 +59,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns whether `report` is foreign regardless of its cluster ID: it is from another
-    /// manifest, or it leads a membership of one while other members still count on it.
+    /// manifest or from before a restore, or it leads a membership of one while other members still count on it.
     fn has_left(&self, report: &MemberReport) -> bool {
         let ids = |report: &MemberReport| -> Vec<u64> {
             report.raft.iter().flat_map(|raft| &raft.members).map(|member| member.id).collect()
@@ -69,7 +69,14 @@ impl<'a> View<'a> {
             other.epoch == report.epoch && ids.len() > 1 && ids.contains(&report.member_id)
         };
         let is_alone = report.is_leader() && ids(report) == [report.member_id];
-        self.is_from_other_manifest(report) || is_alone && self.reports().any(counts_on_it)
+        let replaces_it = |other: &MemberReport| {
+            other.cluster == report.cluster
+                && ![0, other.cluster_id].contains(&report.cluster_id)
+                && report.restored_us.is_some_and(|own| other.restored_us > Some(own))
+        };
+        self.is_from_other_manifest(report)
+            || self.reports().any(replaces_it)
+            || is_alone && self.reports().any(counts_on_it)
     }
 
     pub(super) fn is_from_other_manifest(&self, report: &MemberReport) -> bool {

@@ -142,7 +142,8 @@ fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
 }
 
 /// Formats the voters or the learners as `NAME=URL,...`.
-fn peers(manifest: &Manifest, are_learners: bool) -> String {
+#[must_use]
+pub fn peers(manifest: &Manifest, are_learners: bool) -> String {
     let members = manifest.members().filter(|(_, member)| member.learner == are_learners);
     let peers =
         members.map(|(_, member)| format!("{}={}", member.name, url(manifest, member, PEER_PORT)));

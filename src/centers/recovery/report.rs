@@ -62,6 +62,9 @@ pub struct MemberReport {
     pub member_id: u64,
     /// Whether its data is readable, and it has served since that data was created.
     pub has_data: bool,
+    /// When its cluster was restored from a backup, in microseconds since 1970, or 0 if never.
+    /// Epochs start again at a restore. `None` from a build that does not record this.
+    pub restored_us: Option<u64>,
     /// The epoch of the cluster that it belongs to. Each promotion starts a higher one.
     pub epoch: u64,
     /// The member is fenced while this exceeds `epoch`.

@@ -52,9 +52,9 @@ async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryCl
 
 async fn record_epoch(recovery: &Arc<Recovery>, peer: &MemberReport) {
     let mut state = recovery.state();
-    let before = state.stored.promise.clone();
+    let before = state.stored.clone();
     observe(&recovery.config, &mut state, peer);
-    if state.stored.promise == before {
+    if state.stored == before {
         return;
     }
     let peer = peer.clone();
@@ -79,6 +79,15 @@ async fn record_epoch(recovery: &Arc<Recovery>, peer: &MemberReport) {
 
 /// Updates the member's epochs from a peer's report.
 fn observe(config: &Config, state: &mut State, peer: &MemberReport) {
+    let restored_us = peer.restored_us.unwrap_or(state.stored.restored_us);
+    let is_same_cluster = state.ids.is_some_and(|(cluster_id, _)| cluster_id == peer.cluster_id);
+    if restored_us < state.stored.restored_us && !is_same_cluster {
+        // A machine that returns with data from before the restore must not fence the new cluster.
+        return;
+    }
+    if is_same_cluster || state.ids.is_none() {
+        state.stored.restored_us = state.stored.restored_us.max(restored_us);
+    }
     let promise = &mut state.stored.promise;
     promise.learn(peer.newest_epoch);
     match state.ids {

@@ -43,6 +43,8 @@ pub(super) struct Stored {
     /// A change of the data directory that is not known to be complete.
     pub(super) pending: Option<Transition>,
     pub(super) archives: Vec<Archive>,
+    /// See [`MemberReport::restored_us`].
+    pub(super) restored_us: u64,
 }
 
 /// A move into another cluster.
@@ -278,7 +280,7 @@ impl Recovery {
 
     pub(super) fn report(&self) -> MemberReport {
         let State { stored, ids, phase, summary, .. } = self.state();
-        let Stored { promise, is_catching_up, pending, archives } = stored;
+        let Stored { promise, is_catching_up, pending, archives, restored_us } = stored;
         let (cluster_id, member_id) = match (&pending, ids.unwrap_or_default()) {
             (Some(Transition::Activate(decision)), (_, id)) => (data::cluster_id(decision), id),
             (Some(Transition::Rejoin { cluster_id, member_id, .. }), _) => {
@@ -304,6 +306,7 @@ impl Recovery {
             cluster_id,
             member_id,
             has_data: ids.is_some() && !is_catching_up && !matches!(summary, Some(Err(_))),
+            restored_us: Some(restored_us),
             epoch: promise.epoch,
             fenced_epoch: promise.fenced_epoch,
             newest_epoch: promise.newest_epoch,
@@ -381,6 +384,14 @@ pub(in crate::server) fn check_not_fenced(config: &Config) -> Result<(), StartEr
         return Err(StartError::Fenced { epoch: state.stored.promise.fenced_epoch });
     }
     Ok(())
+}
+
+/// Records in a new data directory that its cluster was restored at `restored_us`.
+pub(in crate::server) fn record_restore(
+    config: &Config,
+    restored_us: u64,
+) -> Result<(), StartError> {
+    write(config, &Stored { restored_us, ..Stored::default() })
 }
 
 fn read(config: &Config) -> Result<Stored, StartError> {

@@ -26,6 +26,8 @@ use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
 
 /// Copy of the manifest from which the directory was rendered.
 const MANIFEST_FILE: &str = "manifest.yaml";
+/// Exists while `backup restore` has replaced the data of only some members.
+pub(crate) const INCOMPLETE_FILE: &str = "restore.incomplete";
 /// Environment variables for clients, one per line.
 pub(super) const ENV_FILE: &str = "env";
 /// The subdirectory, role and common name of each client certificate. Once authentication is
@@ -178,6 +180,9 @@ fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> 
 
 /// Rejects a directory that holds unrelated files or an incompatible cluster.
 fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
+    if dir.join(INCOMPLETE_FILE).exists() {
+        bail!("a restore in {} was interrupted; run 'tripod backup restore' again", dir.display());
+    }
     let path = dir.join(MANIFEST_FILE);
     if !path.exists() {
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
