@@ -65,6 +65,9 @@ pub mod net;
 mod role;
 #[doc(hidden)]
 pub mod server;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod undo;
 #[doc(hidden)]
 pub mod version;
 

@@ -32,6 +32,7 @@ mod rollout;
 mod security;
 mod snapshots;
 mod tls;
+mod undo;
 mod upgrade;
 mod v2;
 mod versions;

@@ -23,6 +23,7 @@ mod print;
 mod remote;
 mod snapshot;
 mod txn;
+pub(super) mod undo;
 mod watch;
 
 use std::{ffi::OsString, io::Write as _, process::ExitCode};

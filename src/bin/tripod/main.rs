@@ -80,6 +80,12 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
+    /// Show how keys differ from an earlier revision or a backup (see 'tripod diff --help')
+    #[command(disable_help_flag = true)]
+    Diff,
+    /// Return keys to an earlier revision or a backup (see 'tripod undo --help')
+    #[command(disable_help_flag = true)]
+    Undo,
     /// Run etcdctl-compatible client commands (see 'tripod ctl --help')
     #[command(disable_help_flag = true)]
     Ctl {
@@ -108,6 +114,8 @@ fn run(args: &[OsString]) -> ExitCode {
         (Some("etcd"), _) => {}
         (_, Some("ctl")) => return ctl::run("tripod ctl", &args[2..]),
         (_, Some("snapshot")) => return ctl::run("tripod", &args[1..]),
+        (_, Some("diff")) => return ctl::undo::run_diff(&args[2..]),
+        (_, Some("undo")) => return ctl::undo::run_undo(&args[2..]),
         _ => {}
     }
     let mut utf8_args = Vec::new();
@@ -150,7 +158,9 @@ fn run(args: &[OsString]) -> ExitCode {
         Some(Command::Center(command)) => center::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
         // Handled above.
-        Some(Command::Snapshot { .. }) => ExitCode::from(EXIT_USAGE),
+        Some(Command::Snapshot { .. } | Command::Diff | Command::Undo) => {
+            ExitCode::from(EXIT_USAGE)
+        }
         Some(Command::Ctl { args }) => ctl::run("tripod ctl", &args),
         Some(Command::Serve { args }) => serve::run("tripod serve", &args),
     }

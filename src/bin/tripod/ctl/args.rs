@@ -15,7 +15,7 @@ use tripod::config::duration;
 
 pub(super) use self::{
     backup::{MirrorArgs, RestoreArgs, SnapshotCommand},
-    normalize::{command, parse, parse_line},
+    normalize::{command, parse, parse_line, parse_with_globals},
     users::{AuthCommand, RoleCommand, UserCommand},
 };
 

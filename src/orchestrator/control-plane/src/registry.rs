@@ -37,6 +37,7 @@ use bytes::Bytes;
 pub(crate) use key_locks::LockHolder;
 pub use recorder::Event;
 use serde_json::Value;
+pub use service_allocator::allocation_keys;
 use tripod_kube_api::{decode, kinds::Resource, meta::child_object_mut, status::Status};
 use tripod_storage::{
     KeyValue, Revision,

@@ -79,6 +79,20 @@ pub(in crate::ctl) fn parse(
     Ctl::from_arg_matches(&command.try_get_matches_from(argv)?)
 }
 
+/// Like [`parse`], for a command outside `ctl` that has its global flags.
+///
+/// # Errors
+/// Same as [`parse`].
+pub(in crate::ctl) fn parse_with_globals<T: Parser>(
+    bin_name: &'static str,
+    args: &[OsString],
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<T, clap::Error> {
+    let argv = [vec![bin_name.into()], env_flags(&command(bin_name), env), args.to_vec()].concat();
+    let command = allow_bool_values(T::command().name(bin_name).bin_name(bin_name));
+    T::from_arg_matches(&command.try_get_matches_from(argv)?)
+}
+
 /// Converts `ETCDCTL_*` variables to flags.
 fn env_flags(
     command: &Command,

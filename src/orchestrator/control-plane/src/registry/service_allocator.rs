@@ -32,7 +32,8 @@ fn port_number(field: &Value) -> Option<i64> {
 }
 
 /// Returns the allocation keys of a Service.
-pub(super) fn allocation_keys(service: &Value) -> BTreeSet<String> {
+#[must_use]
+pub fn allocation_keys(service: &Value) -> BTreeSet<String> {
     let addresses = items(service, "spec.clusterIPs").filter_map(Value::as_str);
     let addresses = addresses.filter(|address| address.parse::<Ipv4Addr>().is_ok());
     let ports = items(service, "spec.ports")
