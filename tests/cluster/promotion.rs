@@ -1,6 +1,7 @@
 //! Promotion, fencing and failback with real members. Members are killed here; `tests/system` adds
 //! packet loss, partitions and power failures.
 
+mod restore;
 mod sites;
 mod status;
 

@@ -15,6 +15,7 @@ mod kubectl;
 mod kubernetes_clients;
 mod kubernetes_diff;
 mod quick_start;
+mod restore;
 mod shell_suites;
 mod snapshots;
 mod tls;

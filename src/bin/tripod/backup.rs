@@ -1,6 +1,7 @@
 //! `tripod backup`: works with the backups in a directory or in S3.
 
 mod create;
+mod restore;
 mod source;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -37,6 +38,8 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         source: SourceArgs,
     },
+    /// Restore every member of a rendered deployment from a backup, by default the latest
+    Restore(restore::RestoreArgs),
 }
 
 /// Runs a subcommand.
@@ -57,6 +60,7 @@ async fn execute(command: BackupCommand) -> anyhow::Result<()> {
             spawn_blocking(move || Catalog::read(&settings).map(|catalog| list(&catalog))).await?
         }
         BackupCommand::Create(args) => Box::pin(create::run(args)).await,
+        BackupCommand::Restore(args) => Box::pin(restore::run(args)).await,
         BackupCommand::Verify { dir, all: true, source } => {
             let settings = source.target.settings(dir.as_deref())?;
             spawn_blocking(move || verify_all(&Catalog::read(&settings)?)).await?

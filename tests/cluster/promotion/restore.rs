@@ -1,0 +1,62 @@
+//! Restores all seven members from a backup that was taken after a promotion.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tripod::centers::recovery::Phase;
+use tripod_test_support::wait::eventually_blocking;
+
+use super::sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
+
+#[test]
+fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.kill(&EAST)?;
+    sites.wait_leaderless(&WEST)?;
+    sites.run(PROMOTE)?;
+    sites.ctl("r1", "put kept yes")?;
+    sites.ctl("r1", "snapshot save backup.db")?;
+    sites.ctl("r1", "put lost yes")?;
+    let before = sites.report("r1")?;
+    sites.kill(&WEST)?;
+
+    // A member without its directory stops the replacement after the others.
+    let restore = "backup restore --backup backup.db --move-aside";
+    fs::rename(sites.path("r3"), sites.path("old-r3"))?;
+    sites.refuse(restore, "restore again")?;
+    sites.refuse("center render city.yaml --out tripod-centers", "was interrupted")?;
+    fs::create_dir(sites.path("r3"))?;
+    fs::copy(sites.path("old-r3/tripod.yaml"), sites.path("r3/tripod.yaml"))?;
+    sites.run("backup restore --backup backup.db")?;
+    sites.start(&ALL)?;
+    sites.wait_healthy()?;
+    for name in ALL {
+        let report = sites.report(name)?;
+        let raft = report.raft.clone().unwrap_or_default();
+        ensure!(report.cluster_id != before.cluster_id && report.epoch == 0, "{report:?}");
+        ensure!(raft.promotions.is_empty(), "{raft:?}");
+        ensure!(raft.revision > before.raft.clone().unwrap_or_default().revision, "{raft:?}");
+        ensure!(sites.ctl(name, "get kept --consistency=s")? == "kept\nyes\n");
+        ensure!(sites.ctl(name, "get lost --consistency=s")?.is_empty());
+    }
+
+    // A machine returns with data of epoch 1. It neither joins nor fences the cluster.
+    sites.kill(&["r3"])?;
+    fs::remove_dir_all(sites.path("r3/data"))?;
+    fs::rename(sites.path("old-r3/data"), sites.path("r3/data"))?;
+    sites.start(&["r3"])?;
+    sites.wait(&["r3"], "its old data", |report| report.raft.is_some() && report.epoch == 1)?;
+    sites.wait(&ALL[..6], "a poll of r3", |report| report.reaches("r3"))?;
+    sites.ctl("p1", "put --durability site after yes")?;
+    sites.wait_phase(&ALL[..6], Phase::Serving)?;
+    let old = sites.report("r3")?;
+    ensure!(old.cluster_id == before.cluster_id && old.leader().is_none(), "{old:?}");
+    sites.refuse("center status", "foreign")?;
+
+    sites.kill(&["r3"])?;
+    fs::remove_dir_all(sites.path("r3/data"))?;
+    sites.start(&["r3"])?;
+    eventually_blocking("failback", TIMEOUT, || sites.run("center failback"))?;
+    sites.wait_healthy()
+}
