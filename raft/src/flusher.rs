@@ -31,6 +31,8 @@ use crate::{Error, Platform, fatal::Fatal, log_store::DurableIndex, metrics::His
 const SYNC_BYTES: u64 = 1 << 20;
 /// Bytes written in one iteration for the thread to count as busy.
 const BUSY_BYTES: u64 = 64 << 10;
+/// Bytes for which a flush gets another [`FlushSettings::stall_max`]. One delete can write gigabytes.
+const STALL_UNIT_BYTES: u64 = 128 << 20;
 
 /// When to flush and sync.
 #[derive(Clone, Copy, Debug)]
@@ -161,12 +163,13 @@ impl Flusher {
         loop {
             on_progress();
             let flushed = self.shared.flushed.notified();
-            if self.shared.pending.load(Ordering::Relaxed) < bytes_max
-                || self.shared.fatal.has_failed()
-            {
+            let pending = self.pending_bytes();
+            if pending < bytes_max || self.shared.fatal.has_failed() {
                 return;
             }
-            if tokio::time::timeout(self.shared.settings.stall_max, flushed).await.is_err() {
+            let units = u32::try_from(pending / STALL_UNIT_BYTES).unwrap_or(u32::MAX).max(1);
+            let stall_max = self.shared.settings.stall_max.saturating_mul(units);
+            if tokio::time::timeout(stall_max, flushed).await.is_err() {
                 let message = "timed out flushing to the store: the disk is hung or has failed";
                 self.shared.fatal.report_message(message);
                 return;

@@ -59,8 +59,7 @@ use crate::{
 };
 
 /// Maximum size of an entry, close to the 4 GiB limit of offsets. An entry larger than a segment
-/// gets its own segment. The limit is high because the store writes all changes of a Raft entry as
-/// one entry, and a member whose store rejects it could never restart.
+/// gets its own segment. The store divides a larger batch into several entries.
 pub const ENTRY_BYTES_MAX: usize = 3 << 30;
 /// Maximum size of a meta record or purge payload. These are copied into every new segment.
 pub const META_BYTES_MAX: usize = 64 << 10;

@@ -1,7 +1,7 @@
 //! The on-disk engine: a log stores all pairs, and an index maps keys to locations in the log.
 //!
 //! ```text
-//! DIR/<sequence>.wal    the log, one entry per batch (see `batch`)
+//! DIR/<sequence>.wal    the log, one entry per batch unless it is too large (see `batch`)
 //! DIR/index-*           the index, rebuilt at every startup
 //! ```
 //! Invariants:
@@ -20,6 +20,7 @@ mod index;
 mod replacement;
 mod replay;
 mod usage;
+mod writer;
 
 use std::{
     collections::BTreeMap,
@@ -40,17 +41,23 @@ use self::{
     replacement::DiskReplacement,
     replay::Replay,
     usage::LogUsage,
+    writer::Writer,
 };
 use super::{Engine, Replacement, WriteBatch, is_empty_range};
 use crate::{
     Error,
     disk::{DirDisk, Disk, DiskFile},
     keys::corrupt,
-    log::{Position, Preallocation, Wal, WalOptions, corrupt_segment},
+    log::{ENTRY_BYTES_MAX, Position, Preallocation, Wal, WalOptions, corrupt_segment},
 };
 
 /// Production sizes. An empty store occupies one segment.
-const SIZES: Sizes = Sizes { segment_bytes: 8 << 20, garbage_bytes: 32 << 20 };
+const SIZES: Sizes = Sizes {
+    segment_bytes: 8 << 20,
+    garbage_bytes: 32 << 20,
+    entry_bytes_max: ENTRY_BYTES_MAX,
+    part_bytes: 64 << 20,
+};
 /// The meta record holding the active generation, which defaults to 0.
 const META_GENERATION: u8 = 1;
 /// Bytes of old entries that each write may relocate, in addition to twice its own size.
@@ -77,6 +84,10 @@ struct Sizes {
     segment_bytes: u64,
     /// Amount by which garbage may exceed live data before it is collected.
     garbage_bytes: u64,
+    /// Size above which a batch is written in parts.
+    entry_bytes_max: usize,
+    /// Size of those parts.
+    part_bytes: usize,
 }
 
 /// The pairs of one generation. Its index is removed when the last reference is dropped.
@@ -105,21 +116,12 @@ impl Drop for KeySpace {
 #[derive(Debug)]
 struct Store {
     dir: String,
-    garbage_bytes: u64,
+    sizes: Sizes,
     indexes: Arc<dyn Indexes>,
     writer: Mutex<Writer>,
     /// The log's segments, for readers.
     files: RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>,
     bytes: AtomicU64,
-}
-
-#[derive(Debug)]
-struct Writer {
-    log: Wal,
-    usage: LogUsage,
-    /// The active and staged keyspaces, by generation.
-    keyspaces: BTreeMap<u64, Arc<KeySpace>>,
-    next_generation: u64,
 }
 
 /// The value locations of one keyspace, collected during replay.
@@ -190,7 +192,7 @@ impl DiskEngine {
         let writer = Writer { log, usage, keyspaces, next_generation };
         let store = Store {
             dir,
-            garbage_bytes: sizes.garbage_bytes,
+            sizes,
             indexes,
             files: RwLock::new(writer.files()),
             bytes: AtomicU64::new(0),
@@ -303,7 +305,7 @@ impl Store {
         Ok((crc32c::crc32c(&value) == location.crc).then(|| value.into()))
     }
 
-    /// Appends a log entry and updates the index. Keys in `changes` must be unique.
+    /// Appends a batch to the log and updates the index. Keys in `changes` must be unique.
     fn append(
         &self,
         writer: &mut Writer,
@@ -323,28 +325,24 @@ impl Store {
         if effective.is_empty() {
             return Ok(0);
         }
-        let index = writer.usage.next_index();
-        let (header, extents) =
-            batch::encode(keyspace.generation, &effective).ok_or_else(|| Error::Io {
-                action: "write a batch of 4 GiB or more".to_owned(),
-                source: io::ErrorKind::InvalidInput.into(),
-            })?;
-        let values = effective.iter().filter_map(|(_, value)| value.as_deref());
-        let parts: Vec<&[u8]> = std::iter::once(&header[..]).chain(values).collect();
-        let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        let position = writer.log.append(index, &parts)?;
-        writer.log.write()?;
+        // Nothing may be purged between the parts: until the last one, a restart needs the old values.
+        let mut locations = Vec::with_capacity(effective.len());
+        let before = writer.usage.bytes();
+        let Sizes { entry_bytes_max, part_bytes, .. } = self.sizes;
+        for (part, changes) in batch::split(&effective, entry_bytes_max, part_bytes) {
+            locations.extend(writer.append(part, keyspace.generation, changes)?);
+        }
+        let bytes = writer.usage.bytes() - before;
         self.publish_files(writer);
-        writer.usage.push(keyspace.generation, bytes);
         let mut updates = Vec::with_capacity(effective.len());
-        for (((key, _), extent), old) in effective.into_iter().zip(extents).zip(previous) {
+        for (((key, _), location), old) in effective.into_iter().zip(locations).zip(previous) {
             if let Some(previous) = old {
                 writer.usage.remove_live(previous.entry, pair_bytes(&key, previous.len));
             }
-            if let Some(extent) = extent {
-                writer.usage.add_live(index, pair_bytes(&key, extent.len));
+            if let Some(location) = location {
+                writer.usage.add_live(location.entry, pair_bytes(&key, location.len));
             }
-            updates.push((key, extent.map(|extent| locate(index, position, extent))));
+            updates.push((key, location));
         }
         keyspace.index.write(&updates)?;
         self.bytes.store(writer.usage.bytes(), Ordering::Relaxed);
@@ -448,17 +446,6 @@ impl Store {
     }
 }
 
-impl Writer {
-    fn files(&self) -> BTreeMap<u64, Arc<dyn DiskFile>> {
-        self.log.segments().map(|(sequence, file)| (sequence, Arc::clone(file))).collect()
-    }
-
-    fn sync(&mut self) -> Result<(), Error> {
-        self.log.sync()?;
-        self.log.write_sync_marker()
-    }
-}
-
 impl Engine for DiskEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.read(|keyspace| match keyspace.index.get(key)? {
@@ -517,7 +504,7 @@ impl Engine for DiskEngine {
         let written = self.store.append(&mut writer, &keyspace, changes.into_iter().collect())?;
         self.store.purge_dead(&mut writer)?;
         let mut budget = RELOCATE_BYTES + 2 * written;
-        while budget > 0 && writer.usage.needs_gc(self.store.garbage_bytes) {
+        while budget > 0 && writer.usage.needs_gc(self.store.sizes.garbage_bytes) {
             let last = writer.usage.next_index();
             let moved =
                 self.store.relocate_oldest(&mut writer, last, budget.min(RELOCATE_STEP_BYTES))?;

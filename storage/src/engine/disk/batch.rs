@@ -2,14 +2,54 @@
 //!
 //! ```text
 //! format u8 | generation | count | count times: key length | key | 0, or value length + 1 and
-//! crc32c u32 | values ``` Numbers without a type are varints. Values are concatenated at the end
-//! so that each can be read and verified individually.
+//! crc32c u32 | values
+//! ```
+//! Numbers without a type are varints. Values are concatenated at the end so that each can be read
+//! and verified individually. The format byte is a [`Part`].
 
 use bytes::Bytes;
 
 use crate::keys::{put_varint, take_varint};
 
-const FORMAT: u8 = 1;
+/// Upper bound of the header bytes per entry, and per change apart from its key.
+const OVERHEAD_BYTES: usize = 24;
+
+/// The position of an entry in its batch. A batch takes effect with its `Whole` or `Last` entry.
+///
+/// Builds before format version 3 read only `Whole`. They stop on any batch that needs parts, so
+/// parts need not wait for the cluster version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    Whole = 1,
+    First = 2,
+    Middle = 3,
+    Last = 4,
+}
+
+/// Divides `changes` into log entries: one if they fit in `entry_bytes_max`, or else parts of about
+/// `part_bytes`.
+pub(super) fn split(
+    changes: &[Change],
+    entry_bytes_max: usize,
+    part_bytes: usize,
+) -> Vec<(Part, &[Change])> {
+    let size =
+        |(key, value): &Change| OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+    if OVERHEAD_BYTES + changes.iter().map(size).sum::<usize>() <= entry_bytes_max {
+        return vec![(Part::Whole, changes)];
+    }
+    let mut parts = Vec::new();
+    let (mut start, mut bytes) = (0, 0);
+    for (i, change) in changes.iter().enumerate() {
+        if i > start && bytes + size(change) > part_bytes {
+            parts.push((if start == 0 { Part::First } else { Part::Middle }, &changes[start..i]));
+            (start, bytes) = (i, 0);
+        }
+        bytes += size(change);
+    }
+    parts.push((if start == 0 { Part::Whole } else { Part::Last }, &changes[start..]));
+    parts
+}
 
 /// A key and its new value, or `None` for a delete.
 pub(super) type Change = (Vec<u8>, Option<Bytes>);
@@ -25,6 +65,7 @@ pub(super) struct Extent {
 /// The decoded header of a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Batch<'a> {
+    pub(super) part: Part,
     /// Generation of the keyspace that the batch changes.
     pub(super) generation: u64,
     /// Unique keys, with the extents of their new values.
@@ -34,10 +75,11 @@ pub(super) struct Batch<'a> {
 /// Returns the encoded header and the extent of each value. The values must follow the header in
 /// the order of `changes`. Returns `None` if the entry would exceed 4 GiB.
 pub(super) fn encode(
+    part: Part,
     generation: u64,
     changes: &[Change],
 ) -> Option<(Vec<u8>, Vec<Option<Extent>>)> {
-    let mut header = vec![FORMAT];
+    let mut header = vec![part as u8];
     put_varint(&mut header, generation);
     put_varint(&mut header, changes.len() as u64);
     let mut extents = Vec::with_capacity(changes.len());
@@ -71,7 +113,9 @@ pub(super) fn decode(payload: &[u8]) -> Result<Batch<'_>, String> {
 }
 
 fn parse(payload: &[u8]) -> Option<Batch<'_>> {
-    let (&FORMAT, mut rest) = payload.split_first()? else { return None };
+    let (&format, mut rest) = payload.split_first()?;
+    let parts = [Part::Whole, Part::First, Part::Middle, Part::Last];
+    let part = parts.into_iter().find(|&part| part as u8 == format)?;
     let generation = take_varint(&mut rest)?;
     let count = take_varint(&mut rest)?;
     let mut changes = Vec::new();
@@ -99,7 +143,7 @@ fn parse(payload: &[u8]) -> Option<Batch<'_>> {
     for extent in changes.iter_mut().filter_map(|(_, extent)| extent.as_mut()) {
         extent.offset += start;
     }
-    Some(Batch { generation, changes })
+    Some(Batch { part, generation, changes })
 }
 
 #[cfg(test)]
@@ -114,7 +158,7 @@ mod tests {
             (vec![], Some(Bytes::new())),
             (b"c".to_vec(), Some(vec![7; 300].into())),
         ];
-        let (header, extents) = encode(9, &changes).unwrap();
+        let (header, extents) = encode(Part::Whole, 9, &changes).unwrap();
         let values = changes.iter().flat_map(|(_, value)| value.iter().flatten().copied());
         let payload: Vec<u8> = header.into_iter().chain(values).collect();
         let batch = decode(&payload).unwrap();
@@ -136,9 +180,25 @@ mod tests {
     }
 
     #[test]
+    fn splits_only_batches_that_exceed_an_entry() {
+        let change = |len: usize| (vec![], Some(Bytes::from(vec![0; len])));
+        let changes = [10, 10, 500, 10].map(change);
+        let shape = |changes, entry_bytes_max| -> Vec<(Part, usize)> {
+            let parts = split(changes, entry_bytes_max, 100);
+            parts.into_iter().map(|(part, changes)| (part, changes.len())).collect()
+        };
+        assert_eq!(shape(&changes[..], 1000), [(Part::Whole, 4)]);
+        assert_eq!(
+            shape(&changes[..], 600),
+            [(Part::First, 2), (Part::Middle, 1), (Part::Last, 1)]
+        );
+        assert_eq!(shape(&changes[2..3], 100), [(Part::Whole, 1)]);
+    }
+
+    #[test]
     fn encoding_is_stable() {
         let changes = [(b"k".to_vec(), Some(Bytes::from_static(b"v"))), (b"x".to_vec(), None)];
-        let (header, _) = encode(300, &changes).unwrap();
+        let (header, _) = encode(Part::Whole, 300, &changes).unwrap();
         assert_eq!(header, [1, 0xac, 2, 2, 1, b'k', 2, 0xb4, 0xe0, 0x44, 5, 1, b'x', 0]);
     }
 }

@@ -2,7 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Locations, batch, locate, usage::LogUsage};
+use super::{
+    Locations,
+    batch::{self, Part},
+    index::IndexUpdate,
+    locate,
+    usage::LogUsage,
+};
 use crate::log::Position;
 
 /// State rebuilt while replaying the log.
@@ -10,6 +16,8 @@ use crate::log::Position;
 pub(super) struct Replay {
     pub(super) keyspaces: BTreeMap<u64, Locations>,
     pub(super) usage: Option<LogUsage>,
+    /// The changes of a batch whose last entry has not been read yet.
+    pending: Vec<IndexUpdate>,
 }
 
 impl Replay {
@@ -26,11 +34,20 @@ impl Replay {
         }
         usage.push(batch.generation, payload.len() as u64);
         let locations = self.keyspaces.entry(batch.generation).or_default();
-        for (key, extent) in batch.changes {
-            match extent {
-                Some(extent) => locations.insert(key.to_vec(), locate(index, position, extent)),
-                None => locations.remove(key),
-            };
+        if matches!(batch.part, Part::Whole | Part::First) {
+            // A crash interrupted the previous batch if anything is left of it.
+            self.pending.clear();
+        }
+        self.pending.extend(batch.changes.into_iter().map(|(key, extent)| {
+            (key.to_vec(), extent.map(|extent| locate(index, position, extent)))
+        }));
+        if matches!(batch.part, Part::Whole | Part::Last) {
+            for (key, location) in self.pending.drain(..) {
+                match location {
+                    Some(location) => locations.insert(key, location),
+                    None => locations.remove(&key),
+                };
+            }
         }
         Ok(())
     }

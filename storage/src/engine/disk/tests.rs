@@ -60,8 +60,13 @@ impl Indexes for MapIndexes {
     }
 }
 
-/// Small enough that short histories fill segments and trigger garbage collection.
-const SMALL: Sizes = Sizes { segment_bytes: 16 << 10, garbage_bytes: 8 << 10 };
+/// Small enough that short histories fill segments, split batches and trigger garbage collection.
+const SMALL: Sizes = Sizes {
+    segment_bytes: 16 << 10,
+    garbage_bytes: 8 << 10,
+    entry_bytes_max: 4 << 10,
+    part_bytes: 1 << 10,
+};
 
 fn open(disk: &FaultDisk) -> Result<DiskEngine, Error> {
     DiskEngine::open_in(Arc::new(disk.clone()), SMALL, |_| Ok(Arc::new(MapIndexes)))
@@ -324,6 +329,28 @@ fn write(engine: &DiskEngine, key: u32, value: impl Into<Bytes>) {
     let mut batch = WriteBatch::default();
     batch.put(key.to_be_bytes(), value);
     engine.write(batch).unwrap();
+}
+
+/// Loses power at each disk operation of a batch that spans many entries and segments. Later batches
+/// must not complete an interrupted one.
+#[test]
+fn batch_larger_than_an_entry_is_atomic() {
+    let writes =
+        |keys: std::ops::Range<u8>| Step::Write(keys.map(|key| (key, Some(900))).collect());
+    let mut interrupted = 0;
+    for nth in 1..80 {
+        let mut harness = Harness::new(nth);
+        let fault = Step::Inject(Fault::Power(nth));
+        let (small, large) = (writes(50..51), writes(60..70));
+        let next = if nth % 2 == 0 { [small, large] } else { [large, small] };
+        let first = [writes(0..40), Step::Sync, fault, writes(0..40), Step::PowerLoss];
+        for step in first.into_iter().chain(next).chain([Step::Sync, Step::PowerLoss]) {
+            harness.step(&step);
+            harness.check();
+        }
+        interrupted += harness.fault_counts[0];
+    }
+    assert!(interrupted > 30, "{interrupted}");
 }
 
 #[test]
