@@ -297,12 +297,8 @@ impl StateMachine {
         if !self.store.leases.contains(id) {
             return Ok(Err(Rejected::LeaseNotFound));
         }
-        let keys = self.store.leases.keys_owned(id);
         let mut writer = Writer::new(&mut self.store);
-        for key in &keys {
-            writer.delete(key)?;
-        }
-        writer.counters.deletes = keys.len() as u64;
+        writer.delete_attached(id)?;
         writer.finish();
         self.store.counters.leases_revoked += 1;
         self.store.leases.remove(id);

@@ -87,6 +87,11 @@ impl LeaseTable {
         }
     }
 
+    /// Detaches and returns all keys of a lease.
+    pub(crate) fn take_keys(&mut self, id: LeaseId) -> BTreeSet<Box<[u8]>> {
+        self.leases.get_mut(&id).map(|lease| std::mem::take(&mut lease.keys)).unwrap_or_default()
+    }
+
     pub(crate) fn info(&self, id: LeaseId) -> Option<LeaseInfo> {
         self.leases.get(&id).map(|lease| info(id, lease))
     }

@@ -163,6 +163,32 @@ impl Index {
         single.into_iter().chain(range.map(|(key, &id)| (&**key, self.entry(id))))
     }
 
+    /// Deletes the live keys from `start` to `end` in one pass, without lookups, and returns their
+    /// number. `tombstone` gets each key and its current version, in key order.
+    pub(crate) fn delete_range(
+        &mut self,
+        start: &[u8],
+        end: RangeEnd<'_>,
+        mut tombstone: impl FnMut(&[u8], &Version) -> Version,
+    ) -> usize {
+        let end = match end {
+            RangeEnd::Single => Bound::Included(start),
+            RangeEnd::Unbounded => Bound::Unbounded,
+            RangeEnd::Exclusive(end) => Bound::Excluded(end.max(start)),
+        };
+        let mut deleted = 0;
+        for (key, &id) in self.ids.range::<[u8], _>((Bound::Included(start), end)) {
+            let entry = self.entries.get_mut(id as usize).expect("every id has an entry");
+            if entry.is_live() {
+                let version = tombstone(key, &entry.newest);
+                self.cached_bytes -= entry.replace(version).data_len();
+                deleted += 1;
+            }
+        }
+        self.live -= deleted;
+        deleted
+    }
+
     /// Returns all entries in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &KeyEntry)> {
         self.ids.iter().map(|(key, &id)| (&**key, self.entry(id)))

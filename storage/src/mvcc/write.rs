@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::{OpCounters, RangeEnd, Store, entry::Version};
 use crate::{
-    Error, KeyValue, Revision,
+    Error, KeyValue, LeaseId, Revision,
     command::{DeleteRange, DeleteRangeResponse, Event, EventKind, Put, PutResponse},
-    history::ChangeRef,
+    history::{ChangeRef, History},
     types::Rev,
 };
 
@@ -136,31 +136,62 @@ impl<'a> Writer<'a> {
         self.counters.deletes += 1;
         let end = RangeEnd::new(&delete.range_end);
         let start = std::ops::Bound::Included(&delete.key[..]);
-        let keys: Vec<Box<[u8]>> = (self.store.index.range(start, end))
-            .filter(|(_, entry)| entry.is_live())
-            .map(|(key, _)| Box::from(key))
-            .collect();
+        let store = &*self.store;
+        let live = || store.index.range(start, end).filter(|(_, entry)| entry.is_live());
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {
-            prev_kvs = self.store.newest_versions(&keys)?;
+            prev_kvs = store.resolve(live().map(|(key, entry)| (key, &entry.newest)))?;
         }
-        for key in &keys {
-            self.delete(key)?;
-        }
-        let deleted = i64::try_from(keys.len()).unwrap_or(i64::MAX);
+        let keys_max = store.ring.events_max().saturating_add(1);
+        let keys: Vec<&[u8]> = live().map(|(key, _)| key).take(keys_max).collect();
+        let deleted = if store.ring.can_hold(keys.iter()) {
+            let keys: Vec<Box<[u8]>> = keys.into_iter().map(Box::from).collect();
+            keys.iter().try_for_each(|key| self.delete(key))?;
+            keys.len()
+        } else {
+            self.delete_large_range(&delete.key, end)
+        };
+        let deleted = i64::try_from(deleted).unwrap_or(i64::MAX);
         Ok(DeleteRangeResponse { revision: self.revision(), deleted, prev_kvs })
     }
 
+    /// Deletes a range whose events would not fit in the ring, so none are built. Watchers read
+    /// the revision from history. Returns the number of keys deleted.
+    fn delete_large_range(&mut self, start: &[u8], end: RangeEnd<'_>) -> usize {
+        let Self { store, main, changes, .. } = self;
+        let Store { index, history, leases, ring, .. } = &mut **store;
+        ring.set_floor(*main + 1);
+        index.delete_range(start, end, |key, current| {
+            let rev = Rev { main: *main, sub: *changes };
+            *changes += 1;
+            leases.detach(current.lease, key);
+            push_tombstone(history, rev, key)
+        })
+    }
+
+    /// Deletes the keys that are attached to a lease.
+    pub(crate) fn delete_attached(&mut self, lease: LeaseId) -> Result<(), Error> {
+        let keys = self.store.leases.take_keys(lease);
+        self.counters.deletes += keys.len() as u64;
+        if self.store.ring.can_hold(keys.iter()) {
+            return keys.iter().try_for_each(|key| self.delete(key));
+        }
+        self.store.ring.set_floor(self.main + 1);
+        for key in keys {
+            let rev = self.next_rev();
+            self.store.index.insert(&key, push_tombstone(&mut self.store.history, rev, &key));
+        }
+        Ok(())
+    }
+
     /// Deletes one key if it exists.
-    pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), Error> {
+    fn delete(&mut self, key: &[u8]) -> Result<(), Error> {
         if self.store.index.live(key).is_none() {
             return Ok(());
         }
         let rev = self.next_rev();
         let store = &mut *self.store;
-        let tombstone = ChangeRef { rev, tombstone: true, key, ..ChangeRef::default() };
-        store.history.push(tombstone);
-        let previous = store.index.insert(key, Version::new(&tombstone, None));
+        let previous = store.index.insert(key, push_tombstone(&mut store.history, rev, key));
         if let Some(previous) = &previous {
             store.leases.detach(previous.lease, key);
         }
@@ -188,15 +219,11 @@ fn concat_key_value(key: &[u8], value: &[u8], previous: Option<Bytes>) -> Bytes 
     Bytes::from([key, value].concat())
 }
 
-impl Store {
-    /// Returns the newest versions of the live keys among `keys`, in the same order.
-    fn newest_versions(&self, keys: &[Box<[u8]>]) -> Result<Vec<KeyValue>, Error> {
-        let newest = keys.iter().filter_map(|key| {
-            let entry = self.index.live(key)?;
-            Some((&**key, &entry.newest))
-        });
-        self.resolve(newest)
-    }
+/// Records the deletion of `key` in `history` and returns its version for the index.
+fn push_tombstone(history: &mut History, rev: Rev, key: &[u8]) -> Version {
+    let tombstone = ChangeRef { rev, tombstone: true, key, ..ChangeRef::default() };
+    history.push(tombstone);
+    Version::new(&tombstone, None)
 }
 
 #[cfg(test)]

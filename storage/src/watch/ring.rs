@@ -73,6 +73,18 @@ impl EventRing {
         self.events.push_back(event);
     }
 
+    /// Returns the maximum number of buffered events.
+    pub(crate) fn events_max(&self) -> usize {
+        self.events_max
+    }
+
+    /// Returns false if [`Self::trim`] would certainly evict a revision that changes `keys`.
+    pub(crate) fn can_hold(&self, keys: impl ExactSizeIterator<Item: AsRef<[u8]>>) -> bool {
+        keys.len() <= self.events_max
+            && keys.map(|key| EVENT_OVERHEAD_BYTES + key.as_ref().len()).sum::<usize>()
+                <= self.bytes_max
+    }
+
     /// Evicts the oldest revisions until the buffer is within its limits.
     pub(crate) fn trim(&mut self) {
         while self.events.len() > self.events_max || self.bytes > self.bytes_max {
