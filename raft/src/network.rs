@@ -166,7 +166,7 @@ impl Client {
         let header = codec::encode(&begin);
         // The receiver may fetch the snapshot from a closer peer instead.
         let response =
-            self.send_snapshot_message(kind::SNAPSHOT_BEGIN, header, INSTALL_TIMEOUT).await?;
+            self.send_snapshot_message(kind::SNAPSHOT_BEGIN, &header, INSTALL_TIMEOUT).await?;
         if let Some(done) = response {
             return Ok(done);
         }
@@ -176,15 +176,14 @@ impl Client {
             let (remaining, chunk) = outgoing.next().await.map_err(export_error)?;
             outgoing = remaining;
             let Some(chunk) = chunk else { break };
-            let sent =
-                self.send_snapshot_message(kind::SNAPSHOT_CHUNK, chunk, CHUNK_TIMEOUT).await?;
-            if let Some(done) = sent {
-                return Ok(done);
+            for (kind, body) in wire::chunk_frames(&chunk) {
+                if let Some(done) = self.send_snapshot_message(kind, body, CHUNK_TIMEOUT).await? {
+                    return Ok(done);
+                }
             }
         }
         drop(outgoing);
-        let end =
-            self.send_snapshot_message(kind::SNAPSHOT_END, Vec::new(), INSTALL_TIMEOUT).await?;
+        let end = self.send_snapshot_message(kind::SNAPSHOT_END, &[], INSTALL_TIMEOUT).await?;
         let done = end.ok_or_else(|| network_error("unexpected response to end of snapshot"))?;
         transfer.complete(Instant::now());
         let counters = &self.network.dialer.counters;
@@ -197,10 +196,10 @@ impl Client {
     async fn send_snapshot_message(
         &mut self,
         kind: u8,
-        body: Vec<u8>,
+        body: &[u8],
         timeout: Duration,
     ) -> Result<Option<SnapshotResponse<TypeConfig>>, StreamingError<TypeConfig>> {
-        let encode = |id| wire::encode_frame(kind, id, &[&body]);
+        let encode = |id| wire::encode_frame(kind, id, &[body]);
         let reply = self.exclusive.request(encode, Instant::now() + timeout).await;
         let reply = reply.map_err(RPCError::<TypeConfig>::from)?;
         match codec::decode(&reply) {

@@ -142,7 +142,8 @@ impl SnapshotDir {
         self.remove(PART_FILE)?;
         let file = self.disk.create(PART_FILE).map_err(self.io_error("create", PART_FILE))?;
         let verifier = Importer::new(Arc::new(NullEngine))?;
-        Ok(Incoming { dir: self.clone(), file: BufWriter::new(FileCursor::new(file)), verifier })
+        let file = BufWriter::new(FileCursor::new(file));
+        Ok(Incoming { dir: self.clone(), file, verifier, parts: Vec::new() })
     }
 }
 
@@ -234,11 +235,29 @@ pub(crate) struct Incoming {
     file: BufWriter<FileCursor>,
     /// Verifies each chunk by importing it into a [`NullEngine`].
     verifier: Importer,
+    /// The leading parts of the next chunk.
+    parts: Vec<u8>,
 }
 
 impl Incoming {
-    /// Verifies the next chunk and appends it to the file.
-    pub(crate) fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
+    /// Buffers a leading part of the next chunk.
+    pub(crate) fn write_part(&mut self, part: &[u8]) -> Result<(), Error> {
+        if self.parts.len() + part.len() > CHUNK_BYTES_MAX {
+            return Err(corrupt("a chunk is too long"));
+        }
+        self.parts.extend_from_slice(part);
+        Ok(())
+    }
+
+    /// Completes the next chunk with `rest`, verifies it and appends it to the file.
+    pub(crate) fn write_chunk(&mut self, rest: &[u8]) -> Result<(), Error> {
+        let mut parts = std::mem::take(&mut self.parts);
+        let chunk = if parts.is_empty() {
+            rest
+        } else {
+            parts.extend_from_slice(rest);
+            &parts[..]
+        };
         self.verifier.add_chunk(chunk)?;
         let len = u32::try_from(chunk.len()).map_err(|_| corrupt("a chunk is too long"))?;
         self.file

@@ -7,8 +7,8 @@
 //!   receiver ID (8), CRC-32C (4);
 //! - frame: body length (4), CRC-32C of the rest (4), kind (1), request ID (8), body.
 //!
-//! Version 1 sends zero as the number of higher versions, and ignores it. Frames are the same in all
-//! versions so far.
+//! Version 1 sends zero as the number of higher versions, and ignores it. The frame layout is the same in
+//! all versions so far.
 //!
 //! Decoders never allocate based on an untrusted length and never panic.
 
@@ -18,7 +18,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tripod_storage::codec;
+use tripod_storage::{codec, snapshot::CHUNK_BYTES_TARGET};
 
 use crate::{
     error::{CallError, ReadError},
@@ -233,6 +233,8 @@ pub(crate) mod kind {
     pub(crate) const CALL_MEMBER: u8 = 12;
     /// A liveness and latency probe.
     pub(crate) const PROBE: u8 = 13;
+    /// A leading part of a snapshot chunk. The next [`SNAPSHOT_CHUNK`] completes it.
+    pub(crate) const SNAPSHOT_PART: u8 = 14;
     /// A response. Its type depends on the request with the same ID.
     pub(crate) const REPLY: u8 = 128;
 }
@@ -257,6 +259,18 @@ pub(crate) fn encode_frame(kind: u8, id: u64, parts: &[&[u8]]) -> Result<BytesMu
     let crc = crc32c::crc32c(&out[8..]);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
     Ok(out)
+}
+
+/// Returns the kind and body of each frame that carries a snapshot chunk.
+///
+/// Builds before format version 3 do not know [`kind::SNAPSHOT_PART`], so it is used only for a chunk
+/// that exceeds a frame, which they cannot receive either way.
+pub(crate) fn chunk_frames(chunk: &[u8]) -> Vec<(u8, &[u8])> {
+    if chunk.len() <= FRAME_BYTES_MAX {
+        return vec![(kind::SNAPSHOT_CHUNK, chunk)];
+    }
+    let parts = chunk.chunks(CHUNK_BYTES_TARGET).map(|part| (kind::SNAPSHOT_PART, part));
+    parts.chain([(kind::SNAPSHOT_CHUNK, &[][..])]).collect()
 }
 
 /// Removes a complete frame from the front of `buffer`. Returns `None` if more bytes are needed.

@@ -20,8 +20,9 @@ use crate::{Error, Revision, apply::LastApplied, keys::corrupt};
 /// A chunk is closed once its payload reaches this many bytes.
 pub const CHUNK_BYTES_TARGET: usize = 1 << 20;
 
-/// Maximum chunk size. A block exceeds its target size by at most one request.
-pub const CHUNK_BYTES_MAX: usize = 256 << 20;
+/// Maximum chunk size. A chunk exceeds its target by at most one row, and must hold any row that
+/// the engine does.
+pub const CHUNK_BYTES_MAX: usize = crate::log::ENTRY_BYTES_MAX + 2 * CHUNK_BYTES_TARGET;
 
 const MAGIC: &[u8; 8] = b"tripod-s";
 const FORMAT: u8 = 1;

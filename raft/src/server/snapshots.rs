@@ -3,7 +3,6 @@
 
 use std::io;
 
-use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use tokio::{
     io::AsyncRead,
@@ -20,16 +19,22 @@ use crate::{
     state_machine::SnapshotData,
     transport::Lane,
     types::{NodeId, SnapshotMeta},
-    wire::{self, FrameReader, kind},
+    wire::{self, Frame, FrameReader, kind},
 };
 
-/// Verifies and writes a snapshot chunk off the consensus thread.
+/// Verifies and writes a snapshot chunk, or a part of one, off the consensus thread.
 async fn write_chunk(
     snapshots: &SnapshotDir,
     mut incoming: Incoming,
-    chunk: Bytes,
+    frame: Frame,
 ) -> io::Result<Incoming> {
-    let written = snapshots.run_blocking(move || incoming.write_chunk(&chunk).map(|()| incoming));
+    let written = snapshots.run_blocking(move || {
+        match frame.kind {
+            kind::SNAPSHOT_PART => incoming.write_part(&frame.body),
+            _ => incoming.write_chunk(&frame.body),
+        }
+        .map(|()| incoming)
+    });
     written.await?.map_err(io::Error::other)
 }
 
@@ -45,8 +50,8 @@ pub(crate) async fn download_snapshot(
         let frame = timeout(FRAME_TIMEOUT, frames.next()).await??;
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
         match frame.kind {
-            kind::SNAPSHOT_CHUNK => {
-                incoming = write_chunk(snapshots, incoming, frame.body).await?;
+            kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
+                incoming = write_chunk(snapshots, incoming, frame).await?;
             }
             kind::SNAPSHOT_END => break,
             other => return Err(unexpected(other)),
@@ -78,7 +83,9 @@ impl PeerServer {
             let (remaining, chunk) = outgoing.next().await.map_err(io::Error::other)?;
             outgoing = remaining;
             let Some(chunk) = chunk else { break };
-            send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_CHUNK, id, &[&chunk])?).await?;
+            for (kind, body) in wire::chunk_frames(&chunk) {
+                send(&mut writer, &wire::encode_frame(kind, id, &[body])?).await?;
+            }
         }
         send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_END, 0, &[])?).await?;
         transfer.complete(Instant::now());
@@ -182,9 +189,10 @@ impl PeerServer {
             })??;
             let Some(frame) = frame else { return Ok(()) };
             match frame.kind {
-                kind::SNAPSHOT_CHUNK => {
-                    incoming = write_chunk(&self.snapshots, incoming, frame.body).await?;
-                    send(writer, &reply_frame(frame.id, &Reply::Continue)?).await?;
+                kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
+                    let reply = reply_frame(frame.id, &Reply::Continue)?;
+                    incoming = write_chunk(&self.snapshots, incoming, frame).await?;
+                    send(writer, &reply).await?;
                 }
                 kind::SNAPSHOT_END => {
                     let completed =
