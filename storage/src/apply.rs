@@ -38,7 +38,7 @@ use crate::{
         Outcome, Store, compact::PruneState, index::PREFETCH_KEYS_MAX, txn, validate, write::Writer,
     },
     v2,
-    version::{FORMAT_VERSION_MIN, VERSION_MEMBER_ID},
+    version::{FORMAT_VERSION_MIN, LIMITS_VERSION, VERSION_MEMBER_ID},
 };
 
 /// Memory limits and the storage quota of the state machine.
@@ -308,6 +308,9 @@ impl StateMachine {
     }
 
     fn apply_auth(&mut self, change: AuthChange, index: u64) -> Result<Response, Rejected> {
+        if self.cluster_version() >= LIMITS_VERSION {
+            self.auth.check_size(&change)?;
+        }
         let effect = self.auth.apply(change, index)?;
         for (key, row) in effect.rows {
             self.tables.set(key, row);

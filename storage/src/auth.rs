@@ -6,6 +6,7 @@
 //! | `tables` | users, roles, auth status and revision, and the commands that change them |
 //! | `backend` | conversion to and from an etcd backend |
 //! | `access` | `Auth::authorize` |
+//! | `size` | the limit on the total size of the tables |
 //! | `spans` | the merged key ranges granted to a user |
 //! | `feed` | the queue of login changes |
 //!
@@ -25,6 +26,7 @@
 mod access;
 mod backend;
 mod feed;
+mod size;
 mod spans;
 mod tables;
 #[cfg(test)]
@@ -38,6 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     access::AccessRequest,
     feed::{LoginChange, LoginChanges},
+    size::AUTH_BYTES_MAX,
 };
 pub(crate) use self::{feed::LoginFeed, tables::Auth};
 

@@ -104,6 +104,13 @@ pub enum Rejected {
     /// The command was issued by the leader of an earlier term.
     #[error("etcdserver: leader changed")]
     StaleTerm,
+    /// Users and roles would exceed [`AUTH_BYTES_MAX`](crate::auth::AUTH_BYTES_MAX). etcd has no
+    /// such limit.
+    #[error(
+        "etcdserver: users and roles would exceed 64 MiB: delete unused ones, or grant \
+         prefixes instead of single keys"
+    )]
+    AuthTooLarge,
 }
 
 /// A failure local to this member. The member must stop serving, or replicas could diverge.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | 1 | the initial formats |
 //! | 2 | version negotiation; promotion and failback |
+//! | 3 | [`Command::OverQuota`]; a size limit for users and roles |
 //! | 3 | the `BACKUP` alarm; encrypted Kubernetes objects |
 
 use crate::command::{AlarmKind, Command};
@@ -18,6 +19,8 @@ pub type FormatVersion = u16;
 pub const FORMAT_VERSION_MIN: FormatVersion = 1;
 /// The highest version that this build supports.
 pub const FORMAT_VERSION_MAX: FormatVersion = 3;
+/// The version from which the leader enforces the quota, and users and roles have a size limit.
+pub(crate) const LIMITS_VERSION: FormatVersion = 3;
 
 /// The pseudo member whose name is the cluster version, in decimal. Version 1 decodes, stores and
 /// transfers this form without knowing its meaning, so raising the version never stops a member.

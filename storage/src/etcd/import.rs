@@ -30,8 +30,6 @@ use crate::{
 const BATCH_BYTES: usize = 2 << 20;
 /// Bytes written between syncs. Bounds the engine's memory use.
 const SYNC_BYTES: usize = 64 << 20;
-/// Maximum size of the auth tables, which are held in memory.
-const AUTH_BYTES_MAX: usize = 64 << 20;
 
 /// A revision increase applied on restore, so that revisions that clients have already seen are not
 /// reused for different data.
@@ -252,7 +250,7 @@ fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {
     let mut bytes = 0;
     let mut check_size = |value: &[u8]| {
         bytes += value.len();
-        if bytes > AUTH_BYTES_MAX {
+        if bytes > crate::auth::AUTH_BYTES_MAX {
             Err(invalid_backend("auth tables are too large"))
         } else {
             Ok(())
