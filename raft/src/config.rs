@@ -42,7 +42,7 @@ pub struct Config {
     /// Maximum request size in bytes.
     pub request_bytes_max: usize,
     /// Maximum number of Raft entries in flight. On the leader, forwarded proposals also wait for
-    /// them.
+    /// them. Above 1, concurrent writes can exceed the quota.
     pub batches_in_flight: usize,
     /// Bytes of recent log entries kept in memory for replication.
     pub log_cache_bytes: usize,

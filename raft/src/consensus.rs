@@ -350,6 +350,7 @@ fn spawn_tasks(
     let proposer = Proposer {
         raft: raft.clone(),
         shared: shared.clone(),
+        state: state.clone(),
         network: network.clone(),
         routes: routes.clone(),
         timeout: config.request_timeout(),

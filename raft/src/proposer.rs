@@ -7,7 +7,8 @@
 //!   commits them, or they fail with an unknown outcome;
 //! - a leader that resumes from a stall never forwards the proposals that queued up meanwhile,
 //!   because their callers may have timed out and written newer values;
-//! - a forwarded batch is never forwarded again: a receiver that is not the leader rejects it.
+//! - a forwarded batch is never forwarded again: a receiver that is not the leader rejects it;
+//! - every batch passes the leader's quota check, which counts the rest of its round.
 //!
 //! The leader works in rounds. While one is in flight, local and forwarded proposals accumulate for
 //! the next, and share one fsync and one message per follower.
@@ -24,8 +25,12 @@ use std::{
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
+use parking_lot::RwLock;
 use tokio::time::{Instant, MissedTickBehavior};
-use tripod_storage::codec;
+use tripod_storage::{
+    apply::{QuotaLedger, StateMachine},
+    codec,
+};
 
 use crate::{
     error::ProposeError,
@@ -85,6 +90,7 @@ struct Attempt {
 pub(crate) struct Proposer {
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<SharedState>,
+    pub(crate) state: Arc<RwLock<StateMachine>>,
     pub(crate) network: Network,
     pub(crate) routes: Routes,
     pub(crate) timeout: Duration,
@@ -109,6 +115,7 @@ impl Proposer {
         let mut retry: VecDeque<Attempt> = VecDeque::new();
         let mut route = Route::None;
         let mut sequence = 0;
+        let mut ledger = QuotaLedger::default();
         let mut spin = Spin::new(self.spin);
         let (mut last_iteration, mut resumed_at) = (Instant::now(), None::<Instant>);
         let mut tick = tokio::time::interval(TICK);
@@ -132,6 +139,10 @@ impl Proposer {
             }
             let paused = self.paused.load(Ordering::SeqCst);
             let limit = if route == Route::Local { self.in_flight_max } else { FORWARDS_MAX };
+            if in_flight.len() < limit {
+                // With a limit of one, which is the default, all admitted writes have been applied.
+                ledger = QuotaLedger::default();
+            }
             let can_propose =
                 route != Route::None && !paused && retry.is_empty() && in_flight.len() < limit;
             let queues = &self.shared.queues;
@@ -145,7 +156,7 @@ impl Proposer {
                 Some(outcome) = orphaned.next() => self.finish(outcome, is_stale, &mut retry),
                 round = poll_fn(|context| queues.poll_round(context)), if can_propose => {
                     for forwarded in round.forwarded {
-                        in_flight.extend(self.append(forwarded, route).await);
+                        in_flight.extend(self.append(forwarded, route, &mut ledger).await);
                     }
                     if let Some(chunk) = round.chunk {
                         spin.round_started(chunk.dests.len(), Instant::now());
@@ -155,7 +166,7 @@ impl Proposer {
                             self.fail(attempt.sequence, &ProposeError::LeaderLost);
                             continue;
                         }
-                        in_flight.extend(self.start(attempt, route, &mut retry).await);
+                        in_flight.extend(self.start(attempt, route, &mut retry, &mut ledger).await);
                     }
                 }
                 changed = self.routes.changed() => {
@@ -174,7 +185,8 @@ impl Proposer {
                         if attempt.deadline <= Instant::now() + TICK {
                             self.fail(attempt.sequence, &ProposeError::NoLeader);
                         } else {
-                            in_flight.extend(self.start(attempt, route, &mut retry).await);
+                            let started = self.start(attempt, route, &mut retry, &mut ledger);
+                            in_flight.extend(started.await);
                         }
                     }
                 }
@@ -195,12 +207,24 @@ impl Proposer {
         Attempt { batch, sequence, deadline }
     }
 
+    /// Returns the batch to append: `batch`, with a rejection in place of each write over the quota.
+    fn admit(&self, batch: &Batch, ledger: &mut QuotaLedger) -> Batch {
+        batch.edited(|commands| {
+            let is_over = self.state.read().admit(ledger, self.shared.node_id, commands);
+            if is_over {
+                tracing::warn!("database space exceeded; raising NOSPACE alarm");
+            }
+            is_over
+        })
+    }
+
     /// Submits a batch to the leader and returns a future for the outcome.
     async fn start(
         &self,
         attempt: Attempt,
         route: Route,
         retry: &mut VecDeque<Attempt>,
+        ledger: &mut QuotaLedger,
     ) -> Option<BoxFuture<'static, AttemptOutcome>> {
         match route {
             Route::None => {
@@ -210,7 +234,8 @@ impl Proposer {
             Route::Local => {
                 let proposed_at = Instant::now();
                 let (responder, result) = ProgressResponder::complete_only();
-                let sent = self.raft.client_write_ff(attempt.batch.clone(), Some(responder)).await;
+                let batch = self.admit(&attempt.batch, ledger);
+                let sent = self.raft.client_write_ff(batch, Some(responder)).await;
                 if let Err(error) = sent {
                     self.on_raft_stopped(&error.to_string());
                     self.fail(attempt.sequence, &ProposeError::Stopped);
@@ -251,6 +276,7 @@ impl Proposer {
         &self,
         forwarded: Forwarded,
         route: Route,
+        ledger: &mut QuotaLedger,
     ) -> Option<BoxFuture<'static, AttemptOutcome>> {
         if route != Route::Local {
             reject(forwarded);
@@ -258,7 +284,8 @@ impl Proposer {
         }
         let proposed_at = Instant::now();
         let (responder, result) = ProgressResponder::complete_only();
-        if let Err(error) = self.raft.client_write_ff(forwarded.batch, Some(responder)).await {
+        let batch = self.admit(&forwarded.batch, ledger);
+        if let Err(error) = self.raft.client_write_ff(batch, Some(responder)).await {
             // Dropping the reply sender signals to the peer that this member is stopping.
             self.on_raft_stopped(&error.to_string());
             return None;

@@ -126,11 +126,27 @@ impl Batch {
 
     /// Creates a batch with no waiting callers, for tests and tools.
     pub fn from_commands(commands: Vec<Command>) -> Self {
+        Self::encode(BatchId::default(), commands)
+    }
+
+    /// Returns this batch, or a new one with the same ID if `edit` returns true because it changed
+    /// the commands.
+    pub(crate) fn edited(&self, edit: impl FnOnce(&mut [Command]) -> bool) -> Self {
+        if let (Some(id), Ok(mut commands)) = (self.id(), self.take_commands()) {
+            if edit(&mut commands) {
+                return Self::encode(id, commands);
+            }
+            *self.inner.commands.lock() = Some(commands);
+        }
+        self.clone()
+    }
+
+    fn encode(id: BatchId, commands: Vec<Command>) -> Self {
         let mut writer = BatchWriter::default();
         for command in &commands {
             writer.push(&codec::encode(command));
         }
-        Self::decoded(writer.finish(BatchId::default()), commands)
+        Self::decoded(writer.finish(id), commands)
     }
 
     /// Returns the encoded form.

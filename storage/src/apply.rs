@@ -12,6 +12,7 @@
 mod flush;
 mod open;
 mod promotion;
+mod quota;
 mod read;
 mod tables;
 
@@ -26,6 +27,7 @@ pub(crate) use self::open::{FORMAT, encode_last_applied};
 pub use self::{
     flush::Flush,
     promotion::{Promotion, REVISION_JUMP},
+    quota::QuotaLedger,
     read::{HashKv, HistoryPage},
 };
 use self::{flush::Maintenance, tables::Tables};
@@ -236,6 +238,10 @@ impl StateMachine {
             Command::CompleteFailback { epoch } => {
                 self.complete_failback(epoch);
                 Ok(Ok(Response::Done))
+            }
+            Command::OverQuota { member_id } => {
+                self.tables.raise_alarm(member_id, AlarmKind::NoSpace);
+                Ok(Err(Rejected::NoSpace))
             }
             Command::Noop => Ok(Ok(Response::Done)),
             Command::Auth(change) => Ok(self.apply_auth(change, index)),

@@ -112,6 +112,12 @@ pub enum Command {
         /// The epoch that the promotion started. Ignored unless it is the current one.
         epoch: u64,
     },
+    /// Raise the NOSPACE alarm and fail with [`Rejected::NoSpace`]. The leader appends this in place
+    /// of a write that would exceed the quota.
+    OverQuota {
+        /// The leader.
+        member_id: u64,
+    },
 }
 
 /// The arguments of [`Command::Promote`].

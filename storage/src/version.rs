@@ -61,6 +61,7 @@ impl Command {
             | Self::V2(_)
             | Self::RemoteMembers { .. } => 1,
             Self::Promote(_) | Self::CompleteFailback { .. } => 2,
+            Self::OverQuota { .. } => LIMITS_VERSION,
         }
     }
 }

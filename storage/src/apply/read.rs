@@ -10,7 +10,7 @@ use crate::{
     auth::{AccessRequest, Caller, LoginChanges, PasswordHash, Permission},
     command::{AlarmKind, DeleteRange, Event, EventKind, Range, RangeResponse, Txn, TxnResponse},
     history::ChangeRef,
-    mvcc::{OpCounters, RangeEnd, RangePage, compact::HashState},
+    mvcc::{OpCounters, RangeEnd, RangePage, compact::HashState, validate::LEASE_GRANT_BYTES},
     types::{KeyRange, Rev},
     v2::{Tree, Write},
     watch::Listener,
@@ -319,7 +319,8 @@ impl StateMachine {
     /// Returns the approximate size of current and historical data, for the quota and status.
     #[must_use]
     pub fn size_in_use_bytes(&self) -> u64 {
-        self.store.history.live_bytes + self.v2.bytes()
+        let leases = self.store.leases.len() as u64 * LEASE_GRANT_BYTES;
+        self.store.history.live_bytes + self.v2.bytes() + leases
     }
 
     /// Returns true if `cost_bytes` more
@@ -335,11 +336,11 @@ impl StateMachine {
     /// and the NOSPACE alarm do not block v2 writes. etcd has no equivalent of this limit.
     #[must_use]
     pub fn is_v2_over_quota(&self, write: &Write) -> bool {
-        let cost_bytes = write.cost_bytes();
+        let cost_bytes = self.v2.cost_bytes(write);
         cost_bytes > 0 && self.reaches_quota(self.v2.bytes() + cost_bytes)
     }
 
-    fn reaches_quota(&self, bytes: u64) -> bool {
+    pub(super) fn reaches_quota(&self, bytes: u64) -> bool {
         u64::try_from(self.options.quota_bytes).is_ok_and(|quota| quota > 0 && bytes >= quota)
     }
 

@@ -121,6 +121,7 @@ fn is_internal(command: &Command) -> bool {
         | Command::RemoteMembers { .. }
         | Command::Promote(_)
         | Command::CompleteFailback { .. }
+        | Command::OverQuota { .. }
         | Command::Noop => true,
         Command::V2(change) => matches!(**change, v2::Change::Expire { .. }),
         _ => false,

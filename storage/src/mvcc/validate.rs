@@ -23,7 +23,7 @@ pub const TXN_OPS_MAX: usize = 128;
 const PUT_OVERHEAD_BYTES: u64 = 256;
 
 /// The size that etcd's quota charges for a lease grant.
-const LEASE_GRANT_BYTES: u64 = 64;
+pub(crate) const LEASE_GRANT_BYTES: u64 = 64;
 
 /// A request validation error. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

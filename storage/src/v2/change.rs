@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Action, EXPIRES_NS_MIN, Error, ErrorCode, Event, NodeView, path,
-    tree::{Data, Node, Tree, display_key},
+    Action, EXPIRES_NS_MIN, Error, ErrorCode, Event, NodeView, PATH_DEPTH_MAX, path,
+    tree::{Data, Node, Tree, display_key, path_cost},
 };
 
 /// Maximum number of nodes removed per [`Change::Expire`], counting a directory and its contents as
@@ -113,21 +113,32 @@ impl Condition {
     }
 }
 
-impl Write {
-    /// Returns the quota cost in bytes. Deletes cost 0, so they are always allowed.
-    pub(crate) fn cost_bytes(&self) -> u64 {
-        let value = match &self.op {
-            Op::Set { value, .. }
-            | Op::Create { value, .. }
-            | Op::Update { value }
-            | Op::CompareAndSwap { value, .. } => value.len(),
+impl Tree {
+    /// Returns the most that `write` can add to [`Tree::bytes`], including the directories that it
+    /// creates. Deletes cost 0, so they are always allowed.
+    pub(crate) fn cost_bytes(&self, write: &Write) -> u64 {
+        let (value, unique) = match &write.op {
+            Op::Set { value, .. } => (value, false),
+            Op::Create { value, unique, .. } => (value, *unique),
+            Op::Update { value } | Op::CompareAndSwap { value, .. } => {
+                return (write.key.len() + value.len()) as u64;
+            }
             Op::Delete { .. } | Op::CompareAndDelete { .. } => return 0,
         };
-        (self.key.len() + value) as u64
+        let mut path = path::clean(&write.key);
+        if unique {
+            path = path::join(&path, u64::MAX.to_string().as_bytes());
+        }
+        let mut cost = path_cost(&path) + value.len() as u64;
+        // A deeper path is rejected.
+        if path::depth(&path) <= PATH_DEPTH_MAX {
+            let parents = path::prefixes(path::split(&path).0);
+            cost +=
+                parents.filter(|dir| !self.nodes.contains_key(*dir)).map(path_cost).sum::<u64>();
+        }
+        cost
     }
-}
 
-impl Tree {
     /// Applies a write and returns its event, whose `modified` is the tree's new index.
     pub(crate) fn write(&mut self, write: &Write) -> Result<Event, Error> {
         let path = path::clean(&write.key);

@@ -389,5 +389,10 @@ impl Tree {
 }
 
 fn cost(path: &Bytes, node: &Node) -> u64 {
-    NODE_OVERHEAD_BYTES + 2 * path.len() as u64 + node.value_len()
+    path_cost(path) + node.value_len()
+}
+
+/// Returns the size counted for a node without its value.
+pub(super) fn path_cost(path: &[u8]) -> u64 {
+    NODE_OVERHEAD_BYTES + 2 * path.len() as u64
 }
