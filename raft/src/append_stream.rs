@@ -27,7 +27,7 @@ use tripod_storage::codec;
 use crate::{
     link::{LinkError, Pipeline, malformed},
     metrics::PeerMetrics,
-    types::{LogId, TypeConfig},
+    types::{LogId, Payload, TypeConfig},
     wire::{self, AppendRequest},
 };
 
@@ -38,6 +38,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// Maximum number of requests in flight. Multiplied by [`BATCH_DELAY`], it covers an
 /// intercontinental RTT.
 const IN_FLIGHT_MAX: usize = 128;
+
+/// Bytes for which a request gets another timeout, so that a large entry can cross a slow link.
+const TIMEOUT_UNIT_BYTES: usize = 4 << 20;
 
 /// Responses in request order. The last one may be an error.
 pub(crate) type AppendResponses<'s> =
@@ -50,6 +53,7 @@ struct InFlight {
     /// The request's last entry, or `prev` if it is empty.
     last: Option<LogId>,
     sent_at: Instant,
+    deadline: Instant,
 }
 
 /// A replication stream to one peer.
@@ -101,7 +105,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
                 }
                 continue;
             };
-            let deadline = first.sent_at + self.timeout;
+            let deadline = first.deadline;
             let last = self.in_flight.back().map_or(first.sent_at, |last| last.sent_at);
             let round_trip = self.metrics.last_round_trip();
             // A commit-only request suppresses the response before it (see `is_ambiguous`), so do
@@ -158,8 +162,14 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
     async fn send(&mut self, request: AppendRequest) -> Result<(), RPCError<TypeConfig>> {
         let (prev, sent_at) = (request.prev_log_id, Instant::now());
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        self.pipeline.send(|id| wire::encode_append(id, &request), sent_at + self.timeout).await?;
-        self.in_flight.push_back(InFlight { prev, last, sent_at });
+        let bytes = request.entries.iter().map(|entry| match &entry.payload {
+            Payload::Normal(batch) => batch.bytes().len(),
+            _ => 0,
+        });
+        let extra = u32::try_from(bytes.sum::<usize>() / TIMEOUT_UNIT_BYTES).unwrap_or_default();
+        let deadline = sent_at + self.timeout * (1 + extra);
+        self.pipeline.send(|id| wire::encode_append(id, &request), deadline).await?;
+        self.in_flight.push_back(InFlight { prev, last, sent_at, deadline });
         Ok(())
     }
 

@@ -13,6 +13,10 @@ use crate::{
 /// Headroom above etcd's request size limit for the command envelope, such as the user name.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
+/// The largest request that can be allowed, which is also the most that etcd recommends. Its batch,
+/// and a snapshot chunk with two such values, each fit in a frame of every format version.
+pub const REQUEST_BYTES_LIMIT: usize = 10 << 20;
+
 /// Raft configuration of a member. Names and defaults follow etcd where possible.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -166,14 +170,18 @@ impl Config {
                 "batches in flight and request size limit must be greater than 0".into(),
             );
         }
-        if self.request_bytes_max > crate::types::BATCH_BYTES_LIMIT / 4 {
+        if self.request_bytes_max > REQUEST_BYTES_LIMIT + ENVELOPE_BYTES {
             return reject(format!(
-                "request limit of {} bytes exceeds {}",
-                self.request_bytes_max,
-                crate::types::BATCH_BYTES_LIMIT / 4
+                "request limit of {} bytes exceeds {REQUEST_BYTES_LIMIT}",
+                self.request_bytes_max
             ));
         }
         Ok(())
+    }
+
+    /// Raises the request size limit, if needed, so that a client request of `bytes` fits.
+    pub fn allow_request_bytes(&mut self, bytes: usize) {
+        self.request_bytes_max = self.request_bytes_max.max(bytes + ENVELOPE_BYTES);
     }
 
     /// Returns the write-ahead log directory.

@@ -4,7 +4,9 @@ use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
-use tripod_raft::{Bootstrap, Config as RaftConfig, FatalHook, Platform};
+use tripod_raft::{
+    Bootstrap, Config as RaftConfig, FatalHook, Platform, config::REQUEST_BYTES_LIMIT,
+};
 use tripod_storage::engine::Engine;
 
 use super::{
@@ -112,7 +114,7 @@ impl StartingMember {
         let v2 = V2Service::new(node.clone(), node.submitter());
         let limits = Limits {
             quota_bytes: config.quota_bytes().map_or(0, |bytes| i64::try_from(bytes).unwrap_or(0)),
-            max_request_bytes: config.max_request_bytes as usize,
+            max_request_bytes: request_bytes_max(config),
             max_txn_ops: config.max_txn_ops as usize,
         };
         let (submitter, dispatcher) = (node.submitter(), Dispatcher::new(node.clone()));
@@ -197,6 +199,11 @@ impl StartingMember {
 /// The default advertised peer URL, as in etcd.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
+/// Returns `--max-request-bytes`, capped at what members can replicate. etcd accepts any value.
+fn request_bytes_max(config: &Config) -> usize {
+    REQUEST_BYTES_LIMIT.min(config.max_request_bytes as usize)
+}
+
 pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) -> RaftConfig {
     let mut raft = RaftConfig::new(identity.member_id, identity.cluster_id, dir);
     raft.heartbeat_interval_ms = config.heartbeat_interval_ms;
@@ -216,6 +223,10 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     // Do not advertise the default URL, which peers cannot use to reach this member.
     let advertised = config.initial_advertise_peer_urls.iter_strs().map(str::to_owned);
     raft.peer_urls = advertised.filter(|url| url != DEFAULT_PEER_URL).collect();
+    raft.allow_request_bytes(request_bytes_max(config));
+    if config.max_request_bytes as usize > REQUEST_BYTES_LIMIT {
+        tracing::warn!("--max-request-bytes is too high; requests are limited to 10 MiB");
+    }
     raft.state.quota_bytes =
         config.quota_bytes().map_or(0, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
     raft

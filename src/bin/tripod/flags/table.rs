@@ -70,7 +70,7 @@ static MEMBER: &[Flag] = &[
     set(&["listen-client-http-urls"], "listen-client-http-urls", Url, "", "URLs to listen on for HTTP clients only."),
     set(&["quota-backend-bytes"], "quota-backend-bytes", Int, "0", "Storage size in bytes above which writes are rejected (0: 2 GiB, negative: no limit)."),
     set(&["max-txn-ops"], "max-txn-ops", Uint32, "128", "Maximum number of operations in a transaction."),
-    set(&["max-request-bytes"], "max-request-bytes", Uint32, "1572864", "Maximum size of a client request in bytes."),
+    set(&["max-request-bytes"], "max-request-bytes", Uint32, "1572864", "Maximum size of a client request in bytes, up to 10 MiB."),
     set(&["max-concurrent-streams", "experimental-max-concurrent-streams"], "max-concurrent-streams", Uint32, "4294967295", "Maximum number of concurrent streams per client connection."),
     set(&["enable-grpc-gateway"], "enable-grpc-gateway", Bool, "true", "Serve the HTTP/JSON gateway."),
     set(&["enable-ui"], "enable-ui", Bool, "true", "Serve the cluster dashboard at /ui, subject to the viewer's permissions."),
