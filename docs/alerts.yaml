@@ -86,6 +86,12 @@ groups:
         annotations:
           summary: "storage quota exceeded: the cluster is rejecting writes"
           description: "Compact, or raise the quota, then clear the alarm with alarm disarm."
+      - alert: RequestsOverLimit
+        expr: increase(tripod_limit_rejections_total{limit!="quota"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejected requests over the {{ $labels.limit }} limit"
+          description: "The requests changed nothing. See docs/runbooks/limits.md for each limit."
       - alert: Corrupt
         expr: tripod_alarms{type="CORRUPT"} > 0
         labels: {severity: critical}

@@ -20,6 +20,7 @@ mod members;
 mod metrics;
 pub(crate) mod overview;
 mod policy;
+mod rejections;
 mod reserved;
 pub(crate) mod snapshot;
 mod thread;
@@ -456,7 +457,7 @@ impl Client {
         }
         // Authentication errors take precedence.
         self.check_permission(&AccessRequest::Authenticated)?;
-        Err(Error::TooLarge)
+        Err(self.metrics.rejected(Error::TooLarge))
     }
 
     /// Proposes a command and waits until this member has applied it.
@@ -468,7 +469,8 @@ impl Client {
         if over_quota {
             return Err(self.raise_no_space().await);
         }
-        let ProposeResponse { applied, term, index } = self.submitter.propose(command).await?;
+        let ProposeResponse { applied, term, index } =
+            self.submitter.propose(command).await.map_err(|error| self.metrics.rejected(error))?;
         let header = self.header(applied.revision);
         let response = match applied.outcome {
             Ok(response) => response,
@@ -476,7 +478,7 @@ impl Client {
                 if may_acknowledge_retry(&rejected) {
                     Box::pin(self.confirm_rejection(requested, index)).await?;
                 }
-                return Err(rejected.into());
+                return Err(self.metrics.rejected(rejected));
             }
         };
         let durability = self.wait_for_durability(requested, index, header.revision).await?;
@@ -493,7 +495,10 @@ impl Client {
         if is_raised(AlarmKind::Corrupt) {
             return Err(Rejected::Corrupt.into());
         }
-        if is_raised(AlarmKind::NoSpace) { Err(Rejected::NoSpace.into()) } else { Ok(()) }
+        if is_raised(AlarmKind::NoSpace) {
+            return Err(self.metrics.rejected(Rejected::NoSpace));
+        }
+        Ok(())
     }
 
     fn is_over_quota(&self, command: &Command) -> bool {
@@ -509,7 +514,7 @@ impl Client {
             return error;
         }
         tracing::warn!(member_id, "database space exceeded; raised NOSPACE alarm");
-        Rejected::NoSpace.into()
+        self.metrics.rejected(Rejected::NoSpace)
     }
 
     fn check_not_learner(&self) -> Result<(), Error> {

@@ -11,7 +11,11 @@ use std::{
 use parking_lot::Mutex;
 use tripod_raft::Histogram;
 
-use super::watch::dispatcher::{Dispatcher, DispatcherStats};
+use super::{
+    Error,
+    rejections::Rejections,
+    watch::dispatcher::{Dispatcher, DispatcherStats},
+};
 
 /// The counters of one thread's client, shared by its clones.
 #[derive(Debug)]
@@ -35,6 +39,8 @@ pub struct MaintenanceMetrics {
     pub defragmenting: AtomicUsize,
     /// Number of learners promoted.
     pub promotions: AtomicU64,
+    /// Requests that a limit rejected.
+    pub(crate) rejections: Rejections,
 }
 
 impl Default for MaintenanceMetrics {
@@ -48,6 +54,7 @@ impl Default for MaintenanceMetrics {
             defragment: histogram(100, 13),
             defragmenting: 0.into(),
             promotions: 0.into(),
+            rejections: Rejections::default(),
         }
     }
 }
@@ -91,6 +98,11 @@ impl ClientMetrics {
 
     pub(super) fn count_ranges(&self, ranges: usize) {
         self.local.ranges.fetch_add(ranges as u64, Ordering::Relaxed);
+    }
+
+    /// Counts `error` if a limit caused it, and returns it.
+    pub(super) fn rejected(&self, error: impl Into<Error>) -> Error {
+        self.maintenance.rejections.count(error)
     }
 
     pub(super) fn read(&self) -> ClientStats {

@@ -99,7 +99,8 @@ impl Client {
         let estimate = self.node.state().read().txn_response_bytes(txn);
         match estimate {
             Ok(bytes) => {
-                let bytes = usize::try_from(bytes?).unwrap_or(usize::MAX);
+                let bytes = bytes.map_err(|rejected| self.metrics.rejected(rejected))?;
+                let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
                 Ok(self.response_budget.acquire_if_large(bytes).await)
             }
             Err(error) => {

@@ -88,7 +88,7 @@ impl Client {
         // regardless of earlier checks.
         let response = self.submitter.propose(command).await.map_err(Error::from)?;
         let ProposeResponse { applied, term, index } = response;
-        match applied.outcome.map_err(Error::from)? {
+        match applied.outcome.map_err(|rejected| self.metrics.rejected(rejected))? {
             Response::V2(outcome) => {
                 let event = match *outcome {
                     Ok(event) => event,

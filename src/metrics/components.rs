@@ -48,6 +48,9 @@ pub(super) fn disk(text: &mut TextEncoder, raft_metrics: &MetricsSnapshot) {
 }
 
 pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) {
+    let help = "Requests to this member that the quota or a size limit rejected.";
+    let mut family = text.family("tripod_limit_rejections_total", "counter", help);
+    metrics.rejections.read().for_each(|(limit, count)| family.sample(&[("limit", limit)], count));
     for (name, help, histogram) in [
         ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &metrics.hash),
         (

@@ -1,0 +1,36 @@
+//! Counts the requests that a limit rejected.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tripod_storage::Rejected;
+
+use super::Error;
+
+/// The metric label of each limit, and the error that it causes.
+const LIMITS: [(&str, Error); 4] = [
+    ("quota", Error::Rejected(Rejected::NoSpace)),
+    ("request_size", Error::TooLarge),
+    ("response_size", Error::Rejected(Rejected::ResponseTooLarge)),
+    ("auth_size", Error::Rejected(Rejected::AuthTooLarge)),
+];
+
+/// The number of rejected requests per limit.
+#[derive(Debug, Default)]
+pub(crate) struct Rejections([AtomicU64; LIMITS.len()]);
+
+impl Rejections {
+    /// Counts `error` if a limit caused it, and returns it.
+    pub(super) fn count(&self, error: impl Into<Error>) -> Error {
+        let error = error.into();
+        if let Some(i) = LIMITS.iter().position(|(_, limit)| *limit == error) {
+            self.0[i].fetch_add(1, Ordering::Relaxed);
+        }
+        error
+    }
+
+    /// Returns the label and count of each limit.
+    pub(crate) fn read(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self.0.iter().map(|count| count.load(Ordering::Relaxed));
+        LIMITS.into_iter().map(|(label, _)| label).zip(counts)
+    }
+}
