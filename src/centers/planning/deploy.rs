@@ -179,6 +179,12 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         heartbeat = heartbeat_ms(manifest),
         election = election_timeout_ms(manifest),
     );
+    if let Some(bytes) = manifest.quota_backend_bytes {
+        text += &format!("quota-backend-bytes: {bytes}\n");
+    }
+    if let Some(bytes) = manifest.max_request_bytes {
+        text += &format!("max-request-bytes: {bytes}\n");
+    }
     text += "center-members:\n";
     for member in center_members(manifest) {
         text += &format!("  - \"{member}\"\n");
@@ -397,6 +403,14 @@ mod tests {
         let line = "  load-balancer-pools: [\"production=l2:10.81.1.200-10.81.1.219\", \
                     \"recovery=l2:10.81.2.200-10.81.2.219\", \"remote=l3:10.81.30.0-10.81.30.15\"]\n";
         assert!(config.contains(line), "{config}");
+    }
+
+    #[test]
+    fn renders_limits() {
+        let limits = "quota-backend-bytes: 8589934592\nmax-request-bytes: 4194304\n";
+        let manifest = Manifest::parse(&format!("{EXAMPLE}{limits}")).unwrap();
+        assert!(file(&machines(&manifest, &[])[0], CONFIG_FILE).contains(limits));
+        assert!(Manifest::parse(&format!("{EXAMPLE}max-request-bytes: 0\n")).is_err());
     }
 
     #[test]

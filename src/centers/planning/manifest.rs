@@ -62,6 +62,12 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<Backup>")]
     pub backup: Option<Spanned<Backup>>,
+    /// Storage quota in bytes. The default is 2 GiB.
+    #[serde(default)]
+    pub quota_backend_bytes: Option<std::num::NonZeroU64>,
+    /// Maximum size of a client request in bytes, up to 10 MiB. The default is 1.5 MiB.
+    #[serde(default)]
+    pub max_request_bytes: Option<std::num::NonZeroU32>,
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,
