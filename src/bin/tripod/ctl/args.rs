@@ -291,6 +291,9 @@ pub(super) struct DelArgs {
     /// Delete a range of keys (implied when END is given)
     #[arg(long)]
     pub(super) range: bool,
+    /// Delete about this many keys per request, so that other writes can run in between (not atomic)
+    #[arg(long, value_name = "KEYS")]
+    pub(super) batch_size: Option<std::num::NonZeroU32>,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -167,6 +167,9 @@ pub(super) fn range_request(args: GetArgs) -> Result<RangeRequest, Exit> {
 /// Builds a `del` request.
 pub(super) fn delete_request(args: DelArgs) -> Result<DeleteRangeRequest, Exit> {
     let prev_kv = args.prev_kv;
+    if args.batch_size.is_some() {
+        return Err(Exit::bad_args("`--batch-size` cannot be used in a transaction"));
+    }
     if args.args.len() > 2 {
         return Err(Exit::bad_args(
             "del command needs one argument as key and an optional argument as range_end",
@@ -214,10 +217,49 @@ pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
 }
 
 /// Runs `del`.
-pub(super) async fn del(session: &Session, args: DelArgs) -> Result<(), Exit> {
+pub(super) async fn del(session: &Session, mut args: DelArgs) -> Result<(), Exit> {
+    let batch_size = args.batch_size.take();
     let request = delete_request(args)?;
+    if let Some(batch_size) = batch_size {
+        return delete_in_batches(session, request, batch_size.get()).await;
+    }
     let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::Delete(&response))
+}
+
+/// Deletes a range from its start, and prints the total. With `prev_kv`, it prints each response
+/// instead, so that an interruption does not lose the values of earlier batches.
+async fn delete_in_batches(
+    session: &Session,
+    mut rest: DeleteRangeRequest,
+    batch_size: u32,
+) -> Result<(), Exit> {
+    let mut deleted = 0;
+    loop {
+        let list = RangeRequest {
+            key: rest.key.clone(),
+            range_end: rest.range_end.clone(),
+            limit: i64::from(batch_size) + 1,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let page = session.client.call(Retry::Allowed, &list).await?;
+        let next = page.kvs.get(batch_size as usize).map(|kv| kv.key.clone());
+        let range_end = next.clone().unwrap_or(list.range_end);
+        let batch = DeleteRangeRequest { range_end, ..rest.clone() };
+        let mut response = session.client.call(Retry::Never, &batch).await?;
+        deleted += response.deleted;
+        let remaining = page.count - response.deleted;
+        if !rest.prev_kv {
+            response.deleted = deleted;
+        }
+        if rest.prev_kv || next.is_none() {
+            session.print(&Output::Delete(&response))?;
+        }
+        let Some(next) = next else { return Ok(()) };
+        eprintln!("deleted {deleted} keys, {remaining} left");
+        rest.key = next;
+    }
 }
 
 /// Runs `compaction`.
