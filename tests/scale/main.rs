@@ -8,6 +8,7 @@
 mod connections;
 mod floods;
 mod leases;
+mod limits;
 mod peers;
 mod quota;
 mod ranges;

@@ -1,4 +1,5 @@
 mod crash;
+mod limits;
 mod model;
 mod promotion;
 mod ranges;

@@ -85,6 +85,12 @@ impl EventRing {
                 <= self.bytes_max
     }
 
+    /// Returns an upper bound of the number of events that were ever buffered at once.
+    #[cfg(test)]
+    pub(crate) fn capacity(&self) -> usize {
+        self.events.capacity()
+    }
+
     /// Evicts the oldest revisions until the buffer is within its limits.
     pub(crate) fn trim(&mut self) {
         while self.events.len() > self.events_max || self.bytes > self.bytes_max {
