@@ -154,6 +154,29 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests are failing on {{ $labels.instance }}"
           description: "Check the gRPC code: Unavailable indicates leader loss, DeadlineExceeded an overloaded member."
+      - alert: EncryptionKeyError
+        expr: tripod_encryption_key_error == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its encryption key file"
+          description: "The member cannot start the Kubernetes API until the file is fixed. See runbooks/encryption.md."
+      - alert: EncryptedValuesUnreadable
+        expr: tripod_encryption_values{state="unreadable"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot decrypt {{ $value }} Secrets or private keys"
+          description: "The member's log names them and the missing key. See runbooks/encryption.md."
+      - alert: EncryptionIncomplete
+        expr: >-
+          tripod_encryption_key_pending == 1
+          or (tripod_encryption_values{state=~"old_key|plaintext"} > 0 and on (instance) tripod_encryption_enabled == 1)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "not all Secrets on {{ $labels.instance }} are encrypted with its newest key"
+          description: "Run 'tripod encryption status' to find the member that holds the rotation back."
       - alert: WatchersBehind
         expr: tripod_watch_lag_revisions > 10000 or etcd_debugging_mvcc_pending_events_total > 100000
         for: 5m

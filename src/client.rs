@@ -60,7 +60,8 @@ use tripod_storage::{
 use watch::dispatcher::Dispatcher;
 
 use crate::{
-    auth::AuthService, centers::durability::SitePolicy, durability::Durability, net::tls::Inventory,
+    auth::AuthService, centers::durability::SitePolicy, durability::Durability,
+    encryption::Encryption, net::tls::Inventory,
 };
 
 /// Overhead of an etcd log entry, which counts toward `max_request_bytes`.
@@ -153,6 +154,8 @@ pub struct Client {
     site_policy: Arc<SitePolicy>,
     workloads: overview::Workloads,
     certificates: Inventory,
+    /// The keys and state of encryption at rest.
+    encryption: Arc<Encryption>,
     /// Restrictions in addition to those of `caller`.
     policy: AccessPolicy,
     /// Whether this is the member's internal client, which also works on a learner.
@@ -195,6 +198,7 @@ impl Client {
             site_policy: Arc::default(),
             workloads: overview::Workloads::default(),
             certificates: Inventory::default(),
+            encryption: Arc::default(),
             policy: AccessPolicy::Open,
             is_internal: false,
             snapshots,

@@ -57,6 +57,8 @@ pub mod centers;
 #[doc(hidden)]
 pub mod client;
 #[doc(hidden)]
+pub mod encryption;
+#[doc(hidden)]
 pub mod etcd;
 #[doc(hidden)]
 pub mod metrics;

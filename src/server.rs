@@ -13,6 +13,8 @@ mod corruption;
 mod dirs;
 #[cfg(feature = "dns-discovery")]
 mod discovery;
+#[cfg(feature = "kubernetes")]
+mod encryption;
 mod error;
 mod guard;
 mod health;
@@ -176,6 +178,8 @@ impl Member {
         config.validate_tls()?;
         config.auto_compaction()?;
         config.backup.validate().map_err(crate::config::ConfigError::Backup)?;
+        #[cfg(feature = "kubernetes")]
+        encryption::check_config(&config)?;
         check_format_version(&config)?;
         let certificates = match &recovery {
             Some(recovery) => recovery.certificates.clone(),
@@ -273,6 +277,10 @@ impl Member {
         config: &Config,
         controllers: Vec<ControllerFactory>,
     ) -> Result<Self, StartError> {
+        if let Err(error) = Box::pin(encryption::start(&self.client, config)).await {
+            self.shutdown().await;
+            return Err(error);
+        }
         if !config.orchestrator.listen.is_empty() {
             match Box::pin(orchestrator::start(&self.client, config, controllers)).await {
                 Ok(handle) => self.orchestrator = Some(handle),
@@ -468,6 +476,13 @@ fn check_features(config: &Config) -> Result<(), StartError> {
     if !cfg!(feature = "s3") && config.backup.s3_location().is_some() {
         return Err(StartError::Unsupported(
             "backups to S3 require the `s3` feature of the tripod crate",
+        ));
+    }
+    if !cfg!(feature = "kubernetes")
+        && !config.orchestrator.encryption_key_file.as_os_str().is_empty()
+    {
+        return Err(StartError::Unsupported(
+            "encryption-key-file requires the `kubernetes` feature of the tripod crate",
         ));
     }
     if !cfg!(feature = "dns-discovery") && !config.discovery_srv.is_empty() {

@@ -97,6 +97,11 @@ impl Client {
         self.workloads.0.get().map(|count| count()).unwrap_or_default()
     }
 
+    /// Returns this member's state of encryption at rest.
+    pub(crate) fn encryption(&self) -> &Arc<crate::encryption::Encryption> {
+        &self.encryption
+    }
+
     /// Sets the workload counter for all clients of this member.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn set_workload_counter(&self, count: WorkloadCounter) {

@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr, ToSocketAddrs as _},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -40,6 +41,9 @@ pub struct Orchestrator {
     /// Lets unauthenticated etcd clients manage members and users, through which they can read
     /// all Secrets.
     pub allow_anonymous_admin: bool,
+    /// The file with the keys that encrypt Secrets and the cluster's private keys at rest, or empty.
+    /// It must be outside the data directory, and is reloaded when it changes.
+    pub encryption_key_file: PathBuf,
     /// Adds three simulated nodes, one per center, until a real node joins.
     #[serde(skip)]
     pub is_demo: bool,
@@ -59,6 +63,7 @@ impl Default for Orchestrator {
             default_storage_class: true,
             enable_metrics_api: true,
             allow_anonymous_admin: false,
+            encryption_key_file: PathBuf::new(),
             is_demo: false,
         }
     }

@@ -83,6 +83,27 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
     );
 }
 
+/// Renders the state of encryption at rest.
+pub(super) fn encryption(text: &mut TextEncoder, state: &crate::encryption::Encryption) {
+    let summary = state.summary();
+    let help = "Whether Secrets and private keys are encrypted when they are written.";
+    text.gauge("tripod_encryption_enabled", help, u8::from(summary.is_enabled));
+    let help = "Whether the encryption key file is unreadable or lacks a key that is in use.";
+    text.gauge("tripod_encryption_key_error", help, u8::from(summary.has_key_error));
+    let help = "Whether the newest key in the encryption key file is not the write key yet.";
+    text.gauge("tripod_encryption_key_pending", help, u8::from(summary.is_pending));
+    let help = "Secrets and private keys, by how they are stored.";
+    let mut family = text.family("tripod_encryption_values", "gauge", help);
+    for (state, count) in [
+        ("current", summary.current),
+        ("old_key", summary.old_key),
+        ("plaintext", summary.plaintext),
+        ("unreadable", summary.unreadable),
+    ] {
+        family.sample(&[("state", state)], count);
+    }
+}
+
 /// Renders the cluster version and the format version of each member that is known.
 pub(super) fn versions(text: &mut TextEncoder, node: &RaftNode, status: &Status) {
     let help = "Highest format version that members may use.";

@@ -97,6 +97,7 @@ impl MetricsSource {
         versions(&mut text, self.client.node(), &status);
         self.tripod_specific(&mut text, &status, &raft_metrics, stats);
         super::certificates::families(&mut text, &self.client);
+        super::components::encryption(&mut text, self.client.encryption());
         self.grpc(&mut text);
         process::families(&mut text);
         text.finish()

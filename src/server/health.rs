@@ -78,6 +78,10 @@ impl HealthSource for Health {
         self.counts.record_check(probe, check, passed);
     }
 
+    fn encryption_error(&self) -> Option<String> {
+        self.client.encryption().startup_error.lock().clone()
+    }
+
     fn is_learner(&self) -> bool {
         self.client.node().is_learner()
     }

@@ -3,6 +3,7 @@
 
 mod combined;
 mod durability;
+mod encryption;
 mod nodes;
 
 use std::{
@@ -82,11 +83,17 @@ impl Deployment {
             let dir = self.member_dir(name);
             let config = dir.join(deploy::CONFIG_FILE);
             fs::write(&config, edit(fs::read_to_string(&config)?))?;
-            let log = fs::File::options().create(true).append(true).open(dir.join("log"))?;
-            let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
-            serve.args(["serve", "--config-file", deploy::CONFIG_FILE]).current_dir(&dir);
-            self.members.insert(name, serve.stderr(log).spawn()?);
+            self.spawn(name)?;
         }
+        Ok(())
+    }
+
+    fn spawn(&mut self, name: &'static str) -> Result<()> {
+        let dir = self.member_dir(name);
+        let log = fs::File::options().create(true).append(true).open(dir.join("log"))?;
+        let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
+        serve.args(["serve", "--config-file", deploy::CONFIG_FILE]).current_dir(&dir);
+        self.members.insert(name, serve.stderr(log).spawn()?);
         Ok(())
     }
 

@@ -13,6 +13,7 @@ mod ctl;
 mod defragment;
 mod dev;
 mod discovery;
+mod encryption;
 mod extreme_values;
 mod failover;
 mod gang_scheduling;

@@ -62,7 +62,7 @@ fn manifests(subnet: u16) -> [Value; 5] {
     let options = [
         json!({}),
         json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d" }),
-        json!({ "tls": false, "kubernetes": true, "durability": "quorum", "when-site-lost": "fall-back" }),
+        json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
         json!({ "tls": false, "lost-center-seconds": 300, "durability": "site", "when-site-lost": "fail" }),
     ];

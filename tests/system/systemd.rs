@@ -9,8 +9,8 @@ use tripod_test_support::binary::repository;
 /// Installs into private tmpfs mounts, with a fake systemctl that records its calls. The first
 /// start must not block; later ones must wait until the member serves.
 const INSTALL_TEST_SCRIPT: &str = r#"
-mkdir -p /etc/systemd/system
-for dir in /usr/local/bin /var/lib /etc/systemd/system; do mount -t tmpfs none $dir; done
+mkdir -p /etc/systemd/system /etc/tripod
+for dir in /usr/local/bin /var/lib /etc/systemd/system /etc/tripod; do mount -t tmpfs none $dir; done
 cat > /usr/local/bin/systemctl <<'END'
 #!/bin/sh
 echo "$*" >> /var/lib/calls
@@ -31,6 +31,11 @@ rm /var/lib/calls
 touch /var/lib/tripod/served
 install && called 'restart tripod' || exit 3
 FAILS=1 sh deploy/p1/install.sh && exit 4
+# The keys are installed apart from the data, and an unrelated key file does not replace them.
+cmp deploy/encryption.keys /etc/tripod/encryption.keys && test -L /var/lib/tripod/encryption.keys || exit 6
+echo '0123456789abcdef other' > deploy/p1/encryption.keys
+install && exit 7
+cmp deploy/encryption.keys /var/lib/tripod/encryption.keys || exit 8
 test -e /var/lib/tripod/tripod.yaml && test -e /etc/systemd/system/tripod.service
 "#;
 

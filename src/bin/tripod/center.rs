@@ -8,6 +8,7 @@ mod control;
 mod deployment;
 mod divergence;
 mod drill;
+mod encryption_keys;
 mod expiry;
 mod failback;
 mod faults;

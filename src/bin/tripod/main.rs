@@ -15,6 +15,7 @@ mod certs;
 mod ctl;
 mod dev;
 mod dns;
+mod encryption;
 mod flags;
 mod format_version;
 mod kubeconfig;
@@ -70,6 +71,9 @@ enum Command {
     /// List, create and verify backups in a directory or in S3
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Manage the keys that encrypt Kubernetes Secrets at rest
+    #[command(subcommand)]
+    Encryption(encryption::EncryptionCommand),
     /// Create, inspect and revoke cluster certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -156,6 +160,7 @@ fn run(args: &[OsString]) -> ExitCode {
         },
         Some(Command::Backup(command)) => backup::run(command),
         Some(Command::Center(command)) => center::run(command),
+        Some(Command::Encryption(command)) => encryption::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
         // Handled above.
         Some(Command::Snapshot { .. } | Command::Diff | Command::Undo) => {

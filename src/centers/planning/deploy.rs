@@ -41,6 +41,8 @@ pub const CA_FILE: &str = "ca.pem";
 pub const CERT_FILE: &str = "member.pem";
 /// The member's private key.
 pub const KEY_FILE: &str = "member-key.pem";
+/// The keys for encryption at rest. Once installed, it is a link to the file in `/etc/tripod`.
+pub const ENCRYPTION_KEY_FILE: &str = "encryption.keys";
 
 /// etcd's defaults, in milliseconds; distant sites need more.
 const HEARTBEAT_MS_MIN: u64 = 100;
@@ -205,6 +207,9 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         let listen = SocketAddr::new(member.address, KUBERNETES_PORT);
         let level = variant_name(&manifest.pod_security);
         text += &format!("orchestrator:\n  listen: \"{listen}\"\n  pod-security-level: {level}\n");
+        if manifest.is_encrypted() {
+            text += &format!("  encryption-key-file: {ENCRYPTION_KEY_FILE}\n");
+        }
         let pools: Vec<String> =
             manifest.pool_ranges().iter().map(|range| format!("\"{range}\"")).collect();
         if !pools.is_empty() {
@@ -303,7 +308,24 @@ fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
     )
 }
 
+/// Returns the lines that install the encryption keys, apart from the volume that holds the data.
+fn install_encryption_keys() -> String {
+    let (new, installed) = (ENCRYPTION_KEY_FILE, format!("/etc/tripod/{ENCRYPTION_KEY_FILE}"));
+    format!(
+        "for id in $(grep -so '^[0-9a-f]\\{{16\\}}' {installed}); do\n  \
+           if ! grep -q \"$id\" {new}; then\n    \
+             echo \"{new} lacks key $id of {installed}; render with the current key file\" >&2\n    \
+             exit 1\n  \
+           fi\n\
+         done\n\
+         install -D -m 600 {new} {installed}.part\n\
+         sync {installed}.part && mv {installed}.part {installed} && sync /etc/tripod || exit 1\n\
+         ln -sf {installed} /var/lib/tripod/{new}\n"
+    )
+}
+
 fn install(manifest: &Manifest, member: &Member) -> String {
+    let keys = if manifest.is_encrypted() { install_encryption_keys() } else { String::new() };
     let (node_unit, node, node_restart) = if manifest.kubernetes {
         let restart = "systemctl restart --no-block tripod-node\n";
         (format!(" {NODE_UNIT_FILE}"), " tripod-node", restart)
@@ -323,7 +345,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
          if [ ! -x /usr/local/bin/tripod ]; then\n  \
            echo 'copy the binary to /usr/local/bin/tripod first' >&2\n  exit 1\n\
          fi\n\
-         install -d -m 700 /var/lib/tripod\n{backup}\
+         install -d -m 700 /var/lib/tripod\n{keys}{backup}\
          install -m 600 {CONFIG_FILE}{secrets} /var/lib/tripod/\n\
          install -m 644 {UNIT_FILE}{node_unit} /etc/systemd/system/\n\
          systemctl daemon-reload\n\

@@ -71,6 +71,9 @@ pub struct Manifest {
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,
+    /// With `kubernetes`, encrypts Secrets and the cluster's private keys at rest.
+    #[serde(default = "default_encryption")]
+    pub encryption: bool,
     /// The Pod Security level of unlabeled namespaces other than `kube-system`.
     #[serde(default)]
     pub pod_security: PodSecurity,
@@ -82,6 +85,10 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub certificate_lifetime: Lifetime,
+}
+
+fn default_encryption() -> bool {
+    true
 }
 
 fn default_tls() -> bool {
@@ -235,6 +242,12 @@ impl Manifest {
     pub fn schema() -> String {
         let schema = schemars::schema_for!(Self);
         serde_json::to_string_pretty(&schema).expect("a schema is JSON")
+    }
+
+    /// Returns whether the members get an encryption key file.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.kubernetes && self.encryption
     }
 
     /// Returns all centers in file order.

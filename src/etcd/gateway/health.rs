@@ -32,6 +32,11 @@ pub trait HealthSource: 'static {
     /// Returns whether this member is a learner.
     fn is_learner(&self) -> bool;
 
+    /// Returns why encryption at rest keeps the Kubernetes API from starting.
+    fn encryption_error(&self) -> Option<String> {
+        None
+    }
+
     /// Records the result of a `/health` request.
     fn record_health(&self, _healthy: bool) {}
 
@@ -183,6 +188,15 @@ impl Probe {
                     report.push_str(&format!("[-]{} failed: {reason}\n", check.name()));
                 }
             }
+        }
+        // etcd has no such check, so it is listed only when it fails.
+        if self.name == "readyz"
+            && !self.is_single
+            && !excluded.contains("encryption")
+            && let Some(reason) = member.encryption_error()
+        {
+            healthy = false;
+            report.push_str(&format!("[-]encryption failed: {reason}\n"));
         }
         if !healthy {
             return response::text(StatusCode::SERVICE_UNAVAILABLE, &report);

@@ -7,15 +7,16 @@ use tripod_control_plane::{
 };
 use tripod_storage::{
     Rejected, Revision,
-    command::{Put, Range, RangeResponse, Txn, TxnResponse},
+    command::{Compare, CompareResult, CompareTarget, Put, Range, RangeResponse, Txn, TxnResponse},
 };
 
 use crate::{
-    client::{self, CasOutcome, Client, Error, ListWatcher, list_watch::Update},
+    client::{self, Client, Error, ListWatcher, list_watch::Update},
     durability::Durability,
+    server::encryption::{self, Decryptor, Failure},
 };
 
-/// Implements [`Store`] on an in-process client.
+/// Implements [`Store`] on an in-process client, with encryption at rest.
 #[derive(Clone, Debug)]
 pub(super) struct StoreClient(Client);
 
@@ -49,6 +50,15 @@ fn to_store_error(error: &Error) -> StoreError {
     }
 }
 
+impl From<Failure> for StoreError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Store(error) => to_store_error(&error),
+            Failure::Encryption(reason) => Self::Encryption(reason),
+        }
+    }
+}
+
 impl Store for StoreClient {
     fn range(
         &self,
@@ -56,11 +66,7 @@ impl Store for StoreClient {
         linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>> {
         let client = self.0.clone();
-        Box::pin(async move {
-            let read = client.range(range, !linearizable).await;
-            read.map(|(header, response)| (header.revision, response))
-                .map_err(|error| to_store_error(&error))
-        })
+        Box::pin(async move { Ok(encryption::range(&client, range, linearizable).await?) })
     }
 
     fn txn(
@@ -69,15 +75,7 @@ impl Store for StoreClient {
         term: Option<u64>,
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>> {
         let client = self.0.clone();
-        Box::pin(async move {
-            let result = match term {
-                Some(term) => client.txn_in_term(txn, term).await,
-                None => client.txn(txn).await,
-            };
-            result
-                .map(|(header, response)| (header.revision, response))
-                .map_err(|error| to_store_error(&error))
-        })
+        Box::pin(async move { Ok(encryption::txn(&client, txn, term).await?) })
     }
 
     fn effective_durability(
@@ -102,33 +100,50 @@ impl Store for StoreClient {
 }
 
 /// Lists and watches all of the orchestrator's keys.
-pub(super) struct WatchSource(ListWatcher);
+pub(super) struct WatchSource {
+    client: Client,
+    watcher: ListWatcher,
+    decryptor: Decryptor,
+}
 
 impl WatchSource {
     pub(super) fn new(client: &Client) -> Self {
-        Self(client.list_watch(ROOT))
+        Self {
+            client: client.clone(),
+            watcher: client.list_watch(ROOT),
+            decryptor: Decryptor::new(client),
+        }
     }
 
     pub(super) fn is_watching(&self) -> bool {
-        self.0.is_watching()
+        self.watcher.is_watching()
     }
 }
 
 impl Source for WatchSource {
     fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>> {
         Box::pin(async {
-            Some(match self.0.next_update().await.ok()? {
+            let update = loop {
+                tokio::select! {
+                    update = self.watcher.next_update() => break update.ok()?,
+                    () = self.decryptor.relist_needed() => {}
+                }
+                self.watcher = self.client.list_watch(ROOT);
+            };
+            let mut event = match update {
                 Update::Event(client::WatchEvent::Listing(listing)) => {
                     WatchEvent::List { revision: listing.revision, kvs: listing.kvs }
                 }
                 Update::Event(client::WatchEvent::Events(events)) => WatchEvent::Events(events),
                 Update::Progress(revision) => WatchEvent::Progress(revision),
-            })
+            };
+            self.decryptor.decrypt(&mut event);
+            Some(event)
         })
     }
 
     fn request_progress(&mut self) {
-        self.0.request_progress();
+        self.watcher.request_progress();
     }
 }
 
@@ -139,31 +154,30 @@ pub(super) async fn load_or_create_ca(
     now: i64,
 ) -> Result<ClusterCa, String> {
     let describe = |error: &dyn std::fmt::Display| error.to_string();
-    let existing = when_available(|| store.0.get(key)).await;
-    let mut existing = existing.map_err(|error| describe(&error))?;
-    if existing.is_none() {
+    loop {
+        let found = when_available(|| encryption::range(&store.0, Range::key(key), true)).await;
+        if let Some(stored) = found.map_err(|error| describe(&error))?.1.kvs.first() {
+            return serde_json::from_slice(&stored.value).map_err(|error| describe(&error));
+        }
         let created = ClusterCa::generate(now).map_err(|error| describe(&error))?;
         let value = serde_json::to_vec(&created).map_err(|error| describe(&error))?;
-        let put = Put { key: key.into(), value: value.into(), ..Put::default() };
-        let outcome = when_available(|| store.0.put_if(put.clone(), 0)).await;
-        match outcome.map_err(|error| describe(&error))? {
-            CasOutcome::Written(_) => return Ok(created),
-            CasOutcome::Conflict(stored) => existing = stored,
-        }
+        let is_absent = Compare::new(key, CompareResult::Equal, CompareTarget::Mod(0));
+        let create = Txn::default().when(is_absent).and_then(Put::new(key, value));
+        when_available(|| encryption::txn(&store.0, create.clone(), None))
+            .await
+            .map_err(|error| describe(&error))?;
     }
-    let stored = existing.ok_or("the cluster CA was deleted while it was being read")?;
-    serde_json::from_slice(&stored.value).map_err(|error| describe(&error))
 }
 
 /// Repeats an idempotent call until the cluster has a quorum. Like the rest of the startup, this
 /// outlasts an election instead of stopping the member.
-async fn when_available<T, F>(call: impl Fn() -> F) -> Result<T, Error>
+async fn when_available<T, F>(call: impl Fn() -> F) -> Result<T, Failure>
 where
-    F: Future<Output = Result<T, Error>>,
+    F: Future<Output = Result<T, Failure>>,
 {
     loop {
         match call().await {
-            Err(error @ (Error::NoLeader | Error::Timeout | Error::LeaderLost)) => {
+            Err(Failure::Store(error @ (Error::NoLeader | Error::Timeout | Error::LeaderLost))) => {
                 tracing::warn!(%error, "waiting for a quorum to load the cluster CA");
                 tokio::time::sleep(super::RETRY_BACKOFF).await;
             }

@@ -62,13 +62,19 @@ pub(super) fn write(
     check_output_dir(manifest, dir)?;
     let joining = &joining_members(manifest, dir, joining)?[..];
     let backup_files = super::backup_files::BackupFiles::read(manifest)?;
+    let keys = super::encryption_keys::load_or_generate(manifest, dir)?;
     create_private_dir(dir)?;
     let ca = if manifest.tls { Some(load_or_create_ca(manifest, dir)?) } else { None };
     let lifetime_s = manifest.certificate_lifetime.seconds;
+    let write_keys = |dir: &Path| {
+        keys.as_ref().map_or(Ok(()), |keys| keys.write(&dir.join(deploy::ENCRYPTION_KEY_FILE)))
+    };
+    write_keys(dir)?;
     for machine in deploy::machines(manifest, joining) {
         let member_dir = dir.join(&machine.member);
         create_private_dir(&member_dir)?;
         backup_files.write(&member_dir)?;
+        write_keys(&member_dir)?;
         for (name, text) in &machine.files {
             write_atomic(&member_dir.join(name), text)?;
         }
@@ -142,6 +148,9 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
              CA key can join the cluster.",
             ca_dir.display()
         );
+    }
+    if manifest.is_encrypted() {
+        text += &super::encryption_keys::instructions(dir);
     }
     text
 }

@@ -80,6 +80,17 @@ impl RemoteClient {
             .map_err(into_error)
     }
 
+    /// Returns the keys and values under a prefix.
+    pub(crate) async fn list(
+        &self,
+        prefix: &str,
+    ) -> anyhow::Result<Vec<(tripod::Bytes, tripod::Bytes)>> {
+        let (key, range_end) = (prefix.to_owned().into(), tripod::prefix_end(prefix.as_bytes()));
+        let request = RangeRequest { key, range_end, ..RangeRequest::default() };
+        let response = self.client.call(Retry::Allowed, &request).await.map_err(into_error)?;
+        Ok(response.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect())
+    }
+
     /// Returns the value of a key, if it exists.
     pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };

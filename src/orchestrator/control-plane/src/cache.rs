@@ -339,6 +339,14 @@ impl WatchCache {
         (state.revision, found.into_iter().flatten().cloned().collect())
     }
 
+    /// Returns a [placeholder](crate::unreadable) that satisfies `is_wanted`.
+    pub(crate) fn find_unreadable(
+        &self,
+        is_wanted: impl Fn(&Object) -> bool,
+    ) -> Option<Arc<Object>> {
+        self.state.read().unreadable.values().find(|object| is_wanted(object)).cloned()
+    }
+
     /// Returns the pods bound to `node`, in key order.
     #[must_use]
     pub fn pods_on_node(&self, node: &str) -> Vec<Arc<Object>> {

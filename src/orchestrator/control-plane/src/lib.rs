@@ -18,6 +18,7 @@
 //! | `resources`, `settings` | built-in resource types; cluster settings |
 //! | `conditions` | typed access to pod and node conditions |
 //! | `storage` | rules for persistent volumes and claims |
+//! | `unreadable` | placeholders for Secrets that cannot be decrypted |
 //! | `sim` | simulated nodes |
 //! | `aggregation` | availability of aggregated API servers |
 //! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
@@ -56,6 +57,7 @@ pub mod strategy;
 #[cfg(test)]
 mod testing;
 pub mod tunnels;
+pub mod unreadable;
 pub mod usage;
 
 pub use k8s_openapi;

@@ -230,7 +230,10 @@ impl Registry {
         name: &str,
         may_be_stale: bool,
     ) -> Result<Loaded, Status> {
-        if may_be_stale && let Some(cached) = self.cache.object(resource, namespace, name) {
+        if may_be_stale
+            && let Some(cached) = self.cache.object(resource, namespace, name)
+            && !cached.is_unreadable()
+        {
             return Ok(Loaded {
                 raw: cached.raw.clone(),
                 revision: cached.revision,

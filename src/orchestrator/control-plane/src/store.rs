@@ -30,6 +30,9 @@ pub enum StoreError {
          primary site; check the REMOTE alarm"
     )]
     Unconfirmed,
+    /// A value cannot be encrypted or decrypted. The message names its key and the remedy.
+    #[error("{0}")]
+    Encryption(String),
     /// The store has no quorum, is out of space or timed out.
     #[error("{reason}")]
     Unavailable {
@@ -49,6 +52,7 @@ impl From<StoreError> for Status {
             StoreError::FutureRevision => Self::timeout("Too large resource version"),
             StoreError::TooLarge => Self::bad_request("etcdserver: request is too large"),
             StoreError::StaleTerm => Self::unavailable("leadership moved to another member"),
+            StoreError::Encryption(reason) => Self::internal(reason),
             StoreError::Unconfirmed => Self::timeout(error.to_string()),
             StoreError::Unavailable { reason, outcome_unknown: true } => Self::timeout(reason),
             StoreError::Unavailable { reason, outcome_unknown: false } => Self::unavailable(reason),

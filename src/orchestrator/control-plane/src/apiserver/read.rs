@@ -91,15 +91,17 @@ impl Filter {
 
     pub(super) fn matches(&self, object: &Object) -> bool {
         let in_namespace = self.namespace.is_empty() || *object.key.namespace == *self.namespace;
+        // Only the name of a placeholder is known, so it may match any other condition.
+        let is_unknown = |field: &str| object.is_unreadable() && !field.starts_with("metadata.");
         let field_matches = |(field, equal, value): &(String, bool, String)| {
             let actual = object.field(field).unwrap_or_default();
             // An unset boolean is false.
             let actual = if actual.is_empty() && value == "false" { "false" } else { actual };
-            (actual == value) == *equal
+            (actual == value) == *equal || is_unknown(field)
         };
         in_namespace
             && self.fields.0.iter().all(field_matches)
-            && self.labels.matches(|key| object.label(key))
+            && (object.is_unreadable() || self.labels.matches(|key| object.label(key)))
     }
 }
 
@@ -256,7 +258,7 @@ impl ApiServer {
             && (limit == 0 || !filter.is_empty())
             && (allows_stale && self.registry.cache.revision() > 0 || self.sync_cache().await?)
         {
-            return Ok(self.read_cache(&target.resource, filter, limit));
+            return self.read_cache(&target.resource, filter, limit);
         }
         let range = (start, Bytes::from(prefix_end(&prefix)));
         self.read_store(target, query, filter, range, revision, limit).await
@@ -269,11 +271,21 @@ impl ApiServer {
     }
 
     /// Reads the first page of a list from the cache. A `limit` of zero means no limit.
-    fn read_cache(&self, resource: &Resource, filter: &Filter, limit: i64) -> Page {
+    fn read_cache(&self, resource: &Resource, filter: &Filter, limit: i64) -> Result<Page, Status> {
         let (cache, scope) = (&self.registry.cache, filter.scope(resource));
         let (revision, mut objects) =
             cache.candidates(resource, &filter.namespace, &scope, &filter.labels);
         objects.retain(|object| filter.matches(object));
+        // The label index omits placeholders, and the cache may have changed since it was read.
+        let unreadable =
+            objects.iter().find(|object| object.is_unreadable()).cloned().or_else(|| {
+                cache.find_unreadable(|object| {
+                    object.resource.is(resource) && filter.matches(object)
+                })
+            });
+        if let Some(object) = unreadable {
+            return Err(object.unreadable_error());
+        }
         // Use the order of the store's keys, in which the next page continues.
         let slash =
             |object: &Object| object.key.namespace.bytes().chain([b'/']).collect::<Vec<_>>();
@@ -289,7 +301,7 @@ impl ApiServer {
             start: object_key(resource, &first.key.namespace, &first.key.name),
         });
         objects.truncate(limit);
-        Page { revision, objects, next, remaining: None }
+        Ok(Page { revision, objects, next, remaining: None })
     }
 
     /// Reads one page of a key range from the store, at `revision` or, if that is zero, the newest.
@@ -382,6 +394,7 @@ impl ApiServer {
         let (namespace, name) =
             if resource.is_namespaced { suffix.split_once('/')? } else { ("", suffix) };
         if let Some(cached) = self.registry.cache.object(resource, namespace, name)
+            && !cached.is_unreadable()
             && cached.revision == kv.mod_revision
         {
             return Some(cached);

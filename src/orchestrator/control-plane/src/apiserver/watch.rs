@@ -239,7 +239,14 @@ impl WatchStream {
             let matching = |object: &Option<Arc<Object>>| {
                 object.as_ref().filter(|object| self.filter.matches(object)).cloned()
             };
-            match (matching(&change.old), matching(&change.new)) {
+            let (old, new) = (matching(&change.old), matching(&change.new));
+            if let Some(object) = old.iter().chain(&new).find(|object| object.is_unreadable()) {
+                // Status 410 makes the client list again, which fails while the object is unreadable.
+                self.is_done = true;
+                chunk.extend(error_event(&Status::expired(object.unreadable_error().message)));
+                return chunk;
+            }
+            match (old, new) {
                 (None, Some(new)) => self.encoder.event("ADDED", &new, change.revision, &mut chunk),
                 (Some(_), Some(new)) => {
                     self.encoder.event("MODIFIED", &new, change.revision, &mut chunk)

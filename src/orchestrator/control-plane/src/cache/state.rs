@@ -59,6 +59,8 @@ pub(super) struct State {
     pub(super) usage: Usage,
     /// Number of pods on each node that are neither terminating nor finished.
     pub(super) active_pods: HashMap<Box<str>, u32>,
+    /// The Secrets that are only [placeholders](crate::unreadable).
+    pub(super) unreadable: BTreeMap<Key, Arc<Object>>,
     pub(super) subscribers: Vec<Weak<Mutex<Backlog>>>,
     /// The revision of the last relist, if any.
     listed_revision: Option<Revision>,
@@ -74,6 +76,7 @@ impl Default for State {
             collections: BTreeMap::new(),
             usage: Usage::default(),
             active_pods: HashMap::new(),
+            unreadable: BTreeMap::new(),
             subscribers: Vec::new(),
             listed_revision: None,
             object_bytes: 0,
@@ -103,6 +106,7 @@ impl State {
         (self.object_bytes, self.history_bytes) = (0, 0);
         self.usage.clear_objects();
         self.active_pods.clear();
+        self.unreadable.clear();
         for collection in self.collections.values_mut() {
             collection.objects = Indexer::default();
             collection.history.clear(revision);
@@ -134,6 +138,11 @@ impl State {
         self.object_bytes = self.object_bytes + added - removed;
         self.usage.replace(old.as_deref(), new.map(|new| &**new));
         self.count_active_pod(old.as_deref(), new.map(|new| &**new));
+        if let Some(new) = new.filter(|new| new.is_unreadable()) {
+            self.unreadable.insert(key.clone(), Arc::clone(new));
+        } else if old.as_ref().is_some_and(|old| old.is_unreadable()) {
+            self.unreadable.remove(key);
+        }
         old
     }
 

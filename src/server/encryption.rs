@@ -1,0 +1,157 @@
+//! Applies [encryption at rest](crate::encryption) to a member.
+//!
+//! Invariants:
+//! - a value is encrypted before it is proposed, so no log, store or snapshot sees its plaintext;
+//! - every write of a Secret or private key is conditional on the write key record, so none uses an
+//!   earlier key, or no key, once the record has changed;
+//! - a new cluster writes that record before its CA;
+//! - a value that cannot be decrypted is an error. It is never absent, and never overwritten.
+
+mod rotation;
+mod store;
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+pub(super) use store::{Decryptor, Failure, range, txn};
+use tokio::time::Instant;
+use tripod_control_plane::ca;
+use tripod_raft::RaftNode;
+use tripod_storage::{
+    command::{Command, Put},
+    version::FormatVersion,
+};
+
+use super::StartError;
+use crate::{
+    client::{Client, Error},
+    config::{Config, ConfigError},
+    encryption::{ValueError, WriteKey, records},
+};
+
+/// The cluster version from which values may be encrypted.
+const FORMAT_VERSION: FormatVersion = 3;
+/// The prefix of the cluster's private keys and of the encryption records.
+const CLUSTER_PREFIX: &str = "/registry/tripod.io/";
+/// Delay between attempts to get ready.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Interval between reminders of why the Kubernetes API is not starting.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Rejects a key file that would be copied or stolen together with the data.
+pub(super) fn check_config(config: &Config) -> Result<(), StartError> {
+    let file = &config.orchestrator.encryption_key_file;
+    let mut dirs = [config.data_dir.as_path()].into_iter().chain(config.separate_wal_dir());
+    match dirs.find(|dir| is_set(file) && resolve(file).starts_with(resolve(dir))) {
+        Some(dir) => Err(StartError::Config(ConfigError::Orchestrator(format!(
+            "--encryption-key-file {} is inside {}, so a copy of the data would include its key; \
+             move the file elsewhere",
+            file.display(),
+            dir.display()
+        )))),
+        None => Ok(()),
+    }
+}
+
+fn is_set(path: &Path) -> bool {
+    !path.as_os_str().is_empty()
+}
+
+/// Returns the absolute path, with the links in its existing part resolved.
+fn resolve(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |base: &Path| Some(base.canonicalize().ok()?.join(path.strip_prefix(base).ok()?));
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
+}
+
+/// Starts to follow the key file. With the Kubernetes API, also waits until this member can read the
+/// cluster's private keys and write with the right key. The store serves in the meantime.
+pub(super) async fn start(client: &Client, config: &Config) -> Result<(), StartError> {
+    let (client, file) = (client.internal(), &config.orchestrator.encryption_key_file);
+    if is_set(file) {
+        rotation::spawn(&client, file)?;
+    }
+    if config.orchestrator.listen.is_empty() {
+        return Ok(());
+    }
+    let (state, mut reminded) = (client.encryption(), Instant::now());
+    loop {
+        match prepare(&client, is_set(file)).await {
+            Ok(true) => break,
+            Ok(false) => continue,
+            Err(Failure::Store(Error::Stopped)) => return Err(StartError::Stopped),
+            Err(Failure::Store(error)) if reminded.elapsed() >= REMINDER_INTERVAL => {
+                reminded = Instant::now();
+                tracing::warn!(%error, "waiting for the store to start the Kubernetes API");
+            }
+            Err(Failure::Store(_)) => {}
+            Err(Failure::Encryption(reason)) => {
+                let previous = state.startup_error.lock().replace(reason.clone());
+                if previous.as_ref() != Some(&reason) || reminded.elapsed() >= REMINDER_INTERVAL {
+                    reminded = Instant::now();
+                    tracing::error!(
+                        reason,
+                        "cannot start the Kubernetes API; serving only the store"
+                    );
+                }
+            }
+        }
+        tokio::time::sleep(RETRY_BACKOFF).await;
+    }
+    *state.startup_error.lock() = None;
+    Ok(())
+}
+
+/// Returns `true` if the Kubernetes API can start, or `false` after a step toward that.
+async fn prepare(client: &Client, has_file: bool) -> Result<bool, Failure> {
+    let (state, mut kvs) = (client.encryption(), client.list(CLUSTER_PREFIX).await?.kvs);
+    let (write_key, report, keys) = (WriteKey::find(&kvs), state.report(), state.keys());
+    *state.write_key.lock() = write_key;
+    let own_report = records::member_key(client.identity().member_id);
+    if !has_file && kvs.iter().any(|kv| kv.key == own_report) {
+        // Otherwise, the leader would count on keys that this member no longer has.
+        client.delete(own_report).await?;
+    }
+    let is_new = write_key.revision == 0 && !kvs.iter().any(|kv| kv.key == ca::STORAGE_KEY);
+    if has_file && is_new {
+        let reason = report.error.unwrap_or_default();
+        let id = report.keys.last().ok_or(Failure::Encryption(reason))?;
+        raise_cluster_version(client.node()).await?;
+        client.put_if(Put::new(records::WRITE_KEY, id.to_string()), 0).await?;
+        return Ok(false);
+    }
+    if let Some(id) = write_key.id.filter(|id| keys.iter().all(|key| key.id() != *id)) {
+        let missing = ValueError::MissingKey(id).to_string();
+        return Err(Failure::Encryption(match report.error.filter(|_| report.keys.is_empty()) {
+            Some(cause) => format!("{missing} ({cause})"),
+            None => missing,
+        }));
+    }
+    store::decrypt_all(&keys, &mut kvs).map(|()| true)
+}
+
+/// Raises the version of a cluster that has no Kubernetes data yet. Unlike the leader's usual rule,
+/// this does not wait for members that have never started: they have no older build to return to,
+/// and are refused if they start with one.
+async fn raise_cluster_version(node: &RaftNode) -> Result<(), Failure> {
+    if node.cluster_version() >= FORMAT_VERSION {
+        return Ok(());
+    }
+    let status = node.status();
+    let may_be_older = |id: &&u64| match node.member_version(**id) {
+        Some(version) => version < FORMAT_VERSION,
+        None => {
+            status.leader == Some(**id) || node.state().read().member_attributes(**id).is_some()
+        }
+    };
+    if let Some(id) = status.members.keys().find(may_be_older) {
+        return Err(Failure::Encryption(format!(
+            "encryption needs cluster version {FORMAT_VERSION}, but member {id:x} is unreachable \
+             or limited to an older version; start, upgrade or remove it"
+        )));
+    }
+    node.propose(Command::raise_cluster_version(FORMAT_VERSION)).await.map_err(Error::from)?;
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! Key rotation and promotion of a rendered deployment, which is encrypted by default.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::Value;
+use tripod::encryption::KeyFile;
+use tripod_test_support::{runbook::Runbook, wait::eventually_blocking};
+
+use super::{CENTERS, Deployment, TIMEOUT};
+use crate::encryption::{SECRETS, check_secret, files_with, metric, plaintext, secret};
+
+/// Enough Secrets for a rotation to take many batches.
+const SECRET_COUNT: usize = 300;
+
+#[tokio::test]
+async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() -> Result<()> {
+    let (mut deployment, kube) = Deployment::start("site").await?;
+    let api = deployment.api("production");
+    let create =
+        async |index| kube.call_at(api, "POST", SECRETS, &secret(&format!("s{index}"))).await;
+    stream::iter(0..SECRET_COUNT).map(create).buffer_unordered(8).try_collect::<Vec<_>>().await?;
+    let dir = deployment.dir.path().to_owned();
+    let mut book = Runbook::open("encryption", env!("CARGO_BIN_EXE_tripod"), &dir)?;
+    let old_key = KeyFile::read(&dir.join("tripod-centers/encryption.keys"))?.keys()[0].id();
+    book.replace(" deploy", " tripod-centers").replace("city.yaml", "manifest.yaml");
+    book.set("OLD_KEY", old_key).run("tripod encryption status --dir")?;
+    let refuse = |command: &str, reason: &str| {
+        eventually_blocking(reason, TIMEOUT, || {
+            let error = book.sh(command).err().context("the command succeeded")?;
+            ensure!(error.to_string().contains(reason), "{error}");
+            Ok(())
+        })
+    };
+
+    // The switch waits for a member that is down, even though the others have the key.
+    deployment.kill("recovery")?;
+    book.run("tripod encryption add-key")?;
+    assert!(book.run("tripod center render")?.contains("Keep a copy of"));
+    for name in ["production", "remote"] {
+        eventually_blocking("the new key is loaded", TIMEOUT, || {
+            ensure!(metric(deployment.http(name), "key_pending")? == 1);
+            Ok(())
+        })?;
+    }
+    refuse("tripod encryption status --dir tripod-centers --wait 2", "member recovery does not")?;
+    refuse(&book.find("tripod encryption retire-key")?, "it is the write key")?;
+
+    deployment.spawn("recovery")?;
+    eventually_blocking("a partial rotation", TIMEOUT, || {
+        let count =
+            |state| metric(deployment.http("production"), &format!("values{{state={state:?}}}"));
+        ensure!(count("old_key")? > 0 && count("current")? > 0);
+        Ok(())
+    })?;
+    let left = metric(deployment.http("production"), "values{state=\"old_key\"}")?;
+    deployment.restart_all(|config| config)?;
+    eprintln!("killed all members with {left} values left");
+    ensure!(left > 0, "the rotation was not interrupted");
+    assert!(book.run("tripod encryption status --dir")?.contains("safe to retire"));
+    assert!(book.run("tripod encryption retire-key")?.contains("Older backups still need"));
+    book.run("tripod center render")?;
+    let remote_keys = KeyFile::read(&deployment.member_dir("remote").join("encryption.keys"))?;
+    assert!(remote_keys.get(old_key).is_none());
+
+    // The promoted site restarts with only the new key.
+    check_secret(&kube, api, "s0").await?;
+    kube.call_at(api, "POST", SECRETS, &secret("last")).await?;
+    CENTERS.iter().try_for_each(|(name, ..)| deployment.kill(name))?;
+    let config = deployment.member_dir("remote").join("tripod.yaml");
+    fs::write(&config, fs::read_to_string(&config)? + "allow-anonymous-admin: true\n")?;
+    deployment.spawn("remote")?;
+    eventually_blocking("the promotion", TIMEOUT, || {
+        deployment.tripod("center promote remote --confirm west")
+    })?;
+    let api = deployment.api("remote");
+    check_secret(&kube, api, "last").await?;
+    kube.call_at(api, "POST", SECRETS, &secret("promoted")).await?;
+    let list = kube.call_at(api, "GET", SECRETS, &Value::Null).await?;
+    let items = list["items"].as_array().context("no items")?;
+    let intact = items.iter().filter(|item| item["data"] == secret("")["data"]);
+    assert_eq!(intact.count(), SECRET_COUNT + 2);
+
+    // A restore of the whole deployment needs only the rendered key files.
+    book.set("ETCDCTL_ENDPOINTS", format!("http://{}:2379", deployment.address("remote")));
+    book.set("ETCDCTL_COMMAND_TIMEOUT", "60s").set("ETCDCTL_DIAL_TIMEOUT", "60s");
+    book.sh("tripod ctl user add root:pw && tripod ctl auth enable")?;
+    book.sh("tripod snapshot save backup.db --user root:pw")?;
+    deployment.kill("remote")?;
+    assert_eq!(files_with(&plaintext(), &dir)?, "");
+    deployment.tripod("backup restore --dir tripod-centers --backup backup.db --move-aside")?;
+    deployment.restart_all(|config| config)?;
+    check_secret(&kube, deployment.api("recovery"), "promoted").await?;
+    CENTERS.iter().try_for_each(|(name, ..)| deployment.kill(name))?;
+    assert_eq!(files_with(&plaintext(), &dir)?, "");
+
+    // Rendering neither replaces a lost key nor turns encryption off.
+    let render = book.find("tripod center render")?;
+    book.sh("mv tripod-centers/encryption.keys lost")?;
+    refuse(&render, "is missing, but this deployment is encrypted")?;
+    book.sh("tripod encryption generate-key tripod-centers/encryption.keys")?;
+    refuse(&render, "restore its newest copy")?;
+    let manifest = fs::read_to_string(dir.join("manifest.yaml"))?;
+    fs::write(dir.join("manifest.yaml"), manifest.replacen('{', "{\"encryption\":false,", 1))?;
+    refuse(&render, "cannot turn 'encryption' off")?;
+    assert_eq!(KeyFile::read(&dir.join("tripod-centers/remote/encryption.keys"))?, remote_keys);
+    Ok(())
+}
