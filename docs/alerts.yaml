@@ -131,6 +131,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot delete expired or interrupted backups"
           description: "The target will fill up. Check that the member may delete from it."
+      - alert: MixedBuilds
+        expr: count by (job) (count by (job, version) (tripod_build_info)) > 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "members have run {{ $value }} different builds for a day"
+          description: "Finish the upgrade or roll it back. tripod center status names the member to restart next."
+      - alert: ClusterVersionHeldBack
+        expr: max by (job) (tripod_cluster_version) < max by (job) (tripod_build_format_version)
+        for: 7d
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster version has stayed at {{ $value }} for a week after an upgrade"
+          description: "Features of the new version are off. Remove cluster-version-max, and upgrade or remove any old member."
       - alert: ProposalsFailed
         expr: rate(etcd_server_proposals_failed_total[15m]) * 900 > 5
         labels: {severity: warning}

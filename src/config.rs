@@ -309,10 +309,10 @@ pub struct Config {
     pub backup: Backup,
     /// Start a new single-member cluster from this member's data.
     pub force_new_cluster: bool,
-    /// The highest format version that this member supports. Only tests lower it, to act as an
-    /// older build. Has no flag or file key.
-    #[doc(hidden)]
-    #[serde(skip)]
+    /// The highest format version that this member offers to its peers. The cluster version cannot
+    /// rise above it, so the previous release's number keeps a rollback possible. The member does
+    /// not start if the cluster version is already higher.
+    #[serde(rename = "cluster-version-max")]
     pub format_version_max: FormatVersion,
 }
 

@@ -34,7 +34,8 @@ pub enum Error {
     /// The data was written by a newer build.
     #[error(
         "{} has format version {version}, but this build supports up to {max}: start the member \
-         with a newer build, or restore a snapshot into a new cluster",
+         with a newer build and without a lower --cluster-version-max, or restore a snapshot into \
+         a new cluster",
         dir.display()
     )]
     NewerFormat {

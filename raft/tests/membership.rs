@@ -334,8 +334,8 @@ async fn new_commands_wait_until_every_member_supports_them() {
     cluster.start(5);
     leader.add_learner(5, TestNetwork::peer(5)).await.unwrap();
     let joined = cluster.node(5);
-    eventually("the new member has the version", || (joined.cluster_version() == 2).then_some(()))
-        .await;
+    let has_version = || (joined.cluster_version() == leader.cluster_version()).then_some(());
+    eventually("the new member has the version", has_version).await;
     eventually("a snapshot", || (joined.metrics().snapshots_received > 0).then_some(())).await;
     cluster.shutdown().await;
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, FormatVersion};
+
 use super::{AuthTokenError, ClusterError, Config, TlsFiles, TlsVersion, UrlError, Urls, duration};
 
 /// Maximum election timeout, as in etcd.
@@ -60,6 +62,11 @@ pub enum ConfigError {
     AuthTokenTtl,
     #[error("--compact-hash-check-time must be >0 (set to {0})")]
     CompactHashCheckTime(String),
+    #[error(
+        "cluster-version-max must be between {FORMAT_VERSION_MIN} and {FORMAT_VERSION_MAX}, the \
+         highest version that this build supports (set to {0})"
+    )]
+    ClusterVersionMax(FormatVersion),
     #[error("--max-txn-ops must be >0")]
     MaxTxnOps,
     #[error("--max-request-bytes must be >0")]
@@ -148,6 +155,9 @@ impl Config {
         self.auto_compaction()?;
         self.validate_auth()?;
         self.initial_cluster.check_duplicates().map_err(ConfigError::Cluster)?;
+        if !(FORMAT_VERSION_MIN..=FORMAT_VERSION_MAX).contains(&self.format_version_max) {
+            return Err(ConfigError::ClusterVersionMax(self.format_version_max));
+        }
         if self.max_txn_ops == 0 {
             return Err(ConfigError::MaxTxnOps);
         }

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tripod_raft::{MetricsSnapshot, RaftNode, Status};
+use tripod_storage::version::FORMAT_VERSION_MAX;
 
 use super::text::TextEncoder;
 use crate::client::{ClientStats, MaintenanceMetrics};
@@ -108,7 +109,9 @@ pub(super) fn encryption(text: &mut TextEncoder, state: &crate::encryption::Encr
 pub(super) fn versions(text: &mut TextEncoder, node: &RaftNode, status: &Status) {
     let help = "Highest format version that members may use.";
     text.gauge("tripod_cluster_version", help, node.cluster_version());
-    let help = "Highest format version that the member supports.";
+    let help = "Highest format version that this build supports, whatever the configured limit.";
+    text.gauge("tripod_build_format_version", help, FORMAT_VERSION_MAX);
+    let help = "Highest format version that the member supports and its configuration allows.";
     let mut family = text.family("tripod_member_format_version", "gauge", help);
     for id in status.members.keys() {
         if let Some(version) = node.member_version(*id) {

@@ -14,8 +14,8 @@ use tripod_test_support::{
     wait,
 };
 
-/// Makes a member act as a build that supports at most this version.
-const VERSION_MAX: &str = "TRIPOD_TEST_FORMAT_VERSION_MAX";
+/// `--cluster-version-max`, which makes a member act as a build that supports at most this version.
+const VERSION_MAX: &str = "ETCD_CLUSTER_VERSION_MAX";
 
 /// Returns the cluster version and the sorted versions of all members, as `member` reports them.
 async fn versions(member: &Member) -> Result<(u32, Vec<u32>)> {
@@ -58,6 +58,14 @@ async fn add_learner(cluster: &mut Cluster, version: &str) -> Result<usize> {
     .await?;
     cluster.members[index].set_env(VERSION_MAX, version);
     Ok(index)
+}
+
+async fn start_at_version_2() -> Result<Cluster> {
+    let mut cluster = Cluster::prepare(Options::candidate(1)?)?;
+    cluster.members[0].set_env(VERSION_MAX, "2");
+    cluster.start_stopped().await?;
+    wait_for_versions(&cluster.members[0], 2, &[2]).await?;
+    Ok(cluster)
 }
 
 fn restart_as(member: &mut Member, version: &str) -> Result<()> {
@@ -112,8 +120,7 @@ async fn cluster_version_rises_once_every_member_is_upgraded() -> Result<()> {
 
 #[tokio::test]
 async fn a_member_that_is_too_old_cannot_join() -> Result<()> {
-    let mut cluster = Cluster::start(Options::candidate(1)?).await?;
-    wait_for_versions(&cluster.members[0], 2, &[2]).await?;
+    let mut cluster = start_at_version_2().await?;
     let index = add_learner(&mut cluster, "1").await?;
     let learner = &mut cluster.members[index];
     learner.start()?;
@@ -143,8 +150,7 @@ fn list_files(dir: &Path) -> Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
 #[tokio::test]
 async fn a_newer_data_directory_is_refused_and_left_unchanged() -> Result<()> {
     const ERROR: &str = "has format version 2, but this build supports up to 1";
-    let mut cluster = Cluster::start(Options::candidate(1)?).await?;
-    wait_for_versions(&cluster.members[0], 2, &[2]).await?;
+    let mut cluster = start_at_version_2().await?;
     let member = &mut cluster.members[0];
     member.client().put("key", "value").await?;
     member.stop()?;

@@ -17,7 +17,6 @@ mod dev;
 mod dns;
 mod encryption;
 mod flags;
-mod format_version;
 mod kubeconfig;
 mod logging;
 mod node;

@@ -17,7 +17,7 @@ use tripod::{
 use super::{
     EXIT_FAILURE, EXIT_USAGE, dns,
     flags::{self, Notice, Parsed},
-    format_version, logging, runtime,
+    logging, runtime,
     signals::StopSignals,
     systemd, version,
 };
@@ -25,13 +25,12 @@ use super::{
 /// Runs `serve` with the arguments that follow it. `bin_name` is the name shown in help.
 pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
     match flags::parse_with_host(args, std::env::vars_os().filter_map(utf8), default_host) {
-        Ok(Parsed::Run(mut config, notices)) => match (dns::resolver(), format_version::max()) {
-            (Ok(resolver), Ok(version_max)) => {
+        Ok(Parsed::Run(mut config, notices)) => match dns::resolver() {
+            Ok(resolver) => {
                 config.dns_resolver = resolver;
-                config.format_version_max = version_max;
                 run_member(*config, &notices)
             }
-            (Err(reason), _) | (_, Err(reason)) => {
+            Err(reason) => {
                 eprintln!("{reason}");
                 ExitCode::from(EXIT_USAGE)
             }

@@ -191,6 +191,9 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     for member in center_members(manifest) {
         text += &format!("  - \"{member}\"\n");
     }
+    if let Some(max) = &manifest.cluster_version_max {
+        text += &format!("cluster-version-max: {}\n", max.value);
+    }
     let learners = peers(manifest, true);
     if !learners.is_empty() {
         text += &format!("initial-learners: {learners}\n");

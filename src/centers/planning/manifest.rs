@@ -8,10 +8,11 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
+use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, FormatVersion};
 
 use crate::{
     centers::planning::{durability::majority, lifetime::Lifetime},
-    config::{Backup, Orchestrator, PoolRange},
+    config::{Backup, ConfigError, Orchestrator, PoolRange},
     durability::{Durability, WhenSiteLost},
 };
 
@@ -48,6 +49,10 @@ pub struct Manifest {
     /// Network round-trip times.
     #[schemars(with = "RoundTrips")]
     pub round_trip_ms: Spanned<RoundTrips>,
+    /// Keeps the cluster version from rising above this, so that an upgrade can be rolled back.
+    #[serde(default)]
+    #[schemars(with = "Option<FormatVersion>")]
+    pub cluster_version_max: Option<Spanned<FormatVersion>>,
     /// Deprecated and ignored: vote suspension was removed.
     #[serde(default)]
     pub lost_center_seconds: u32,
@@ -341,6 +346,11 @@ impl Manifest {
             && let Err(reason) = validate_backup(value)
         {
             return invalid(*location, format!("backup: {reason}"));
+        }
+        if let Some(max) = &self.cluster_version_max
+            && !(FORMAT_VERSION_MIN..=FORMAT_VERSION_MAX).contains(&max.value)
+        {
+            return invalid(max.referenced, ConfigError::ClusterVersionMax(max.value).to_string());
         }
         let root = self.cluster.referenced;
         if self.centers.is_empty() || self.centers.len() > CENTERS_MAX {

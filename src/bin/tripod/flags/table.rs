@@ -115,6 +115,7 @@ static CLUSTERING: &[Flag] = &[
     set(&["initial-cluster-token"], "initial-cluster-token", Str, "etcd-cluster", "Token that distinguishes clusters bootstrapped with the same URLs."),
     set(&["advertise-client-urls"], "advertise-client-urls", Url, "http://localhost:2379", "Client URLs advertised to clients and other members."),
     set(&["strict-reconfig-check"], "strict-reconfig-check", Bool, "true", "Reject membership changes that would cause a loss of quorum."),
+    set(&["cluster-version-max"], "cluster-version-max", Uint32, "", "Keep the cluster version from rising above this, so that an upgrade can still be rolled back; defaults to the highest that this build supports."),
     set(&["pre-vote"], "pre-vote", Bool, "true", "Run Raft's pre-vote phase before starting an election."),
     set(&["auto-compaction-mode"], "auto-compaction-mode", Str, "periodic", "Retention mode: 'periodic' (by age) or 'revision' (by revision count)."),
     set(&["auto-compaction-retention"], "auto-compaction-retention", Str, "", "History to retain: a duration ('1h'), hours ('5') or a revision count; 0 disables. Defaults to 5m with the Kubernetes API enabled, otherwise 0."),
