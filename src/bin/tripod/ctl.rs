@@ -92,6 +92,11 @@ pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
     }
 }
 
+/// Returns the command tree under the given name, for completion.
+pub(super) fn command(name: &'static str) -> clap::Command {
+    args::command(name)
+}
+
 /// Generates a completion script for `bin_name`, which may include a subcommand (`tripod ctl`).
 fn completion(bin_name: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
     let mut command = match bin_name.split_once(' ') {

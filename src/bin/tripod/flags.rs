@@ -20,7 +20,7 @@ mod value;
 
 use std::{fmt, net::IpAddr};
 
-pub(crate) use help::usage;
+pub(crate) use help::{completion_command, usage};
 use serde_json::{Map, Value};
 use tripod::config::{Config, ConfigError};
 

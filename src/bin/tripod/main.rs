@@ -12,6 +12,7 @@ mod backup;
 mod bench;
 mod center;
 mod certs;
+mod completion;
 mod ctl;
 mod dev;
 mod dns;
@@ -27,7 +28,7 @@ mod version;
 
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 /// The command failed.
 const EXIT_FAILURE: u8 = 1;
@@ -89,6 +90,11 @@ enum Command {
     /// Return keys to an earlier revision or a backup (see 'tripod undo --help')
     #[command(disable_help_flag = true)]
     Undo,
+    /// Print a completion script for a shell
+    Completion {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
     /// Run etcdctl-compatible client commands (see 'tripod ctl --help')
     #[command(disable_help_flag = true)]
     Ctl {
@@ -161,6 +167,7 @@ fn run(args: &[OsString]) -> ExitCode {
         Some(Command::Center(command)) => center::run(command),
         Some(Command::Encryption(command)) => encryption::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
+        Some(Command::Completion { shell }) => completion::run(Cli::command(), shell),
         // Handled above.
         Some(Command::Snapshot { .. } | Command::Diff | Command::Undo) => {
             ExitCode::from(EXIT_USAGE)
