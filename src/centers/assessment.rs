@@ -11,12 +11,13 @@ mod links;
 mod problems;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod view;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use tripod_raft::SiteLoss;
-use tripod_storage::Revision;
+use tripod_storage::{Revision, version::FormatVersion};
 
 use self::view::View;
 pub use self::{
@@ -24,8 +25,9 @@ pub use self::{
     certificates::{CertificateWarning, EXPIRY_WARNING_S, OPERATOR_CERTIFICATE, TrustedCa},
     links::{Link, LinkState},
     problems::{Problem, ProblemKind},
+    upgrade::Upgrade,
 };
-use super::recovery::MemberReport;
+use super::recovery::{Build, MemberReport};
 use crate::net::tls::CertificateStatus;
 
 /// Everything that an observer knows about a cluster.
@@ -35,6 +37,10 @@ pub struct Observations {
     pub cluster: String,
     /// The site of the most preferred center. Empty if the cluster has no recovery API.
     pub primary_site: String,
+    /// The observer's build. Members with an older one are outdated.
+    pub build: Option<Build>,
+    /// The format version that members should offer according to the manifest, if there is one.
+    pub format_version: Option<FormatVersion>,
     /// Every expected member, in display order.
     pub members: Vec<Observation>,
     /// The current RPO of each site according to the leader, if it was asked.
@@ -153,6 +159,8 @@ pub struct Assessment {
     pub alarms: Vec<String>,
     /// The members, in the order of the observations.
     pub members: Vec<MemberAssessment>,
+    /// The cluster version, and which members are safe to restart.
+    pub upgrade: Upgrade,
     /// The links between centers.
     pub links: Vec<Link>,
     /// The RPO of each site for which there is one.
@@ -181,6 +189,10 @@ pub struct MemberAssessment {
     pub state: MemberState,
     /// Whether the current membership lists it as a learner.
     pub is_learner: bool,
+    /// The Tripod version that it runs.
+    pub build_version: Option<String>,
+    /// The highest format version that its build supports and its configuration allows.
+    pub format_version: Option<FormatVersion>,
     /// Its epoch.
     pub epoch: Option<u64>,
     /// The number of committed log entries that it lacks.
@@ -232,6 +244,7 @@ pub fn assess(observations: &Observations) -> Assessment {
         leader: view.leader.clone(),
         revision: view.raft().map(|raft| raft.revision),
         alarms: view.alarms().to_vec(),
+        upgrade: upgrade::assess(&view),
         links: links::between_centers(&view),
         rpo: rpo(&view),
         next: advice.or_else(|| certificates::next_step(&certificate_warnings)),

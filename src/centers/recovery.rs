@@ -21,7 +21,7 @@ pub use action::{
 };
 pub use client::{RecoveryClient, RequestError};
 pub use report::{
-    Archive, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
+    Archive, Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
 };
 
 /// The prefix of all paths.

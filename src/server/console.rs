@@ -13,7 +13,7 @@ use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
         history::{History, Sample},
-        recovery::{ClusterReport, MemberReport, PeerContact, Phase},
+        recovery::{Build, ClusterReport, MemberReport, PeerContact, Phase},
     },
     client::{
         Client,
@@ -140,6 +140,8 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             phase: Phase::Serving,
             cluster_id: client.identity().cluster_id,
             member_id: id,
+            build: (id == status.node_id).then(Build::current),
+            format_version_max: node.member_version(id).unwrap_or(0),
             raft: Some(raft.clone()),
             peers: contacts.clone().collect(),
             certificates: tls.certificates,

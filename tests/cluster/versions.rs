@@ -8,9 +8,13 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use serde_json::{Value, json};
 use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_storage::version::FORMAT_VERSION_MAX;
 use tripod_test_support::{
+    binary,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
+    runbook::Runbook,
     wait,
 };
 
@@ -131,6 +135,52 @@ async fn a_member_that_is_too_old_cannot_join() -> Result<()> {
     learner.set_env(VERSION_MAX, "2");
     learner.start()?;
     wait_for_versions(&cluster.members[index], 2, &[2, 2]).await?;
+    cluster.close()
+}
+
+#[tokio::test]
+async fn one_member_holds_the_version_of_a_cluster_without_a_manifest() -> Result<()> {
+    let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
+    cluster.members[2].add_flag("--cluster-version-max=2");
+    cluster.start_stopped().await?;
+    let (dir, url) = (tempfile::tempdir()?, cluster.members[0].client_url());
+    let mut runbook = Runbook::open("upgrade", binary::tripod(), dir.path())?;
+    let command =
+        runbook.replace("http://10.0.0.1:2379", url).find("tripod center status --end")?;
+    let status = |flags: &str| runbook.sh(&format!("{command} {flags}"));
+    let wait_for = |versions: Value| {
+        wait::eventually_blocking("the versions", START_TIMEOUT, || {
+            let status: Value = serde_json::from_str(&status("--json")?)?;
+            let of_members = |field: &str| [0, 1, 2].map(|index| &status["members"][index][field]);
+            let found = json!([status["upgrade"]["clusterVersion"], of_members("formatVersion")]);
+            ensure!(found == versions && status["upgrade"]["isComplete"] == true, "{status:#}");
+            ensure!(of_members("buildVersion") == [&json!(tripod::version::TRIPOD); 3]);
+            Ok(())
+        })
+    };
+    let max = FORMAT_VERSION_MAX;
+    wait_for(json!([2, [max, max, 2]]))?;
+    let text = wait::eventually_blocking("the status", START_TIMEOUT, || status(""))?;
+    ensure!(text.contains("cluster version 2,") && text.contains("holds version 2"), "{text}");
+    wait::eventually_blocking("m2 is safe", START_TIMEOUT, || status("--safe-to-restart m2"))?;
+    let metrics = cluster.members[2].http().get("/metrics")?.text();
+    ensure!(metrics.contains(&format!("\ntripod_build_format_version {max}\n")), "{metrics}");
+
+    cluster.members[2].stop()?;
+    for (flags, reason) in [
+        ("--safe-to-restart m1", "m2 must be up and caught up first"),
+        ("--safe-to-restart m9", "no member m9"),
+        ("--restart-next", "the upgrade must wait"),
+    ] {
+        wait::eventually_blocking(flags, START_TIMEOUT, || {
+            let result = status(flags).map_err(|error| error.to_string());
+            ensure!(result.as_ref().is_err_and(|error| error.contains(reason)), "{result:?}");
+            Ok(())
+        })?;
+    }
+    cluster.members[2].remove_flag("--cluster-version-max=2");
+    cluster.members[2].start()?;
+    wait_for(json!([max, [max, max, max]]))?;
     cluster.close()
 }
 

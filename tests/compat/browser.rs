@@ -103,7 +103,9 @@ async fn console_guides_through_loss_of_primary_site() -> Result<()> {
     client.put("tripod/drills/1700000001", "not JSON").await?;
     let drills = ["<td>&lt;img src=x&gt;</td>", "<td>1.7 s</td>", "0 of 512", "invalid report"];
     let healthy = [">healthy<", r#"data-link="up""#, "0 pods on 1 ready node", "RPO if it is lost"];
-    let page = wait_for_page(&cluster.members[2], &[healthy, drills].concat())?;
+    let versions =
+        ["<dt>Cluster version</dt>", r#"class="version muted">"#, "at a time: m", ", format "];
+    let page = wait_for_page(&cluster.members[2], &[healthy, drills, versions].concat())?;
     ensure!(!page.contains("<img"), "stored data became markup: {page}");
 
     cluster.members[0].kill()?;

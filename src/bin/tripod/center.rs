@@ -19,6 +19,7 @@ mod local_cluster;
 mod local_node;
 mod promote;
 mod render;
+mod restart;
 mod status;
 mod wan;
 
@@ -83,7 +84,7 @@ pub(crate) enum CenterCommand {
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
-    /// Show members, links, RPO and the next command to run; fails unless the cluster is healthy
+    /// Show members, versions, links, RPO and what to do next; fails unless the cluster is healthy
     Status(health::StatusArgs),
     /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),

@@ -1,6 +1,8 @@
 //! Version strings.
 
 pub(crate) use tripod::version::ETCD as ETCD_VERSION;
+use tripod::version::TRIPOD;
+use tripod_storage::version::FORMAT_VERSION_MAX;
 
 /// Returns the output of `etcd --version`. Test suites parse the first line.
 pub(crate) fn etcd_text() -> String {
@@ -14,7 +16,7 @@ pub(crate) fn etcd_text() -> String {
 
 /// Returns the text that follows the binary name in `tripod --version`.
 pub(crate) fn tripod_text() -> String {
-    format!("{} (etcd {ETCD_VERSION} interface)", env!("CARGO_PKG_VERSION"))
+    format!("{TRIPOD} (format version {FORMAT_VERSION_MAX}, etcd {ETCD_VERSION} interface)")
 }
 
 /// Maps a Rust architecture name to its `GOARCH` equivalent.

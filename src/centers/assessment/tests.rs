@@ -290,3 +290,77 @@ fn alarms_degrade_the_cluster() {
         assert_eq!(check(&raised, Health::Degraded, ALL_UP, command).alarms, [alarm]);
     }
 }
+
+const ALL: &str = "p1 p2 d1 d2 r1 r2 r3";
+
+/// A cluster at version 2 that runs a build which does not report itself, seen from a newer one.
+fn before_upgrade() -> Observations {
+    let build = Some(Build { version: "0.10.0".into(), format_version: 3 });
+    Observations { build, format_version: Some(2), ..healthy() }
+        .edit(ALL, |report| report.format_version_max = 2)
+        .raft(ALL, |raft| (raft.cluster_version, raft.ack_set) = (2, vec![5, 6, 7]))
+}
+
+fn install(observations: Observations, names: &str, version: &str) -> Observations {
+    let build = Build { version: version.into(), format_version: 3 };
+    observations.edit(names, |report| report.build = Some(build.clone()))
+}
+
+#[test]
+fn upgrade_takes_learners_then_followers_then_the_leader() {
+    let (mut observations, mut order) = (before_upgrade(), Vec::new());
+    while let Some(next) = assess(&observations).upgrade.next {
+        observations = install(observations, &next, "0.10.0");
+        order.push(next);
+    }
+    assert_eq!(order.join(" "), "r2 r3 r1 p2 d1 d2 p1");
+    let held = assess(&observations).upgrade;
+    assert!(held.is_complete && held.summary.contains("holds version 2"), "{held:?}");
+    assert!(!assess(&observations.clone().down("r3")).upgrade.is_complete);
+    observations.format_version = Some(3);
+    assert_eq!(assess(&observations).upgrade.outdated, order, "the manifest ends the hold");
+}
+
+#[test]
+fn builds_are_ordered_by_version() {
+    for (version, is_outdated) in [("0.9.0", true), ("0.10.0-rc.1", true), ("0.10.0", false)] {
+        let upgrade = assess(&install(before_upgrade(), ALL, version)).upgrade;
+        assert_eq!(upgrade.is_complete, !is_outdated, "{version}");
+    }
+    let mixed = install(install(before_upgrade(), ALL, "0.10.0+git2"), "d1", "0.10.0+git1");
+    assert_eq!(assess(&mixed).upgrade.outdated, ["d1"]);
+}
+
+#[test]
+fn restarts_wait_for_catch_up_quorum_and_site_durability() {
+    let keep = |ids: &'static [u64]| {
+        before_upgrade().raft(ALL, |raft| {
+            raft.members.retain(|member| ids.contains(&member.id));
+            raft.ack_set.retain(|id| ids.contains(id));
+        })
+    };
+    let lagging = before_upgrade().raft("p1 p2 d1 d2 r1 r3", |raft| {
+        (raft.applied_index, raft.last_log_index) = (5_000, 5_000);
+    });
+    let starting = before_upgrade().edit("r2", |report| report.phase = Phase::Starting);
+    for (observations, name, reason) in [
+        (before_upgrade(), "p1", ""),
+        (before_upgrade().down("r2"), "r2", ""),
+        (before_upgrade().down("r2"), "d1", "r2 must be up and caught up first"),
+        (lagging, "r3", "r2 must be up"),
+        (starting, "r3", "r2 must be up"),
+        (before_upgrade().down("d1 d2").hide("p2"), "p2", "2 of 5 voters"),
+        (before_upgrade().down("r2").hide("r3"), "r3", "site-durable"),
+        (before_upgrade().leaderless(), "d1", "no leader"),
+        (keep(&[1, 2]), "p2", "1 of 2 voters"),
+        (keep(&[1, 2, 5]), "r1", "site-durable"),
+        (keep(&[1, 2, 5]), "p2", ""),
+        (before_upgrade().fence(REMOTE, 0), "p2", "promotion"),
+    ] {
+        let upgrade = assess(&observations).upgrade;
+        let found = upgrade.unsafe_to_restart.get(name).map_or("", String::as_str);
+        assert!(found.contains(reason) && found.is_empty() == reason.is_empty(), "{name}: {found}");
+    }
+    let only_remote_left = install(keep(&[1, 2, 5]), "p2 d1 d2 r2 r3", "0.10.0");
+    assert_eq!(assess(&only_remote_left).upgrade.next, None, "the leader still goes last");
+}

@@ -91,7 +91,7 @@ impl<'a> View<'a> {
         self.has_left(report) || has_other_id && is_comparable
     }
 
-    fn name_of(&self, id: u64) -> String {
+    pub(super) fn name_of(&self, id: u64) -> String {
         let mut members = self.observations.members.iter();
         let has_id = |report: &MemberReport| report.member_id == id && !self.is_foreign(report);
         let observed = members.find(|member| member.report.as_ref().is_some_and(has_id));
@@ -128,6 +128,8 @@ impl<'a> View<'a> {
             site: site.clone(),
             state,
             is_learner,
+            build_version: report.as_ref().and_then(|it| Some(it.build.as_ref()?.version.clone())),
+            format_version: report.as_ref().map(|it| it.format_version_max).filter(|it| *it != 0),
             epoch: report.as_ref().filter(|_| state != MemberState::Foreign).map(|it| it.epoch),
             lag_entries: member.lag_entries.or_else(compared).filter(|_| is_replica),
             last_contact_ms: contacts.filter_map(|peer| peer.last_contact_ms).min(),

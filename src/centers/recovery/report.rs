@@ -5,7 +5,11 @@
 
 use serde::{Deserialize, Serialize};
 use tripod_raft::LogSummary;
-use tripod_storage::{Revision, apply::Promotion, version::FormatVersion};
+use tripod_storage::{
+    Revision,
+    apply::Promotion,
+    version::{FORMAT_VERSION_MAX, FormatVersion},
+};
 
 use super::Decision;
 use crate::net::tls::CertificateStatus;
@@ -38,6 +42,24 @@ impl Phase {
     }
 }
 
+/// Identifies a binary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Build {
+    /// The Tripod version, as in `tripod --version`.
+    pub version: String,
+    /// The highest format version that it supports.
+    pub format_version: FormatVersion,
+}
+
+impl Build {
+    /// Returns the build of this process.
+    #[must_use]
+    pub fn current() -> Self {
+        Self { version: crate::version::TRIPOD.to_owned(), format_version: FORMAT_VERSION_MAX }
+    }
+}
+
 /// The state of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -52,7 +74,9 @@ pub struct MemberReport {
     pub site: String,
     /// Its advertised peer URLs.
     pub peer_urls: Vec<String>,
-    /// The highest format version that its build supports.
+    /// Its build. Builds of format version 2 do not report it.
+    pub build: Option<Build>,
+    /// The highest format version that its build supports and its configuration allows.
     pub format_version_max: FormatVersion,
     /// Its phase.
     pub phase: Phase,

@@ -76,6 +76,8 @@ pub(super) async fn overview(
         header: header(head),
         leader: overview.leader,
         cluster_version: client.node().cluster_version().into(),
+        build_version: crate::version::TRIPOD.to_owned(),
+        build_format_version: tripod_storage::version::FORMAT_VERSION_MAX.into(),
         members: overview.members.into_iter().map(member).collect(),
         site_losses: overview.site_losses.into_iter().map(site_loss).collect(),
         workloads: overview.workloads.into_iter().map(workload).collect(),

@@ -18,8 +18,8 @@ use crate::{
     centers::{
         planning::promotion::{Promise, Sites},
         recovery::{
-            Archive, ClusterReport, Decision, MemberReport, MembershipEntry, PeerContact, Phase,
-            RaftReport,
+            Archive, Build, ClusterReport, Decision, MemberReport, MembershipEntry, PeerContact,
+            Phase, RaftReport,
         },
     },
     config::{CenterMember, Config},
@@ -292,6 +292,7 @@ impl Recovery {
         let config = &self.config;
         let tls = self.certificates.inventory.report();
         MemberReport {
+            build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
             cluster: config.initial_cluster_token.clone(),
             name: config.name.clone(),

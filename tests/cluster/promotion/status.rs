@@ -95,6 +95,19 @@ fn status_names_the_next_command_at_each_step_of_a_site_loss() -> Result<()> {
 }
 
 #[test]
+fn status_orders_restarts_and_waits_for_the_previous_member() -> Result<()> {
+    let mut sites = Sites::up(&json!({ "cluster-version-max": 2 }))?;
+    wait_for_text(&sites, &["cluster version 2,", "at a time: r2, r3, r1, ", "holds version 2"])?;
+    let console = sites.http("p1").get("/ui/data")?.json()?;
+    let member = &console["assessment"]["members"][0];
+    ensure!(member["buildVersion"] == tripod::version::TRIPOD && member["formatVersion"] == 2);
+    sites.kill(&["r2"])?;
+    sites.refuse("center status --safe-to-restart r3", "r2 must be up and caught up first")?;
+    sites.start(&["r2"])?;
+    eventually_blocking("r3", TIMEOUT, || sites.run("center status --safe-to-restart r3")).map(drop)
+}
+
+#[test]
 fn status_shows_waiting_and_foreign_members() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
     sites.kill(&ALL)?;

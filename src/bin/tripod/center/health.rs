@@ -1,11 +1,12 @@
 //! `tripod center status`: asks every member for its report and prints the library's assessment.
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use futures::future::{join, join_all};
 use tokio::time::timeout;
 use tripod::{
@@ -15,17 +16,18 @@ use tripod::{
             Assessment, Health, LinkState, MemberAssessment, MemberState, Observation,
             Observations, assess,
         },
-        recovery::{MemberReport, MembershipEntry, Phase, RaftReport, RequestError},
+        recovery::{Build, MemberReport, MembershipEntry, Phase, RaftReport, RequestError},
     },
     config::CenterMember,
-    etcd::proto::etcdserverpb::{Member, StatusResponse},
+    etcd::proto::etcdserverpb::{Member, OverviewResponse, StatusResponse},
 };
 use tripod_raft::{ReplicationLag, SiteLoss};
+use tripod_storage::version::{FORMAT_VERSION_MAX, FormatVersion};
 
 use super::{
     DEFAULT_DIR,
     deployment::{Deployment, REPORT_TIMEOUT},
-    expiry, render,
+    expiry, render, restart,
 };
 use crate::ctl::RemoteClient;
 
@@ -35,9 +37,20 @@ pub(crate) struct StatusArgs {
     /// Directory created by 'render' or 'up'
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
+    /// Comma-separated client URLs of a cluster without a manifest; credentials are taken from the
+    /// ETCDCTL_* variables
+    #[arg(long, value_name = "URLS", conflicts_with = "dir")]
+    endpoints: Option<String>,
     /// Print the status as JSON
     #[arg(long)]
     json: bool,
+    /// Only check that this member is safe to restart; fails with the reason if it is not
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["json", "restart_next"])]
+    safe_to_restart: Option<String>,
+    /// Only print the member to upgrade next, or nothing if the upgrade is complete; fails with the
+    /// reason if it must wait
+    #[arg(long, conflicts_with = "json")]
+    restart_next: bool,
 }
 
 /// Prints the cluster's status.
@@ -45,7 +58,19 @@ pub(crate) struct StatusArgs {
 /// # Errors
 /// Fails after printing it unless the cluster is healthy, so that scripts can detect that.
 pub(super) async fn show(args: &StatusArgs) -> anyhow::Result<()> {
-    let assessment = assess(&observe(&Deployment::load(&args.dir)?).await?);
+    let assessment = assess(&match &args.endpoints {
+        Some(endpoints) => Box::pin(observe_endpoints(endpoints)).await?,
+        None => Box::pin(observe(&Deployment::load(&args.dir)?)).await?,
+    });
+    if let Some(name) = &args.safe_to_restart {
+        return restart::check(&assessment.upgrade, name);
+    }
+    if args.restart_next {
+        if let Some(name) = restart::next(&assessment.upgrade)? {
+            output::print_line(name);
+        }
+        return Ok(());
+    }
     let text =
         if args.json { serde_json::to_string_pretty(&assessment)? } else { format(&assessment) };
     output::print_line(&text);
@@ -78,8 +103,11 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
         Some((member, _)) => fetch_status(&client, member).await.ok(),
         None => None,
     };
+    let version_max = manifest.cluster_version_max.as_ref().map(|max| max.value);
     Ok(Observations {
         cluster: manifest.cluster.value.clone(),
+        build: Some(Build::current()),
+        format_version: Some(version_max.unwrap_or(FORMAT_VERSION_MAX)),
         primary_site: deployment.sites().primary.to_owned(),
         local_certificates: expiry::local_certificates(dir, &observed),
         members: observed,
@@ -87,6 +115,71 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
         dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
         time,
     })
+}
+
+/// Observes the members that one of `endpoints` lists.
+async fn observe_endpoints(endpoints: &str) -> anyhow::Result<Observations> {
+    let utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+        Some((name.into_string().ok()?, value.into_string().ok()?))
+    };
+    let mut env: Vec<(String, String)> = std::env::vars_os().filter_map(utf8).collect();
+    env.retain(|(name, _)| name != "ETCDCTL_ENDPOINTS");
+    env.push(("ETCDCTL_ENDPOINTS".to_owned(), endpoints.to_owned()));
+    let client = RemoteClient::new(&env)?;
+    let members = client.members().await;
+    let mut members = members.with_context(|| format!("cannot list the members at {endpoints}"))?;
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let sites: BTreeSet<&String> = members.iter().map(|member| &member.site).collect();
+    ensure!(
+        sites.iter().filter(|site| !site.is_empty()).count() < 2,
+        "the cluster spans several sites, and --endpoints cannot assess site durability; use --dir, \
+         or open /ui on a member"
+    );
+    let observe = async |Member { id, name, center, site, client_ur_ls: urls, .. }: Member| {
+        let report = match urls.first() {
+            Some(url) => derive_report(&client, url).await,
+            None => Err(anyhow::anyhow!("the member has never started")),
+        };
+        let error = report.as_ref().err().map(|error| format!("{error:#}"));
+        let name = if name.is_empty() { format!("{id:x}") } else { name };
+        Observation { name, center, site, report: report.ok(), error, ..Observation::default() }
+    };
+    let members = join_all(members.into_iter().map(observe)).await;
+    let id = members.iter().find_map(|member| Some(member.report.as_ref()?.cluster_id));
+    Ok(Observations {
+        cluster: or_unknown(id.map(|id| format!("{id:x}"))),
+        build: Some(Build::current()),
+        members,
+        time: jiff::Timestamp::now(),
+        ..Observations::default()
+    })
+}
+
+/// Builds the report of a member without the recovery API from its gRPC responses.
+async fn derive_report(client: &RemoteClient, url: &str) -> anyhow::Result<MemberReport> {
+    let client = client.for_endpoint(url)?;
+    let local = timeout(REPORT_TIMEOUT, join(client.status(), client.members()));
+    // The overview needs a leader.
+    let (local, overview) = join(local, timeout(REPORT_TIMEOUT, client.overview())).await;
+    let (status, members) = local?;
+    // A learner does not list the members.
+    let mut report = report_from_status(status?, members.unwrap_or_default());
+    if let Ok(Ok(overview)) = overview {
+        add_versions(&mut report, overview);
+    }
+    Ok(report)
+}
+
+fn add_versions(report: &mut MemberReport, overview: OverviewResponse) {
+    let version = |number: u32| FormatVersion::try_from(number).unwrap_or(FormatVersion::MAX);
+    let own = overview.members.iter().find(|member| member.id == report.member_id);
+    report.format_version_max = own.map_or(0, |own| version(own.format_version_max));
+    if let Some(raft) = &mut report.raft {
+        raft.cluster_version = version(overview.cluster_version);
+    }
+    let format_version = version(overview.build_format_version);
+    let build = Build { version: overview.build_version, format_version };
+    report.build = (format_version != 0).then_some(build);
 }
 
 async fn fetch_report(
@@ -97,11 +190,7 @@ async fn fetch_report(
     match deployment.client(&member.name)?.report(REPORT_TIMEOUT).await {
         // A member that was restored by hand, or rendered by an older version, has no recovery API.
         Err(RequestError::Rejected { status: 404, .. }) => {
-            let client = client.for_endpoint(&member.client_url.to_string())?;
-            let (status, members) = (client.status(), client.members());
-            let (status, members) = timeout(REPORT_TIMEOUT, join(status, members)).await?;
-            // A learner does not list the members.
-            Ok(report_from_status(status?, members.unwrap_or_default()))
+            Box::pin(derive_report(client, &member.client_url.to_string())).await
         }
         report => Ok(report?),
     }
@@ -162,7 +251,9 @@ fn format(assessment: &Assessment) -> String {
     let Assessment { cluster, summary, alarms, members, links, rpo, problems, .. } = assessment;
     let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
     let (epoch, revision) = (or_unknown(assessment.epoch), or_unknown(assessment.revision));
-    let headings = ["member", "center", "site", "state", "epoch", "lag (entries)"];
+    let version = or_unknown(assessment.upgrade.cluster_version);
+    let headings =
+        ["member", "center", "site", "state", "build", "format", "epoch", "lag (entries)"];
     let links = links.iter().map(|link| {
         let state = match (link.state, link.round_trip_ms) {
             (LinkState::Up, Some(ms)) => format!("up ({ms:.1} ms)"),
@@ -179,10 +270,11 @@ fn format(assessment: &Assessment) -> String {
         assessment.next.iter().map(|next| format!("Next: {}\n  {}", next.reason, next.command));
     let sections: &[Vec<String>] = &[
         vec![format!(
-            "Cluster {cluster}: {summary}\nEpoch {epoch}, revision {revision}, alarms: {alarms}"
+            "Cluster {cluster}: {summary}\nEpoch {epoch}, revision {revision}, \
+             cluster version {version}, alarms: {alarms}"
         )],
         vec![output::table(&headings, &members.iter().map(row).collect::<Vec<_>>())],
-        links.chain(rpo).collect(),
+        links.chain(rpo).chain(restart::describe(&assessment.upgrade)).collect(),
         problems.chain(members.iter().filter_map(explain)).collect(),
         expiry::format(assessment),
         next.collect(),
@@ -193,7 +285,18 @@ fn format(assessment: &Assessment) -> String {
 
 fn row(member: &MemberAssessment) -> Vec<String> {
     let MemberAssessment { name, center, site, state, epoch, lag_entries, .. } = member.clone();
-    vec![name, center, site, state.name().to_owned(), or_unknown(epoch), or_unknown(lag_entries)]
+    let (build, format) =
+        (or_unknown(member.build_version.as_ref()), or_unknown(member.format_version));
+    vec![
+        name,
+        center,
+        site,
+        state.name().to_owned(),
+        build,
+        format,
+        or_unknown(epoch),
+        or_unknown(lag_entries),
+    ]
 }
 
 /// Describes a member's error, such as a refused connection or an expired certificate.

@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 
 use tripod::etcd::proto::etcdserverpb::{
-    Member, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, SnapshotRequest,
-    SnapshotResponse, StatusRequest, StatusResponse, maintenance_client::MaintenanceClient,
+    Member, MemberListRequest, MoveLeaderRequest, OverviewRequest, OverviewResponse, PutRequest,
+    RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    maintenance_client::MaintenanceClient,
 };
 
 use super::{
@@ -52,6 +53,11 @@ impl RemoteClient {
         let mut client = MaintenanceClient::new(self.client.dial().await.map_err(into_error)?);
         let response = client.snapshot(SnapshotRequest {}).await;
         Ok(response.map_err(|status| into_error(status.into()))?.into_inner())
+    }
+
+    /// Returns the leader's view of the cluster, and the versions that the member knows.
+    pub(crate) async fn overview(&self) -> anyhow::Result<OverviewResponse> {
+        self.client.call(Retry::Allowed, &OverviewRequest {}).await.map_err(into_error)
     }
 
     /// Returns the membership that the member has applied. Needs no quorum.
