@@ -29,6 +29,8 @@ containerd containerd
 curl curl
 dig bind9-dnsutils
 docker-registry docker-registry
+dpkg-shlibdeps dpkg-dev
+fish fish
 git git
 ip iproute2
 iptables iptables
@@ -49,6 +51,7 @@ systemd-analyze systemd
 unshare util-linux
 wget wget
 wrk wrk
+zsh zsh
 PACKAGES
 [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 # Provides the well-known .proto files that protoc imports.

@@ -11,6 +11,7 @@ mod link_faults;
 mod lost_center;
 mod nodes;
 mod overlapping_faults;
+mod package;
 mod power_loss;
 mod scenario;
 mod shop;

@@ -60,7 +60,7 @@ fn rendered_files_install() -> Result<()> {
         for unit in ["tripod.service", "tripod-node.service"] {
             // systemd-analyze checks that the binary exists, and it is not installed here.
             let text = fs::read_to_string(dir.path().join(format!("deploy/{member}/{unit}")))?;
-            let text = text.replace("/usr/local/bin/tripod", env!("CARGO_BIN_EXE_tripod"));
+            let text = text.replace("=tripod ", concat!("=", env!("CARGO_BIN_EXE_tripod"), " "));
             fs::write(dir.path().join(unit), text)?;
             let printed = run("systemd-analyze", &["verify", &format!("./{unit}")])?;
             ensure!(!printed.contains(&format!("{unit}:")), "{printed}");

@@ -4,6 +4,9 @@
 //! `/var/lib/tripod` once installed. The files therefore also work in place, which `tripod center
 //! up` relies on.
 //!
+//! The units name no directory for the binary, so that systemd finds it in `/usr/local/bin` or, from
+//! the Debian package, in `/usr/bin`. The package's own units are in `scripts/package`.
+//!
 //! This module only names the certificate files; it does not generate them.
 
 use std::net::{IpAddr, SocketAddr};
@@ -262,7 +265,7 @@ fn node_unit(center: &Center, member: &Member) -> String {
          \n\
          [Service]\n\
          WorkingDirectory=/var/lib/tripod\n\
-         ExecStart=/usr/local/bin/tripod {arguments}\n\
+         ExecStart=tripod {arguments}\n\
          Restart=on-failure\n\
          RestartSec=5\n\
          # Keep containers running while the agent restarts.\n\
@@ -288,7 +291,7 @@ fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
          [Service]\n\
          Type=notify\n\
          WorkingDirectory=/var/lib/tripod\n\
-         ExecStart=/usr/local/bin/tripod serve --config-file {CONFIG_FILE}\n\
+         ExecStart=tripod serve --config-file {CONFIG_FILE}\n\
          ExecStartPost=/usr/bin/touch {READY_MARKER_FILE}\n\
          # Readiness requires a quorum, so startup waits for the other machines.\n\
          TimeoutStartSec=infinity\n\
@@ -343,10 +346,18 @@ fn install(manifest: &Manifest, member: &Member) -> String {
          # Installs and starts member {name}. Run as root, and again after every manifest change.\n\
          set -eu\n\
          cd \"$(dirname \"$0\")\"\n\
-         # Replace the binary instead of overwriting it, because it may be running.\n\
-         if [ -f tripod ]; then install -m 755 tripod /usr/local/bin/tripod; fi\n\
-         if [ ! -x /usr/local/bin/tripod ]; then\n  \
-           echo 'copy the binary to /usr/local/bin/tripod first' >&2\n  exit 1\n\
+         if [ -x /usr/bin/tripod ]; then\n  \
+           if [ -e /usr/local/bin/tripod ]; then\n    \
+             echo '/usr/local/bin/tripod hides the package; remove one of them' >&2\n    exit 1\n  \
+           fi\n  \
+           if [ -f tripod ] && ! cmp -s tripod /usr/bin/tripod; then\n    \
+             echo 'the copied binary differs from the package; install its package first' >&2\n    exit 1\n  \
+           fi\n\
+         elif [ -f tripod ]; then\n  \
+           # Replace the binary instead of overwriting it, because it may be running.\n  \
+           install -m 755 tripod /usr/local/bin/tripod\n\
+         elif [ ! -x /usr/local/bin/tripod ]; then\n  \
+           echo 'install the package, or copy the binary to /usr/local/bin/tripod first' >&2\n  exit 1\n\
          fi\n\
          install -d -m 700 /var/lib/tripod\n{keys}{backup}\
          install -m 600 {CONFIG_FILE}{secrets} /var/lib/tripod/\n\
