@@ -18,6 +18,7 @@ step cargo deny --log-level error check bans licenses sources
 targets=(--locked --workspace --lib --bins --test '*')
 step cargo build --locked --workspace --examples   # the tests run them
 step cargo nextest run "${targets[@]}" --no-run
+step scripts/build-previous.sh   # reuses the dependencies that were just built
 if [ "$(id -u)" != 0 ]; then
   step sudo true
   export NEXTEST_PROFILE=sudo   # runs the system tier as root

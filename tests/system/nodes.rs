@@ -71,6 +71,11 @@ fn agent_handles_containerd_faults_and_configurations() -> Result<()> {
 }
 
 #[test]
+fn upgrade_from_the_previous_release_keeps_writes_and_containers() -> Result<()> {
+    run_script("upgrade.py")
+}
+
+#[test]
 fn built_ins_can_be_turned_off() -> Result<()> {
     run_script("built_ins.py")
 }

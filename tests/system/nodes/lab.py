@@ -148,10 +148,14 @@ class Lab:
         for name in self.node_ips:
             self.boot(name)
         wait_for(lambda: self._push(), "the registry")
-        self.kubeconfig = self.kubeconfig_for("m1")
+        self.start_cluster()
         for name in self.node_ips:
             self.join(name)
         self.wait_for_nodes()
+
+    def start_cluster(self):
+        """Sets `kubeconfig` once the machines have booted. A lab without `members` starts its own here."""
+        self.kubeconfig = self.kubeconfig_for("m1")
 
     def join(self, name):
         """Starts a node's agent for the first time. `b` joins with a token and garbage-collects images aggressively."""
