@@ -22,7 +22,7 @@ pub(super) const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const CA_KEY: &str = "/registry/tripod.io/authority";
 const KEY_FILE: &str = "deploy/encryption.keys";
-const VERSION_MAX: &str = "TRIPOD_TEST_FORMAT_VERSION_MAX";
+const VERSION_MAX: &str = "ETCD_CLUSTER_VERSION_MAX";
 
 /// Returns a Secret that holds the marker both raw and in base64.
 pub(super) fn secret(name: &str) -> Value {

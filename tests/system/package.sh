@@ -36,6 +36,7 @@ tripod cen|center
 tripod center status --safe|--safe-to-restart
 tripod serve --cluster-v|--cluster-version-max
 tripod ctl lea|lease
+tripod undo --app|--apply
 tripod snapshot --endp|--endpoints
 END
   [ "$(zsh -fc 'autoload compinit; compinit -Du; autoload +X $_comps[tripod] && echo $_comps[tripod]')" = _tripod ]

@@ -9,6 +9,7 @@ use super::{EXIT_FAILURE, ctl, flags};
 
 /// Prints the script for `shell`. `cli` is the top-level command.
 pub(super) fn run(cli: Command, shell: Shell) -> ExitCode {
+    let [diff, undo] = ctl::undo::commands();
     let ctl = ctl::command("ctl").bin_name("tripod ctl");
     let global_flags = ctl.get_arguments().filter(|arg| arg.is_global_set()).cloned();
     let snapshot = ctl.find_subcommand("snapshot").expect("ctl has this command");
@@ -16,6 +17,8 @@ pub(super) fn run(cli: Command, shell: Shell) -> ExitCode {
     let mut cli = cli
         .mut_subcommand("serve", |_| flags::completion_command())
         .mut_subcommand("snapshot", |_| snapshot)
+        .mut_subcommand("diff", |_| diff)
+        .mut_subcommand("undo", |_| undo)
         .mut_subcommand("ctl", |_| ctl);
     // The generator panics if it cannot write.
     let mut script = Vec::new();

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _, pr
 
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
-use clap::{Args, Parser};
+use clap::{Args, CommandFactory as _, Parser};
 use tripod::{
     LeaseId, Revision,
     etcd::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest},
@@ -107,6 +107,11 @@ struct UndoArgs {
     max_txn_ops: usize,
     #[command(flatten)]
     selection: Selection,
+}
+
+/// Returns the commands `diff` and `undo`, for completion.
+pub(crate) fn commands() -> [clap::Command; 2] {
+    [DiffArgs::command().name("diff"), UndoArgs::command().name("undo")]
 }
 
 /// Runs `tripod diff` with the arguments after it.
