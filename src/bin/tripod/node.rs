@@ -10,8 +10,8 @@ use tripod::{
     net::tls::{Connector, Settings, Trust},
 };
 use tripod_agent::{
-    CertificateRequest, ClientConfig, Cni, EvictionThresholds, IngressPorts, Options, Stream,
-    TlsProvider,
+    CertificateInfo, CertificateRequest, ClientConfig, Cni, EvictionThresholds, IngressPorts,
+    Options, Stream, TlsProvider,
 };
 use tripod_control_plane::ca;
 
@@ -252,6 +252,18 @@ impl TlsProvider for AgentTls {
     fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest> {
         let generated = ca::generate_csr(user, &[group.to_owned()]).map_err(io::Error::other)?;
         Ok(CertificateRequest { csr: generated.certificate, key: generated.key })
+    }
+
+    fn inspect(&self, pem: &[u8]) -> Option<CertificateInfo> {
+        let mut blocks = x509_parser::pem::Pem::iter_from_buffer(pem).map_while(Result::ok);
+        let block = blocks.find(|block| block.label == "CERTIFICATE")?;
+        let certificate = block.parse_x509().ok()?;
+        Some(CertificateInfo {
+            subject: certificate.subject().to_string(),
+            issuer: certificate.issuer().to_string(),
+            not_before: certificate.validity().not_before.timestamp(),
+            not_after: certificate.validity().not_after.timestamp(),
+        })
     }
 }
 

@@ -9,7 +9,6 @@ and kubectl. The nodes' FORWARD policy is DROP, as on a Docker host. With --keep
 """
 
 import json
-import os
 import re
 import subprocess
 import time
@@ -411,12 +410,7 @@ def agent_restart(lab):
     lab.machines["a"].run("pkill", "-9", "-f", "tripod node")
     # The agent misses these deletions.
     lab.kubectl("delete", "pod", "stray", "stuck", "--force", "--grace-period=0")
-    # Backdate the certificate by 200 days to trigger renewal.
-    certificate = next(lab.machines["a"].dir.rglob("node.crt"))
-    old = certificate.read_text()
-    os.utime(certificate, (time.time() - 200 * 86400,) * 2)
     lab.start_agent("a")
-    wait_for(lambda: certificate.read_text() != old, "a new certificate", 20)
     wait_for(lambda: lab.machines["a"].run("pgrep", "-f", "^sleep 98764", check=False).returncode != 0, "the deleted pod to stop", 15)
     wait_for(lambda: not (lab.machines["a"].dir / "node/pods" / uid).exists(), "the removal of the stuck pod's directory")
     time.sleep(4)

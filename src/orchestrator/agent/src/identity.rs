@@ -1,4 +1,4 @@
-//! Node credentials: TLS bootstrapping and client certificate rotation.
+//! Node credentials: TLS bootstrapping, and requests for client certificates.
 
 use std::{
     path::{Path, PathBuf},
@@ -120,7 +120,7 @@ impl ClientConfig {
                 (Err(Error::Io { .. }), _) | (_, Err(Error::Io { .. }))
                     if dir.join("node.crt").exists() =>
                 {
-                    Some((dir.join("node.crt"), dir.join("node.key")))
+                    Some(node_files(dir))
                 }
                 (certificate, key) => certificate?.zip(key?),
             };
@@ -176,12 +176,29 @@ pub(crate) fn load_members(options: &Options) -> Vec<String> {
 
 /// Signer name for node client certificates.
 const SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-/// Age at which the certificate is renewed.
-const RENEWAL_AGE: Duration = Duration::from_secs(180 * 24 * 3600);
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum number of polls for an approved CSR to be signed.
 const CSR_POLLS_MAX: u32 = 150;
 const CSR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the files of the node's certificate and key. `node.key` holds both, so that they are
+/// replaced together, unless an earlier release wrote it.
+pub(crate) fn node_files(dir: &Path) -> (PathBuf, PathBuf) {
+    let key = dir.join("node.key");
+    let has_both = std::fs::read_to_string(&key).is_ok_and(|pem| pem.contains("BEGIN CERTIFICATE"));
+    (if has_both { key.clone() } else { dir.join("node.crt") }, key)
+}
+
+/// Like [`write_file`], for a private file that must survive a power cut.
+pub(crate) fn write_credential(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    if std::fs::read(path).is_ok_and(|current| current == bytes) {
+        return Ok(());
+    }
+    let staged = path.with_extension("staged");
+    write_file(&staged, bytes, 0o600)?;
+    std::fs::File::open(&staged)?.sync_all()?;
+    std::fs::rename(staged, path)?;
+    path.parent().map_or(Ok(()), |dir| std::fs::File::open(dir)?.sync_all())
+}
 
 /// Switches the client to the node certificate, requesting one if there is no valid one on disk.
 pub(crate) async fn ensure_certificate(
@@ -189,7 +206,7 @@ pub(crate) async fn ensure_certificate(
     options: &Options,
     tls: &dyn TlsProvider,
 ) -> Result<(), Error> {
-    let (certificate, key) = (options.dir.join("node.crt"), options.dir.join("node.key"));
+    let (certificate, key) = node_files(&options.dir);
     let node_config = ClientConfig {
         certificate: Some((certificate.clone(), key.clone())),
         token: None,
@@ -198,9 +215,6 @@ pub(crate) async fn ensure_certificate(
     if certificate.exists() && key.exists() {
         let bootstrap_config = client.config();
         match try_certificate(client, &options.name, &node_config, &bootstrap_config).await {
-            Ok(()) if needs_renewal(&certificate) => {
-                return request_certificate(client, options, tls, node_config).await;
-            }
             Ok(()) => return Ok(()),
             Err(error) if error.is_not_found() => return Ok(()),
             // Expired or issued by another cluster: fall back to the bootstrap credentials.
@@ -210,7 +224,7 @@ pub(crate) async fn ensure_certificate(
             }
         }
     }
-    request_certificate(client, options, tls, node_config).await
+    request_certificate(client, options, tls).await
 }
 
 /// Reads the Node with the node certificate, and waits while the API server is down.
@@ -243,34 +257,12 @@ async fn try_certificate(
     }
 }
 
-/// Returns whether the certificate is due for renewal. Certificates are valid for one year.
-fn needs_renewal(certificate: &Path) -> bool {
-    let modified = certificate.metadata().and_then(|metadata| metadata.modified()).ok();
-    modified.and_then(|modified| modified.elapsed().ok()).is_some_and(|age| age > RENEWAL_AGE)
-}
-
-/// Renews the node certificate before it expires. Never returns.
-pub(crate) async fn rotate_certificate(client: &Client, options: &Options, tls: &dyn TlsProvider) {
-    loop {
-        tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
-        if needs_renewal(&options.dir.join("node.crt")) {
-            let node_config = client.config();
-            match request_certificate(client, options, tls, node_config).await {
-                Ok(()) => tracing::info!("renewed node certificate"),
-                Err(error) => tracing::warn!(%error, "failed to renew node certificate"),
-            }
-        }
-    }
-}
-
-/// Requests a certificate, writes it to the paths in `node_config` and switches the client to it.
-async fn request_certificate(
+/// Requests a certificate, saves it and switches the client to it.
+pub(crate) async fn request_certificate(
     client: &Client,
     options: &Options,
     tls: &dyn TlsProvider,
-    node_config: ClientConfig,
 ) -> Result<(), Error> {
-    let (certificate, key) = node_config.certificate.clone().unwrap_or_default();
     let user = format!("system:node:{}", options.name);
     let request = tls.generate_csr(&user, "system:nodes").map_err(io_error("generate a key"))?;
     let object = CertificateSigningRequest {
@@ -290,11 +282,15 @@ async fn request_certificate(
     while polls_since_approval < CSR_POLLS_MAX {
         let status = retry_transient(|| api.get(&name)).await?.status.unwrap_or_default();
         if let Some(ByteString(signed)) = status.certificate.filter(|signed| !signed.0.is_empty()) {
-            for (path, bytes) in [(&key, request.key.as_bytes()), (&certificate, &signed)] {
-                write_file(path, bytes, 0o600)
+            let both = [&signed[..], request.key.as_bytes()].join(&b'\n');
+            // The previous release reads the certificate from `node.crt`.
+            for (name, bytes) in [("node.key", &both), ("node.crt", &signed)] {
+                let path = options.dir.join(name);
+                write_credential(&path, bytes)
                     .map_err(io_error(format!("write {}", path.display())))?;
             }
-            client.set_config(node_config);
+            let certificate = Some(node_files(&options.dir));
+            client.set_config(ClientConfig { certificate, token: None, ..client.config() });
             return Ok(());
         }
         let conditions = status.conditions.unwrap_or_default();

@@ -11,6 +11,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `client`, `identity` | `kube` client with member failover; node certificate |
+//! | `credentials` | certificate renewal; rotation of the cluster CA and the token key |
 //! | `informer` | typed caches of API objects, one shared watch for each kind |
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
 //! | `node` | node registration, status and heartbeat |
@@ -28,6 +29,7 @@
 mod client;
 mod cni;
 mod containerd;
+mod credentials;
 mod cri;
 mod eviction;
 mod identity;
@@ -79,6 +81,19 @@ pub struct CertificateRequest {
     pub key: String,
 }
 
+/// The names and validity period of a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateInfo {
+    /// The subject's distinguished name.
+    pub subject: String,
+    /// The issuer's distinguished name, in the format of `subject`.
+    pub issuer: String,
+    /// Start of the validity period, in Unix seconds.
+    pub not_before: i64,
+    /// End of the validity period, in Unix seconds.
+    pub not_after: i64,
+}
+
 /// TLS connections and key generation, supplied by the host binary.
 pub trait TlsProvider: Debug + Send + Sync {
     /// Connects to `HOST:PORT` with the given credentials, negotiating HTTP/2 or HTTP/1.1.
@@ -97,6 +112,9 @@ pub trait TlsProvider: Debug + Send + Sync {
     /// # Errors
     /// Fails if the key or the CSR cannot be generated.
     fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest>;
+
+    /// Describes the first certificate in `pem`, or returns `None` if there is no valid one.
+    fn inspect(&self, pem: &[u8]) -> Option<CertificateInfo>;
 }
 
 /// Agent configuration.
@@ -192,6 +210,7 @@ pub(crate) struct AgentContext {
     pub(crate) runtime: cri::CriClient,
     pub(crate) usage: stats::UsageReporter,
     pub(crate) evictions: eviction::Evictions,
+    pub(crate) credentials: credentials::Credentials,
     /// The node address advertised to other nodes.
     pub(crate) address: Ipv4Addr,
 }
@@ -223,10 +242,23 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     std::fs::create_dir_all(&pods)
         .and_then(|()| std::fs::set_permissions(&pods, Permissions::from_mode(0o700)))
         .map_err(io_error(format!("create {}", pods.display())))?;
-    let client = Client::new(Arc::clone(&tls), options.client_config.clone());
+    let client = Client::new(Arc::clone(&tls), credentials::initial_config(&options));
     client.add_servers(&identity::load_members(&options));
     let certified = identity::ensure_certificate(&client, &options, &*tls).await;
     identity::remove_bootstrap_credentials(&options).and(certified)?;
+    let credentials = credentials::Credentials::default();
+    tokio::select! {
+        result = Box::pin(run_node(options.clone(), client.clone(), credentials.clone())) => result,
+        () = credentials::follow(&client, &options, &*tls, &credentials) => Ok(()),
+    }
+}
+
+/// Registers the node and runs its pods, with a `client` that has the node's certificate.
+async fn run_node(
+    options: Options,
+    client: Client,
+    credentials: credentials::Credentials,
+) -> Result<(), Error> {
     let address = match options.address {
         Some(address) => address,
         None => node::detect_address(&client).ok_or_else(|| {
@@ -247,6 +279,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         runtime,
         usage: stats::UsageReporter::default(),
         evictions: eviction::Evictions::default(),
+        credentials,
         address,
     };
     let node = Box::pin(node::register(&agent, "")).await?;
@@ -266,6 +299,5 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         () = agent.usage.run(&agent.runtime) => Ok(()),
         () = Box::pin(eviction::run(&agent)) => Ok(()),
         () = images::garbage_collect(&agent) => Ok(()),
-        () = identity::rotate_certificate(&agent.client, &agent.options, &*tls) => Ok(()),
     }
 }

@@ -23,13 +23,14 @@ use plan::{ContainerExit, ContainerInstance, ObservedPod, Step, WorkerState};
 use probes::Probes;
 use serde_json::json;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep_until},
 };
 
 use crate::{
     AgentContext, ApiError, RETRY_INTERVAL,
     client::timestamp,
+    credentials::publish,
     cri::{CriError, proto},
     log_files,
     network::Network,
@@ -76,6 +77,8 @@ pub(crate) struct Worker {
     pub(crate) admitted: AdmittedPods,
     /// Notified when the pod's sandboxes or containers change.
     pub(crate) runtime_changed: Arc<Notify>,
+    /// The version of the cluster's CA bundle and token key that the pod's volumes have.
+    pub(crate) credentials: watch::Sender<String>,
 }
 
 /// What a worker has written to the pod's status.
@@ -97,6 +100,8 @@ impl Worker {
         let mut probes = Probes::new(self.agent.clone());
         let (mut previous, mut refreshed_at) = (None::<Arc<Pod>>, Instant::now());
         let mut has_new_metadata = false;
+        let mut rotations = self.agent.credentials.wanted.subscribe();
+        let mut attempted = self.credentials.borrow().clone();
         loop {
             let is_evicted = self.agent.evictions.contains(&self.uid);
             self.desired.mark_unchanged();
@@ -171,18 +176,28 @@ impl Worker {
                     continue;
                 }
             };
-            let is_due = has_new_metadata || refreshed_at.elapsed() >= VOLUME_REFRESH_INTERVAL;
-            if let Some(pod) =
-                pod.as_deref().filter(|_| is_due && observed.has_running_containers())
-            {
-                (refreshed_at, has_new_metadata) = (Instant::now(), false);
-                // Failures are recorded as Events.
-                let _ = volumes::mount(&self.agent, pod).await;
+            let wanted = rotations.borrow_and_update().clone();
+            let is_due = has_new_metadata
+                || wanted != attempted
+                || refreshed_at.elapsed() >= VOLUME_REFRESH_INTERVAL;
+            match pod.as_deref().filter(|_| observed.has_running_containers()) {
+                Some(pod) if is_due => {
+                    (refreshed_at, has_new_metadata) = (Instant::now(), false);
+                    // Failures are recorded as Events.
+                    if volumes::mount(&self.agent, pod).await.is_ok() {
+                        publish(&self.credentials, &wanted);
+                    }
+                    attempted = wanted;
+                }
+                Some(_) => {}
+                // Volumes are refreshed before a container starts.
+                None => publish(&self.credentials, &wanted),
             }
             tokio::select! {
                 changed = self.desired.changed() => if changed.is_err() { return },
                 () = self.runtime_changed.notified() => {}
                 () = probes.changed() => {}
+                Ok(()) = rotations.changed() => {}
                 () = self.agent.evictions.wait_for(&self.uid), if !is_evicted => {}
                 () = sleep_until(Instant::now() + delay) => {}
             }

@@ -31,6 +31,8 @@ const RELIST_INTERVAL: Duration = Duration::from_millis(250);
 struct WorkerHandle {
     desired: watch::Sender<Option<Arc<Pod>>>,
     runtime_changed: Arc<Notify>,
+    /// The version of the credentials in the pod's volumes.
+    credentials: watch::Receiver<String>,
     task: JoinHandle<()>,
 }
 
@@ -75,6 +77,14 @@ impl Pods {
                 _ = orphan_ticker.tick(), if is_listed => self.remove_orphans().await,
             }
             self.workers.retain(|_, handle| !handle.task.is_finished());
+            let credentials = &self.agent.credentials;
+            let wanted = credentials.wanted.borrow().clone();
+            if is_listed
+                && *credentials.reached.borrow() != wanted
+                && self.workers.values().all(|handle| *handle.credentials.borrow() == wanted)
+            {
+                credentials.reached.send_replace(wanted);
+            }
         }
     }
 
@@ -82,7 +92,12 @@ impl Pods {
         let (desired, receiver) = watch::channel(pod);
         let runtime_changed = Arc::new(Notify::new());
         let is_admitted = self.admitted.adopt(&receiver);
+        // The volumes of a new pod will be up to date. Those of an earlier agent may not be.
+        let wanted = self.agent.credentials.wanted.borrow().clone();
+        let is_new = !pod_dir(&self.agent, uid).exists();
+        let (version, credentials) = watch::channel(if is_new { wanted } else { String::new() });
         let worker = Worker {
+            credentials: version,
             agent: self.agent.clone(),
             network: self.network.clone(),
             uid: uid.to_owned(),
@@ -92,7 +107,12 @@ impl Pods {
         };
         self.workers.insert(
             uid.to_owned(),
-            WorkerHandle { desired, runtime_changed, task: tokio::spawn(worker.run(is_admitted)) },
+            WorkerHandle {
+                desired,
+                runtime_changed,
+                credentials,
+                task: tokio::spawn(worker.run(is_admitted)),
+            },
         );
     }
 

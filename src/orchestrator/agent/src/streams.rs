@@ -42,6 +42,7 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) async fn serve(agent: &AgentContext) {
     let mut tunnels: std::collections::BTreeMap<String, JoinHandle<()>> =
         std::collections::BTreeMap::new();
+    let mut renewed = agent.credentials.renewed.subscribe();
     let maintain = async {
         loop {
             let servers: BTreeSet<String> = agent.client.config().servers.into_iter().collect();
@@ -50,7 +51,12 @@ pub(crate) async fn serve(agent: &AgentContext) {
                     tunnels.insert(server.clone(), tokio::spawn(run_tunnel(agent.clone(), server)));
                 }
             }
-            sleep(RECONNECT_INTERVAL).await;
+            tokio::select! {
+                () = sleep(RECONNECT_INTERVAL) => {}
+                // A member closes the connections of a retired CA, so new tunnels must be open by
+                // then. It ends each old tunnel when the new one arrives.
+                Ok(()) = renewed.changed() => tunnels.clear(),
+            }
         }
     };
     tokio::join!(maintain, logs::rotate(agent));

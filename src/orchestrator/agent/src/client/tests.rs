@@ -116,6 +116,10 @@ fn undecodable(uri: &str) -> Response<BoxBody<Bytes, Infallible>> {
 }
 
 impl TlsProvider for Members {
+    fn inspect(&self, _: &[u8]) -> Option<crate::CertificateInfo> {
+        None
+    }
+
     fn dial(
         &self,
         server: &str,

@@ -192,7 +192,17 @@ struct Lifetime {
     exp: i64,
 }
 
-/// Returns a service account token, reusing the existing one until it is due for refresh.
+/// Returns whether `token` is from the key that signs now, or that key is not known.
+fn has_current_key(agent: &AgentContext, token: &str) -> bool {
+    let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default());
+    let header: serde_json::Value =
+        serde_json::from_slice(&header.unwrap_or_default()).unwrap_or_default();
+    let current = agent.credentials.token_key_id.borrow();
+    current.is_empty() || header["kid"] == current.as_str()
+}
+
+/// Returns a service account token, reusing the existing one until it is due for refresh or its
+/// key is being replaced.
 async fn token(
     agent: &AgentContext,
     pod: &Pod,
@@ -200,6 +210,7 @@ async fn token(
     token_path: &Path,
 ) -> Result<String, String> {
     if let Ok(token) = fs::read_to_string(token_path)
+        && has_current_key(agent, &token)
         && let Some(claims) = token.split('.').nth(1)
         && let Ok(claims) = URL_SAFE_NO_PAD.decode(claims)
         && let Ok(Lifetime { iat: issued, exp: expires }) = serde_json::from_slice(&claims)
