@@ -9,7 +9,7 @@ use std::{
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use super::{AutoCompaction, PoolRange};
+use super::{AutoCompaction, PoolRange, duration, go_duration};
 
 /// Settings of the Kubernetes API, which is disabled unless `listen` is set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,10 @@ pub struct Orchestrator {
     /// Storage limit of each namespace in bytes. Zero derives it from the number of nodes, and a
     /// negative value disables it.
     pub namespace_storage_bytes: i64,
+    /// Lifetime of the serving, admin, front-proxy and node certificates, which are renewed halfway.
+    /// It also limits the certificates of other signing requests.
+    #[serde(with = "go_duration")]
+    pub certificate_lifetime: Duration,
     /// Serves the API without running the controllers and the scheduler on this member.
     pub safe_mode: bool,
     /// Creates the default StorageClass `tripod-local`, whose volumes are directories on one node.
@@ -59,6 +63,7 @@ impl Default for Orchestrator {
             sim_nodes: 0,
             pod_security_level: "privileged".to_owned(),
             namespace_storage_bytes: 0,
+            certificate_lifetime: YEAR,
             safe_mode: false,
             default_storage_class: true,
             enable_metrics_api: true,
@@ -71,6 +76,9 @@ impl Default for Orchestrator {
 
 /// Retention used if `--auto-compaction-retention` is unset, matching kube-apiserver.
 const DEFAULT_RETENTION: Duration = Duration::from_secs(5 * 60);
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Shortest certificate lifetime. Members check once a second whether to renew.
+const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of simulated nodes.
 const SIM_NODES_MAX: u32 = 5000;
 
@@ -125,7 +133,18 @@ impl Orchestrator {
         (!self.listen.is_empty()).then_some(AutoCompaction::Periodic(DEFAULT_RETENTION))
     }
 
+    /// Checks the lifetime of certificates, which cannot exceed that of a CA.
+    pub(crate) fn check_certificate_lifetime(lifetime: Duration) -> Result<(), String> {
+        if (CERTIFICATE_LIFETIME_MIN..=10 * YEAR).contains(&lifetime) {
+            return Ok(());
+        }
+        let lifetime = duration::format(lifetime);
+        Err(format!("kubernetes-certificate-lifetime {lifetime}: must be between 10s and 87600h"))
+    }
+
     pub(super) fn validate(&self) -> Result<(), String> {
+        Self::check_certificate_lifetime(self.certificate_lifetime)
+            .map_err(|cause| format!("--{cause}"))?;
         self.networks()?;
         self.pool_ranges()?;
         if !self.listen.is_empty() && self.listen.to_socket_addrs().is_err() {

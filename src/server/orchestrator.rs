@@ -1,9 +1,10 @@
 //! Connects the orchestrator to the store: its listener, threads and storage adapter.
 //!
 //! Every member runs the API server and watch cache; the leader also runs the scheduler and
-//! controllers. Certificates are issued by the cluster CA at each start, so they need no manual
-//! management.
+//! controllers. Certificates are issued by the cluster CA and renewed at run time, so they need no
+//! manual management.
 
+mod certificates;
 mod files;
 mod network;
 mod store;
@@ -18,6 +19,8 @@ use std::{
     time::Duration,
 };
 
+use certificates::{Certificates, Updates};
+use files::Files;
 pub use files::kubeconfig_path;
 use futures::future::LocalBoxFuture;
 use hyper::{Request, Response};
@@ -41,7 +44,7 @@ use tripod_control_plane::{
     metrics::Metrics,
     objects::load_balancer::{Mode, Pool},
     outbound::{self, Network},
-    registry::Registry,
+    registry::{Registry, credentials::RotationContext},
     runtime::{
         controller::{Controller, ControllerFactory},
         health::ControllerHealth,
@@ -67,7 +70,6 @@ use crate::{
             Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols,
             connections_max_of_two,
         },
-        tls::{Acceptor, Settings as TlsSettings},
         transport::service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
     },
 };
@@ -152,22 +154,19 @@ pub(super) async fn start(
     let settings = Arc::new(settings(&config.orchestrator)?);
     let client = &client.internal();
     let store = StoreClient::new(client);
-    let ca = store::load_or_create_ca(&store, ca::STORAGE_KEY, env.now())
-        .await
-        .map_err(|reason| start_error("load the cluster CA", reason))?;
     let mut addresses =
         vec![IpAddr::from([127, 0, 0, 1]), address.ip(), settings.api_address().into()];
     addresses.extend(default_route_address());
     let hosts = ca::api_server_hosts(&addresses, &settings.domain);
-    let files = files::write(config, &ca, hosts, address, env.now())?;
-    let acceptor = Acceptor::new(TlsSettings {
-        cert_file: files.certificate,
-        key_file: files.key,
-        trusted_ca_file: files.ca,
-        client_cert_optional: true,
-        protocols: &[b"h2", b"http/1.1"],
-        ..TlsSettings::default()
-    })?;
+    let (files, lifetime) = (Files::new(config, address), config.orchestrator.certificate_lifetime);
+    let network = Arc::new(SystemNetwork::new(config, address.port()));
+    let (dialer, inventory) = (Arc::clone(&network), client.certificates().clone());
+    let certificates =
+        Certificates::start(&store, files.clone(), hosts, lifetime, dialer, inventory, || {
+            env.now()
+        });
+    let certificates = certificates.await?;
+    let (acceptor, ca) = (files.acceptor()?, certificates.updates().ca());
     let tls =
         ListenerTls { acceptor: Arc::new(acceptor), common_name_is_user: true, is_optional: false };
     let frontend = Frontend {
@@ -208,15 +207,22 @@ pub(super) async fn start(
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
         center_stats(&stats_cache).into_iter().map(workload).collect()
     }));
-    let (front_proxy_ca, network) =
-        outbound_network(&store, config, address.port(), env.now()).await?;
-    let transports = Some((network, Arc::clone(&shared.tunnels)));
+    let transports = Some((network as Arc<dyn Network>, Arc::clone(&shared.tunnels)));
     let outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
-    let ca_cert = ca.certificate.as_str().into();
-    let mut registry = Registry::new(cache, Arc::new(store), env, settings, ca_cert);
+    let mut registry = Registry::new(cache, Arc::new(store), env, settings, "".into());
     registry.outbound = Arc::new(outbound);
-    registry.front_proxy_ca_certificate = front_proxy_ca.into();
-    let signing_ca = ca.clone();
+    registry.rotation = Arc::new(rotation_context(client.clone()));
+    certificates.set_bundles(&registry);
+    let (renewal_client, renewal_registry) = (client.clone(), registry.clone());
+    let (renewal_shared, updates) = (Arc::clone(&shared), certificates.updates());
+    spawn("tripod-certs", move || {
+        block_on(async {
+            let client = thread_local_client(&renewal_client);
+            let registry = local_registry(&renewal_registry, &client);
+            let is_stopped = || client.node().is_stopped();
+            certificates.run(&registry, &renewal_shared.authenticator, is_stopped).await;
+        });
+    })?;
     let (base, base_registry) = (client.clone(), registry.clone());
     let factory = Arc::new(move || {
         let registry = local_registry(&base_registry, &thread_local_client(&base));
@@ -241,16 +247,9 @@ pub(super) async fn start(
     let (client, name) = (client.clone(), config.name.clone());
     lost::register_handler(client.node());
     let (metrics, usage) = (Arc::clone(&registry.metrics), registry.usage.clone());
-    let controllers = move |client: &Client, lost_centers: LostCenters| {
-        let mut all = builtin_controllers(
-            client,
-            &bootstrap,
-            &simulated,
-            &metrics,
-            &usage,
-            &signing_ca,
-            lost_centers,
-        );
+    let controllers = move |client: &Client, ca: &ClusterCa, lost_centers: LostCenters| {
+        let mut all =
+            builtin_controllers(client, &bootstrap, &simulated, &metrics, &usage, ca, lost_centers);
         all.extend(custom.iter().map(|new| new()));
         all
     };
@@ -261,7 +260,8 @@ pub(super) async fn start(
         feed_cache(&cache_client, &cache, quota, &cache_health, started_at)
     })?;
     spawn("tripod-kube", move || {
-        run(client, &name, api_address, &registry, &controllers, &health, started_at)
+        let member = Identity { name: &name, api_address, updates };
+        run(client, &member, &registry, &controllers, &health, started_at)
     })?;
     Ok(started)
 }
@@ -338,24 +338,11 @@ fn local_registry(registry: &Registry, client: &Client) -> Registry {
     registry.with_store(Arc::new(StoreClient::new(client)))
 }
 
-/// Loads the front-proxy CA, and returns its certificate and a network that holds a client
-/// certificate from it.
-async fn outbound_network(
-    store: &StoreClient,
-    config: &Config,
-    api_port: u16,
-    now: i64,
-) -> Result<(String, Arc<dyn Network>), StartError> {
-    const ACTION: &str = "load the front-proxy CA";
-    let ca = store::load_or_create_ca(store, ca::FRONT_PROXY_STORAGE_KEY, now).await;
-    let ca = ca.map_err(|reason| start_error(ACTION, reason))?;
-    let subject = ca::Subject {
-        name: ca::FRONT_PROXY_USER.to_owned(),
-        groups: Vec::new(),
-        hosts: Vec::new(),
-    };
-    let identity = ca.issue(&subject, now).map_err(|reason| start_error(ACTION, reason))?;
-    Ok((ca.certificate, Arc::new(SystemNetwork::new(config, api_port, identity))))
+fn rotation_context(client: Client) -> RotationContext {
+    RotationContext::new(Box::new(move || {
+        let names = client.members().iter().map(|member| lease_name(&member.name)).collect();
+        (client.node().cluster_version(), names)
+    }))
 }
 
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
@@ -401,13 +388,19 @@ fn feed_cache(
     }));
 }
 
+/// A member as its Leases describe it.
+struct Identity<'a> {
+    name: &'a str,
+    api_address: Option<SocketAddr>,
+    updates: Updates,
+}
+
 /// Runs the controllers while this member is the leader. Returns when the store stops.
 fn run(
     client: Client,
-    name: &str,
-    api_address: Option<SocketAddr>,
+    &Identity { name, api_address, ref updates }: &Identity<'_>,
     registry: &Registry,
-    controllers: &impl Fn(&Client, LostCenters) -> Vec<Box<dyn Controller>>,
+    controllers: &impl Fn(&Client, &ClusterCa, LostCenters) -> Vec<Box<dyn Controller>>,
     health: &ControllerHealth,
     started: Instant,
 ) {
@@ -419,7 +412,7 @@ fn run(
             tracing::warn!("safe mode: no controllers or scheduler run while this member leads");
         }
         let lead = health.supervise("controller-manager", || async {
-            let mut leadership = client.leadership();
+            let (mut leadership, mut updates) = (client.leadership(), updates.clone());
             let mut state = leadership.next().await;
             while let Some(current) = state {
                 let LeaderState::Leader { term } = current else {
@@ -428,18 +421,22 @@ fn run(
                 };
                 let registry = registry.fenced(term);
                 let (lost_sender, lost_centers) = watch::channel(BTreeSet::new());
-                let controllers = controllers(&client, lost_centers);
+                let controllers = controllers(&client, &updates.ca(), lost_centers);
                 tokio::select! {
                     () = lost::monitor(client.node(), &lost_sender) => return,
                     () = run_controllers(registry, name, controllers, health, started),
                         if !is_safe_mode => return,
                     next = leadership.next() => state = next,
+                    // New controllers visit every object, and so republish bundles and tokens.
+                    () = updates.changed() => state = Some(current),
                 }
             }
         });
         let renew = async {
             match api_address {
-                Some(api_address) => renew_lease(registry.clone(), name, api_address).await,
+                Some(api_address) => {
+                    renew_lease(&registry, name, api_address, updates.version.clone()).await
+                }
                 None => std::future::pending().await,
             }
         };
@@ -450,20 +447,32 @@ fn run(
     });
 }
 
+/// Returns a member's name in its Lease. Object names are more restrictive than member names.
+fn lease_name(member: &str) -> String {
+    let name = member.replace(|ch: char| !ch.is_ascii_alphanumeric(), "-");
+    name.trim_matches('-').to_ascii_lowercase()
+}
+
 /// Periodically renews this member's API server lease, which backs the `kubernetes` Service's
-/// endpoints.
-async fn renew_lease(registry: Registry, name: &str, address: SocketAddr) {
-    // Object names are more restrictive than member names.
-    let name: String = name
-        .chars()
-        .map(|ch| if ch.is_ascii_alphanumeric() { ch.to_ascii_lowercase() } else { '-' })
-        .collect();
+/// endpoints and reports the `version` of its credentials.
+async fn renew_lease(
+    registry: &Registry,
+    name: &str,
+    address: SocketAddr,
+    mut version: watch::Receiver<String>,
+) {
+    let name = lease_name(name);
     loop {
-        let result = registry.renew_member_lease(name.trim_matches('-'), address).await;
+        let current = version.borrow_and_update().clone();
+        let result = registry.renew_member_lease(&name, address, &current).await;
         if let Err(error) = &result {
             tracing::debug!(%error, "failed to renew API server lease");
         }
-        tokio::time::sleep(if result.is_ok() { LEASE_RENEW_INTERVAL } else { RETRY_BACKOFF }).await;
+        let delay = if result.is_ok() { LEASE_RENEW_INTERVAL } else { RETRY_BACKOFF };
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            Ok(()) = version.changed() => {}
+        }
     }
 }
 
@@ -481,7 +490,7 @@ fn builtin_controllers(
     let mut all = controllers::all(
         BootstrapController { fork_revision, ..bootstrap.clone() },
         settings,
-        &ca.certificate,
+        &ca.bundle(),
         usage,
     );
     all.push(Box::new(CsrSigner(ca.clone())));

@@ -21,6 +21,7 @@ mod flags;
 mod kubeconfig;
 mod logging;
 mod node;
+mod rotate;
 mod serve;
 mod signals;
 mod systemd;
@@ -64,6 +65,9 @@ enum Command {
     DnsStandby,
     /// Print a member's admin kubeconfig
     Kubeconfig(kubeconfig::KubeconfigArgs),
+    /// Rotate the Kubernetes CAs or the service account token key without downtime
+    #[command(subcommand)]
+    Rotate(rotate::RotateCommand),
     Bench(bench::BenchArgs),
     /// Plan, deploy and test clusters that span multiple data centers
     #[command(subcommand)]
@@ -156,6 +160,7 @@ fn run(args: &[OsString]) -> ExitCode {
         Some(Command::Node(args)) => node::run(args),
         Some(Command::DnsStandby) => node::run_dns_standby(),
         Some(Command::Kubeconfig(args)) => kubeconfig::run(&args),
+        Some(Command::Rotate(command)) => rotate::run(command),
         Some(Command::Bench(args)) => match bench::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {

@@ -216,6 +216,9 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
         if manifest.is_encrypted() {
             text += &format!("  encryption-key-file: {ENCRYPTION_KEY_FILE}\n");
         }
+        if let Some(lifetime) = &manifest.kubernetes_certificate_lifetime {
+            text += &format!("  certificate-lifetime: {}\n", lifetime.value);
+        }
         let pools: Vec<String> =
             manifest.pool_ranges().iter().map(|range| format!("\"{range}\"")).collect();
         if !pools.is_empty() {
@@ -430,6 +433,17 @@ mod tests {
             !file(machine, CONFIG_FILE).contains("https")
                 && !file(machine, INSTALL_FILE).contains("pem")
         );
+    }
+
+    #[test]
+    fn renders_the_kubernetes_certificate_lifetime() {
+        let parse = |lifetime: &str| {
+            let extra = format!("kubernetes: true\nkubernetes-certificate-lifetime: {lifetime}\n");
+            Manifest::parse(&format!("{EXAMPLE}{extra}"))
+        };
+        let machine = &super::machines(&parse("720h").unwrap(), &[])[0];
+        assert!(file(machine, CONFIG_FILE).contains("\n  certificate-lifetime: 720h\n"));
+        assert!(parse("1s").is_err() && parse("soon").is_err());
     }
 
     #[test]

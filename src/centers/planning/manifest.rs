@@ -82,6 +82,11 @@ pub struct Manifest {
     /// The Pod Security level of unlabeled namespaces other than `kube-system`.
     #[serde(default)]
     pub pod_security: PodSecurity,
+    /// Lifetime of the certificates that the Kubernetes CAs issue, such as `720h`. The default is a
+    /// year.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub kubernetes_certificate_lifetime: Option<Spanned<String>>,
     /// Enables mutual TLS for peers and clients. Without it, anyone who can reach the ports has
     /// full access.
     #[serde(default = "default_tls")]
@@ -415,6 +420,16 @@ impl Manifest {
         }
         if self.members().all(|(_, member)| member.learner) {
             return invalid(root, "all members are learners: at least one must be a voter");
+        }
+        if let Some(Spanned { value, referenced: location, .. }) =
+            &self.kubernetes_certificate_lifetime
+        {
+            let checked = crate::config::duration::parse(value)
+                .map_err(|error| format!("kubernetes-certificate-lifetime: {error}"))
+                .and_then(Orchestrator::check_certificate_lifetime);
+            if let Err(reason) = checked {
+                return invalid(*location, reason);
+            }
         }
         self.validate_pools()
     }

@@ -10,10 +10,12 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use tripod_control_plane::ca::{CertAndKey, ClusterCa, MASTERS_GROUP, Subject};
+use tripod_control_plane::ca::CertAndKey;
 
-use super::{StartError, start_error};
-use crate::config::Config;
+use crate::{
+    config::Config,
+    net::tls::{self, Acceptor, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Settings},
+};
 
 /// Name of the subdirectory of the data directory.
 const DIR: &str = "kubernetes";
@@ -23,14 +25,17 @@ pub(super) const KUBECONFIG: &str = "admin.kubeconfig";
 /// Name of the current context and its cluster, which point to the member that wrote the file.
 const DEFAULT_CONTEXT: &str = "tripod";
 
-/// Age at which the kubeconfig is regenerated. Its certificate is valid for a year.
-const KUBECONFIG_AGE_MAX: Duration = Duration::from_secs(180 * 24 * 3600);
+/// File name of the trusted CAs.
+const CA: &str = "ca.crt";
+/// File name of the serving certificate and its key. In one file, they are replaced together.
+const SERVER: &str = "server.pem";
 
-/// Paths of the TLS files.
+/// The directory of these files.
+#[derive(Clone)]
 pub(super) struct Files {
-    pub(super) ca: PathBuf,
-    pub(super) certificate: PathBuf,
-    pub(super) key: PathBuf,
+    dir: PathBuf,
+    /// The name and server URL of each context of the kubeconfig.
+    contexts: Vec<(String, String)>,
 }
 
 /// Returns the path of the admin kubeconfig in a data directory.
@@ -39,49 +44,59 @@ pub fn kubeconfig_path(data_dir: &Path) -> PathBuf {
     data_dir.join(DIR).join(KUBECONFIG)
 }
 
-/// Writes fresh certificates.
-pub(super) fn write(
-    config: &Config,
-    ca: &ClusterCa,
-    hosts: Vec<String>,
-    address: SocketAddr,
-    now: i64,
-) -> Result<Files, StartError> {
-    let dir = config.data_dir.join(DIR);
-    let io = |source| StartError::Io { action: format!("write to {}", dir.display()), source };
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(io)?;
-    let server = Subject { name: "kube-apiserver".to_owned(), groups: Vec::new(), hosts };
-    let issue = |subject| {
-        ca.issue(subject, now).map_err(|reason| start_error("issue certificates", reason))
-    };
-    let server = issue(&server)?;
-    let admin = Subject {
-        name: "kubernetes-admin".to_owned(),
-        groups: vec![MASTERS_GROUP.to_owned()],
-        hosts: Vec::new(),
-    };
-    let admin = issue(&admin)?;
-    // A wildcard listener is reachable on loopback.
-    let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
-    let server_url = format!("https://{}", SocketAddr::new(ip, address.port()));
-    let files = Files {
-        ca: dir.join("ca.crt"),
-        certificate: dir.join("server.crt"),
-        key: dir.join("server.key"),
-    };
-    for (path, text) in [
-        (&files.ca, &ca.certificate),
-        (&files.key, &server.key),
-        (&files.certificate, &server.certificate),
-    ] {
-        write_private(path, text).map_err(io)?;
+impl Files {
+    /// Describes the files of a member that listens on `address`.
+    pub(super) fn new(config: &Config, address: SocketAddr) -> Self {
+        // A wildcard listener is reachable on loopback.
+        let ip =
+            if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
+        let server_url = format!("https://{}", SocketAddr::new(ip, address.port()));
+        let contexts = contexts(config, &server_url, address.port());
+        Self { dir: config.data_dir.join(DIR), contexts }
     }
-    let path = dir.join(KUBECONFIG);
-    let contexts = contexts(config, &server_url, address.port());
-    if !is_reusable(&path, &contexts, &ca.certificate) {
-        write_private(&path, &kubeconfig(&contexts, &ca.certificate, &admin)).map_err(io)?;
+
+    /// Returns an acceptor that uses the files from the first handshake after they are written.
+    pub(super) fn acceptor(&self) -> Result<Acceptor, tls::Error> {
+        let settings = Settings {
+            cert_file: self.dir.join(SERVER),
+            key_file: self.dir.join(SERVER),
+            trusted_ca_file: self.dir.join(CA),
+            client_cert_optional: true,
+            protocols: &[b"h2", b"http/1.1"],
+            ..Settings::default()
+        };
+        Acceptor::with_limits(settings, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Duration::ZERO)
     }
-    Ok(files)
+
+    /// Replaces all files. `ca` holds the PEM-encoded CAs to trust.
+    pub(super) fn write(
+        &self,
+        ca: &str,
+        server: &CertAndKey,
+        admin: &CertAndKey,
+    ) -> Result<(), String> {
+        let read = |name| fs::read_to_string(self.dir.join(name)).unwrap_or_default();
+        let (existing, old_ca) = (read(KUBECONFIG), read(CA));
+        let has_contexts = (self.contexts.iter())
+            .all(|(name, server)| existing.contains(name) && existing.contains(server));
+        let renewed = renew_kubeconfig(&existing, &old_ca, ca, admin).filter(|_| has_contexts);
+        let text = renewed.unwrap_or_else(|| kubeconfig(&self.contexts, ca, admin));
+        let write = || -> io::Result<()> {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            write_private(
+                &self.dir.join(SERVER),
+                &format!("{}{}", server.certificate, server.key),
+            )?;
+            write_private(&self.dir.join(CA), ca)?;
+            write_private(&self.dir.join(KUBECONFIG), &text)?;
+            // Earlier releases wrote these, and do so again after a rollback.
+            for name in ["server.crt", "server.key"] {
+                let _ = fs::remove_file(self.dir.join(name));
+            }
+            fs::File::open(&self.dir)?.sync_all()
+        };
+        write().map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))
+    }
 }
 
 /// Returns the name and server URL of each context: the default one, then one per center. A center
@@ -105,17 +120,29 @@ fn contexts(config: &Config, server_url: &str, port: u16) -> Vec<(String, String
     contexts
 }
 
-/// Returns whether an existing kubeconfig has these servers and is not close to expiry. Reusing
-/// it preserves the user's contexts and namespaces.
-fn is_reusable(path: &Path, contexts: &[(String, String)], ca: &str) -> bool {
-    let age = fs::metadata(path)
-        .and_then(|metadata| metadata.modified())
-        .ok()
-        .and_then(|modified| modified.elapsed().ok());
-    let text = fs::read_to_string(path).unwrap_or_default();
-    age.is_some_and(|age| age < KUBECONFIG_AGE_MAX)
-        && contexts.iter().all(|(name, server)| text.contains(name) && text.contains(server))
-        && text.contains(&STANDARD.encode(ca))
+/// Replaces the administrator's credentials and `old_ca` in a kubeconfig, and keeps the contexts,
+/// namespaces and users that were added to it. Returns `None` if it lacks one of these fields.
+fn renew_kubeconfig(text: &str, old_ca: &str, ca: &str, admin: &CertAndKey) -> Option<String> {
+    let old_ca = STANDARD.encode(old_ca);
+    let (mut renewed, mut is_admin, mut is_replaced) = (String::new(), false, [false; 3]);
+    for line in text.lines() {
+        if !line.starts_with(' ') {
+            is_admin = line == "- name: kubernetes-admin";
+        }
+        let (field, value) = line.split_once(": ").unwrap_or_default();
+        let (index, pem) = match field.trim_start() {
+            "certificate-authority-data" if value == old_ca => (0, ca),
+            "client-certificate-data" if is_admin => (1, admin.certificate.as_str()),
+            "client-key-data" if is_admin => (2, admin.key.as_str()),
+            _ => {
+                renewed.extend([line, "\n"]);
+                continue;
+            }
+        };
+        is_replaced[index] = true;
+        renewed.extend([field, ": ", STANDARD.encode(pem).as_str(), "\n"]);
+    }
+    (is_replaced == [true; 3]).then_some(renewed)
 }
 
 /// Atomically writes a file with mode 0600.

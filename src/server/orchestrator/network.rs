@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use tokio::net::{TcpStream, lookup_host};
 use tripod_control_plane::{
     ca::CertAndKey,
@@ -18,12 +19,12 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct SystemNetwork {
     /// The client certificate for aggregated API servers.
-    front_proxy: CertAndKey,
+    front_proxy: RwLock<Option<CertAndKey>>,
     member_ports: Vec<u16>,
 }
 
 impl SystemNetwork {
-    pub(super) fn new(config: &Config, api_port: u16, front_proxy: CertAndKey) -> Self {
+    pub(super) fn new(config: &Config, api_port: u16) -> Self {
         let listeners = [
             &config.listen_client_urls,
             &config.listen_client_http_urls,
@@ -31,7 +32,12 @@ impl SystemNetwork {
             &config.listen_metrics_urls,
         ];
         let ports = listeners.into_iter().flat_map(|urls| urls.iter().map(|url| url.port()));
-        Self { front_proxy, member_ports: ports.chain([api_port]).collect() }
+        Self { front_proxy: RwLock::default(), member_ports: ports.chain([api_port]).collect() }
+    }
+
+    /// Sets the client certificate of later handshakes with aggregated API servers.
+    pub(super) fn set_front_proxy(&self, identity: CertAndKey) {
+        *self.front_proxy.write() = Some(identity);
     }
 }
 
@@ -59,8 +65,9 @@ impl Network for SystemNetwork {
             Trust::System => Roots::System,
             Trust::Any => Roots::Any,
         };
-        let CertAndKey { certificate, key } = &self.front_proxy;
-        let identity = tls.is_front_proxy.then_some((certificate.as_str(), key.as_str()));
+        let front_proxy = self.front_proxy.read();
+        let identity = front_proxy.as_ref().filter(|_| tls.is_front_proxy);
+        let identity = identity.map(|it| (it.certificate.as_str(), it.key.as_str()));
         let (connector, host) = (in_memory::connector(roots, identity), tls.server_name.clone());
         Box::pin(async move {
             Ok(Box::new(in_memory::connect(connector?, host, connection).await?) as Connection)

@@ -95,6 +95,7 @@ static MEMBER: &[Flag] = &[
     set(&["sim-nodes"], "orchestrator.sim-nodes", Uint32, "0", "Number of simulated nodes, which run no containers."),
     set(&["pod-security-level"], "orchestrator.pod-security-level", Str, "privileged", "Pod Security level of unlabeled namespaces other than kube-system: 'privileged', 'baseline' or 'restricted'."),
     set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),
+    set(&["kubernetes-certificate-lifetime"], "orchestrator.certificate-lifetime", Dur, "8760h0m0s", "Lifetime of the certificates that the Kubernetes CAs issue; they are renewed halfway."),
     set(&["default-storage-class"], "orchestrator.default-storage-class", Bool, "true", "Create the default StorageClass tripod-local, whose volumes are directories on one node."),
     set(&["encryption-key-file"], "orchestrator.encryption-key-file", Str, "", "Keys that encrypt Kubernetes Secrets and the cluster's private keys at rest (see 'tripod encryption')."),
     set(&["safe-mode"], "orchestrator.safe-mode", Bool, "false", "Serve the Kubernetes API without running the controllers and the scheduler on this member."),

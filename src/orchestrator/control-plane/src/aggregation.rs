@@ -19,6 +19,7 @@ use tripod_kube_api::{
     time,
 };
 
+pub(crate) use crate::registry::credentials::AUTHENTICATION_CONFIG_MAP;
 use crate::{
     ca::{FRONT_PROXY_USER, MASTERS_GROUP},
     object::Object,
@@ -31,8 +32,6 @@ use crate::{
 pub(crate) const USER_HEADER: &str = "X-Remote-User";
 pub(crate) const UID_HEADER: &str = "X-Remote-Uid";
 pub(crate) const GROUP_HEADER: &str = "X-Remote-Group";
-/// The ConfigMap in `kube-system` that tells aggregated servers whom to trust.
-pub(crate) const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
 /// Timeout of a discovery request to an aggregated server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes while all servers are available.
@@ -148,8 +147,8 @@ async fn publish_authentication(registry: &Registry) -> Result<(), Status> {
     const NAMESPACE: &str = "kube-system";
     let list = |entry: &str| json!([entry]).to_string();
     let data = json!({
-        "client-ca-file": *registry.ca_certificate,
-        "requestheader-client-ca-file": *registry.front_proxy_ca_certificate,
+        "client-ca-file": registry.ca_certificate.get(),
+        "requestheader-client-ca-file": registry.front_proxy_ca_certificate.get(),
         "requestheader-allowed-names": list(FRONT_PROXY_USER),
         "requestheader-username-headers": list(USER_HEADER),
         "requestheader-uid-headers": list(UID_HEADER),

@@ -9,6 +9,7 @@
 //! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
 //! | `monitoring` | health checks and `/metrics` |
 //! | `resource_metrics` | `metrics.k8s.io` and `/metrics/resource` |
+//! | `credentials` | rotation of the CAs and the token key |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
 //! | `custom` | conversion of custom resources for lists and watches |
@@ -25,6 +26,7 @@
 mod aggregated;
 mod apply;
 mod body;
+mod credentials;
 mod custom;
 mod discovery;
 mod durability;
@@ -205,6 +207,9 @@ impl ApiServer {
                 return Box::pin(self.forward_to_remote_api(api, path, ctx)).await;
             }
             Route::Metrics(target) => return self.resource_metrics(target, &ctx),
+            Route::NonResource if path.starts_with(credentials::PATH) => {
+                return Box::pin(self.handle_credentials(path, &ctx)).await;
+            }
             Route::NonResource => return self.handle_non_resource(path, &ctx).await,
             Route::Invalid(status) => return Err(status.clone()),
             Route::Resource(target) => Target::clone(target),

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
+use parking_lot::RwLock;
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use tripod_kube_api::{kinds::find_by_kind, meta::text, status::Status, time};
 
@@ -41,6 +43,21 @@ const AUTHENTICATED: &str = "system:authenticated";
 const ANONYMOUS: &str = "system:anonymous";
 /// How long a token outlives the `deletionTimestamp` of its account or bound object, in seconds.
 const DELETION_LEEWAY_S: i64 = 60;
+/// Annotation of a token Secret whose token a rotation has replaced. See [`replacement_digest`].
+pub(crate) const REPLACED_ANNOTATION: &str = "tripod.io/replaced-token";
+
+/// Returns the value of [`REPLACED_ANNOTATION`], which keeps the `old` token valid until its key is
+/// retired. It covers `new` too, so that removing that from the Secret revokes both.
+pub(crate) fn replacement_digest(old: &str, new: &[u8]) -> String {
+    STANDARD.encode(digest(&SHA256, &[old.as_bytes(), b" ", new].concat()))
+}
+
+/// Returns whether a Secret contains `token` or its replacement.
+fn holds_token(secret: &Value, token: &str) -> bool {
+    let held = STANDARD.decode(text(secret, "data.token")).unwrap_or_default();
+    let replaced = &secret["metadata"]["annotations"][REPLACED_ANNOTATION];
+    held == token.as_bytes() || *replaced == replacement_digest(token, &held)
+}
 
 impl User {
     /// Returns whether the user is a member of `group`.
@@ -81,7 +98,7 @@ impl User {
 /// Authenticates API requests.
 #[derive(Debug)]
 pub struct Authenticator {
-    key: TokenKey,
+    key: RwLock<TokenKey>,
     env: Arc<dyn Environment>,
     cache: Arc<WatchCache>,
 }
@@ -90,7 +107,12 @@ impl Authenticator {
     /// Creates an authenticator. `cache` is used to look up the objects that tokens refer to.
     #[must_use]
     pub fn new(key: TokenKey, env: Arc<dyn Environment>, cache: Arc<WatchCache>) -> Self {
-        Self { key, env, cache }
+        Self { key: key.into(), env, cache }
+    }
+
+    /// Replaces the keys that sign and verify tokens.
+    pub fn set_key(&self, key: TokenKey) {
+        *self.key.write() = key;
     }
 
     /// Returns the user of a request. As in Kubernetes, a certificate takes precedence over a
@@ -126,7 +148,7 @@ impl Authenticator {
         token: &str,
         audiences: &[&str],
     ) -> Option<(User, Vec<String>)> {
-        let claims = self.key.verify(token, self.env.now())?;
+        let claims = self.key.read().verify(token, self.env.now())?;
         let requested = if audiences.is_empty() { &[ISSUER][..] } else { audiences };
         let mut matched = claims.audiences.clone();
         matched.retain(|audience| requested.contains(&audience.as_str()));
@@ -141,8 +163,11 @@ impl Authenticator {
             let namespace = if resource.is_namespaced { namespace.as_str() } else { "" };
             let object = self.cache.object(resource, namespace, &name)?;
             // A token stored in a Secret has no UID, so that removing it from there revokes it.
-            let holds_token = || text(&object.value(), "data.token") == STANDARD.encode(token);
-            let is_same_object = if uid.is_empty() { holds_token() } else { *object.uid == *uid };
+            let is_same_object = if uid.is_empty() {
+                holds_token(&object.value(), token)
+            } else {
+                *object.uid == *uid
+            };
             if !is_same_object || self.is_deleted(&object) {
                 return None;
             }
@@ -161,7 +186,7 @@ impl Authenticator {
     /// Returns the keys that verify service account tokens, as a JSON Web Key Set.
     #[must_use]
     pub fn key_set(&self) -> Value {
-        self.key.key_set()
+        self.key.read().key_set()
     }
 
     /// Issues a service account token. Returns it with its expiration time.
@@ -186,7 +211,7 @@ impl Authenticator {
             issued_at: now,
             expires_at: now + ttl_s,
         };
-        (self.key.sign(&claims), now + ttl_s)
+        (self.key.read().sign(&claims), now + ttl_s)
     }
 }
 

@@ -1,5 +1,7 @@
 //! The cluster CA. It signs member, administrator and node certificates, and service account
-//! tokens. It is generated once, and the first write to the store wins.
+//! tokens. It is generated once, and the first write to the store wins. [`rotation`] replaces it.
+
+pub mod rotation;
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -18,7 +20,9 @@ use ring::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
+
+use self::rotation::{Phase, Successor};
 
 /// The superuser group.
 pub const MASTERS_GROUP: &str = "system:masters";
@@ -29,7 +33,7 @@ pub const STORAGE_KEY: &str = "/registry/tripod.io/authority";
 pub const FRONT_PROXY_STORAGE_KEY: &str = "/registry/tripod.io/front-proxy-authority";
 /// Common name of those client certificates.
 pub const FRONT_PROXY_USER: &str = "front-proxy-client";
-/// Certificates are backdated by this much to tolerate clock skew.
+/// Certificates are backdated to tolerate clock skew: by this much, or a tenth of their lifetime.
 const BACKDATE_S: i64 = 3600;
 const YEAR_S: i64 = 365 * 24 * 3600;
 const CA_VALIDITY_YEARS: i64 = 10;
@@ -48,12 +52,19 @@ pub(crate) const ISSUER: &str = "https://kubernetes.default.svc";
 /// The CA certificate and signing keys, as persisted in the store.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ClusterCa {
-    /// The PEM-encoded CA certificate.
+    /// The PEM-encoded CA certificate. During a rotation, it is the old one.
     pub certificate: String,
     /// The PEM-encoded CA private key.
     key: String,
     /// The PEM-encoded token signing key.
     token_key: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    next_ca: Option<Successor>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    next_token_key: Option<Successor>,
+    /// Lifetime of issued certificates in seconds, or `None` for a year. Each member sets its own.
+    #[serde(skip)]
+    lifetime_s: Option<i64>,
 }
 
 impl std::fmt::Debug for ClusterCa {
@@ -108,23 +119,51 @@ impl ClusterCa {
     /// # Errors
     /// Fails if the system random number generator is unavailable.
     pub fn generate(now: i64) -> Result<Self, Error> {
-        let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
-        params.distinguished_name = distinguished_name("kubernetes", &[]);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        (params.not_before, params.not_after) = validity_period(now, CA_VALIDITY_YEARS)?;
         let key = generate_key()?;
-        let certificate = params.self_signed(&key).map_err(to_error)?.pem();
-        let token_key = generate_key()?.serialize_pem();
-        Ok(Self { certificate, key: key.serialize_pem(), token_key })
+        Ok(Self {
+            certificate: self_signed("kubernetes", &key, now)?,
+            key: key.serialize_pem(),
+            token_key: generate_key()?.serialize_pem(),
+            next_ca: None,
+            next_token_key: None,
+            lifetime_s: None,
+        })
     }
 
-    fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Error> {
-        let key = KeyPair::from_pem(&self.key).map_err(to_error)?;
-        Issuer::from_ca_cert_pem(&self.certificate, key).map_err(to_error)
+    /// Returns a copy whose certificates are valid for `lifetime_s` seconds instead of a year.
+    #[must_use]
+    pub fn with_lifetime(&self, lifetime_s: i64) -> Self {
+        Self { lifetime_s: Some(lifetime_s), ..self.clone() }
     }
 
-    /// Issues a certificate that is valid for one year.
+    /// Returns the PEM-encoded certificates to trust: two during a rotation, and otherwise one.
+    #[must_use]
+    pub fn bundle(&self) -> String {
+        let next = self.next_ca.as_ref().map_or("", |next| &next.certificate);
+        format!("{}{next}", self.certificate)
+    }
+
+    /// Returns the PEM-encoded certificate of the CA that signs client certificates.
+    #[must_use]
+    pub fn client_issuer(&self) -> &str {
+        self.signer(Phase::Issuing).0
+    }
+
+    /// Returns the certificate and key for a use that moves to the new CA in phase `from`.
+    fn signer(&self, from: Phase) -> (&str, &str) {
+        match &self.next_ca {
+            Some(next) if next.phase >= from => (&next.certificate, &next.key),
+            _ => (&self.certificate, &self.key),
+        }
+    }
+
+    fn issuer(&self, from: Phase) -> Result<Issuer<'static, KeyPair>, Error> {
+        let (certificate, key) = self.signer(from);
+        let key = KeyPair::from_pem(key).map_err(to_error)?;
+        Issuer::from_ca_cert_pem(certificate, key).map_err(to_error)
+    }
+
+    /// Issues a certificate.
     ///
     /// # Errors
     /// Fails if key generation or signing fails.
@@ -132,18 +171,20 @@ impl ClusterCa {
         let key = generate_key()?;
         let mut params = CertificateParams::new(subject.hosts.clone()).map_err(to_error)?;
         params.distinguished_name = distinguished_name(&subject.name, &subject.groups);
-        params.extended_key_usages.push(if subject.hosts.is_empty() {
-            ExtendedKeyUsagePurpose::ClientAuth
+        let (usage, from) = if subject.hosts.is_empty() {
+            (ExtendedKeyUsagePurpose::ClientAuth, Phase::Issuing)
         } else {
-            ExtendedKeyUsagePurpose::ServerAuth
-        });
-        (params.not_before, params.not_after) = validity_period(now, 1)?;
-        let certificate = params.signed_by(&key, &self.issuer()?).map_err(to_error)?;
+            (ExtendedKeyUsagePurpose::ServerAuth, Phase::Serving)
+        };
+        params.extended_key_usages.push(usage);
+        let lifetime_s = self.lifetime_s.unwrap_or(YEAR_S);
+        (params.not_before, params.not_after) = validity_period(now, lifetime_s)?;
+        let certificate = params.signed_by(&key, &self.issuer(from)?).map_err(to_error)?;
         Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
     /// Signs a client CSR under the policy of `signer`. The certificate is valid for `ttl_s`
-    /// seconds, capped at one year.
+    /// seconds, capped at the lifetime of other certificates.
     ///
     /// # Errors
     /// Fails if the CSR is malformed or the signer does not allow its subject.
@@ -174,13 +215,9 @@ impl ClusterCa {
         request.params.subject_alt_names.clear();
         request.params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         request.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let (not_before, not_after) = validity_period(now, 1)?;
-        let requested =
-            ttl_s.map(|seconds| not_before.saturating_add(Duration::seconds(seconds + BACKDATE_S)));
-        request.params.not_before = not_before;
-        request.params.not_after =
-            requested.map_or(not_after, |requested| requested.min(not_after));
-        Ok(request.signed_by(&self.issuer()?).map_err(to_error)?.pem())
+        let lifetime_s = self.lifetime_s.unwrap_or(YEAR_S).min(ttl_s.unwrap_or(i64::MAX));
+        (request.params.not_before, request.params.not_after) = validity_period(now, lifetime_s)?;
+        Ok(request.signed_by(&self.issuer(Phase::Issuing)?).map_err(to_error)?.pem())
     }
 
     /// Returns the token signing key.
@@ -188,11 +225,30 @@ impl ClusterCa {
     /// # Errors
     /// Fails if the stored key is corrupt.
     pub fn token_key(&self) -> Result<TokenKey, Error> {
-        let der = KeyPair::from_pem(&self.token_key).map_err(to_error)?.serialize_der();
-        let pair =
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new());
-        Ok(TokenKey { pair: Arc::new(pair.map_err(to_error)?) })
+        let parse = |pem: &str| -> Result<_, Error> {
+            let der = KeyPair::from_pem(pem).map_err(to_error)?.serialize_der();
+            let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+            Ok(Arc::new(EcdsaKeyPair::from_pkcs8(algorithm, &der, &random).map_err(to_error)?))
+        };
+        let old = parse(&self.token_key)?;
+        Ok(match &self.next_token_key {
+            None => TokenKey { pair: old, other: None },
+            Some(next) if next.phase >= Phase::Issuing => {
+                TokenKey { pair: parse(&next.key)?, other: Some(old) }
+            }
+            Some(next) => TokenKey { pair: old, other: Some(parse(&next.key)?) },
+        })
     }
+}
+
+/// Returns a PEM-encoded CA certificate for `key`.
+fn self_signed(name: &str, key: &KeyPair, now: i64) -> Result<String, Error> {
+    let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
+    params.distinguished_name = distinguished_name(name, &[]);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+    (params.not_before, params.not_after) = validity_period(now, CA_VALIDITY_YEARS * YEAR_S)?;
+    Ok(params.self_signed(key).map_err(to_error)?.pem())
 }
 
 fn distinguished_name(name: &str, groups: &[String]) -> DistinguishedName {
@@ -205,9 +261,9 @@ fn distinguished_name(name: &str, groups: &[String]) -> DistinguishedName {
     dn
 }
 
-fn validity_period(now: i64, years: i64) -> Result<(OffsetDateTime, OffsetDateTime), Error> {
+fn validity_period(now: i64, lifetime_s: i64) -> Result<(OffsetDateTime, OffsetDateTime), Error> {
     let to_datetime = |seconds| OffsetDateTime::from_unix_timestamp(seconds).map_err(to_error);
-    Ok((to_datetime(now - BACKDATE_S)?, to_datetime(now + years * YEAR_S)?))
+    Ok((to_datetime(now - BACKDATE_S.min(lifetime_s / 10))?, to_datetime(now + lifetime_s)?))
 }
 
 /// Returns the user and groups in a distinguished name.
@@ -263,6 +319,8 @@ pub fn api_server_hosts(addresses: &[IpAddr], domain: &str) -> Vec<String> {
 #[derive(Clone)]
 pub struct TokenKey {
     pair: Arc<EcdsaKeyPair>,
+    /// During a rotation, the key that only verifies.
+    other: Option<Arc<EcdsaKeyPair>>,
 }
 
 impl std::fmt::Debug for TokenKey {
@@ -314,20 +372,44 @@ pub fn openid_configuration() -> Value {
     })
 }
 
+fn key_id(pair: &EcdsaKeyPair) -> String {
+    URL_SAFE_NO_PAD.encode(digest(&SHA256, pair.public_key().as_ref()))
+}
+
+fn is_signed_by(pair: &EcdsaKeyPair, token: &str) -> bool {
+    let Some((text, signature)) = token.rsplit_once('.') else { return false };
+    let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pair.public_key().as_ref());
+    let signature = URL_SAFE_NO_PAD.decode(signature);
+    signature.is_ok_and(|signature| public.verify(text.as_bytes(), &signature).is_ok())
+}
+
 impl TokenKey {
-    fn id(&self) -> String {
-        URL_SAFE_NO_PAD.encode(digest(&SHA256, self.pair.public_key().as_ref()))
+    /// Returns the `kid` of the tokens that are signed now.
+    pub(crate) fn id(&self) -> String {
+        key_id(&self.pair)
     }
 
-    /// Returns the public key as a JSON Web Key Set (RFC 7517).
+    /// Returns whether `token` is from the key that signs now.
+    pub(crate) fn has_signed(&self, token: &str) -> bool {
+        is_signed_by(&self.pair, token)
+    }
+
+    fn trusted(&self) -> impl Iterator<Item = &Arc<EcdsaKeyPair>> {
+        std::iter::once(&self.pair).chain(&self.other)
+    }
+
+    /// Returns the public keys as a JSON Web Key Set (RFC 7517).
     #[must_use]
     pub fn key_set(&self) -> Value {
-        // An uncompressed P-256 point is a tag byte and two coordinates.
-        let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
-        json!({ "keys": [{
-            "use": "sig", "kty": "EC", "kid": self.id(), "crv": "P-256", "alg": "ES256",
-            "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
-        }] })
+        let keys = self.trusted().map(|pair| {
+            // An uncompressed P-256 point is a tag byte and two coordinates.
+            let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
+            json!({
+                "use": "sig", "kty": "EC", "kid": key_id(pair), "crv": "P-256", "alg": "ES256",
+                "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
+            })
+        });
+        json!({ "keys": keys.collect::<Value>() })
     }
 
     /// Returns a signed JWT with the given claims.
@@ -366,11 +448,8 @@ impl TokenKey {
     /// check the audience.
     #[must_use]
     pub fn verify(&self, token: &str, now: i64) -> Option<Claims> {
-        let (text, signature) = token.rsplit_once('.')?;
-        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        let public =
-            UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key().as_ref());
-        public.verify(text.as_bytes(), &signature).ok()?;
+        self.trusted().find(|pair| is_signed_by(pair, token))?;
+        let (text, _) = token.rsplit_once('.')?;
         let payload: Value =
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text.split_once('.')?.1).ok()?).ok()?;
         let expires_at = payload["exp"].as_i64()?;

@@ -187,6 +187,12 @@ impl Client {
         Self { cache, env, transports, pool: Pool::default() }
     }
 
+    /// Makes later requests present the current front-proxy certificate. Aggregated API servers
+    /// verify it on every request, so a busy connection would outlive its certificate.
+    pub fn reconnect_front_proxy(&self) {
+        self.pool.expire_front_proxy();
+    }
+
     /// Posts JSON and returns the parsed response.
     ///
     /// # Errors

@@ -17,6 +17,7 @@
 mod admit;
 mod bind;
 mod create;
+pub mod credentials;
 pub(crate) mod custom;
 mod delete;
 pub(crate) mod durability;
@@ -44,7 +45,12 @@ use tripod_storage::{
     command::{DeleteRange, Put, Range, TxnOp},
 };
 
-use self::{key_locks::KeyLocks, quota_ledger::QuotaLedger, recorder::EventCorrelator};
+use self::{
+    credentials::{Bundle, RotationContext},
+    key_locks::KeyLocks,
+    quota_ledger::QuotaLedger,
+    recorder::EventCorrelator,
+};
 pub use crate::admission::service_account::ROOT_CA_CONFIG_MAP;
 use crate::{
     admission::{Caller, webhook::WebhookCache},
@@ -70,10 +76,12 @@ pub struct Registry {
     pub env: Arc<dyn Environment>,
     /// The cluster's settings.
     pub settings: Arc<Settings>,
-    /// The PEM-encoded cluster CA certificate.
-    pub ca_certificate: Arc<str>,
+    /// The PEM-encoded certificates of the cluster CA.
+    pub ca_certificate: Bundle,
     /// The PEM-encoded certificate of the CA that aggregated API servers trust to name users.
-    pub front_proxy_ca_certificate: Arc<str>,
+    pub front_proxy_ca_certificate: Bundle,
+    /// What a rotation of those CAs needs to know about the cluster.
+    pub rotation: Arc<RotationContext>,
     /// The member's metrics.
     pub metrics: Arc<Metrics>,
     /// The client for webhooks, aggregated API servers and proxy targets.
@@ -155,13 +163,14 @@ impl Registry {
         store: Arc<dyn Store>,
         env: Arc<dyn Environment>,
         settings: Arc<Settings>,
-        ca_certificate: Arc<str>,
+        ca_certificate: Bundle,
     ) -> Self {
         let (key_locks, correlator) = (KeyLocks::default(), EventCorrelator::default());
         Self {
             outbound: Arc::new(outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), None)),
             caller: Arc::new(admit::system_caller()),
-            front_proxy_ca_certificate: Arc::default(),
+            front_proxy_ca_certificate: Bundle::default(),
+            rotation: Arc::default(),
             skips_admission: false,
             webhooks: Arc::default(),
             quota_ledger: Arc::default(),

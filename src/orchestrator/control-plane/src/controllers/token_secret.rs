@@ -1,7 +1,7 @@
 //! Populates Secrets of type `kubernetes.io/service-account-token`.
 //!
 //! This happens after the write, so that the response does not reveal a token to a user who may
-//! create Secrets but not read them.
+//! create Secrets but not read them. During a rotation, the token and the CA bundle are replaced.
 
 use std::time::Duration;
 
@@ -10,9 +10,11 @@ use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use tripod_kube_api::meta::{child_object_mut, text};
 
 use crate::{
+    authn::{REPLACED_ANNOTATION, replacement_digest},
     ca::{BoundObject, Claims, ClusterCa},
     cache::snapshot::Snapshot,
     object::{Key, Object},
+    registry::credentials::secret_token,
     resources::{secrets, service_accounts},
     runtime::controller::{Controller, Event, Index, Now, Plan, Watches, Write},
 };
@@ -22,6 +24,7 @@ const COMPONENT: &str = "token-controller";
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of the token: ten years, for clients that cannot renew it.
 const TOKEN_TTL_S: i64 = 315_360_000;
+const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
 const NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
 const UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 
@@ -36,7 +39,7 @@ static WAITING: Index = Index::new::<Secret>("token-account", |secret| {
 
 /// Returns the service account of a token Secret that has no token yet.
 fn awaited_account(object: &Object) -> Option<Key> {
-    object.field("type").filter(|name| *name == "kubernetes.io/service-account-token")?;
+    object.field("type").filter(|name| *name == SECRET_TYPE)?;
     let secret = object.value();
     let name = secret["metadata"]["annotations"][NAME_ANNOTATION].as_str()?;
     (text(&secret, "data.token").is_empty() && secret["immutable"] != true)
@@ -62,7 +65,11 @@ impl Controller for TokenSecretController {
         let Some(secret) = snapshot.get(secrets(), key) else { return plan };
         let account =
             awaited_account(secret).and_then(|key| snapshot.get(service_accounts(), &key));
-        match account.map(|account| self.populate(secret, account, now)).transpose() {
+        let write = match account {
+            Some(account) => self.populate(secret, account, now).map(Some),
+            None => self.refresh(secret, now),
+        };
+        match write {
             Ok(write) => plan.push(write),
             Err(cause) => {
                 tracing::error!(name = %key, cause, "failed to sign a service account token");
@@ -76,6 +83,26 @@ impl Controller for TokenSecretController {
 }
 
 impl TokenSecretController {
+    /// Returns the update that brings a populated Secret up to date with a rotation, if any.
+    fn refresh(&self, object: &Object, now: Now) -> Result<Option<Write>, String> {
+        if object.field("type") != Some(SECRET_TYPE) {
+            return Ok(None);
+        }
+        let key = self.0.token_key().map_err(|error| error.to_string())?;
+        let Some((old, claims)) = secret_token(object, &key, now.seconds) else { return Ok(None) };
+        let mut secret = object.value();
+        secret["data"]["ca.crt"] = STANDARD.encode(self.0.bundle()).into();
+        if !key.has_signed(&old) {
+            let (issued_at, expires_at) = (now.seconds, now.seconds + TOKEN_TTL_S);
+            let new = key.sign(&Claims { issued_at, expires_at, ..claims })?;
+            secret["data"]["token"] = STANDARD.encode(&new).into();
+            secret["metadata"]["annotations"][REPLACED_ANNOTATION] =
+                replacement_digest(&old, new.as_bytes()).into();
+        }
+        let is_changed = secret["immutable"] != true && secret != object.value();
+        Ok(is_changed.then(|| Write::update(object, secret)))
+    }
+
     /// Returns the update that adds a token of `account`, or why signing it failed.
     fn populate(&self, object: &Object, account: &Object, now: Now) -> Result<Write, String> {
         let key = &object.key;
@@ -98,7 +125,7 @@ impl TokenSecretController {
         let mut secret = object.value();
         let data = child_object_mut(&mut secret, "data");
         for (name, value) in
-            [("token", &*token), ("namespace", &*key.namespace), ("ca.crt", &*self.0.certificate)]
+            [("token", &*token), ("namespace", &*key.namespace), ("ca.crt", &*self.0.bundle())]
         {
             data.insert(name.to_owned(), STANDARD.encode(value).into());
         }

@@ -26,12 +26,19 @@ pub(super) struct PoolKey {
     tls: Option<Tls>,
     /// The thread that drives the connection. A busy thread must not delay another one's requests.
     thread: ThreadId,
+    opened_at: Instant,
 }
 
 impl PoolKey {
     pub(super) fn new(endpoint: &Endpoint, tls: Option<&Tls>) -> Self {
         let (address, node) = (endpoint.address, endpoint.node.clone());
-        Self { address, node, tls: tls.cloned(), thread: thread::current().id() }
+        Self {
+            address,
+            node,
+            tls: tls.cloned(),
+            thread: thread::current().id(),
+            opened_at: Instant::now(),
+        }
     }
 }
 
@@ -44,9 +51,18 @@ struct Entry {
 
 /// Connections in the order of their last use.
 #[derive(Debug, Default)]
-pub(super) struct Pool(Mutex<VecDeque<Entry>>);
+pub(super) struct Pool {
+    entries: Mutex<VecDeque<Entry>>,
+    /// When the front-proxy certificate was last replaced.
+    renewed_at: Mutex<Option<Instant>>,
+}
 
 impl Pool {
+    /// Stops reusing the connections that have presented a front-proxy certificate so far.
+    pub(super) fn expire_front_proxy(&self) {
+        *self.renewed_at.lock() = Some(Instant::now());
+    }
+
     /// Removes and returns the most recently used idle connection to one of `endpoints`.
     pub(super) fn take(
         &self,
@@ -54,9 +70,14 @@ impl Pool {
         tls: Option<&Tls>,
     ) -> Option<(PoolKey, SendRequest<Body>)> {
         let (now, thread) = (Instant::now(), thread::current().id());
-        let mut entries = self.0.lock();
+        let renewed_at = *self.renewed_at.lock();
+        let mut entries = self.entries.lock();
         entries.retain(|entry| {
-            !entry.sender.is_closed() && now.duration_since(entry.last_used) < IDLE_TIMEOUT
+            let is_front_proxy = entry.key.tls.as_ref().is_some_and(|tls| tls.is_front_proxy);
+            let is_stale = is_front_proxy && Some(entry.key.opened_at) < renewed_at;
+            !is_stale
+                && !entry.sender.is_closed()
+                && now.duration_since(entry.last_used) < IDLE_TIMEOUT
         });
         let index = entries.iter().rposition(|Entry { key, sender, .. }| {
             let is_same = |other: &Endpoint| other.address == key.address && other.node == key.node;
@@ -70,7 +91,7 @@ impl Pool {
 
     /// Adds a connection. Evicting one does not interrupt the response that it is receiving.
     pub(super) fn put(&self, key: PoolKey, sender: SendRequest<Body>) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         if entries.len() >= CONNECTIONS_MAX {
             entries.pop_front();
         }

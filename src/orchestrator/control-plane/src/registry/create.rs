@@ -219,7 +219,7 @@ impl Registry {
             strategy::create(resource, &mut object, &self.env.uid(), self.env.now());
             put(&object_key(resource, namespace, name), &object)
         };
-        let root_ca = json!({ "data": { "ca.crt": *self.ca_certificate } });
+        let root_ca = json!({ "data": { "ca.crt": self.ca_certificate.get() } });
         [
             object(service_accounts(), "default", json!({})),
             object(config_maps(), ROOT_CA_CONFIG_MAP, root_ca),

@@ -10,7 +10,7 @@ use tripod_kube_api::{
 };
 use tripod_storage::{Revision, command::Txn};
 
-use super::{Registry, put, remove, without_revision};
+use super::{Registry, credentials::VERSION_ANNOTATION, put, remove, without_revision};
 use crate::{
     object::Object,
     resources::leases,
@@ -61,7 +61,8 @@ impl Registry {
         self.renew(LEADER_LEASE, identity, json!({})).await
     }
 
-    /// Advertises a member's API server address for the next [`LEASE_DURATION_S`] seconds.
+    /// Advertises a member's API server address for the next [`LEASE_DURATION_S`] seconds, and
+    /// the version of the CAs and the token key that it uses.
     ///
     /// # Errors
     /// Fails if the store write fails.
@@ -69,10 +70,11 @@ impl Registry {
         &self,
         member: &str,
         address: SocketAddr,
+        credentials_version: &str,
     ) -> Result<Revision, Status> {
         let meta = json!({
             "labels": { "apiserver.kubernetes.io/identity": "kube-apiserver" },
-            "annotations": { ADDRESS_ANNOTATION: address.to_string() },
+            "annotations": { ADDRESS_ANNOTATION: address.to_string(), VERSION_ANNOTATION: credentials_version },
         });
         self.renew(&format!("{PREFIX}{member}"), member, meta).await
     }
