@@ -281,6 +281,30 @@ async fn aggregated_api_is_probed_discovered_and_told_the_user() -> Result<()> {
     check_streaming(&api, &format!("{AGGREGATED}/widgets")).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn front_proxy_certificate_follows_a_rotation() -> Result<()> {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    let (_cluster, _port, api) = Api::start().await?;
+    for step in ["trust", "issue"] {
+        let path = format!("/tripod.io/credentials/kubernetes-ca/{step}");
+        eventually(step, START_TIMEOUT, || api.call("POST", &path, Value::Null)).await?;
+    }
+    let path = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
+    let published = api.call("GET", path, Value::Null).await?;
+    let bundle = published["data"]["requestheader-client-ca-file"].as_str().context("no CA")?;
+    let new_ca = bundle.split(BEGIN).nth(2).context("no second CA")?;
+    let backend = Backend::new()?.requiring_client(&format!("{BEGIN}{new_ca}"))?;
+    let _agent = backend.run_agent(&api).await?;
+    api.expose_backend().await?;
+    let spec = json!({
+        "group": "example.com", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
+        "service": { "namespace": "default", "name": "backend" }, "caBundle": backend.ca_bundle(),
+    });
+    let api_service = json!({ "metadata": { "name": "v1.example.com" }, "spec": spec });
+    api.call("POST", API_SERVICES, api_service).await?;
+    api.wait_for(AGGREGATED, |list| list["kind"] == "APIResourceList").await.map(drop)
+}
+
 /// RBAC applies before a request is forwarded, and a client cannot choose the forwarded identity.
 async fn check_identity(api: &Api) -> Result<()> {
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";

@@ -12,6 +12,7 @@ mod edge_cases;
 mod etcd_e2e;
 mod kopf;
 mod kubectl;
+mod kubernetes_certificates;
 mod kubernetes_clients;
 mod kubernetes_diff;
 mod quick_start;

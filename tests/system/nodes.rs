@@ -36,6 +36,11 @@ fn lone_node_keeps_dns_and_rules() -> Result<()> {
 }
 
 #[test]
+fn agent_and_pod_follow_renewals_and_rotations() -> Result<()> {
+    run_script("rotation.py")
+}
+
+#[test]
 fn load_balancer_addresses_are_announced_and_fail_over() -> Result<()> {
     run_script("load_balancing.py")
 }
