@@ -103,7 +103,7 @@ fn warning(
         7_200..172_800 => format!("expires in {} hours,", left_s / 3_600),
         _ => format!("expires in {} days,", left_s / DAY_S),
     };
-    let kind = if status.fingerprint.is_empty() { "CRL" } else { "Certificate" };
+    let kind = if status.name.ends_with("-crl") { "CRL" } else { "Certificate" };
     let note = if status.renew_at.is_some() { " Its automatic renewal is overdue." } else { "" };
     let message = format!(
         "{kind} {} ({}) of {} {when} at {not_after}.{note}",
