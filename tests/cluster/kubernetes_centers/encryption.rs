@@ -83,10 +83,12 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     assert_eq!(intact.count(), SECRET_COUNT + 2);
 
     // A restore of the whole deployment needs only the rendered key files.
-    book.set("ETCDCTL_ENDPOINTS", format!("http://{}:2379", deployment.address("remote")));
-    book.set("ETCDCTL_COMMAND_TIMEOUT", "60s").set("ETCDCTL_DIAL_TIMEOUT", "60s");
-    book.sh("tripod ctl user add root:pw && tripod ctl auth enable")?;
-    book.sh("tripod snapshot save backup.db --user root:pw")?;
+    let export = format!(
+        "export ETCDCTL_ENDPOINTS=http://{}:2379 ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s",
+        deployment.address("remote")
+    );
+    book.sh(&format!("{export}; tripod ctl user add root:pw && tripod ctl auth enable"))?;
+    book.sh(&format!("{export}; tripod snapshot save backup.db --user root:pw"))?;
     deployment.kill("remote")?;
     assert_eq!(files_with(&plaintext(), &dir)?, "");
     deployment.tripod("backup restore --dir tripod-centers --backup backup.db --move-aside")?;
