@@ -117,6 +117,9 @@ log "Helm 4"
 log "kube-apiserver 1.34, the reference"
 [ -x $tools/kube-apiserver/bin/kube-apiserver ] || retry scripts/conda.sh 'kubernetes-server 1.34.*' $tools/kube-apiserver
 
+log "SeaweedFS, an S3 server for the backup tests"
+[ -x $tools/seaweedfs/bin/weed ] || retry scripts/conda.sh 'seaweedfs 4.18.*' $tools/seaweedfs
+
 log "Kubernetes Python clients"
 for version in 36.0.3 37.0.3; do
   venv=$tools/kubernetes-${version%%.*}

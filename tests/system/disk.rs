@@ -30,13 +30,13 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A small tmpfs, unmounted on drop.
 #[derive(Debug)]
-struct SmallDisk {
-    root: tempfile::TempDir,
+pub(crate) struct SmallDisk {
+    pub(crate) root: tempfile::TempDir,
 }
 
 impl SmallDisk {
     /// Mounts the file system.
-    fn mount() -> Result<Self> {
+    pub(crate) fn mount() -> Result<Self> {
         require_root()?;
         let root = tempfile::Builder::new().prefix("tripod-disk-").tempdir()?;
         let status = Command::new("mount")
@@ -49,7 +49,7 @@ impl SmallDisk {
     }
 
     /// Fills all free space with one file and returns its path.
-    fn fill(&self) -> Result<PathBuf> {
+    pub(crate) fn fill(&self) -> Result<PathBuf> {
         let path = self.root.path().join("ballast");
         let mut file = fs::OpenOptions::new().create(true).append(true).open(&path)?;
         for size in [1 << 20, 1 << 12, 1] {
