@@ -191,6 +191,12 @@ groups:
         annotations:
           summary: "not all Secrets on {{ $labels.instance }} are encrypted with its newest key"
           description: "Run 'tripod encryption status' to find the member that holds the rotation back."
+      - alert: AuditEventsDropped
+        expr: increase(apiserver_audit_error_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is dropping audit events"
+          description: "The disk of the audit log is full or too slow. See docs/runbooks/audit.md."
       - alert: WatchersBehind
         expr: tripod_watch_lag_revisions > 10000 or etcd_debugging_mvcc_pending_events_total > 100000
         for: 5m

@@ -34,6 +34,7 @@ fish fish
 git git
 ip iproute2
 iptables iptables
+jq jq
 losetup mount
 mkfs.ext4 e2fsprogs
 mkfs.xfs xfsprogs

@@ -11,6 +11,7 @@
 //!
 //! Source: etcd `--help` of 3.5.1 and 3.6 (`server/embed`, `server/etcdmain`).
 
+mod audit;
 mod auth_token;
 mod backup;
 mod center_member;
@@ -35,6 +36,7 @@ use std::{
     time::Duration,
 };
 
+pub use audit::AuditLogConfig;
 pub use auth_token::{AuthToken, AuthTokenError, JwtOptions};
 pub use backup::Backup;
 pub use center_member::CenterMember;
@@ -278,6 +280,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// Log destinations.
     pub log_outputs: LogOutputs,
+    /// The audit log.
+    pub audit_log: AuditLogConfig,
 
     // ---- watch, lease, compaction, integrity
     /// Interval between progress notifications for idle watchers. Zero selects etcd's default of
@@ -384,6 +388,7 @@ impl Default for Config {
             warning_unary_request_duration: Duration::from_millis(300),
             log_level: LogLevel::Info,
             log_format: LogFormat::Json,
+            audit_log: AuditLogConfig::default(),
             log_outputs: LogOutputs::default(),
             watch_progress_notify_interval: Duration::ZERO,
             compaction_batch_limit: 0,

@@ -46,6 +46,8 @@ mod embed;
 
 // Internal modules, shared with the binary, tests and benchmarks. They are not a stable API.
 #[doc(hidden)]
+pub mod audit;
+#[doc(hidden)]
 pub mod auth;
 #[doc(hidden)]
 pub mod backup;

@@ -4,6 +4,7 @@
 //! background tasks, member attributes, client port. [`Member::shutdown`] stops them in reverse
 //! order.
 
+mod audit;
 mod certificates;
 mod clients;
 mod cluster_version;
@@ -189,6 +190,10 @@ impl Member {
         let mut frontend =
             if supervisor.is_none() { bind_clients(&config, inventory)? } else { None };
         let tls = security::peer_tls(&config, inventory)?;
+        let audit_log = match &recovery {
+            Some(recovery) => recovery.audit_log.clone(),
+            None => audit::open(&config)?,
+        };
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
         #[cfg(feature = "dns-discovery")]
         let config = if config.discovery_srv.is_empty() {
@@ -234,6 +239,7 @@ impl Member {
             recovery.attach(opened.node.clone(), Arc::clone(&opened.engine));
         }
         let mut member = opened.start_services(&config, certificates.clone()).await?;
+        member.diagnostics.source.audit_log = audit_log;
         if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
             match handle {
@@ -282,7 +288,9 @@ impl Member {
             return Err(error);
         }
         if !config.orchestrator.listen.is_empty() {
-            match Box::pin(orchestrator::start(&self.client, config, controllers)).await {
+            let audit_log = self.diagnostics.source.audit_log.clone();
+            match Box::pin(orchestrator::start(&self.client, config, controllers, audit_log)).await
+            {
                 Ok(handle) => self.orchestrator = Some(handle),
                 Err(error) => {
                     self.shutdown().await;
@@ -412,8 +420,8 @@ impl Member {
             let v2 = v2.clone().map(|service| V2::new(client.clone(), service, request_bytes));
             let source = &diagnostics.source;
             let health = Rc::new(health::Health::new(client.clone(), source.health.clone()));
-            let services =
-                Rc::new(Rpc::new(client, options).with_metrics(source.calls.register_thread()));
+            let services = Rpc::new(client, options).with_metrics(source.calls.register_thread());
+            let services = Rc::new(services.with_audit(source.audit_log.clone()));
             let gateway = GatewayConfig {
                 max_request_bytes: request_bytes,
                 cors: cors.clone(),
@@ -432,7 +440,7 @@ impl Member {
                 Some(recovery) => supervisor::with_recovery_api(recovery, Rc::new(http)),
                 None => Rc::new(http),
             };
-            Handlers { services, http, connections }
+            Handlers { services, http: audit::with_audit(&source.audit_log, http), connections }
         });
         let handle = frontend.with_preferred_thread(consensus_executor(&self.node)).run(factory)?;
         self.client_addrs = handle.addresses().to_vec();

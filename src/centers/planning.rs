@@ -16,6 +16,8 @@
 //! A *site* is a city, and a *center* is a data center in a site.
 
 #[cfg(feature = "cli")]
+pub mod audit;
+#[cfg(feature = "cli")]
 pub mod backup;
 #[cfg(feature = "cli")]
 pub mod deploy;

@@ -3,6 +3,7 @@
 //!
 //! Every transport, including the JSON gateway, dispatches through [`Rpc`] by gRPC path.
 
+mod audit;
 mod auth;
 #[cfg(test)]
 mod auth_tests;
@@ -31,6 +32,7 @@ use tripod_storage::auth::Caller;
 use self::methods::{Call, Handler, Method};
 use super::proto::etcdserverpb as pb;
 use crate::{
+    audit::AuditLog,
     auth::Credentials,
     client::{AccessPolicy, Budgeted, Client, Header},
     durability::Durability,
@@ -67,6 +69,7 @@ struct Shared {
     options: Options,
     calls: ThreadCallMetrics,
     slow_log: Rc<RefCell<SlowLogLimiter>>,
+    audit: AuditLog,
 }
 
 impl Rpc {
@@ -82,7 +85,8 @@ impl Rpc {
         };
         let calls = CallMetrics::new(Vec::new(), false).register_thread();
         let slow_log = Rc::new(RefCell::new(SlowLogLimiter::new(options.slow_request)));
-        Self { shared: Rc::new(Shared { client, role_clients, options, calls, slow_log }) }
+        let audit = AuditLog::default();
+        Self { shared: Rc::new(Shared { client, role_clients, options, calls, slow_log, audit }) }
     }
 
     /// Records call metrics in `calls`.
@@ -90,6 +94,26 @@ impl Rpc {
     pub fn with_metrics(self, calls: ThreadCallMetrics) -> Self {
         let shared = Shared { calls, ..(*self.shared).clone() };
         Self { shared: Rc::new(shared) }
+    }
+
+    /// Logs administrative calls to `audit`.
+    #[must_use]
+    pub fn with_audit(self, audit: AuditLog) -> Self {
+        Self { shared: Rc::new(Shared { audit, ..(*self.shared).clone() }) }
+    }
+
+    /// Starts a call, and audits it if it is administrative.
+    fn audited<T: 'static>(
+        &self,
+        method: &'static Method,
+        request: Bytes,
+        context: CallContext,
+        start: impl FnOnce(Bytes, CallContext) -> LocalBoxFuture<'static, Result<T, Status>>,
+    ) -> LocalBoxFuture<'static, Result<T, Status>> {
+        let action = self.shared.audit.is_enabled().then(|| audit::describe(method.path, &request));
+        let Some(Some(action)) = action else { return start(request, context) };
+        let (rpc, call) = (self.shared.clone(), start(request, context.clone()));
+        Box::pin(async move { audit::record(&rpc, method.path, action, &context, call).await })
     }
 
     /// Returns the underlying client, which acts as the anonymous caller.
@@ -112,7 +136,9 @@ impl Services for Rpc {
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>> {
         match methods::find(path) {
             Some(method @ Method { handler: Handler::Unary(handler), .. }) => {
-                handler(Call { rpc: self.shared.clone(), method, request, context })
+                self.audited(method, request, context, |request, context| {
+                    handler(Call { rpc: self.shared.clone(), method, request, context })
+                })
             }
             _ => Box::pin(std::future::ready(Err(unknown_method()))),
         }
@@ -134,7 +160,7 @@ impl Services for Rpc {
             return Box::pin(std::future::ready(Err(unknown_method())));
         };
         let (rpc, serve) = (self.shared.clone(), *serve);
-        Box::pin(async move {
+        let call = |context: CallContext| async move {
             let (require_leader, client_version) = (context.require_leader, context.client_version);
             let in_flight = rpc.start_call(method, &context, Instant::now());
             let call = async {
@@ -152,7 +178,8 @@ impl Services for Rpc {
             let result = result.map_err(|status| adapt_for_client(status, client_version));
             in_flight.finish_stream(&result);
             result
-        })
+        };
+        self.audited(method, Bytes::new(), context, |_, context| Box::pin(call(context)))
     }
 }
 

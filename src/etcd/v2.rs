@@ -69,7 +69,7 @@ fn required_role(method: &Method, resource: &[u8]) -> ClientRole {
 }
 
 /// Returns the decoded path if the request is for the v2 API, whether or not the path is canonical.
-pub(super) fn match_path(uri: &Uri) -> Option<Vec<u8>> {
+pub(crate) fn match_path(uri: &Uri) -> Option<Vec<u8>> {
     let path = form::unescape(uri.path().as_bytes(), false).ok()?;
     let is_v2 = path.starts_with(b"/v2/") || path == b"/v2" || clean(&path).starts_with(b"/v2/");
     is_v2.then_some(path)

@@ -6,7 +6,10 @@ use tripod_raft::{MetricsSnapshot, RaftNode, Status};
 use tripod_storage::version::FORMAT_VERSION_MAX;
 
 use super::text::TextEncoder;
-use crate::client::{ClientStats, MaintenanceMetrics};
+use crate::{
+    audit::AuditLog,
+    client::{ClientStats, MaintenanceMetrics},
+};
 
 /// First bucket bound of etcd's disk latency histograms.
 const DISK_FIRST_NS: u64 = 1_000_000;
@@ -26,6 +29,13 @@ pub(super) fn watches(text: &mut TextEncoder, stats: ClientStats) {
         "Events queued for delivery to watch streams.",
         watch.pending,
     );
+}
+
+/// Renders the counts of the audit log under kube-apiserver's names.
+pub(super) fn audit(text: &mut TextEncoder, log: &AuditLog) {
+    let (events, dropped) = log.counts().map_or((0, 0), |counts| (counts.events, counts.dropped));
+    text.counter("apiserver_audit_event_total", "Audit events generated.", events);
+    text.counter("apiserver_audit_error_total", "Audit events that were not written.", dropped);
 }
 
 pub(super) fn disk(text: &mut TextEncoder, raft_metrics: &MetricsSnapshot) {

@@ -16,11 +16,12 @@ use tripod_storage::command::AlarmKind;
 
 use super::{
     calls::{CODES, CallMetrics, LATENCY_BOUNDS_MS},
-    components::{disk, maintenance, versions, watches},
+    components::{audit, disk, maintenance, versions, watches},
     process,
     text::{NANOS_PER_SEC, TextEncoder},
 };
 use crate::{
+    audit::AuditLog,
     client::{Client, ClientStats},
     net::transport::service::{MethodKind, RpcType},
     version,
@@ -76,6 +77,8 @@ pub struct MetricsSource {
     pub connections: Arc<AtomicUsize>,
     /// Scheduled backups.
     pub backups: crate::backup::Monitor,
+    /// The audit log.
+    pub audit_log: AuditLog,
 }
 
 impl MetricsSource {
@@ -98,6 +101,7 @@ impl MetricsSource {
         self.tripod_specific(&mut text, &status, &raft_metrics, stats);
         super::certificates::families(&mut text, &self.client);
         super::components::encryption(&mut text, self.client.encryption());
+        audit(&mut text, &self.audit_log);
         self.grpc(&mut text);
         process::families(&mut text);
         text.finish()

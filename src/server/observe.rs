@@ -39,6 +39,7 @@ pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
         health: Arc::new(HealthCounts::default()),
         connections: Arc::default(),
         backups: crate::backup::Monitor::default(),
+        audit_log: Default::default(),
     }
 }
 

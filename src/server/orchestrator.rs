@@ -4,6 +4,7 @@
 //! controllers. Certificates are issued by the cluster CA and renewed at run time, so they need no
 //! manual management.
 
+mod audit;
 mod certificates;
 mod files;
 mod network;
@@ -19,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use audit::AuditedRequest;
 use certificates::{Certificates, Updates};
 use files::Files;
 pub use files::kubeconfig_path;
@@ -61,6 +63,7 @@ use tripod_raft::LeaderState;
 
 use super::{StartError, thread_local_client};
 use crate::{
+    audit::AuditLog,
     centers::lost,
     client::{Client, overview::Workload},
     config::{Config, Orchestrator},
@@ -141,6 +144,7 @@ pub(super) async fn start(
     client: &Client,
     config: &Config,
     custom: Vec<ControllerFactory>,
+    audit_log: AuditLog,
 ) -> Result<OrchestratorHandle, StartError> {
     let listen = &config.orchestrator.listen;
     let resolve = |source| StartError::Io {
@@ -228,7 +232,10 @@ pub(super) async fn start(
         let registry = local_registry(&base_registry, &thread_local_client(&base));
         Handlers {
             services: Rc::new(NoServices("the Kubernetes API does not support gRPC")),
-            http: Rc::new(ApiHandler(ApiServer::new(registry, Arc::clone(&shared)))),
+            http: Rc::new(ApiHandler(
+                ApiServer::new(registry, Arc::clone(&shared)),
+                audit_log.clone(),
+            )),
             connections: Arc::default(),
         }
     });
@@ -539,12 +546,12 @@ async fn run_controllers(
 }
 
 /// Adapts front-end HTTP requests to the Kubernetes API server.
-struct ApiHandler(Rc<ApiServer>);
+struct ApiHandler(Rc<ApiServer>, AuditLog);
 
 impl HttpHandler for ApiHandler {
     fn handle(
         &self,
-        request: Request<HttpBody>,
+        mut request: Request<HttpBody>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
         // Only a browser attaches its certificate to another site's requests. Websocket libraries
@@ -557,6 +564,7 @@ impl HttpHandler for ApiHandler {
             return Box::pin(std::future::ready(rejection));
         }
         let api = Rc::clone(&self.0);
+        let audited = AuditedRequest::start(&self.1, &mut request, context.remote);
         let certificate = context.certificate.as_ref().and_then(|subject| {
             let (name, groups) = (subject.common_name.clone()?, subject.organizations.clone());
             Some(Certificate { name, groups })
@@ -569,6 +577,9 @@ impl HttpHandler for ApiHandler {
         Box::pin(async move {
             let reply = api.serve(ApiRequest { request, certificate, upgrade }).await;
             let mut response = reply.response;
+            if let Some(audited) = audited {
+                audited.finish(&mut response, reply.is_long_running);
+            }
             if reply.is_long_running {
                 response.extensions_mut().insert(LongRunning);
             }

@@ -1,6 +1,7 @@
 //! Multi-process cluster tests: failover, membership, recovery and security. They need no external
 //! tools or privileges.
 
+mod audit;
 mod auth;
 mod centers;
 mod certificates;

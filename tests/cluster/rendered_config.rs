@@ -60,7 +60,7 @@ fn manifests(subnet: u16) -> [Value; 5] {
         json!({ "name": "c", "site": "b", "role": "remote-recovery", "members": [member(3, false), member(4, true)] }),
     ];
     let options = [
-        json!({ "cluster-version-max": 2 }),
+        json!({ "cluster-version-max": 2, "audit-log": { "enabled": false, "maxsize": 1, "maxbackup": 1, "maxage": 1 } }),
         json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d" }),
         json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),

@@ -4,7 +4,7 @@ use std::{process::Command, time::Duration};
 
 use anyhow::Result;
 use tripod_test_support::{
-    binary::{repository, tripod},
+    binary::{ServerBinary, repository, tool_path, tripod},
     process::run_with_timeout,
     random::env_number,
 };
@@ -21,6 +21,20 @@ fn responses_match_kube_apiserver() -> Result<()> {
     eprintln!("kubernetes-diff: TRIPOD_TEST_SEED={seed}");
     let mut command = Command::new(repository().join("tests/compat/kubernetes-diff/run.sh"));
     command.arg(tripod()).args(["--seed", &seed, "--each", MUTANTS, "--sequences", "1"]);
+    eprint!("{}", run_with_timeout(&mut command, TIMEOUT)?);
+    Ok(())
+}
+
+#[test]
+fn audit_events_match_kube_apiserver() -> Result<()> {
+    let (here, logs) = (repository().join("tests/compat/kubernetes-diff"), tempfile::tempdir()?);
+    let mut command = Command::new(here.join("pair.sh"));
+    command
+        .arg(ServerBinary::reference()?.path)
+        .arg(tool_path("kube-apiserver/bin/kube-apiserver")?);
+    command.arg(tripod()).arg(here.join("audit.py")).arg(tool_path("kubectl/bin/kubectl")?);
+    // The other test uses the default ports.
+    command.env("AUDIT_DIR", logs.path()).env("BASE_PORT", "12810");
     eprint!("{}", run_with_timeout(&mut command, TIMEOUT)?);
     Ok(())
 }

@@ -225,6 +225,7 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
             text += &format!("  load-balancer-pools: [{}]\n", pools.join(", "));
         }
     }
+    text += &manifest.audit_log.render();
     if manifest.tls {
         text += "client-cert-roles: true\n";
         for section in ["client-transport-security", "peer-transport-security"] {

@@ -87,6 +87,9 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub kubernetes_certificate_lifetime: Option<Spanned<String>>,
+    /// The audit log of Kubernetes requests and administrative calls.
+    #[serde(default)]
+    pub audit_log: super::audit::AuditLog,
     /// Enables mutual TLS for peers and clients. Without it, anyone who can reach the ports has
     /// full access.
     #[serde(default = "default_tls")]

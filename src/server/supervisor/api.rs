@@ -28,7 +28,7 @@ use crate::{
         transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
     },
     role::{ClientRole, RoleDenied},
-    server::{StartError, clients, console::ConsoleData},
+    server::{StartError, audit, clients, console::ConsoleData},
 };
 
 /// Maximum size of a request body.
@@ -95,7 +95,10 @@ pub(super) fn serve_standby(recovery: &Arc<Recovery>) -> Result<FrontendHandle, 
     let recovery = Arc::clone(recovery);
     Ok(frontend.run(Arc::new(move || Handlers {
         services: Rc::new(NoServices("this member is not serving")),
-        http: Rc::new(Handler { recovery: Arc::clone(&recovery), member: None }),
+        http: audit::with_audit(
+            &recovery.audit_log,
+            Rc::new(Handler { recovery: Arc::clone(&recovery), member: None }),
+        ),
         connections: Arc::default(),
     }))?)
 }
@@ -143,7 +146,9 @@ async fn route(
         (&Method::GET, MEMBER_PATH) => json(&recovery.report()),
         (&Method::GET, CLUSTER_PATH) => json(&recovery.cluster_report()),
         (&Method::POST, ACTION_PATH) => {
+            let parameters = request.extensions().get::<audit::Parameters>().cloned();
             let action = read_operator_request(&recovery, request, &context).await?;
+            parameters.unwrap_or_default().set(encode(&action)?.trim_end().to_owned());
             json(&actions::perform(&recovery, action).await?)
         }
         (&Method::POST, DIVERGENCE_PATH) => {

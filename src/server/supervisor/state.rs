@@ -96,6 +96,8 @@ pub(in crate::server) struct Recovery {
     pub(super) config: Config,
     /// Outlives the member, because the standby front end also needs renewed certificates.
     pub(in crate::server) certificates: Certificates,
+    /// Shared with the member, because the recovery API is also served without one.
+    pub(in crate::server) audit_log: crate::audit::AuditLog,
     state: watch::Sender<State>,
     /// Serializes updates. Readers never wait for the disk.
     writer: Mutex<()>,
@@ -116,6 +118,7 @@ impl Recovery {
         }
         Ok(Self {
             certificates: Certificates::start(&config)?,
+            audit_log: crate::server::audit::open(&config)?,
             config,
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
             writer: Mutex::default(),

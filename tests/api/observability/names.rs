@@ -17,7 +17,8 @@ use tripod_test_support::{
 use super::{TIMEOUT, parser::Families, scrape, value};
 
 /// Prefixes of exported metric names.
-const PREFIXES: [&str; 5] = ["etcd_", "grpc_server_", "process_", "os_fd_", "tripod_"];
+const PREFIXES: [&str; 6] =
+    ["apiserver_", "etcd_", "grpc_server_", "process_", "os_fd_", "tripod_"];
 
 fn read(name: &str) -> Result<String> {
     fs::read_to_string(repository().join("docs").join(name)).with_context(|| name.to_owned())

@@ -5,8 +5,9 @@
 #
 # COMMAND gets kubeconfig files in $A (kube-apiserver), $B (Tripod) and $SAFE (Tripod in safe mode, without controllers).
 # With the word `real` for TRIPOD, the last two are a second kube-apiserver. The servers use nine ports from BASE_PORT.
+# If AUDIT_DIR is set, $A and $B write their audit logs to a.log and b.log in that directory.
 set -euo pipefail
-[ $# -ge 4 ] || { sed -n '2,7p' "$0" >&2; exit 2; }
+[ $# -ge 4 ] || { sed -n '2,8p' "$0" >&2; exit 2; }
 etcd=$1 apiserver=$2 tripod=$3 port=${BASE_PORT:-12790}
 shift 3
 dir=$(mktemp -d) pids=()
@@ -30,7 +31,8 @@ start_apiserver() { # NAME PORT
     --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir="$dir/$1" \
     --service-account-issuer=here --service-account-key-file="$dir/key" --service-account-signing-key-file="$dir/key" \
     --token-auth-file="$dir/tokens" --authorization-mode=RBAC --allow-privileged --watch-cache=false \
-    --service-cluster-ip-range=10.96.0.0/16 --feature-gates="$gates" --enable-aggregator-routing
+    --service-cluster-ip-range=10.96.0.0/16 --feature-gates="$gates" --enable-aggregator-routing \
+    ${AUDIT_DIR:+--audit-policy-file="$dir/policy" --audit-log-path="$AUDIT_DIR/$1.log"}
   wait_until_ready "$2"
   cat >"$dir/$1.kubeconfig" <<END
 apiVersion: v1
@@ -55,6 +57,7 @@ start_tripod() { # NAME PORT_OFFSET FLAGS...
 openssl genrsa -out "$dir/key" 2048 2>/dev/null
 # The same user as in Tripod's kubeconfig, because a CertificateSigningRequest records it.
 echo 'secret,kubernetes-admin,,system:masters' >"$dir/tokens"
+echo '{"apiVersion":"audit.k8s.io/v1","kind":"Policy","omitStages":["RequestReceived"],"rules":[{"level":"Metadata"}]}' >"$dir/policy"
 start etcd "$etcd" --data-dir "$dir/etcd" --listen-peer-urls "$(url 1)" --listen-client-urls "$(url 0)" \
   --advertise-client-urls "$(url 0)" --unsafe-no-fsync
 start_apiserver a $((port + 2))
@@ -62,7 +65,7 @@ if [ "$tripod" = real ]; then
   start_apiserver b $((port + 3))
   SAFE=$B
 else
-  start_tripod b 3
+  start_tripod b 3 ${AUDIT_DIR:+--audit-log-path="$AUDIT_DIR/b.log"}
   start_tripod safe 6 --safe-mode
 fi
 "$@"

@@ -21,6 +21,7 @@ const SECTIONS: &[&str] = &[
     "peer-transport-security",
     "socket-options",
     "backup",
+    "audit-log",
     "orchestrator",
 ];
 

@@ -173,6 +173,10 @@ static MONITORING: &[Flag] = &[
 #[rustfmt::skip]
 static LOGGING: &[Flag] = &[
     set(&["log-level"], "log-level", Str, "info", "Log level: debug, info, warn, error, panic or fatal."),
+    set(&["audit-log-path"], "audit-log.path", Str, "", "File for audit events of Kubernetes requests and administrative calls; '-' is stdout. Nothing is audited if unset."),
+    set(&["audit-log-maxsize"], "audit-log.maxsize", Uint32, "100", "Size in MiB at which the audit log is rotated."),
+    set(&["audit-log-maxbackup"], "audit-log.maxbackup", Uint32, "5", "Number of rotated audit logs to keep (0: all)."),
+    set(&["audit-log-maxage"], "audit-log.maxage", Uint32, "0", "Days to keep rotated audit logs (0: no limit)."),
     set(&["log-format"], "log-format", Str, "json", "Log format: 'json' or 'console'."),
     set(&["log-outputs", "log-output"], "log-outputs", List, "default", "Log destinations: stderr, stdout or file paths; 'default' means stderr."),
 ];

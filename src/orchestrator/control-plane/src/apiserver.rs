@@ -10,6 +10,7 @@
 //! | `monitoring` | health checks and `/metrics` |
 //! | `resource_metrics` | `metrics.k8s.io` and `/metrics/resource` |
 //! | `credentials` | rotation of the CAs and the token key |
+//! | `audit` | attributes for the host's audit log |
 //! | `impersonation` | user impersonation |
 //! | `read`, `watch` | get, list, watch |
 //! | `custom` | conversion of custom resources for lists and watches |
@@ -25,6 +26,7 @@
 
 mod aggregated;
 mod apply;
+mod audit;
 mod body;
 mod credentials;
 mod custom;
@@ -58,6 +60,7 @@ use std::{
 };
 
 pub use aggregated::RemoteDiscovery;
+pub use audit::{AuditAttributes, AuditContext, AuditTarget};
 use bytes::Bytes;
 use flow_control::Flow;
 pub use flow_control::FlowControl;
@@ -154,6 +157,7 @@ struct RequestContext {
     warnings: Warnings,
     /// Weak, because a stream must not keep the seat of the request that opened it.
     seat: Option<Weak<dyn RequestSeat>>,
+    auditor: audit::Auditor,
 }
 
 /// What handles a request. Limits, authorization and dispatch all use one resolution of the path,
@@ -217,7 +221,9 @@ impl ApiServer {
         let action = target.action(&ctx.method, &ctx.query);
         let is_node = crate::authz::node::node_name(&ctx.user).is_some();
         if !(is_node && network_view::is_requested(&target, &ctx)) {
-            self.authorize(&ctx.user, &action, &target)?;
+            let decision = self.authorize(&ctx.user, &action, &target);
+            ctx.auditor.record(|request| request.is_allowed = Some(decision.is_ok()));
+            decision?;
         }
         let _reservation = filters::admit_size(&target, &mut ctx).await?;
         let deprecation_warning = target.resource.deprecation_warning.clone();
@@ -288,7 +294,10 @@ impl ApiServer {
     /// Handles non-resource URLs.
     async fn handle_non_resource(&self, path: &str, ctx: &RequestContext) -> Result<Reply, Status> {
         let verb = ctx.method.as_str().to_lowercase();
-        if !self.shared.authorizer.allows_path(&self.registry.cache, &ctx.user, &verb, path) {
+        let is_allowed =
+            self.shared.authorizer.allows_path(&self.registry.cache, &ctx.user, &verb, path);
+        ctx.auditor.record(|request| request.is_allowed = Some(is_allowed));
+        if !is_allowed {
             return Err(Status::forbidden_path(&ctx.user.name, &verb, path));
         }
         if ctx.method != Method::GET && ctx.method != Method::HEAD {

@@ -19,7 +19,9 @@ use tokio::{
 use tripod_kube_api::{protobuf, status::Status};
 
 use super::{
-    ApiRequest, ApiResponse, ApiServer, Body, RequestContext, Route, UpgradeHandler, body,
+    ApiRequest, ApiResponse, ApiServer, Body, RequestContext, Route, UpgradeHandler,
+    audit::Auditor,
+    body,
     flow_control::{Charge, Flow, Rejection, flow_name},
     response::{self, Accepts, Content},
     seat::{MovableSeat, too_many_requests},
@@ -100,6 +102,7 @@ impl RequestInfo {
     fn new(route: Route, ctx: &RequestContext) -> Self {
         let (subresource, is_collection) = match &route {
             Route::Resource(target) | Route::Metrics(target) => {
+                ctx.auditor.record_target(target, &ctx.method, &ctx.query);
                 (target.subresource.as_str(), target.name.is_empty())
             }
             _ => ("", false),
@@ -212,7 +215,7 @@ impl ApiServer {
     /// Handles one request.
     pub async fn serve(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
         let started = Instant::now();
-        let (head, body) = api_request.request.into_parts();
+        let (mut head, body) = api_request.request.into_parts();
         let user = self.wait_for_first_list(head.uri.path()).await.and_then(|()| {
             self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref())
         });
@@ -226,7 +229,9 @@ impl ApiServer {
             upgrade: api_request.upgrade,
             warnings: Warnings::default(),
             seat: None,
+            auditor: Auditor(head.extensions.remove()),
         };
+        ctx.auditor.record(|request| request.user = user.as_ref().ok().cloned());
         let path = head.uri.path();
         let mut info = RequestInfo::new(self.resolve(path), &ctx);
         let outcome = match user {
@@ -289,7 +294,10 @@ impl ApiServer {
     ) -> Result<ApiResponse, Status> {
         ctx.user = if ctx.headers.keys().any(|name| name.as_str().starts_with("impersonate-")) {
             let own = flow_name(&user, false).map(|name| self.shared.flow_control.flow(name));
-            contain(own.as_deref(), false, async { self.impersonate(user, &ctx.headers) }).await??
+            let impersonate = async { self.impersonate(user, &ctx.headers) };
+            let other = contain(own.as_deref(), false, impersonate).await??;
+            ctx.auditor.record(|request| request.impersonated_user = Some(other.clone()));
+            other
         } else {
             user
         };

@@ -69,6 +69,7 @@ impl ApiServer {
         }
         let (mut object, mut warnings) = ctx.object(resource.schema()).await?;
         check_kind(resource, &object)?;
+        ctx.auditor.record_name(text(&object, "metadata.name"));
         let namespace = text(&object, "metadata.namespace");
         if resource.is_namespaced && !namespace.is_empty() && namespace != target.namespace {
             return Err(Status::bad_request(
@@ -101,6 +102,8 @@ impl ApiServer {
             .writer(target, &ctx)
             .create(resource.internal_version(), &target.namespace, object, dry_run)
             .await?;
+        // Also records a generated name.
+        ctx.auditor.record_name(text(&created, "metadata.name"));
         if resource.builtin_kind() == "CertificateSigningRequest" && !dry_run {
             self.auto_approve_node_csr(&ctx.user, &created).await?;
         }

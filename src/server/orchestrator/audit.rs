@@ -1,0 +1,71 @@
+//! Audits the requests of the Kubernetes API.
+
+use std::net::SocketAddr;
+
+use hyper::{Request, Response, StatusCode, header::HeaderValue};
+use tripod_control_plane::{
+    apiserver::{AuditAttributes, AuditContext},
+    authn,
+    authz::is_public_path,
+};
+
+use crate::audit::{AuditLog, Event, ObjectRef, Record, Stage, User};
+
+/// A request in progress. It is logged when this is dropped, with what the API server has learned.
+pub(super) struct AuditedRequest {
+    record: Record,
+    context: AuditContext,
+}
+
+impl AuditedRequest {
+    /// Starts auditing `request`, unless the log is disabled or the request is a health check.
+    pub(super) fn start<B>(
+        log: &AuditLog,
+        request: &mut Request<B>,
+        remote: Option<SocketAddr>,
+    ) -> Option<Self> {
+        if !log.is_enabled() || is_public_path(request.uri().path()) {
+            return None;
+        }
+        let context = AuditContext::default();
+        request.extensions_mut().insert(context.clone());
+        Some(Self { record: log.start(Event::from_http(request, remote)), context })
+    }
+
+    /// Logs the request, and tells the client the ID of its event.
+    pub(super) fn finish<B>(mut self, response: &mut Response<B>, is_long_running: bool) {
+        let is_open = is_long_running || response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        let stage = if is_open { Stage::ResponseStarted } else { Stage::ResponseComplete };
+        self.record.respond(stage, response.status().as_u16());
+        if let Ok(id) = HeaderValue::from_str(&self.record.event.audit_id) {
+            response.headers_mut().insert("audit-id", id);
+        }
+    }
+}
+
+impl Drop for AuditedRequest {
+    fn drop(&mut self) {
+        let AuditAttributes { user, impersonated_user, target, is_allowed } = self.context.take();
+        let convert = |authn::User { name, groups, uid }| User { username: name, uid, groups };
+        let event = &mut self.record.event;
+        event.user = user.map(convert).unwrap_or_default();
+        event.impersonated_user = impersonated_user.map(convert);
+        if let Some(target) = target {
+            if !target.verb.is_empty() {
+                target.verb.clone_into(&mut event.verb);
+            }
+            event.object_ref = Some(ObjectRef {
+                resource: target.resource,
+                namespace: target.namespace,
+                name: target.name,
+                api_group: target.group,
+                api_version: target.version,
+                subresource: target.subresource,
+            });
+        }
+        if let Some(is_allowed) = is_allowed {
+            let decision = if is_allowed { "allow" } else { "forbid" };
+            event.annotations.insert("authorization.k8s.io/decision", decision.to_owned());
+        }
+    }
+}
