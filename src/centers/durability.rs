@@ -4,11 +4,14 @@
 //! leader, which tracks replication progress and responds when enough remote members have the
 //! entry. The primary site is the site of the first center in `--leader-preference`.
 
+mod shared_calls;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use tripod_raft::{RaftNode, Status};
 
+use self::shared_calls::SharedCalls;
 use crate::{
     centers::planning::durability::{
         MemberLocation, majority, members_in_other_sites, remote_members,
@@ -34,6 +37,8 @@ pub(crate) struct SitePolicy {
     /// Durability of writes that do not specify one.
     pub(crate) default_durability: Durability,
     pub(crate) when_lost: WhenSiteLost,
+    /// This member's confirmation calls to the leader.
+    pub(crate) calls: SharedCalls,
 }
 
 impl SitePolicy {
@@ -42,6 +47,7 @@ impl SitePolicy {
             leader_preference: config.leader_preference.clone(),
             default_durability: config.default_durability,
             when_lost: config.when_site_lost,
+            calls: SharedCalls::default(),
         }
     }
 }

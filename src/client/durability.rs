@@ -153,8 +153,12 @@ impl Client {
             return Ok(requested);
         }
         loop {
-            let request = Bytes::copy_from_slice(&index.to_le_bytes());
-            let response = self.node.call_leader(CALL_SITE, request).await;
+            let call = || {
+                let request = Bytes::copy_from_slice(&index.to_le_bytes());
+                // Boxed, because most writes never make the call.
+                Box::pin(self.node.call_leader(CALL_SITE, request))
+            };
+            let response = self.site_policy.calls.get_or_call(index, call).await;
             if response.as_deref() == Ok(CONFIRMED) {
                 return Ok(Durability::Site);
             }
