@@ -13,7 +13,7 @@ for dir in usr etc var; do
 done
 mount -t tmpfs tmpfs /run
 mkdir -p /run/systemd/system /etc/systemd/system
-rm -rf /var/lib/tripod /etc/dpkg/dpkg.cfg.d/*
+rm -rf /var/lib/tripod /etc/tripod /etc/dpkg/dpkg.cfg.d/*
 printf '#!/bin/sh\necho "$*" >> /run/calls\n' | install /dev/stdin /usr/bin/systemctl
 
 has() { grep -qF -- "$1" <<<"$2" || { echo "'$1' is not in: $2" >&2; return 1; }; }

@@ -64,7 +64,7 @@ def runbook(prefix):
 
 
 class UpgradeLab(Lab):
-    """Machines with a private /usr/local/bin, /var/lib and /etc/systemd/system, and an operator's workstation."""
+    """Machines with a private /usr/local/bin, /var/lib and /etc, and an operator's workstation."""
 
     def __init__(self, *args):
         super().__init__(*args, members={}, nodes=MACHINES)
@@ -79,8 +79,10 @@ class UpgradeLab(Lab):
         for name in MACHINES:
             machine = self.machines[name]
             machine.logs += [machine.dir / "tripod.log", machine.dir / "tripod-node.log"]
-            machine.sh(f"""cd {machine.dir}; mkdir home lib local-bin units; touch tripod.log tripod-node.log
-                mount --bind lib /var/lib; mount --bind local-bin /usr/local/bin; mount --bind units /etc/systemd/system
+            machine.sh(f"""cd {machine.dir}; mkdir home lib local-bin etc etc-work; touch tripod.log tripod-node.log
+                mount --bind lib /var/lib; mount --bind local-bin /usr/local/bin
+                mount -t overlay overlay -o lowerdir=/etc,upperdir=$PWD/etc,workdir=$PWD/etc-work /etc
+                rm -rf /etc/tripod /etc/resolv.conf; cp resolv.conf /etc/
                 printf '#!/bin/sh\\nMACHINE_DIR=%s exec /usr/bin/python3 %s "$@"\\n' $PWD {pathlib.Path(__file__).resolve().parent}/systemctl.py |
                     install /dev/stdin /usr/local/bin/systemctl""")
             logins += f"""{name}) shift; exec {' '.join(machine.command())} sh -c "cd {machine.dir}/home; PATH=/usr/local/bin:/usr/sbin:/usr/bin; $*" ;;\n"""
