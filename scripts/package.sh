@@ -1,14 +1,13 @@
 #!/bin/bash
 # Builds a release archive, a Debian package and their checksums. Needs dpkg-dev.
 #
-#   scripts/package.sh [--out DIR] [--binary FILE] [--version VERSION] [--compression 0-9]
+#   scripts/package.sh [--out DIR] [--binary FILE] [--compression 0-9]
 #
-# Without --binary, it compiles a release build whose version names the commit. --version overrides the version in the
-# file names and the package, for example to publish the same binary again. The default directory is target/package.
+# Without --binary, it compiles a release build whose version names the commit. The default directory is target/package.
 set -euo pipefail
 umask 022
 repository=$(dirname "$(dirname "$(realpath "$0")")")
-out=$repository/target/package binary= version= level=6
+out=$repository/target/package binary= level=6
 
 fail() { echo "package: $*" >&2; exit 1; }
 
@@ -16,14 +15,12 @@ while [ $# -gt 0 ]; do
   case $1:${2:+set} in
     --out:set) out=$2 ;;
     --binary:set) binary=$2 ;;
-    --version:set) version=$2 ;;
     --compression:set) level=$2 ;;
-    *) fail "invalid argument '$1'; usage: $0 [--out DIR] [--binary FILE] [--version VERSION] [--compression 0-9]" ;;
+    *) fail "invalid argument '$1'; usage: $0 [--out DIR] [--binary FILE] [--compression 0-9]" ;;
   esac
   shift 2
 done
 [[ $level == [0-9] ]] || fail "invalid --compression '$level': expected 0 to 9"
-[[ -z $version || $version =~ ^[0-9][0-9A-Za-z.+-]*$ ]] || fail "invalid --version '$version': expected one such as 1.2.3"
 command -v dpkg-shlibdeps >/dev/null || fail "dpkg-shlibdeps is missing; install dpkg-dev"
 
 # Files get the time of the commit, so that packaging the same binary again gives the same checksums.
@@ -41,7 +38,8 @@ if [ -z "$binary" ]; then
 fi
 [ -f "$binary" ] && [ -x "$binary" ] || fail "$binary is not an executable file"
 binary=$(realpath "$binary")
-version=${version:-$("$binary" --version | cut -d' ' -f2)}
+read -r program version _ < <("$binary" --version) || true
+[ "${program:-}" = tripod ] || fail "$binary is not a Tripod binary for this machine"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

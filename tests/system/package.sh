@@ -54,9 +54,11 @@ for unit in tripod.service tripod-node.service; do
 done
 
 echo precious > /var/lib/tripod/data
-scripts/package.sh --binary /usr/bin/tripod --compression 0 --version 999.0.0-rc.1 --out newer
-has 'keep the old build' "$(dpkg --install newer/*.deb)"
-[ "$(dpkg-query -W -f '${Version}' tripod)" = 999.0.0~rc.1 ]
+dpkg-deb --raw-extract dist/*.deb newer
+sed -i 's/^Version: .*/Version: 999/' newer/DEBIAN/control
+dpkg-deb -Znone --build newer newer.deb
+has 'keep the old build' "$(dpkg --force-unsafe-io --install newer.deb)"
+[ "$(dpkg-query -W -f '${Version}' tripod)" = 999 ]
 [ "$(sort -u /run/calls)" = daemon-reload ]
 
 # A rendered installation uses the package's binary, and refuses to run another one unnoticed.
@@ -77,4 +79,4 @@ dpkg --purge tripod
 [ "$(sort -u /run/calls)" = daemon-reload ]
 
 eval "$INSTALL_ARCHIVE"
-check_installation /usr/local
+XDG_DATA_DIRS=/usr/local/share check_installation /usr/local

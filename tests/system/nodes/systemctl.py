@@ -48,7 +48,8 @@ def start():
     pid_file.write_text(str(process.pid))
     while is_awaited:
         try:
-            is_awaited = notify.recv(99) != b"READY=1"
+            if notify.recv(99) == b"READY=1":
+                return subprocess.run(settings["ExecStartPost"].split(), check=True)
         except TimeoutError:
             if process.poll() is not None:
                 sys.exit(f"{unit} exited with {process.returncode}")
