@@ -13,7 +13,7 @@ use tripod::etcd::proto::{
 use tripod_test_support::{
     binary::tripod,
     client::Client,
-    cluster::{Cluster, Options},
+    cluster::{Cluster, Member, Options},
     purged_log,
     runbook::Runbook,
     snapshot::{restore, start},
@@ -65,8 +65,10 @@ fn crash_and_compare(target: &mut Target) -> Result<()> {
     for member in &mut target.cluster.members {
         member.kill()?;
     }
-    target.runtime.block_on(target.cluster.start_stopped())?;
-    ensure!(target.revision()? == revision, "the revision changed");
+    // Members with the NOSPACE alarm serve reads, but do not become healthy.
+    target.cluster.members.iter_mut().try_for_each(Member::start)?;
+    let restarted = wait::eventually_blocking("a read", TIMEOUT, || target.revision())?;
+    ensure!(restarted == revision, "the revision changed");
     ensure!(target.run(target.cluster.wait_consistent(revision))? == hash, "the history changed");
     Ok(())
 }
