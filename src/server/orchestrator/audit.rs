@@ -34,8 +34,11 @@ impl AuditedRequest {
 
     /// Logs the request, and tells the client the ID of its event.
     pub(super) fn finish<B>(mut self, response: &mut Response<B>, is_long_running: bool) {
-        let is_open = is_long_running || response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        let stage = if is_open { Stage::ResponseStarted } else { Stage::ResponseComplete };
+        // kube-apiserver also logs a failed authentication at the earlier stage.
+        let is_early = is_long_running
+            || [StatusCode::SWITCHING_PROTOCOLS, StatusCode::UNAUTHORIZED]
+                .contains(&response.status());
+        let stage = if is_early { Stage::ResponseStarted } else { Stage::ResponseComplete };
         self.record.respond(stage, response.status().as_u16());
         if let Ok(id) = HeaderValue::from_str(&self.record.event.audit_id) {
             response.headers_mut().insert("audit-id", id);
