@@ -30,13 +30,15 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// Size of a key that nearly fills a request.
 const LARGE_KEY_BYTES: usize = 1_400_000;
 
-/// Starts a cluster and waits for cluster version 3. The long election timeout keeps its leader.
+/// Starts a cluster and waits for its version to rise. The long election timeout keeps its leader.
 fn start_cluster(options: Options) -> Result<Target> {
     let target = Target::start(options.flag("--election-timeout=3000"))?;
-    target.run(wait::eventually("cluster version 3", TIMEOUT, || async {
+    target.run(wait::eventually("the highest cluster version", TIMEOUT, || async {
         let overview =
             target.client().maintenance().overview(pb::OverviewRequest::default()).await?;
-        ensure!(overview.get_ref().cluster_version >= 3);
+        let overview = overview.into_inner();
+        let mut versions = overview.members.iter().map(|member| member.format_version_max);
+        ensure!(versions.all(|version| version == overview.cluster_version));
         Ok(())
     }))?;
     Ok(target)
