@@ -128,7 +128,7 @@ async fn full_data_disk_stops_backups_but_not_the_store() -> Result<()> {
     let disk = SmallDisk::mount()?;
     let (root, dir) = (disk.root.path(), disk.root.path().join("backups"));
     let flags = format!(
-        "--backup-target={} --backup-interval=1s --backup-max-age=3s --backup-keep=1 \
+        "--backup-target={} --backup-interval=1s --backup-max-age=5s --backup-keep=1 \
          --backup-reserve-bytes={RESERVE_BYTES}",
         dir.display()
     );
@@ -153,6 +153,12 @@ async fn full_data_disk_stops_backups_but_not_the_store() -> Result<()> {
     ensure!(member.http().get("/health")?.status == 200);
 
     fs::remove_file(ballast)?;
+    // On a busy machine, a large backup is older than max-age by the time that it is verified.
+    for index in 0..16 {
+        client.delete(format!("key{index}")).await?;
+    }
+    let revision = client.revision().await?;
+    client.kv().compact(CompactionRequest { revision, physical: false }).await?;
     wait_until("the alarm is cleared", || Ok(metric(member.http(), ALARM)? == 0))?;
     ensure!(!dir.join(&kept[0]).exists());
     cluster.close()

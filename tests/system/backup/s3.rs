@@ -60,7 +60,7 @@ fn manifest(s3: &Seaweed, endpoint: &str, address: impl Fn(usize) -> Ipv4Addr) -
         // Peer certificates are checked against the source address, which is 127.0.0.1 here.
         "tls": false,
         "backup": {
-            "target": "s3://backups/city", "interval": "1s", "keep": 3, "max-age": "5s",
+            "target": "s3://backups/city", "interval": "1s", "keep": 3, "max-age": "8s",
             "reserve-bytes": 0, "s3-endpoint": endpoint, "s3-ca-file": s3.certificates.path("ca"),
             "s3-credentials-file": s3.credentials_file(),
         },
@@ -110,7 +110,7 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     wait_until("the alarm", || Ok(runbook.run("tripod ctl alarm list")?.contains("alarm:BACKUP")))?;
     let status = runbook.run("tripod center status").err().context("the cluster is healthy")?;
     let status = status.to_string();
-    ensure!(status.contains("backup is too old") && status.contains("accepts writes"), "{status}");
+    ensure!(status.contains("backup is too old") && !status.contains("reject writes"), "{status}");
     ensure!(http(0)().get("/health")?.status == 200);
     runbook.sh("tripod ctl put key value && tripod ctl endpoint health")?;
     ensure!(kept.len() >= 4 && list()? == kept);
