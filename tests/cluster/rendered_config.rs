@@ -61,7 +61,7 @@ fn manifests(subnet: u16) -> [Value; 5] {
     ];
     let options = [
         json!({ "cluster-version-max": 2, "audit-log": { "enabled": false, "maxsize": 1, "maxbackup": 1, "maxage": 1 } }),
-        json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d" }),
+        json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d", "kubernetes-certificate-lifetime": "720h" }),
         json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
         json!({ "tls": false, "lost-center-seconds": 300, "durability": "site", "when-site-lost": "fail" }),

@@ -77,7 +77,7 @@ impl Deployment {
         let this = Self { _server: server, out, address, _claim: claim, _dir: dir };
         this.issue_without_role(LEGACY, false)?;
         eventually_blocking("the Kubernetes CA", START_TIMEOUT, || {
-            ensure!(this.ctl(OPERATOR, &format!("get {CA_KEY}"))?.contains(CA_KEY));
+            ensure!(this.ctl(OPERATOR, &format!("get --keys-only {CA_KEY}"))?.contains(CA_KEY));
             Ok(())
         })?;
         Ok(this)
@@ -276,7 +276,7 @@ fn roles_limit_grpc_with_and_without_authentication() -> Result<()> {
         ("member list".to_owned(), MEMBER),
         ("get a".to_owned(), VIEWER),
         ("put a 1".to_owned(), APPLICATION),
-        (format!("get {CA_KEY}"), OPERATOR),
+        (format!("get --keys-only {CA_KEY}"), OPERATOR),
         ("snapshot save copy.db".to_owned(), OPERATOR),
         ("user list".to_owned(), OPERATOR),
     ];
