@@ -1,18 +1,15 @@
 //! `tripod diff` and `tripod undo` on plain keys. `tests/compat/restore.rs` runs their runbook.
 
 use std::{
+    io::Read as _,
     path::Path,
     process::{Command, Output, Stdio},
-    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use tripod_test_support::{
-    cluster::{Cluster, Options},
-    wait::eventually_blocking,
-};
+use tripod_test_support::cluster::{Cluster, Options};
 
 /// A shell whose `tripod` talks to one member.
 struct Shell {
@@ -115,30 +112,30 @@ async fn keys_keep_a_live_lease_and_lose_an_expired_one_only_on_request() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn undo_that_stops_midway_continues_when_run_again() -> Result<()> {
-    const KEYS: usize = 10_000;
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let shell = Shell::new(&cluster)?;
     let mut http = cluster.members[0].http();
-    for first in (0..KEYS).step_by(100) {
-        let put = |i| json!({ "request_put": { "key": STANDARD.encode(format!("k/{i:05}")) } });
-        let puts: Vec<Value> = (first..first + 100).map(put).collect();
-        ensure!(http.post("/v3/kv/txn", &json!({ "success": puts }))?.status == 200);
-    }
+    let mut put_all = |keys: Vec<String>| -> Result<()> {
+        keys.chunks(100).try_for_each(|keys| {
+            let put = |key: &String| json!({ "request_put": { "key": STANDARD.encode(key) } });
+            let puts: Vec<Value> = keys.iter().map(put).collect();
+            ensure!(http.post("/v3/kv/txn", &json!({ "success": puts }))?.status == 200);
+            Ok(())
+        })
+    };
+    put_all((0..1000).map(|i| format!("k/{i:03}")).collect())?;
     let then = shell.revision()?;
     shell.run("tripod ctl del --prefix k/")?;
-    let apply = shell.preview(&format!("k/ --revision {then}"))?;
-    let slow = shell.command(&format!("{apply} --max-txn-ops 1")).stdout(Stdio::null()).spawn()?;
-    eventually_blocking("the first key", Duration::from_secs(90), || {
-        let range = http.post("/v3/kv/range", &json!({ "key": STANDARD.encode("k/00000") }))?;
-        range.json()?.get("kvs").map(drop).context("absent")
-    })?;
-    // Far enough ahead of the undo, which takes one synced transaction per key.
-    let put = json!({ "key": STANDARD.encode("k/04000"), "value": STANDARD.encode("mine") });
-    http.post("/v3/kv/put", &put)?;
-    ensure!(slow.wait_with_output()?.status.code() == Some(4));
-    ensure!(shell.expect(3, &apply)?.contains("written 0, done 4000, conflict 1"));
-    ensure!(shell.run(&format!("{apply} --skip-conflicts"))?.contains("written 5999"));
+    // The check lists these keys. They overfill the pipe, so it cannot end before they are read.
+    put_all((0..300).map(|i| format!("k/added/{i:04000}")).collect())?;
+    let apply = shell.preview(&format!("k/ --revision {then} --keep-added"))?;
+    let mut undo = shell.command(&apply).stdout(Stdio::piped()).spawn()?;
+    undo.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
+    shell.run("tripod ctl put k/400 mine")?;
+    ensure!(undo.wait_with_output()?.status.code() == Some(4));
+    ensure!(shell.expect(3, &apply)?.contains("written 0, done 384, conflict 1"));
+    ensure!(shell.run(&format!("{apply} --skip-conflicts"))?.contains("written 615"));
     let diff = shell.run(&format!("tripod diff k/ --revision {then}"))?;
-    ensure!(diff.starts_with("changed  k/04000\n") && diff.contains("changed 1, deleted 0"));
+    ensure!(diff.starts_with("changed  k/400\n") && diff.contains("changed 1, deleted 0"));
     cluster.close()
 }
