@@ -168,6 +168,8 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         });
         let extra = u32::try_from(bytes.sum::<usize>() / TIMEOUT_UNIT_BYTES).unwrap_or_default();
         let deadline = sent_at + self.timeout * (1 + extra);
+        // A request cannot be answered before a large one that is ahead of it.
+        let deadline = self.in_flight.back().map_or(deadline, |ahead| deadline.max(ahead.deadline));
         self.pipeline.send(|id| wire::encode_append(id, &request), deadline).await?;
         self.in_flight.push_back(InFlight { prev, last, sent_at, deadline });
         Ok(())
