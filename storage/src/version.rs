@@ -7,8 +7,7 @@
 //! |---|---|
 //! | 1 | the initial formats |
 //! | 2 | version negotiation; promotion and failback |
-//! | 3 | [`Command::OverQuota`]; a size limit for users and roles |
-//! | 3 | the `BACKUP` alarm; encrypted Kubernetes objects |
+//! | 3 | [`Command::OverQuota`]; a size limit for users and roles; the `BACKUP` alarm; encrypted Secrets; rotation of the Kubernetes keys |
 
 use crate::command::{AlarmKind, Command};
 
