@@ -11,8 +11,10 @@ use std::{
     time::Duration,
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::Deserialize;
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -92,18 +94,38 @@ fn initial_bundle(saved: &str, given: &str, previously_given: &str) -> String {
     }
 }
 
+/// Returns a digest of the bootstrap certificate or token, which tells two exports with one CA
+/// apart. Returns `None` if it is unreadable, or the node's own certificate stands in for it.
+fn bootstrap_digest(dir: &Path, config: &ClientConfig) -> Option<String> {
+    let credential = match &config.certificate {
+        Some((_, key)) if *key == node_files(dir).1 => return None,
+        Some((certificate, _)) => fs::read(certificate).ok()?,
+        None => config.token.clone()?.into_bytes(),
+    };
+    Some(STANDARD.encode(Sha256::digest(credential)))
+}
+
+/// Writes the CAs to trust at startup to `ca_file`, and records in `dir` what `config` gave.
+fn write_initial_bundle(ca_file: &Path, dir: &Path, config: &ClientConfig) -> io::Result<()> {
+    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+    let (given_file, digest_file) = (dir.join("given-ca.crt"), dir.join("given-credential.sha256"));
+    let given = fs::read_to_string(&config.ca_file)?;
+    let mut bundle = initial_bundle(&read(ca_file), &given, &read(&given_file));
+    let (digest, previous) = (bootstrap_digest(dir, config), read(&digest_file));
+    let is_new_export = !previous.is_empty() && digest.as_ref().is_some_and(|it| *it != previous);
+    if is_new_export && !bundle.contains(given.trim()) {
+        // A restore may have brought a retired CA back. The first poll drops the wrong one.
+        bundle = format!("{bundle}\n{given}");
+    }
+    write_credential(ca_file, bundle.as_bytes())?;
+    write_credential(&given_file, given.as_bytes())?;
+    digest.map_or(Ok(()), |digest| write_credential(&digest_file, digest.as_bytes()))
+}
+
 /// Returns the bootstrap configuration with the CA bundle that [`follow`] maintains.
 pub(crate) fn initial_config(options: &Options) -> ClientConfig {
-    let config = options.client_config.clone();
-    let (ca_file, given_file) = (bundle_file(options), options.dir.join("given-ca.crt"));
-    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-    let prepare = || -> io::Result<()> {
-        let given = fs::read_to_string(&config.ca_file)?;
-        let bundle = initial_bundle(&read(&ca_file), &given, &read(&given_file));
-        write_credential(&ca_file, bundle.as_bytes())?;
-        write_credential(&given_file, given.as_bytes())
-    };
-    match prepare() {
+    let (config, ca_file) = (options.client_config.clone(), bundle_file(options));
+    match write_initial_bundle(&ca_file, &options.dir, &config) {
         Ok(()) => ClientConfig { ca_file, ..config },
         // The agent must start on a full disk.
         Err(error) => {
@@ -260,5 +282,29 @@ mod tests {
             let trusted = "abc".chars().filter(|name| bundle.contains(&format!("<{name}>")));
             assert_eq!(trusted.collect::<String>(), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn only_a_new_export_brings_back_a_retired_ca() {
+        let temporary = tempfile::tempdir().unwrap();
+        let (dir, ca_file) = (temporary.path(), temporary.path().join("ca.crt"));
+        fs::write(dir.join("exported-ca.crt"), "<a>").unwrap();
+        let start = |user: &str, certificate: &str| {
+            let files = (dir.join(format!("{user}.crt")), dir.join(format!("{user}.key")));
+            fs::write(&files.0, certificate).unwrap();
+            let config = ClientConfig {
+                ca_file: dir.join("exported-ca.crt"),
+                certificate: Some(files),
+                ..ClientConfig::default()
+            };
+            write_initial_bundle(&ca_file, dir, &config).unwrap();
+            fs::read_to_string(&ca_file).unwrap()
+        };
+        assert_eq!(start("admin", "first"), "<a>");
+        fs::write(&ca_file, "<b>").unwrap();
+        assert_eq!(start("admin", "first"), "<b>");
+        assert_eq!(start("node", "the substitute on a full disk"), "<b>");
+        assert_eq!(start("admin", "first"), "<b>");
+        assert_eq!(start("admin", "second"), "<b>\n<a>");
     }
 }
