@@ -238,7 +238,7 @@ async fn rotation_waits_for_the_upgrade_and_resumes_after_crashes() -> Result<()
     it.cluster.members[lost].kill()?;
     let survivor = it.kubeconfig((lost + 1) % 3);
     it.runbook.set("KUBECONFIG", survivor);
-    it.runbook.sh("tripod rotate kubernetes-ca issue --force")?;
+    it.eventually("tripod rotate kubernetes-ca issue --force --timeout=1s")?;
     let waiting = format!("member {}", it.cluster.members[lost].name);
     let post = "kubectl create --raw /tripod.io/credentials/kubernetes-ca/retire -f /dev/null";
     eventually_blocking("a refusal", START_TIMEOUT, || it.refuses(post, &waiting))?;
@@ -258,7 +258,9 @@ async fn rotation_waits_for_the_upgrade_and_resumes_after_crashes() -> Result<()
     it.eventually("tripod rotate status | grep 'node away'")?;
     it.refuses("tripod rotate kubernetes-ca retire --timeout=1s", "node away")?;
     let forced = it.runbook.find("tripod rotate kubernetes-ca retire --force")?;
-    ensure!(it.runbook.sh(&forced)?.contains("kubernetes-ca: stable"));
+    let output = it.eventually(&format!("{} --timeout=1s 2>&1", forced.trim()))?;
+    let (before, after) = output.split_once("going on").context("--force did not wait")?;
+    ensure!(before.contains("node away") && after.contains("kubernetes-ca: stable"), "{output}");
     it.runbook.sh("kubectl delete node away")?;
     it.runbook.run("tripod rotate kubernetes-ca retire")?;
     for index in 0..3 {

@@ -25,6 +25,8 @@ use super::{EXIT_FAILURE, node::AgentTls};
 
 const PATH: &str = "/tripod.io/credentials";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long `--force` waits before a transition. Agents poll every 10 seconds.
+const FORCED_WAIT_MAX: Duration = Duration::from_secs(30);
 const STALE_KUBECONFIG: &str = "the kubeconfig has a certificate of the old CA, which would stop \
     working; export a new one with 'tripod kubeconfig'";
 
@@ -69,7 +71,7 @@ pub(crate) struct StepArgs {
     step: Step,
     #[command(flatten)]
     api: Api,
-    /// Do not wait for members and nodes. Those that miss a step may lose access
+    /// Go on after 30s, or --timeout if shorter. Members and nodes that miss a step may lose access
     #[arg(long)]
     force: bool,
     /// How long to wait for members and nodes, before and again after the step
@@ -195,15 +197,28 @@ impl StepArgs {
             }
         }
         let path = format!("{name}/{step}?force={}", self.force);
-        let mut status = self.wait(Some(&path), false).await.with_context(refused)?;
+        let mut status = self.advance(&path).await.with_context(refused)?;
         if is_retiring && phase(&status) == Phase::Serving {
-            status = self.wait(Some(&path), false).await.with_context(refused)?;
+            status = self.advance(&path).await.with_context(refused)?;
         }
         if self.force {
             return Ok(status);
         }
         let unfinished = || format!("step '{step}' of {name} is stored, but not yet in effect");
         self.wait(None, true).await.with_context(unfinished)
+    }
+
+    /// Makes one transition. Even a forced one lets healthy members and nodes follow the last.
+    async fn advance(&self, path: &str) -> Result<RotationStatus> {
+        if self.force && self.step != Step::Abort {
+            let followed = Box::pin(self.wait(None, true));
+            let outcome = tokio::time::timeout(self.timeout.min(FORCED_WAIT_MAX), followed).await;
+            // If the API is at fault, the next call reports it.
+            if !matches!(outcome, Ok(Ok(_))) {
+                eprintln!("going on because of --force");
+            }
+        }
+        self.wait(Some(path), false).await
     }
 
     /// Repeats a call until it succeeds and, with `until_followed`, nothing is pending.

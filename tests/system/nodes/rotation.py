@@ -92,9 +92,9 @@ def agent_misses_steps(lab):
     issued = certificate.read_text()
     wait_for(lambda: certificate.read_text() != issued, "a renewal")
     lab.stop_agent("a")
-    rotate(lab, "kubernetes-ca", "trust", "--force")
+    rotate(lab, "kubernetes-ca", "trust", "--force", "--timeout=3s")
     assert_contains(rotate(lab, "kubernetes-ca", "issue", "--timeout=1s", check=False).stderr, "node a")
-    rotate(lab, "kubernetes-ca", "issue", "--force")
+    rotate(lab, "kubernetes-ca", "issue", "--force", "--timeout=3s")
     lab.start_agent("a", ["--kubeconfig", stale])
     rotate(lab, "kubernetes-ca", "retire")
 
@@ -107,7 +107,7 @@ def agent_misses_steps(lab):
     ca = lab.dir / "m1.etcd/kubernetes/ca.crt"
     old_ca = ca.read_text()
     for step in ("trust", "issue", "retire"):
-        rotate(lab, "kubernetes-ca", step, "--force")
+        rotate(lab, "kubernetes-ca", step, "--force", "--timeout=3s")
     wait_for(lambda: old_ca not in ca.read_text() and lab.kubectl("get", "nodes"), "the new CA")
     lab.start_agent("a")
     # Without a rotation in progress, this only waits until everything has followed.
