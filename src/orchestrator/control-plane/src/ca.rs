@@ -449,6 +449,11 @@ impl TokenKey {
     #[must_use]
     pub fn verify(&self, token: &str, now: i64) -> Option<Claims> {
         self.trusted().find(|pair| is_signed_by(pair, token))?;
+        Self::unverified_claims(token, now)
+    }
+
+    /// Returns what an unexpired token claims. Anybody may have written it.
+    pub(crate) fn unverified_claims(token: &str, now: i64) -> Option<Claims> {
         let (text, _) = token.rsplit_once('.')?;
         let payload: Value =
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text.split_once('.')?.1).ok()?).ok()?;

@@ -14,7 +14,7 @@ use crate::{
     ca::{BoundObject, Claims, ClusterCa},
     cache::snapshot::Snapshot,
     object::{Key, Object},
-    registry::credentials::secret_token,
+    registry::credentials::{secret_token, unverified_secret_token},
     resources::{secrets, service_accounts},
     runtime::controller::{Controller, Event, Index, Now, Plan, Watches, Write},
 };
@@ -67,7 +67,7 @@ impl Controller for TokenSecretController {
             awaited_account(secret).and_then(|key| snapshot.get(service_accounts(), &key));
         let write = match account {
             Some(account) => self.populate(secret, account, now).map(Some),
-            None => self.refresh(secret, now),
+            None => self.refresh(secret, snapshot, now),
         };
         match write {
             Ok(write) => plan.push(write),
@@ -84,12 +84,19 @@ impl Controller for TokenSecretController {
 
 impl TokenSecretController {
     /// Returns the update that brings a populated Secret up to date with a rotation, if any.
-    fn refresh(&self, object: &Object, now: Now) -> Result<Option<Write>, String> {
+    fn refresh(
+        &self,
+        object: &Object,
+        snapshot: &Snapshot,
+        now: Now,
+    ) -> Result<Option<Write>, String> {
         if object.field("type") != Some(SECRET_TYPE) {
             return Ok(None);
         }
         let key = self.0.token_key().map_err(|error| error.to_string())?;
-        let Some((old, claims)) = secret_token(object, &key, now.seconds) else { return Ok(None) };
+        let Some((old, claims)) = secret_token(object, &key, now.seconds) else {
+            return self.repopulate(object, snapshot, now);
+        };
         let mut secret = object.value();
         secret["data"]["ca.crt"] = STANDARD.encode(self.0.bundle()).into();
         if !key.has_signed(&old) {
@@ -101,6 +108,31 @@ impl TokenSecretController {
         }
         let is_changed = secret["immutable"] != true && secret != object.value();
         Ok(is_changed.then(|| Write::update(object, secret)))
+    }
+
+    /// Returns the update that replaces a token whose key has been retired, if any.
+    ///
+    /// The old claims may be forged, so they only select the Secret. The new token is the one that
+    /// emptying `data.token` would yield.
+    fn repopulate(
+        &self,
+        object: &Object,
+        snapshot: &Snapshot,
+        now: Now,
+    ) -> Result<Option<Write>, String> {
+        let Some((_, claims)) = unverified_secret_token(object, now.seconds) else {
+            return Ok(None);
+        };
+        let secret = object.value();
+        let name = secret["metadata"]["annotations"][NAME_ANNOTATION].as_str().unwrap_or_default();
+        let key = Key::new(&object.key.namespace, name);
+        match snapshot.get(service_accounts(), &key) {
+            // Recreating the account has revoked the token for good.
+            Some(account) if *account.uid == *claims.uid && secret["immutable"] != true => {
+                self.populate(object, account, now).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Returns the update that adds a token of `account`, or why signing it failed.
@@ -153,5 +185,43 @@ mod tests {
         let (_, plan) = cluster.reconcile_next(0).unwrap();
         assert!(format!("{:?}", plan.events).contains("FailedSignToken"), "{plan:?}");
         assert_eq!((plan.writes.len(), plan.requeue_delay), (0, Some(RETRY_INTERVAL)));
+    }
+
+    #[test]
+    fn token_of_a_retired_key_is_replaced_but_other_content_is_kept() {
+        let ca = ClusterCa::generate(0).unwrap();
+        let retired = ClusterCa::generate(0).unwrap().token_key().unwrap();
+        let mut cluster = TestCluster::new(vec![Box::new(TokenSecretController(ca.clone()))]);
+        let account = json!({ "metadata": { "name": "a" } });
+        let account = cluster.create(service_accounts(), "default", account);
+        let uid = cluster.snapshot.get(service_accounts(), &account).unwrap().uid.to_string();
+        for (name, bound_to, uid, expected) in [
+            ("missed", "missed", uid.as_str(), Some("a")),
+            ("revoked", "revoked", "earlier", None),
+            ("copied", "missed", uid.as_str(), None),
+        ] {
+            let bound = BoundObject {
+                kind: "Secret".to_owned(),
+                name: bound_to.to_owned(),
+                uid: String::new(),
+            };
+            let claims = Claims {
+                namespace: "default".to_owned(),
+                account: "forged".to_owned(),
+                uid: uid.to_owned(),
+                bound: Some(bound),
+                audiences: Vec::new(),
+                issued_at: 0,
+                expires_at: TOKEN_TTL_S,
+            };
+            let data = json!({ "token": STANDARD.encode(retired.sign(&claims).unwrap()) });
+            let metadata = json!({ "name": name, "annotations": { NAME_ANNOTATION: "a" } });
+            let secret = json!({ "metadata": metadata, "type": SECRET_TYPE, "data": data });
+            let key = cluster.create(secrets(), "default", secret);
+            cluster.run_until_idle();
+            let secret = cluster.snapshot.get(secrets(), &key).unwrap();
+            let token = secret_token(secret, &ca.token_key().unwrap(), 0);
+            assert_eq!(token.map(|(_, claims)| claims.account).as_deref(), expected, "{name}");
+        }
     }
 }

@@ -141,10 +141,15 @@ pub struct RotationStatus {
 /// Returns the token in a service account token Secret and its claims, if this cluster issued it
 /// for that Secret.
 pub(crate) fn secret_token(object: &Object, key: &TokenKey, now: i64) -> Option<(String, Claims)> {
+    unverified_secret_token(object, now).filter(|(token, _)| key.verify(token, now).is_some())
+}
+
+/// Like [`secret_token`], but the token may be forged or from a retired key.
+pub(crate) fn unverified_secret_token(object: &Object, now: i64) -> Option<(String, Claims)> {
     object.field("type").filter(|name| *name == "kubernetes.io/service-account-token")?;
     let token = STANDARD.decode(text(&object.value(), "data.token")).ok()?;
     let token = String::from_utf8(token).ok()?;
-    let claims = key.verify(&token, now)?;
+    let claims = TokenKey::unverified_claims(&token, now)?;
     let bound = claims.bound.as_ref()?;
     let is_own = bound.kind == "Secret" && bound.uid.is_empty() && *bound.name == *object.key.name;
     (is_own && *claims.namespace == *object.key.namespace).then_some((token, claims))
