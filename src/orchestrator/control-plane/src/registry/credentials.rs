@@ -159,6 +159,14 @@ fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
     object["metadata"]["annotations"][name].as_str().unwrap_or_default()
 }
 
+/// Returns `None` if a rotation need not wait for a ConfigMap, and otherwise whether it is
+/// immutable. A tenant's finalizer can keep a terminating one forever.
+fn stale_config_map(found: Option<&Object>, field: &str, expected: &str) -> Option<bool> {
+    let Some(found) = found else { return Some(false) };
+    let value = found.value();
+    (!found.is_terminating && value["data"][field] != expected).then(|| value["immutable"] == true)
+}
+
 impl Registry {
     /// Reads both records.
     ///
@@ -322,7 +330,7 @@ impl Registry {
     }
 
     /// Returns the ConfigMaps and Secrets with an earlier bundle or token, and whether each is
-    /// immutable, so that no controller will update it.
+    /// immutable, so that agents must not wait for an update. Skips terminating ones.
     fn stale_objects<'a>(
         &'a self,
         authorities: &Authorities,
@@ -332,9 +340,8 @@ impl Registry {
         let encoded_bundle = STANDARD.encode(&bundle);
         let stale = move |namespace: &str, name: &str, field: &str, expected: &str| {
             let found = self.cache.object(config_maps(), namespace, name);
-            found
-                .is_none_or(|found| found.value()["data"][field] != expected)
-                .then(|| (format!("configmap {namespace}/{name}"), false))
+            stale_config_map(found.as_deref(), field, expected)
+                .map(|is_immutable| (format!("configmap {namespace}/{name}"), is_immutable))
         };
         let (field, expected) = ("requestheader-client-ca-file", authorities.front_proxy.bundle());
         let authentication = stale("kube-system", AUTHENTICATION_CONFIG_MAP, field, &expected);
@@ -344,11 +351,43 @@ impl Registry {
                 stale(&namespace.key.name, ROOT_CA_CONFIG_MAP, "ca.crt", &bundle)
             });
         let tokens = self.cache.objects(secrets(), "").into_iter().filter_map(move |object| {
-            let (token, _) = secret_token(&object, key, now)?;
+            let (token, _) = secret_token(&object, key, now).filter(|_| !object.is_terminating)?;
             let secret = object.value();
             (!key.has_signed(&token) || secret["data"]["ca.crt"] != encoded_bundle)
                 .then(|| (format!("secret {}", object.key), secret["immutable"] == true))
         });
         authentication.into_iter().chain(roots).chain(tokens)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tripod_storage::KeyValue;
+
+    use super::*;
+    use crate::object::Key;
+
+    #[test]
+    fn terminating_config_map_holds_up_nothing_and_an_immutable_one_no_agent() {
+        let check = |bundle: &str, is_immutable: bool, is_terminating: bool| {
+            let mut value = json!({
+                "metadata": { "name": ROOT_CA_CONFIG_MAP, "namespace": "team" },
+                "data": { "ca.crt": bundle }, "immutable": is_immutable,
+            });
+            if is_terminating {
+                value["metadata"]["deletionTimestamp"] = time::format(1000).into();
+            }
+            let kv = KeyValue { value: value.to_string().into(), ..KeyValue::default() };
+            let key = Key::new("team", ROOT_CA_CONFIG_MAP);
+            let object = Object::decode(config_maps(), &key, &kv, Duration::ZERO).unwrap();
+            stale_config_map(Some(&object), "ca.crt", "new")
+        };
+        assert_eq!(stale_config_map(None, "ca.crt", "new"), Some(false));
+        assert_eq!(check("new", true, false), None);
+        assert_eq!(check("old", false, false), Some(false));
+        assert_eq!(check("old", true, false), Some(true));
+        assert_eq!(check("old", true, true), None);
     }
 }
