@@ -220,6 +220,13 @@ groups:
         annotations:
           summary: "{{ $labels.name }} of {{ $labels.instance }} expires within 7 days"
           description: "Run tripod center status for the next command, or see docs/runbooks/certificates.md."
+      - alert: KubernetesRotationUnfinished
+        expr: tripod_kubernetes_rotation_in_progress == 1
+        for: 24h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been rotating {{ $labels.key }} for a day"
+          description: "The old key is still trusted. Run tripod rotate status for the next command."
       - alert: CertificateReloadFailed
         expr: tripod_certificate_reload_errors > 0
         for: 5m

@@ -29,6 +29,11 @@ pub(super) fn families(text: &mut TextEncoder, client: &Client) {
         "Changed certificate or token key files that cannot be loaded.",
         report.certificate_errors.len(),
     );
+    let help = "Whether a rotation of the Kubernetes CAs or the token key is unfinished.";
+    let mut family = text.family("tripod_kubernetes_rotation_in_progress", "gauge", help);
+    for (key, is_rotating) in client.certificates().rotations() {
+        family.sample(&[("key", key)], u8::from(is_rotating));
+    }
     let help = "The files in the trusted-keys directory of --auth-token that are loaded.";
     let mut family = text.family("tripod_auth_token_trusted_key", "gauge", help);
     for file in client.trusted_token_keys() {

@@ -250,6 +250,11 @@ async fn rotation_waits_for_the_upgrade_and_resumes_after_crashes() -> Result<()
     it.cluster.members.iter_mut().try_for_each(|member| member.kill())?;
     it.cluster.start_stopped().await?;
     it.eventually("tripod rotate status | grep 'kubernetes-ca: serving'")?;
+    let metrics = it.cluster.members[0].http().get("/metrics")?.text().to_string();
+    for sample in [r#"{key="kubernetes-ca"} 1"#, r#"{key="token-key"} 0"#] {
+        let line = format!("tripod_kubernetes_rotation_in_progress{sample}");
+        ensure!(metrics.contains(&line), "no {line}");
+    }
 
     // A node without an agent holds up the rest.
     let node = r#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "away"}}"#;

@@ -138,12 +138,24 @@ pub struct Inventory(Arc<Mutex<Entries>>);
 struct Entries {
     tracked: Vec<Weak<dyn CertificateSource>>,
     listed: BTreeMap<&'static str, Vec<CertificateStatus>>,
+    rotations: BTreeMap<&'static str, bool>,
 }
 
 impl Inventory {
     /// Replaces the certificates that `source` has listed before.
     pub fn set(&self, source: &'static str, list: Vec<CertificateStatus>) {
         self.0.lock().listed.insert(source, list);
+    }
+
+    /// Records whether the rotation of a Kubernetes key is unfinished.
+    pub fn set_rotating(&self, key: &'static str, is_rotating: bool) {
+        self.0.lock().rotations.insert(key, is_rotating);
+    }
+
+    /// Returns what [`Self::set_rotating`] has recorded.
+    #[must_use]
+    pub fn rotations(&self) -> BTreeMap<&'static str, bool> {
+        self.0.lock().rotations.clone()
     }
 
     /// Includes `source` in every report until it is dropped, and returns it.

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tripod_control_plane::{
     authn::Authenticator,
-    ca::{self, CertAndKey, ClusterCa, Subject},
+    ca::{self, CertAndKey, ClusterCa, Subject, rotation},
     registry::{Registry, credentials::Authorities},
 };
 
@@ -167,6 +167,9 @@ impl Certificates {
     fn issue(&mut self, now: i64) -> Result<(), String> {
         let authorities = self.authorities.borrow().clone();
         let Authorities { cluster, front_proxy } = &authorities;
+        let is_rotating = |subject| cluster.phase(subject) != rotation::Phase::Stable;
+        self.inventory.set_rotating("kubernetes-ca", is_rotating(rotation::Subject::KubernetesCa));
+        self.inventory.set_rotating("token-key", is_rotating(rotation::Subject::TokenKey));
         let issue = |ca: &ClusterCa, name: &str, group: Option<&str>, hosts: &[String]| {
             let groups = group.into_iter().map(str::to_owned).collect();
             let subject = Subject { name: name.to_owned(), groups, hosts: hosts.to_vec() };
