@@ -5,11 +5,11 @@ use std::{io::Write as _, process::ExitCode};
 use clap::Command;
 use clap_complete::Shell;
 
-use super::{EXIT_FAILURE, ctl, flags};
+use super::{EXIT_FAILURE, ctl, flags, undo};
 
 /// Prints the script for `shell`. `cli` is the top-level command.
 pub(super) fn run(cli: Command, shell: Shell) -> ExitCode {
-    let [diff, undo] = ctl::undo::commands();
+    let [diff, undo] = undo::commands();
     let ctl = ctl::command("ctl").bin_name("tripod ctl");
     let global_flags = ctl.get_arguments().filter(|arg| arg.is_global_set()).cloned();
     let snapshot = ctl.find_subcommand("snapshot").expect("ctl has this command");

@@ -4,16 +4,16 @@
 //! the two). Intentional differences: usage errors print Tripod's help text, and inputs that make
 //! etcdctl panic produce an error message. Source: observed behavior of etcdctl 3.5.1.
 
-mod args;
+pub(super) mod args;
 mod auth;
 mod check;
-mod client;
+pub(super) mod client;
 mod concurrency;
 mod dial;
-mod discover;
+pub(super) mod discover;
 mod endpoint;
-mod exit;
-mod go;
+pub(super) mod exit;
+pub(super) mod go;
 mod kv;
 mod lease;
 mod member;
@@ -23,7 +23,6 @@ mod print;
 mod remote;
 mod snapshot;
 mod txn;
-pub(super) mod undo;
 mod watch;
 
 use std::{ffi::OsString, io::Write as _, process::ExitCode};

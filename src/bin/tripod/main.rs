@@ -25,6 +25,7 @@ mod rotate;
 mod serve;
 mod signals;
 mod systemd;
+mod undo;
 mod version;
 
 use std::{ffi::OsString, path::Path, process::ExitCode};
@@ -127,8 +128,8 @@ fn run(args: &[OsString]) -> ExitCode {
         (Some("etcd"), _) => {}
         (_, Some("ctl")) => return ctl::run("tripod ctl", &args[2..]),
         (_, Some("snapshot")) => return ctl::run("tripod", &args[1..]),
-        (_, Some("diff")) => return ctl::undo::run_diff(&args[2..]),
-        (_, Some("undo")) => return ctl::undo::run_undo(&args[2..]),
+        (_, Some("diff")) => return undo::run_diff(&args[2..]),
+        (_, Some("undo")) => return undo::run_undo(&args[2..]),
         _ => {}
     }
     let mut utf8_args = Vec::new();

@@ -13,9 +13,10 @@ use std::{ffi::OsString, time::Duration};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use tripod::config::duration;
 
+pub(crate) use self::normalize::parse_with_globals;
 pub(super) use self::{
     backup::{MirrorArgs, RestoreArgs, SnapshotCommand},
-    normalize::{command, parse, parse_line, parse_with_globals},
+    normalize::{command, parse, parse_line},
     users::{AuthCommand, RoleCommand, UserCommand},
 };
 
@@ -64,13 +65,13 @@ fn parse_go_duration(text: &str) -> Result<Duration, duration::DurationError> {
 
 /// Global flags.
 #[derive(Clone, Debug, Args)]
-pub(super) struct GlobalFlags {
+pub(crate) struct GlobalFlags {
     /// Comma-separated server endpoints
     #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub(super) endpoints: Vec<String>,
     /// Output format (simple, json, fields, table or protobuf)
     #[arg(short = 'w', long, global = true, default_value = "simple")]
-    pub(super) write_out: String,
+    pub(crate) write_out: String,
     /// Print bytes as hexadecimal escapes
     #[arg(long, global = true)]
     pub(super) hex: bool,
@@ -131,7 +132,7 @@ pub(super) struct GlobalFlags {
 
 impl GlobalFlags {
     /// Trims whitespace around endpoints and drops empty entries.
-    pub(super) fn normalize_endpoints(&mut self) {
+    pub(crate) fn normalize_endpoints(&mut self) {
         let raw = std::mem::take(&mut self.endpoints);
         let trimmed = raw.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
         self.endpoints = trimmed.map(str::to_owned).collect();

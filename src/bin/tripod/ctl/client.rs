@@ -74,7 +74,7 @@ fn durability(global: &GlobalFlags) -> Result<Option<MetadataValue<Ascii>>, Exit
 
 /// Whether a request is safe to retry if its response is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retry {
+pub(crate) enum Retry {
     /// The request is idempotent and may be retried.
     Allowed,
     /// The request may already have been applied and must not be retried.
@@ -130,7 +130,7 @@ impl Server {
 }
 
 /// A client for a set of interchangeable endpoints.
-pub(super) struct Client {
+pub(crate) struct Client {
     servers: Vec<Server>,
     dial_timeout: Duration,
     command_timeout: Duration,
@@ -158,7 +158,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if there are no endpoints, or if an endpoint or the TLS flags are invalid.
-    pub(super) fn new(global: &GlobalFlags) -> Result<Self, Exit> {
+    pub(crate) fn new(global: &GlobalFlags) -> Result<Self, Exit> {
         if global.endpoints.is_empty() {
             return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
         }
@@ -203,7 +203,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the timeout expires.
-    pub(super) async fn call<R: Unary>(
+    pub(crate) async fn call<R: Unary>(
         &self,
         retry: Retry,
         request: &R,
@@ -429,7 +429,7 @@ impl GlobalFlags {
     ///
     /// # Errors
     /// Fails if the password cannot be read.
-    pub(super) fn prompt_for_password(&mut self) -> Result<(), Exit> {
+    pub(crate) fn prompt_for_password(&mut self) -> Result<(), Exit> {
         if !self.user.is_empty() && self.password.is_empty() && !self.user.contains(':') {
             let password = password::prompt("Password: ")?;
             self.user = format!("{}:{password}", self.user);

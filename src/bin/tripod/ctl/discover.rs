@@ -12,7 +12,7 @@ use crate::dns;
 ///
 /// # Errors
 /// Fails if the DNS lookup fails.
-pub(super) async fn endpoints(global: &mut GlobalFlags) -> Result<(), Exit> {
+pub(crate) async fn endpoints(global: &mut GlobalFlags) -> Result<(), Exit> {
     if global.discovery_srv.is_empty() {
         return Ok(());
     }

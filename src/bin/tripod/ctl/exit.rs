@@ -15,11 +15,11 @@ pub(super) const BAD_ARGS: u8 = 128;
 
 /// A command failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Exit {
+pub(crate) struct Exit {
     /// Exit code.
     pub(super) code: u8,
     /// The text printed after `Error: `, or empty if the error was already reported.
-    pub(super) message: String,
+    pub(crate) message: String,
 }
 
 impl Exit {

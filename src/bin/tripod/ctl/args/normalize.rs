@@ -83,7 +83,7 @@ pub(in crate::ctl) fn parse(
 ///
 /// # Errors
 /// Same as [`parse`].
-pub(in crate::ctl) fn parse_with_globals<T: Parser>(
+pub(crate) fn parse_with_globals<T: Parser>(
     bin_name: &'static str,
     args: &[OsString],
     env: impl IntoIterator<Item = (OsString, OsString)>,

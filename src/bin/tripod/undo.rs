@@ -24,15 +24,15 @@ use self::{
     cursor::{Cursor, Merge},
     report::Report,
 };
-use super::{
-    args::{self, GlobalFlags},
-    client::{Client, Retry},
-    discover,
-    exit::Exit,
-};
 use crate::{
     EXIT_FAILURE, EXIT_USAGE,
     backup::{LocalBackup, SourceArgs},
+    ctl::{
+        args::{self, GlobalFlags},
+        client::{Client, Retry},
+        discover,
+        exit::Exit,
+    },
     runtime,
 };
 
