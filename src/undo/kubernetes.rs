@@ -13,11 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use tripod_control_plane::registry::{ROOT_CA_CONFIG_MAP, allocation_keys};
-pub use tripod_control_plane::store::ROOT;
 use tripod_storage::{KeyValue, Revision};
 
 use super::{Decision, Effect, Options, Step, Versions, Write};
+
+/// The prefix of all Kubernetes keys.
+pub const ROOT: &str = "/registry/";
+
+/// Returns the keys that record a Service's address and node ports. The caller supplies the control
+/// plane's function, because the store must not depend on it.
+pub type AllocationKeys = fn(&Value) -> BTreeSet<String>;
 
 /// Maximum size of the changed objects, which are held in memory to be ordered.
 const CHANGED_BYTES_MAX: usize = 256 << 20;
@@ -247,7 +252,11 @@ impl Planner {
     ///
     /// # Errors
     /// [`PlanError::Terminating`].
-    pub fn plan(mut self, options: Options) -> Result<Vec<(Versions, Decision)>, PlanError> {
+    pub fn plan(
+        mut self,
+        options: Options,
+        allocation_keys: AllocationKeys,
+    ) -> Result<Vec<(Versions, Decision)>, PlanError> {
         let mut pending = std::mem::take(&mut self.changed);
         pending.sort_by_key(|versions| Path::parse(&versions.key).unwrap_or_default().rank());
         let mut plan = Vec::new();
@@ -271,7 +280,7 @@ impl Planner {
         while !pending.is_empty() {
             let count = pending.len();
             for versions in std::mem::take(&mut pending) {
-                let decision = match self.decide(&versions, options) {
+                let decision = match self.decide(&versions, options, allocation_keys) {
                     Ok(decision) => decision,
                     Err(Obstacle::Owner) if !is_last_round => {
                         pending.push(versions);
@@ -294,7 +303,12 @@ impl Planner {
         owners(object).is_empty() || owners(object).iter().any(exists)
     }
 
-    fn decide(&mut self, versions: &Versions, options: Options) -> Result<Decision, Obstacle> {
+    fn decide(
+        &mut self,
+        versions: &Versions,
+        options: Options,
+        allocation_keys: AllocationKeys,
+    ) -> Result<Decision, Obstacle> {
         let Some(path) = Path::parse(&versions.key) else { return Ok(Decision::Managed) };
         let [then, now] = [&versions.then, &versions.now]
             .map(|pair| pair.as_ref().map(|pair| parse(&pair.value)));
@@ -327,7 +341,7 @@ impl Planner {
         }
         let key = String::from_utf8_lossy(&versions.key).into_owned();
         if path.resource == SERVICES {
-            others.extend(self.allocate(&key, &mut object, now.as_ref())?);
+            others.extend(self.allocate(&key, &mut object, now.as_ref(), allocation_keys)?);
         }
         self.uids.insert(uid(&object).to_owned());
         if ["namespaces", DEFINITIONS, VOLUMES].contains(&path.resource) {
@@ -375,6 +389,7 @@ impl Planner {
         key: &str,
         service: &mut Value,
         now: Option<&Value>,
+        allocation_keys: AllocationKeys,
     ) -> Result<Vec<Write>, Obstacle> {
         let (wanted, held) =
             (allocation_keys(service), now.map(allocation_keys).unwrap_or_default());
@@ -429,7 +444,7 @@ fn is_managed(path: Path<'_>, object: &Value) -> bool {
         || ["ranges/", "tripod.io/"].iter().any(|prefix| path.resource.starts_with(prefix))
         || RECREATED.contains(&path.resource) && has_controller
         || path.resource == ENDPOINTS && is_generated
-        || (path.resource, path.name) == ("configmaps", ROOT_CA_CONFIG_MAP)
+        || (path.resource, path.name) == ("configmaps", "kube-root-ca.crt")
 }
 
 fn check_restorable(path: Path<'_>, then: &Value, now: Option<&Value>) -> Result<(), &'static str> {

@@ -1,4 +1,5 @@
 use serde_json::{Value, json};
+use tripod_control_plane::registry::{ROOT_CA_CONFIG_MAP, allocation_keys};
 
 use super::{kubernetes::*, *};
 
@@ -50,7 +51,7 @@ fn plan(objects: &[(&str, Value, Value)]) -> Result<Vec<String>, PlanError> {
             Decision::Managed => None,
         }
     };
-    Ok(planner.plan(Options::default())?.into_iter().filter_map(line).collect())
+    Ok(planner.plan(Options::default(), allocation_keys)?.into_iter().filter_map(line).collect())
 }
 
 fn object(uid: &str, owner: Option<&str>) -> Value {
@@ -113,4 +114,20 @@ fn what_the_control_plane_would_reverse_or_misread_is_refused() {
     let terminating = json!({ "metadata": { "uid": "n", "deletionTimestamp": "2026" } });
     let got = plan(&[("namespaces/shop", object("n", None), terminating)]);
     assert_eq!(got, Err(PlanError::Terminating("shop".to_owned())));
+}
+
+#[test]
+fn root_is_that_of_the_control_plane() {
+    assert_eq!(ROOT, tripod_control_plane::store::ROOT);
+}
+
+#[test]
+fn published_authorities_are_never_restored() {
+    let namespace = ("namespaces/kube-system", object("n", None), object("n", None));
+    let with_ca = |ca: &str| json!({ "metadata": { "uid": "u" }, "data": { "ca": ca } });
+    for (name, count) in [("other", 1), (ROOT_CA_CONFIG_MAP, 0)] {
+        let key = format!("configmaps/kube-system/{name}");
+        let got = plan(&[namespace.clone(), (key.as_str(), with_ca("old"), with_ca("new"))]);
+        assert_eq!(got.unwrap().len(), count, "{name}");
+    }
 }

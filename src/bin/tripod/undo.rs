@@ -14,6 +14,7 @@ use clap::{Args, CommandFactory as _, Parser};
 use tripod::{
     LeaseId, Revision,
     etcd::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest},
+    orchestrator::registry::allocation_keys,
     undo::{
         Decision, Options, Versions, decide,
         kubernetes::{self, Planner},
@@ -221,7 +222,7 @@ impl Context {
             let is_selected = self.is_selected(&versions.key);
             planner.observe(versions, is_selected)?;
         }
-        Ok(Plan::Objects(planner.plan(options)?.into_iter()))
+        Ok(Plan::Objects(planner.plan(options, allocation_keys)?.into_iter()))
     }
 }
 
