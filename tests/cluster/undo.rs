@@ -79,7 +79,6 @@ async fn undo_refuses_keys_that_changed_since_the_preview() -> Result<()> {
     let refused = shell.expect(3, &apply)?;
     ensure!(refused.contains("conflict a/changed") && refused.contains("conflict a/deleted"));
     ensure!(shell.revision()? == now + 3, "a refused undo wrote");
-    ensure!(shell.expect(1, &format!("{apply} --cluster-id 1"))?.contains("preview again"));
     ensure!(shell.run(&format!("{apply} --skip-conflicts"))?.contains("written 2, done 0"));
     let values = "tripod ctl get --prefix '' --print-value-only | tr -d '\\n'";
     ensure!(shell.run(values)? == "33112", "a/deleted, a/new, a/same, a/\\xff and b");
@@ -137,5 +136,24 @@ async fn undo_that_stops_midway_continues_when_run_again() -> Result<()> {
     ensure!(shell.run(&format!("{apply} --skip-conflicts"))?.contains("written 615"));
     let diff = shell.run(&format!("tripod diff k/ --revision {then}"))?;
     ensure!(diff.starts_with("changed  k/400\n") && diff.contains("changed 1, deleted 0"));
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn apply_refuses_anything_but_what_was_previewed() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?).await?;
+    let shell = Shell::new(&cluster)?;
+    shell.run(
+        "tripod ctl put a/k 1; tripod snapshot save 1.db; tripod ctl put a/k 2
+         tripod snapshot save 2.db; tripod ctl put a/k 3; tripod ctl put a/added 3",
+    )?;
+    let now = shell.revision()?;
+    let apply = shell.preview("a/ --backup 1.db --keep-added")?;
+    for (from, to) in [(" a/", " ''"), (" --keep-added", ""), ("1.db", "2.db"), (" a/", " -n a")] {
+        ensure!(shell.expect(1, &apply.replace(from, to))?.contains("is from a preview with"));
+    }
+    shell.expect(2, &format!("tripod undo --apply {now} --backup 1.db ''"))?;
+    ensure!(shell.revision()? == now, "a refused undo wrote");
+    ensure!(shell.run(&apply)?.contains("written 1"));
     cluster.close()
 }

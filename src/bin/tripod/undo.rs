@@ -5,6 +5,7 @@
 mod apply;
 mod cursor;
 mod report;
+mod token;
 
 use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _, process::ExitCode};
 
@@ -24,6 +25,7 @@ use tripod::{
 use self::{
     cursor::{Cursor, Merge},
     report::Report,
+    token::Token,
 };
 use crate::{
     EXIT_FAILURE, EXIT_USAGE,
@@ -84,12 +86,9 @@ struct DiffArgs {
                   changed since the preview, nothing written; 4 stopped midway, run it again."
 )]
 struct UndoArgs {
-    /// Apply the preview that was made at this revision
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
-    apply: Option<Revision>,
-    /// Fail unless the cluster has this hexadecimal ID
-    #[arg(long, value_name = "ID")]
-    cluster_id: Option<String>,
+    /// Apply the preview that printed this token
+    #[arg(long, value_name = "TOKEN")]
+    apply: Option<Token>,
     /// Leave the keys that changed since the preview and undo the others, instead of refusing
     #[arg(long)]
     skip_conflicts: bool,
@@ -282,15 +281,15 @@ async fn undo(args: UndoArgs, words: &[OsString]) -> anyhow::Result<u8> {
     let UndoArgs { keep_added, detach_leases, old_encryption_keys, .. } = args;
     let options = Options { keep_added, detach_leases, old_encryption_keys };
     let (context, mut report) = Context::open(args.selection).await?;
-    let Context { then, now, cluster_id, .. } = &context;
-    if let Some(expected) = args.cluster_id {
+    let Context { then, now, .. } = &context;
+    if let Some(token) = args.apply {
+        let preview = token.revision;
         ensure!(
-            expected == *cluster_id,
-            "the preview was made on cluster {expected}, but the endpoints belong to cluster \
-             {cluster_id}; check --endpoints, or preview again"
+            token == Token::new(&context, preview, options)?,
+            "--apply {token} is from a preview with another cluster, prefix, namespace, revision, \
+             backup or flags, so nothing was written; run the command that it printed, or preview \
+             again"
         );
-    }
-    if let Some(preview) = args.apply {
         let (skip_conflicts, ops_max) = (args.skip_conflicts, args.max_txn_ops);
         let run = apply::Run { context: &context, preview, options, skip_conflicts, ops_max };
         return Box::pin(run.execute(report)).await;
@@ -301,7 +300,8 @@ async fn undo(args: UndoArgs, words: &[OsString]) -> anyhow::Result<u8> {
         report.decision(&versions, &decision)?;
     }
     let backup = context.backup.as_ref().map(|backup| backup.name.as_str());
-    let command = has_steps.then(|| report::apply_command(words, backup, *now, cluster_id));
+    let token = Token::new(&context, *now, options)?.to_string();
+    let command = has_steps.then(|| report::apply_command(words, backup, &token));
     report.summarize(&["restore", "revert", "delete", "skip"], (*then, *now), command)?;
     Ok(0)
 }

@@ -157,19 +157,14 @@ fn display(bytes: &[u8]) -> String {
 
 /// Returns the shell command that applies a preview that was made with the arguments `words`.
 /// It has no password, and names the `backup` in place of the newest one.
-pub(super) fn apply_command(
-    words: &[OsString],
-    backup: Option<&str>,
-    revision: Revision,
-    cluster_id: &str,
-) -> String {
-    let mut command = vec![format!("tripod undo --apply {revision} --cluster-id {cluster_id}")];
+pub(super) fn apply_command(words: &[OsString], backup: Option<&str>, token: &str) -> String {
+    let mut command = vec![format!("tripod undo --apply {token}")];
     let (mut words, mut backup) = (words.iter().map(|word| word.as_bytes()), backup);
     let mut rest = Vec::new();
     while let Some(word) = words.next() {
         let mut parts = word.splitn(2, |byte| *byte == b'=');
         let (flag, attached) = (parts.next().unwrap_or_default(), parts.next());
-        if !matches!(flag, b"--password" | b"--user" | b"--backup" | b"--cluster-id") {
+        if !matches!(flag, b"--password" | b"--user" | b"--backup") {
             rest.push(shell_quote(word));
             continue;
         }
@@ -207,8 +202,8 @@ mod tests {
     fn apply_command_pins_the_backup_and_has_no_password() {
         let words = ["it's", "--user=root:pw", "--password", "pw", "--backup", "latest"];
         assert_eq!(
-            apply_command(&words.map(OsString::from), Some("a.db"), 7, "c1"),
-            r"tripod undo --apply 7 --cluster-id c1 --user root --backup a.db 'it'\''s'"
+            apply_command(&words.map(OsString::from), Some("a.db"), "7-c1"),
+            r"tripod undo --apply 7-c1 --user root --backup a.db 'it'\''s'"
         );
     }
 }
