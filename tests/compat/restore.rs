@@ -198,6 +198,7 @@ fn undo_runbook() -> Result<()> {
     ensure!(diff.contains("/registry/secrets/shop/db\n  then:  (hidden)"), "{diff}");
     let preview = book.run("tripod undo --namespace")?;
     let apply = preview.lines().find(|line| line.contains("--apply")).context("no command")?;
+    deployment.refuse(&format!("{apply} --skip-conflicts"), "cannot be used for Kubernetes")?;
     // Small transactions let the controllers run in between.
     book.sh(&format!("{apply} --max-txn-ops 1"))?;
     book.run("kubectl --namespace shop rollout")?;

@@ -89,7 +89,8 @@ struct UndoArgs {
     /// Apply the preview that printed this token
     #[arg(long, value_name = "TOKEN")]
     apply: Option<Token>,
-    /// Leave the keys that changed since the preview and undo the others, instead of refusing
+    /// Leave the keys that changed since the preview and undo the others, instead of refusing.
+    /// Not for Kubernetes objects
     #[arg(long)]
     skip_conflicts: bool,
     /// Keep the keys that were created since, instead of deleting them
@@ -281,6 +282,11 @@ async fn undo(args: UndoArgs, words: &[OsString]) -> anyhow::Result<u8> {
     let UndoArgs { keep_added, detach_leases, old_encryption_keys, .. } = args;
     let options = Options { keep_added, detach_leases, old_encryption_keys };
     let (context, mut report) = Context::open(args.selection).await?;
+    ensure!(
+        !(args.skip_conflicts && context.is_kubernetes()),
+        "--skip-conflicts cannot be used for Kubernetes objects, because others may depend on a \
+         skipped one; preview again without it"
+    );
     let Context { then, now, .. } = &context;
     if let Some(token) = args.apply {
         let preview = token.revision;

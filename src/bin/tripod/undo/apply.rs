@@ -45,9 +45,14 @@ impl Run<'_> {
         let (mut code, mut written) = (0, 0);
         if conflicts > 0 && !self.skip_conflicts {
             code = EXIT_CONFLICT;
+            let alternative = if self.context.is_kubernetes() {
+                ""
+            } else {
+                ", or add --skip-conflicts to leave them as they are"
+            };
             eprintln!(
                 "Error: {conflicts} keys changed since the preview, so nothing was written; \
-                 preview again, or add --skip-conflicts to leave them as they are"
+                 preview again{alternative}"
             );
         } else if total > 0
             && let Err(error) = self.write(total, &mut written).await
