@@ -94,11 +94,11 @@ impl<'a> Path<'a> {
     }
 
     /// Returns the position among the writes. Controllers fill a new namespace with its default
-    /// ServiceAccount, and delete Endpoints that have no Service.
+    /// ServiceAccount, and delete Endpoints that have no Service. A claim needs its volume.
     fn rank(&self) -> u8 {
         match self.resource {
             DEFINITIONS | "serviceaccounts" => 0,
-            "namespaces" => 1,
+            "namespaces" | VOLUMES => 1,
             "secrets" | ENDPOINTS => 3,
             resource if WORKLOADS.contains(&resource) => 4,
             _ => 2,

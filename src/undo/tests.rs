@@ -131,3 +131,15 @@ fn published_authorities_are_never_restored() {
         assert_eq!(got.unwrap().len(), count, "{name}");
     }
 }
+
+#[test]
+fn claim_follows_its_retained_volume() {
+    let with_spec = |spec: Value| json!({ "metadata": { "uid": "u" }, "spec": spec });
+    let volume = with_spec(json!({ "persistentVolumeReclaimPolicy": "Retain" }));
+    let got = plan(&[
+        ("namespaces/shop", object("n", None), object("n", None)),
+        ("persistentvolumeclaims/shop/c", with_spec(json!({ "volumeName": "v" })), Value::Null),
+        ("persistentvolumes/v", volume, Value::Null),
+    ]);
+    assert_eq!(got.unwrap(), ["persistentvolumes/v", "persistentvolumeclaims/shop/c"]);
+}
