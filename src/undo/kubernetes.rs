@@ -444,7 +444,13 @@ fn is_managed(path: Path<'_>, object: &Value) -> bool {
         || ["ranges/", "tripod.io/"].iter().any(|prefix| path.resource.starts_with(prefix))
         || RECREATED.contains(&path.resource) && has_controller
         || path.resource == ENDPOINTS && is_generated
-        || (path.resource, path.name) == ("configmaps", "kube-root-ca.crt")
+        || path.resource == "configmaps" && publishes_authorities(path)
+}
+
+/// Returns whether a ConfigMap holds the cluster's CAs, which may have been rotated since.
+fn publishes_authorities(path: Path<'_>) -> bool {
+    path.name == "kube-root-ca.crt"
+        || (path.namespace, path.name) == ("kube-system", "extension-apiserver-authentication")
 }
 
 fn check_restorable(path: Path<'_>, then: &Value, now: Option<&Value>) -> Result<(), &'static str> {

@@ -125,7 +125,9 @@ fn root_is_that_of_the_control_plane() {
 fn published_authorities_are_never_restored() {
     let namespace = ("namespaces/kube-system", object("n", None), object("n", None));
     let with_ca = |ca: &str| json!({ "metadata": { "uid": "u" }, "data": { "ca": ca } });
-    for (name, count) in [("other", 1), (ROOT_CA_CONFIG_MAP, 0)] {
+    for (name, count) in
+        [("other", 1), (ROOT_CA_CONFIG_MAP, 0), ("extension-apiserver-authentication", 0)]
+    {
         let key = format!("configmaps/kube-system/{name}");
         let got = plan(&[namespace.clone(), (key.as_str(), with_ca("old"), with_ca("new"))]);
         assert_eq!(got.unwrap().len(), count, "{name}");
