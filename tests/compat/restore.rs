@@ -141,6 +141,11 @@ fn restore_runbook() -> Result<()> {
     let files = book.sh("find deploy | sort")?;
     deployment.refuse("tripod backup restore --dir deploy --backup bad.db", "bad.db")?;
     ensure!(book.sh("find deploy | sort")? == files, "a corrupt backup changed the directory");
+    book.sh("tripod encryption generate-key other.keys && mv deploy/m/encryption.keys right.keys")?;
+    book.sh("mv other.keys deploy/m/encryption.keys")?;
+    deployment.refuse("tripod backup restore --dir deploy --backup backup.db", "keys.retired")?;
+    book.sh("mv right.keys deploy/m/encryption.keys")?;
+    ensure!(book.sh("find deploy | sort")? == files, "a missing key changed the directory");
 
     let instructions = book.run("tripod backup restore")?;
     deployment.refuse("tripod backup restore --dir deploy --backup backup.db", "--move-aside")?;

@@ -6,6 +6,7 @@
 //! - [`INCOMPLETE_FILE`] exists while only some members have the new data.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, Write as _},
     os::unix::fs::DirBuilderExt as _,
@@ -17,6 +18,7 @@ use anyhow::{Context as _, ensure};
 use tripod::{
     bench::output::print_line,
     centers::planning::{deploy, manifest::Manifest},
+    encryption::KeyFile,
     server::restore::{ClusterRestore, default_bump},
     undo::kubernetes::encryption_key,
 };
@@ -65,6 +67,7 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let _lock = lock(dir)?.context("another restore is running in this directory")?;
     let backup = Box::pin(args.source.fetch(Some(dir))).await?;
     print_line(&format!("verified {} at revision {}", backup.name, backup.revision));
+    check_encryption_keys(&backup, &manifest, dir)?;
     let names: Vec<&str> = manifest.members().map(|(_, member)| member.name.as_str()).collect();
     let _stopped = check_members(&args, &names)?;
     let restore = describe(&args, &manifest, &backup)?;
@@ -87,7 +90,6 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     if aside.exists() {
         print_line(&format!("the previous data is in {}", aside.display()));
     }
-    print_encryption_note(&backup, dir)?;
     print_line(&instructions(&manifest, dir, args.move_aside));
     Ok(())
 }
@@ -213,17 +215,38 @@ fn replace(dir: &Path, names: &[&str], aside: &Path, id: u64) -> anyhow::Result<
     Ok(File::open(dir)?.sync_all()?)
 }
 
-/// Names the key that the cluster's private keys, and so the Secrets, are encrypted with.
-fn print_encryption_note(backup: &LocalBackup, dir: &Path) -> anyhow::Result<()> {
+/// Fails unless every member can decrypt the cluster's private keys, which the Kubernetes API needs.
+fn check_encryption_keys(
+    backup: &LocalBackup,
+    manifest: &Manifest,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    if !manifest.kubernetes {
+        return Ok(());
+    }
     let (pairs, _) =
         read_pairs(&open(backup)?, b"/registry/tripod.io/", b"/registry/tripod.io0", 1 << 20)?;
-    if let Some(id) = pairs.iter().find_map(|pair| encryption_key(&pair.value)) {
-        print_line(&format!(
-            "\nThe backup is encrypted with key {}, which is not in the backup. The Kubernetes \
-             API starts only if every member's encryption.keys in {} has that key.",
-            String::from_utf8_lossy(id),
-            dir.display()
-        ));
+    let ids: BTreeSet<_> = pairs.iter().filter_map(|pair| encryption_key(&pair.value)).collect();
+    let source = dir.join(deploy::ENCRYPTION_KEY_FILE);
+    for id in ids.into_iter().map(String::from_utf8_lossy) {
+        ensure!(
+            manifest.is_encrypted(),
+            "the backup is encrypted with key {id}, but the manifest turns 'encryption' off; turn \
+             it on, put that key in {}, and run 'tripod center render' again",
+            source.display()
+        );
+        for (_, member) in manifest.members() {
+            let path = dir.join(member.name.as_str()).join(deploy::ENCRYPTION_KEY_FILE);
+            ensure!(
+                KeyFile::read(&path)?.keys().iter().any(|key| key.id().to_string() == id),
+                "the backup is encrypted with key {id}, which {} lacks, so the Kubernetes API \
+                 would not start; nothing was changed. Copy the key's line from {source}.retired \
+                 or from your copy of the key file to the top of {source}, run 'tripod center \
+                 render' again, and restore again",
+                path.display(),
+                source = source.display()
+            );
+        }
     }
     Ok(())
 }
