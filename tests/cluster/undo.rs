@@ -88,6 +88,8 @@ async fn undo_refuses_keys_that_changed_since_the_preview() -> Result<()> {
     ensure!(shell.run(&apply)?.contains("written 0, done 2"));
     ensure!(shell.run(values)? == "113112");
     shell.expect(2, "tripod undo a/")?;
+    let error = shell.expect(1, "tripod undo a/ --backup latest")?;
+    ensure!(error.contains("add --target") && !error.contains("--dir"), "{error}");
     cluster.close()
 }
 

@@ -167,6 +167,10 @@ impl Context {
         let format = global.write_out.as_str();
         ensure!(matches!(format, "simple" | "json"), "--write-out must be simple or json");
         ensure!(selection.values || !selection.show_secrets, "--show-secrets needs --values");
+        ensure!(
+            !(source.is_set() && source.needs_deployment()),
+            "--backup does not name a file; add --target with the location of the backups"
+        );
         let is_json = selection.json || format == "json";
         let report = Report::new(is_json, selection.values, selection.show_secrets);
         global.normalize_endpoints();

@@ -138,6 +138,18 @@ impl SourceArgs {
         self.backup.is_some() || self.target.target.is_some()
     }
 
+    /// Returns whether the backup can only be found through a deployment's manifest.
+    pub(crate) fn needs_deployment(&self) -> bool {
+        self.target.target.is_none() && !self.is_file()
+    }
+
+    fn is_file(&self) -> bool {
+        self.backup.as_deref().filter(|name| *name != LATEST).is_some_and(|name| {
+            Name::parse(name).is_none()
+                || (self.target.target.is_none() && Path::new(name).exists())
+        })
+    }
+
     /// Returns the selected backup, or else the latest. The manifest in `deployment` supplies the
     /// default target.
     ///
@@ -145,9 +157,7 @@ impl SourceArgs {
     /// Fails if the backup is missing or corrupt. It never falls back to an older one.
     pub(crate) async fn fetch(&self, deployment: Option<&Path>) -> anyhow::Result<LocalBackup> {
         let name = self.backup.clone().unwrap_or_else(|| LATEST.to_owned());
-        let is_file = Name::parse(&name).is_none()
-            || (self.target.target.is_none() && Path::new(&name).exists());
-        if name != LATEST && is_file {
+        if self.is_file() {
             return spawn_blocking(|| LocalBackup::verify(PathBuf::from(&name), name, false))
                 .await?;
         }
