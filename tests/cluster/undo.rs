@@ -87,6 +87,11 @@ async fn undo_refuses_keys_that_changed_since_the_preview() -> Result<()> {
     ensure!(shell.run(&apply)?.contains("written 2, done 0"));
     ensure!(shell.run(&apply)?.contains("written 0, done 2"));
     ensure!(shell.run(values)? == "113112");
+    for command in ["undo -n shpo", "undo typo/", "diff typo/"] {
+        let error = shell.expect(1, &format!("tripod {command} --revision {then}"))?;
+        ensure!(error.contains("no key matches"), "{error}");
+    }
+    shell.run(&format!("tripod undo a/same --revision {then}"))?;
     shell.expect(2, "tripod undo a/")?;
     let error = shell.expect(1, "tripod undo a/ --backup latest")?;
     ensure!(error.contains("add --target") && !error.contains("--dir"), "{error}");

@@ -35,6 +35,7 @@ use crate::{
         client::{Client, Retry},
         discover,
         exit::Exit,
+        go,
     },
     runtime,
 };
@@ -205,6 +206,24 @@ impl Context {
         key.starts_with(&self.prefix) && self.namespace.as_ref().is_none_or(is_in)
     }
 
+    /// Fails if no key is selected in either state, which usually means a typo.
+    async fn check_selection(&self) -> anyhow::Result<()> {
+        let mut merge = self.merge(&self.prefix, self.now)?;
+        while let Some(versions) = merge.next().await? {
+            if self.is_selected(&versions.key) {
+                return Ok(());
+            }
+        }
+        let subject = match &self.namespace {
+            Some(namespace) => format!("namespace {namespace}"),
+            None => format!("prefix {}", go::quote(&self.prefix)),
+        };
+        Err(anyhow!(
+            "no key matches {subject}, at revision {} or now; check the spelling",
+            self.then
+        ))
+    }
+
     fn is_kubernetes(&self) -> bool {
         self.prefix.starts_with(kubernetes::ROOT.as_bytes())
     }
@@ -278,6 +297,9 @@ async fn diff(selection: Selection) -> anyhow::Result<()> {
             report.change(&versions)?;
         }
     }
+    if report.is_empty() {
+        Box::pin(context.check_selection()).await?;
+    }
     report.summarize(&["added", "changed", "deleted"], (context.then, context.now), None)
 }
 
@@ -308,6 +330,9 @@ async fn undo(args: UndoArgs, words: &[OsString]) -> anyhow::Result<u8> {
     while let Some((versions, decision)) = plan.next().await? {
         has_steps |= matches!(decision, Decision::Undo(_));
         report.decision(&versions, &decision)?;
+    }
+    if report.is_empty() {
+        Box::pin(context.check_selection()).await?;
     }
     let backup = context.backup.as_ref().map(|backup| backup.name.as_str());
     let token = Token::new(&context, *now, options)?.to_string();

@@ -39,6 +39,11 @@ impl Report {
         self.counts.get(label).copied().unwrap_or_default()
     }
 
+    /// Returns whether no key has been counted.
+    pub(super) fn is_empty(&self) -> bool {
+        self.counts.is_empty()
+    }
+
     /// Prints what has happened to a key, if anything.
     pub(super) fn change(&mut self, versions: &Versions) -> anyhow::Result<()> {
         match versions.change() {
