@@ -5,8 +5,8 @@
 
 use std::{
     fs::{self, DirBuilder, DirEntry, File},
-    io,
-    os::unix::fs::DirBuilderExt as _,
+    io::{self, BufReader, Seek as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::Path,
 };
 
@@ -35,6 +35,17 @@ pub(super) fn store(
     let (part, file) = file::create_part(dir, &job.series.name).map_err(failed())?;
     // On a file system without locks, `clean` cannot lock either, and keeps the file.
     drop(file.try_lock());
+    let write = |output: &mut Output<'_>| {
+        // An export keeps the member from pruning history, so it must not wait for a hung mount.
+        if !job.is_scheduled || file.metadata()?.dev() == fs::metadata(job.staging_dir)?.dev() {
+            return write(output);
+        }
+        let mut staged = job.create_staging_file()?;
+        let revision = write(&mut Output::new(&staged, job.throttle, job.reserve_bytes))?;
+        staged.rewind()?;
+        io::copy(&mut BufReader::with_capacity(file::CHUNK_BYTES, staged), output)?;
+        Ok(revision)
+    };
     let stored = job.fill(&file, dir, write).and_then(|entry| {
         let path = dir.join(entry.name.to_string());
         fs::rename(&part, &path).and_then(|()| sync_ancestors(&path)).map_err(failed())?;

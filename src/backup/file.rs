@@ -20,7 +20,7 @@ const CHECKSUM_BYTES: u64 = 32;
 /// The database size is a multiple of this.
 const SECTOR_BYTES: u64 = 512;
 /// Size of one read or write. Small, so that the store's threads never wait long for a core.
-const CHUNK_BYTES: usize = 64 << 10;
+pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// Bytes between syncs. One large sync would delay those of a write-ahead log on the same disk.
 const SYNC_BYTES: usize = 1 << 20;
 

@@ -45,7 +45,7 @@ pub struct Job<'a> {
     pub time_s: u64,
     /// Whether the scheduler runs it. Scheduled backups run one at a time.
     pub is_scheduled: bool,
-    /// Holds the file until it is uploaded to S3.
+    /// Holds the file until it is uploaded to S3, or copied to another file system.
     pub staging_dir: &'a Path,
     /// Free space to leave on the disk.
     pub reserve_bytes: u64,
@@ -54,6 +54,12 @@ pub struct Job<'a> {
 }
 
 impl Job<'_> {
+    /// Creates a file without a name, whose space is freed when it is closed.
+    pub(super) fn create_staging_file(&self) -> io::Result<File> {
+        let (path, file) = file::create_part(self.staging_dir, &self.series.name)?;
+        fs::remove_file(path).map(|()| file)
+    }
+
     /// Fills `file` with the database from `write` and its checksum, and verifies it.
     pub(super) fn fill(
         &self,
@@ -125,9 +131,7 @@ impl Target {
             #[cfg(feature = "s3")]
             Kind::S3(s3) => {
                 let action = format!("create a file in {}", job.staging_dir.display());
-                let staged = file::create_part(job.staging_dir, &job.series.name)
-                    .and_then(|(path, file)| fs::remove_file(path).map(|()| file))
-                    .map_err(Error::io(action))?;
+                let staged = job.create_staging_file().map_err(Error::io(action))?;
                 let entry = job.fill(&staged, job.staging_dir, write)?;
                 let action = format!("upload {} to {}", entry.name, self.location);
                 s3.upload(&staged, &entry, job).map_err(Error::io(action))?;

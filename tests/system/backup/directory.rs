@@ -183,6 +183,9 @@ async fn follower_with_a_full_disk_hands_over_to_the_leader() -> Result<()> {
     wait_for_more(|| cluster.members[0].http(), FAILURES, 2)?;
     wait_for_more(|| cluster.members[1].http(), SUCCESSES, 2)?;
     wait_until("no partial file is left", || Ok(files(disk.root.path(), "") == ["ballast"]))?;
+    // This target is on another file system, so the backup is staged and copied.
+    fs::remove_file(disk.root.path().join("ballast"))?;
+    wait_for_more(|| cluster.members[0].http(), SUCCESSES, 1)?;
     cluster.close()
 }
 
