@@ -18,6 +18,17 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
+    /// The target has a backup of this cluster with a later revision than the store.
+    #[error(
+        "the store is at revision {revision}, behind its backup {name}, and may have lost its \
+         data; restore that backup, or set another backup name to start a new series"
+    )]
+    Behind {
+        /// The newest such backup.
+        name: String,
+        /// The store's revision.
+        revision: tripod_storage::Revision,
+    },
     /// A file is not an intact snapshot.
     #[error("backup {name} is corrupt: {reason}")]
     Corrupt {

@@ -388,6 +388,7 @@ impl Worker {
         let job = self.job(time_s, &throttle);
         // An unreachable target fails here, before the work of an export.
         let existing = target.list()?;
+        self.check_not_behind(&existing)?;
         self.report_cleanup(target.clean(&job, false));
         let entry = target.store(&job, |output| {
             let node = self.node.upgrade().ok_or_else(|| io::Error::other("the member stopped"))?;
@@ -398,6 +399,18 @@ impl Worker {
         let mut expired = policy::expired(&self.settings, names, &entry.name).into_iter().rev();
         self.report_cleanup(expired.try_for_each(|name| target.delete(name)));
         Ok(entry)
+    }
+
+    /// Members that restart on empty disks get the same cluster ID. Their backups must not become
+    /// the latest, and push out those with the lost data.
+    fn check_not_behind(&self, existing: &[Entry]) -> Result<(), Error> {
+        let Some(node) = self.node.upgrade() else { return Ok(()) };
+        let revision = node.state().read().revision();
+        let mut names = existing.iter().map(|entry| &entry.name);
+        match names.rfind(|name| name.series == self.series && name.revision > revision) {
+            Some(name) => Err(Error::Behind { name: name.to_string(), revision }),
+            None => Ok(()),
+        }
     }
 
     fn report_cleanup(&self, result: Result<(), Error>) {

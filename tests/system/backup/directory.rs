@@ -190,6 +190,26 @@ async fn follower_with_a_full_disk_hands_over_to_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_that_lost_its_data_keeps_its_backups() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let flags = format!(
+        "--backup-target={} --backup-interval=1s --backup-keep=1 --backup-reserve-bytes=0",
+        dir.path().display()
+    );
+    let mut cluster = Cluster::start(options(1, &flags)?).await?;
+    let member = &mut cluster.members[0];
+    member.client().put("precious", "1").await?;
+    wait_for_more(|| member.http(), SUCCESSES, 2)?;
+    member.stop()?;
+    let kept = files(dir.path(), ".db");
+    member.wipe()?;
+    member.start()?;
+    wait_for_more(|| member.http(), FAILURES, 2)?;
+    ensure!(files(dir.path(), ".db") == kept && member.log().contains("behind its backup"));
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alarm_waits_for_cluster_version_3() -> Result<()> {
     let flags = "--backup-target=/dev/null/x --backup-interval=1s --backup-max-age=2s \
                  --cluster-version-max=2";
