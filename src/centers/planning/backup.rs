@@ -61,14 +61,21 @@ pub(super) fn install_commands(manifest: &Manifest) -> String {
         let install = |(_, name)| ["install -m 600 ", name, " /var/lib/tripod/\n"].concat();
         return files(manifest).into_iter().map(install).collect();
     };
+    format!("[ -d {dir} ] || install -d -m 700 {dir}\n")
+}
+
+/// Returns the lines that stop the install script, before it changes anything, if the service could
+/// not use the target.
+pub(super) fn install_checks(manifest: &Manifest) -> String {
     // The unit's PrivateTmp and ProtectHome hide these. `center up` can use them.
     let hidden = ["/tmp", "/var/tmp", "/home", "/root", "/run/user"];
-    match hidden.iter().find(|hidden| Path::new(dir).starts_with(hidden)) {
+    let dir = absolute_directory(manifest).map(Path::new);
+    match hidden.iter().find(|hidden| dir.is_some_and(|dir| dir.starts_with(hidden))) {
         Some(hidden) => format!(
             "echo 'the service cannot write backups under {hidden}; choose another target' >&2\n\
              exit 1\n"
         ),
-        None => format!("[ -d {dir} ] || install -d -m 700 {dir}\n"),
+        None => String::new(),
     }
 }
 
@@ -83,7 +90,7 @@ mod tests {
         let manifest = parse("target: /srv/b").unwrap();
         assert_eq!(writable_path(&manifest), " -/srv/b");
         assert_eq!(install_commands(&manifest), "[ -d /srv/b ] || install -d -m 700 /srv/b\n");
-        assert!(install_commands(&parse("target: /tmp/b").unwrap()).ends_with("exit 1\n"));
+        assert!(install_checks(&parse("target: /tmp/b").unwrap()).ends_with("exit 1\n"));
         let s3 = "target: 's3://b', s3-endpoint: 'https://s3', s3-credentials-file: /keys";
         let manifest = parse(s3).unwrap();
         assert_eq!(install_commands(&manifest), "install -m 600 s3-credentials /var/lib/tripod/\n");

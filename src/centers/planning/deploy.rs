@@ -349,7 +349,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
         "#!/bin/sh\n\
          # Installs and starts member {name}. Run as root, and again after every manifest change.\n\
          set -eu\n\
-         cd \"$(dirname \"$0\")\"\n\
+         cd \"$(dirname \"$0\")\"\n{checks}\
          if [ -x /usr/bin/tripod ]; then\n  \
            if [ -e /usr/local/bin/tripod ]; then\n    \
              echo '/usr/local/bin/tripod hides the package; remove one of them' >&2\n    exit 1\n  \
@@ -378,6 +378,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
            systemctl restart --no-block tripod\n\
          fi\n{node_restart}",
         backup = backup::install_commands(manifest),
+        checks = backup::install_checks(manifest),
         name = member.name,
     )
 }
