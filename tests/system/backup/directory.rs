@@ -204,6 +204,7 @@ async fn cluster_that_lost_its_data_keeps_its_backups() -> Result<()> {
     let kept = files(dir.path(), ".db");
     member.wipe()?;
     member.start()?;
+    member.wait_healthy(Duration::from_secs(40)).await?;
     wait_for_more(|| member.http(), FAILURES, 2)?;
     ensure!(files(dir.path(), ".db") == kept && member.log().contains("behind its backup"));
     cluster.close()
