@@ -24,6 +24,7 @@ pub mod deploy;
 pub mod durability;
 #[cfg(feature = "cli")]
 pub mod lifetime;
+#[cfg(feature = "cli")]
 pub mod manifest;
 #[cfg(feature = "cli")]
 pub mod plan;
