@@ -76,7 +76,7 @@ fn agent_handles_containerd_faults_and_configurations() -> Result<()> {
 }
 
 #[test]
-fn upgrade_from_the_previous_release_keeps_writes_and_containers() -> Result<()> {
+fn upgrade_from_the_previous_release_and_restore_keep_containers() -> Result<()> {
     run_script("upgrade.py")
 }
 

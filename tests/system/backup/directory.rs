@@ -8,6 +8,8 @@ use tripod::{backup::Name, proto::etcdserverpb::CompactionRequest};
 use tripod_test_support::{
     binary::tripod,
     cluster::{Cluster, Options},
+    namespaces,
+    power::LoopDisk,
     snapshot,
 };
 
@@ -186,6 +188,33 @@ async fn follower_with_a_full_disk_hands_over_to_the_leader() -> Result<()> {
     // This target is on another file system, so the backup is staged and copied.
     fs::remove_file(disk.root.path().join("ballast"))?;
     wait_for_more(|| cluster.members[0].http(), SUCCESSES, 1)?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_backup_survives_a_power_cut() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let root = tempfile::tempdir()?;
+    let disk = LoopDisk::create("xfs", &root.path().join("disk"))?;
+    let target = disk.path().join("backups").display().to_string();
+    let flags = format!(
+        "--backup-target={target} --backup-interval=1s --backup-keep=1 --backup-reserve-bytes=0"
+    );
+    let mut cluster = Cluster::start(options(1, &flags)?).await?;
+    for byte in b'a'..b'd' {
+        let member = &mut cluster.members[0];
+        let revision = fill(&member.client(), 2, byte).await?;
+        // The first one may have started before the writes.
+        wait_for_more(|| member.http(), SUCCESSES, 2)?;
+        disk.power_off()?;
+        member.kill()?;
+        disk.power_on()?;
+        let (is_intact, output) = cli(&format!("backup verify --all --target {target}"))?;
+        ensure!(is_intact && output.contains(&format!("at revision {revision}\n")), "{output}");
+        cluster.start_stopped().await?;
+    }
     cluster.close()
 }
 

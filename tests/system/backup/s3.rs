@@ -133,6 +133,22 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
         let secrets = [ACCESS_KEY, SECRET_KEY, "a-wrong-secret", "X-Amz-"];
         ensure!(!secrets.iter().any(|secret| text.contains(secret)), "{file} has credentials");
     }
+
+    // A restore finds the latest backup by itself, and the new cluster leaves the old series alone.
+    servers.clear();
+    let old_series = list()?;
+    let restored = runbook.sh("tripod backup restore --dir deploy --move-aside")?;
+    ensure!(restored.contains(old_series.last().context("no backup")?), "{restored}");
+    ensure!(!restored.contains("warning"), "{restored}");
+    servers = (0..4).map(|i| Server::start(&path(i, ""))).collect::<Result<_>>()?;
+    wait_until("the restored key", || Ok(runbook.sh("tripod ctl get key")? == "key\nvalue\n"))?;
+    wait_for_more(http(3), SUCCESSES, 4)?;
+    ensure!(list()?.starts_with(&old_series));
+    servers.clear();
+    let other = FOREIGN.replace("city", "town");
+    let restore = "tripod backup restore --dir deploy --move-aside --backup";
+    let restored = runbook.sh(&format!("cp saved.db {other} && {restore} ./{other}"))?;
+    ensure!(restored.contains("this is a backup of town, not of city"), "{restored}");
     Ok(())
 }
 

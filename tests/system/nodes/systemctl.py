@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Stands in for systemctl on a lab machine, whose directory is $MACHINE_DIR. Implements what install.sh needs.
+"""Stands in for systemctl on a lab machine, whose directory is $MACHINE_DIR. Implements what install.sh and restore.sh need.
 
 As with `KillMode=process`, stopping a unit signals only its main process.
 """
@@ -62,5 +62,5 @@ elif verb == "restart":
     start()
 elif verb == "stop":
     stop()
-elif verb not in ("daemon-reload", "enable"):
+elif verb not in ("cat", "daemon-reload", "enable"):
     sys.exit(f"systemctl {verb} is not simulated")

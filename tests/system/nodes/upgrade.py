@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Upgrades three machines from the previous release with the commands of docs/runbooks/upgrade.md. Requires root.
+"""Upgrades three machines from the previous release as docs/runbooks/upgrade.md says, and then restores them. Requires root.
 
 Each machine runs a member and a node agent from rendered files. ssh, scp and systemctl are simulated. The checks depend on
 each other. Run scripts/build-previous.sh first.
@@ -85,9 +85,9 @@ class UpgradeLab(Lab):
                 rm -rf /etc/tripod /etc/resolv.conf; cp resolv.conf /etc/
                 printf '#!/bin/sh\\nMACHINE_DIR=%s exec /usr/bin/python3 %s "$@"\\n' $PWD {pathlib.Path(__file__).resolve().parent}/systemctl.py |
                     install /dev/stdin /usr/local/bin/systemctl""")
-            logins += f"""{name}) shift; exec {' '.join(machine.command())} sh -c "cd {machine.dir}/home; PATH=/usr/local/bin:/usr/sbin:/usr/bin; $*" ;;\n"""
+            logins += f"""{name}|{MACHINES[name]}) shift; exec {' '.join(machine.command())} sh -c "cd {machine.dir}/home; PATH=/usr/local/bin:/usr/sbin:/usr/bin; $*" ;;\n"""
         self.script("ssh", f"case $1 in\n{logins}*) exit 255 ;;\nesac")
-        self.script("scp", f"""[ "$1" != -r ] || shift\nexec cp -rL "$1" "{self.dir}/${{2%%:*}}/home/${{2#*:}}" """)
+        self.script("scp", """[ "$1" != -r ] || shift\nexec cp -rL "$1" "$(ssh "${2%%:*}" pwd)/${2#*:}" """)
         (self.dir / "city.yaml").write_text(MANIFEST)
         self.operate(runbook("tripod center render"))
         for name in MACHINES:
@@ -150,9 +150,14 @@ def containers(lab):
 
 
 def check_service(lab, stage):
-    """Checks that every member acknowledges writes, and that each node's original container reaches DNS, a new Service and the API."""
+    """Checks that every member acknowledges writes, and that the pods work."""
     counts = {name: len(acknowledged(lab, name)) for name in MACHINES}
     wait_for(lambda: all(len(acknowledged(lab, name)) > count + 10 for name, count in counts.items()), "writes through every member", TIMEOUT_S)
+    check_pods(lab, stage)
+
+
+def check_pods(lab, stage):
+    """Checks that each node's original container reaches DNS, a new Service and the API."""
     tenant = lab.tenant
     wait_for(lambda: tenant.apply(service(stage, "web")) or True, "a new Service")
     address = tenant.cluster_ip(stage)
@@ -242,6 +247,22 @@ def no_write_is_lost(lab):
     print(f"{len(keys)} writes were acknowledged")
 
 
+def restore_keeps_containers(lab):
+    """After a restore with the printed commands, the agents keep the backup's containers, and stop later ones."""
+    for writer in lab.writers.values():
+        writer.kill()
+    lab.operate("tripod encryption status --dir deploy --wait 120")
+    lab.operate("tripod backup create --dir deploy --target backups --reserve-bytes 0")
+    lab.tenant.run(pod("later", "b", "later"))
+    later = workloads.container_pid(lab, lab.tenant.pods["later"])
+    lab.kubectl("delete", "secret", "vault")
+    output = lab.operate("tripod backup restore --dir deploy --target backups --move-aside")
+    lab.operate("\n".join(line for line in output.splitlines() if line.startswith("  ssh ")))
+    wait_for_status(lab, NEW_VERSION, NEW_VERSION, MACHINES)
+    wait_for(lambda: lab.machines["b"].run("test", "-d", f"/proc/{later}", check=False).returncode, "the later pod to stop", TIMEOUT_S)
+    check_pods(lab, "restored")
+
+
 if __name__ == "__main__":
     runner.main(__doc__, [previous_release_runs, follower_is_upgraded_and_rolled_back, version_is_held, version_rises,
-                          previous_release_is_refused, no_write_is_lost], make_lab=UpgradeLab)
+                          previous_release_is_refused, no_write_is_lost, restore_keeps_containers], make_lab=UpgradeLab)

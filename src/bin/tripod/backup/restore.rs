@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use tripod::{
+    backup::Name,
     bench::output::print_line,
     centers::planning::{deploy, manifest::Manifest},
     encryption::KeyFile,
@@ -67,6 +68,7 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let _lock = lock(dir)?.context("another restore is running in this directory")?;
     let backup = Box::pin(args.source.fetch(Some(dir))).await?;
     print_line(&format!("verified {} at revision {}", backup.name, backup.revision));
+    warn_if_foreign(&backup, &manifest);
     check_encryption_keys(&backup, &manifest, dir)?;
     let names: Vec<&str> = manifest.members().map(|(_, member)| member.name.as_str()).collect();
     let _stopped = check_members(&args, &names)?;
@@ -92,6 +94,19 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     }
     print_line(&instructions(&manifest, dir, args.move_aside));
     Ok(())
+}
+
+/// A wrong `--target` is as likely as a deliberate copy into another cluster.
+fn warn_if_foreign(backup: &LocalBackup, manifest: &Manifest) {
+    let cluster = &manifest.cluster.value;
+    let own = manifest.backup.as_ref().map_or(cluster.clone(), |it| it.value.name_or(cluster));
+    let name = backup.name.rsplit('/').next().and_then(Name::parse);
+    if let Some(other) = name.map(|name| name.series.name).filter(|name| *name != own) {
+        print_line(&format!(
+            "warning: this is a backup of {other}, not of {own}; check --backup and --target before \
+             you start the members"
+        ));
+    }
 }
 
 /// Locks a file or directory. Returns `None` if another process holds the lock.
