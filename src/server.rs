@@ -240,6 +240,9 @@ impl Member {
         }
         let mut member = opened.start_services(&config, certificates.clone()).await?;
         member.diagnostics.source.audit_log = audit_log;
+        if let Some(recovery) = &recovery {
+            *recovery.encryption.lock() = Arc::clone(member.client.encryption());
+        }
         if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
             match handle {

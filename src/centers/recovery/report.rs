@@ -101,7 +101,7 @@ pub struct MemberReport {
     pub raft: Option<RaftReport>,
     /// Its log, once it is fenced and has read it.
     pub log: Option<LogSummary>,
-    /// The reason that a fenced member failed to read its data.
+    /// Why a fenced member failed to read its data, or why a starting one lacks its encryption key.
     pub error: Option<String>,
     /// The data directories that it set aside when it rejoined.
     pub archives: Vec<Archive>,

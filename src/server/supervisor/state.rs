@@ -23,6 +23,7 @@ use crate::{
         },
     },
     config::{CenterMember, Config},
+    encryption::Encryption,
     server::{MEMBER_DIR, StartError, certificates::Certificates, dirs, identity},
 };
 
@@ -98,6 +99,8 @@ pub(in crate::server) struct Recovery {
     pub(in crate::server) certificates: Certificates,
     /// Shared with the member, because the recovery API is also served without one.
     pub(in crate::server) audit_log: crate::audit::AuditLog,
+    /// That of the member that started last.
+    pub(in crate::server) encryption: Mutex<Arc<Encryption>>,
     state: watch::Sender<State>,
     /// Serializes updates. Readers never wait for the disk.
     writer: Mutex<()>,
@@ -120,6 +123,7 @@ impl Recovery {
             certificates: Certificates::start(&config)?,
             audit_log: crate::server::audit::open(&config)?,
             config,
+            encryption: Mutex::default(),
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
             writer: Mutex::default(),
             running: Mutex::default(),
@@ -294,6 +298,11 @@ impl Recovery {
         let node = self.node().filter(|_| !promise.is_fenced() && pending.is_none());
         let config = &self.config;
         let tls = self.certificates.inventory.report();
+        let key_error = self.encryption.lock().startup_error.lock().clone();
+        // A promotion skips a fenced member that reports an error, and it needs no key.
+        let key_error = key_error.filter(|_| node.is_some());
+        let key_error =
+            key_error.map(|reason| format!("cannot start the Kubernetes API: {reason}"));
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
@@ -317,7 +326,7 @@ impl Recovery {
             decision: promise.decision,
             raft: node.as_ref().map(|node| self.raft_report(node)),
             log: summary.clone().and_then(Result::ok).flatten(),
-            error: summary.and_then(Result::err),
+            error: summary.and_then(Result::err).or(key_error),
             archives,
             certificates: tls.certificates,
             trusted_cas: tls.trusted_cas,

@@ -94,6 +94,14 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     deployment.tripod("backup restore --dir tripod-centers --backup backup.db --move-aside")?;
     deployment.restart_all(|config| config)?;
     check_secret(&kube, deployment.api("recovery"), "promoted").await?;
+
+    // `status` names the member that starts without its key.
+    deployment.kill("recovery")?;
+    book.sh("mv tripod-centers/recovery/encryption.keys moved")?;
+    deployment.spawn("recovery")?;
+    refuse("tripod center status", "- recovery: cannot start the Kubernetes API: encryption key")?;
+    book.sh("mv moved tripod-centers/recovery/encryption.keys")?;
+    eventually_blocking("a healthy cluster", TIMEOUT, || book.sh("tripod center status"))?;
     CENTERS.iter().try_for_each(|(name, ..)| deployment.kill(name))?;
     assert_eq!(files_with(&plaintext(), &dir)?, "");
 
