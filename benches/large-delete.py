@@ -5,6 +5,7 @@
 
 Each scenario fills a new single-member cluster with 256-byte values in random key order. One client then puts a key in
 a loop while another deletes. The stall is the slowest put from the start of the delete until 3 s after its end.
+Tripod's --max-delete-keys is turned off.
 """
 
 import argparse
@@ -12,6 +13,7 @@ import base64
 import contextlib
 import http.client
 import json
+import os
 import pathlib
 import random
 import socket
@@ -58,7 +60,8 @@ def member(server):
             [server, *([] if server.name == "etcd" else ["serve"]), "--name=a", f"--data-dir={data}/a"]
             + [f"--listen-client-urls={client}", f"--advertise-client-urls={client}", f"--listen-peer-urls={peer}"]
             + [f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=a={peer}"]
-            + [f"--max-txn-ops={PUTS_PER_TXN}", "--log-level=error"]
+            + [f"--max-txn-ops={PUTS_PER_TXN}", "--log-level=error"],
+            env=os.environ | {"ETCD_MAX_DELETE_KEYS": "0"},
         )
         try:
             for _ in range(300):

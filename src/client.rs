@@ -80,11 +80,18 @@ pub struct Limits {
     pub max_request_bytes: usize,
     /// Maximum number of operations in a transaction branch.
     pub max_txn_ops: usize,
+    /// Maximum number of keys that a request deletes or a lease holds, or 0 for no limit.
+    pub max_delete_keys: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { quota_bytes: 0, max_request_bytes: 1_572_864, max_txn_ops: 128 }
+        Self {
+            quota_bytes: 0,
+            max_request_bytes: 1_572_864,
+            max_txn_ops: 128,
+            max_delete_keys: 250_000,
+        }
     }
 }
 
@@ -221,7 +228,7 @@ impl Client {
     pub(crate) fn internal(&self) -> Self {
         // `--max-txn-ops` protects against etcd clients. A pod group or a Service's node ports need
         // more operations in one transaction, and the request size limit still applies.
-        let limits = Limits { max_txn_ops: usize::MAX, ..self.limits };
+        let limits = Limits { max_txn_ops: usize::MAX, max_delete_keys: 0, ..self.limits };
         Self { is_internal: true, limits, ..self.clone() }
     }
 
@@ -469,9 +476,16 @@ impl Client {
         self.check_not_learner()?;
         let requested = self.effective_durability(&command)?;
         let over_quota = self.is_over_quota(&command);
+        let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
         let command = self.attach_caller(command).await?;
         if over_quota {
             return Err(self.raise_no_space().await);
+        }
+        if !is_plain_put && self.check_delete_limit(&command).is_err() {
+            // This member may not have applied the caller's earlier deletes yet.
+            Box::pin(self.submitter.read_index()).await?;
+            self.check_delete_limit(&command)
+                .map_err(|rejected| self.metrics.rejected(rejected))?;
         }
         let ProposeResponse { applied, term, index } =
             self.submitter.propose(command).await.map_err(|error| self.metrics.rejected(error))?;
@@ -503,6 +517,13 @@ impl Client {
             return Err(self.metrics.rejected(Rejected::NoSpace));
         }
         Ok(())
+    }
+
+    fn check_delete_limit(&self, command: &Command) -> Result<(), Rejected> {
+        match self.limits.max_delete_keys {
+            0 => Ok(()),
+            keys_max => self.node.state().read().check_delete_limit(command, keys_max),
+        }
     }
 
     fn is_over_quota(&self, command: &Command) -> bool {

@@ -151,6 +151,9 @@ pub struct Config {
     pub max_txn_ops: u32,
     /// Maximum size of a client request.
     pub max_request_bytes: u32,
+    /// Maximum number of keys that a request deletes or a lease holds, or 0 for no limit. A delete
+    /// pauses all writes while it is applied.
+    pub max_delete_keys: u32,
     /// Maximum number of concurrent HTTP/2 streams per client connection.
     pub max_concurrent_streams: u32,
     /// Minimum interval between client keepalive pings.
@@ -338,6 +341,7 @@ impl Default for Config {
             quota_backend_bytes: 0,
             max_txn_ops: 128,
             max_request_bytes: 1_572_864,
+            max_delete_keys: 250_000,
             max_concurrent_streams: u32::MAX,
             grpc_keepalive_min_time: Duration::from_secs(5),
             grpc_keepalive_interval: Duration::from_secs(2 * 3600),

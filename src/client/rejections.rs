@@ -7,11 +7,13 @@ use tripod_storage::Rejected;
 use super::Error;
 
 /// The metric label of each limit, and the error that it causes.
-const LIMITS: [(&str, Error); 4] = [
+const LIMITS: [(&str, Error); 6] = [
     ("quota", Error::Rejected(Rejected::NoSpace)),
     ("request_size", Error::TooLarge),
     ("response_size", Error::Rejected(Rejected::ResponseTooLarge)),
     ("auth_size", Error::Rejected(Rejected::AuthTooLarge)),
+    ("delete_size", Error::Rejected(Rejected::DeleteTooLarge)),
+    ("lease_size", Error::Rejected(Rejected::LeaseFull)),
 ];
 
 /// The number of rejected requests per limit.

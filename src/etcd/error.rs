@@ -63,9 +63,11 @@ fn grpc_code(rejected: &Rejected) -> Code {
         | Rejected::RoleNotGranted
         | Rejected::PermissionNotGranted
         | Rejected::AuthNotEnabled => Code::FailedPrecondition,
-        Rejected::NoSpace | Rejected::ResponseTooLarge | Rejected::AuthTooLarge => {
-            Code::ResourceExhausted
-        }
+        Rejected::NoSpace
+        | Rejected::ResponseTooLarge
+        | Rejected::AuthTooLarge
+        | Rejected::DeleteTooLarge
+        | Rejected::LeaseFull => Code::ResourceExhausted,
         Rejected::StaleTerm => Code::Unavailable,
         Rejected::Corrupt => Code::DataLoss,
         _ => Code::Unknown,

@@ -116,6 +116,7 @@ impl StartingMember {
             quota_bytes: config.quota_bytes().map_or(0, |bytes| i64::try_from(bytes).unwrap_or(0)),
             max_request_bytes: request_bytes_max(config),
             max_txn_ops: config.max_txn_ops as usize,
+            max_delete_keys: config.max_delete_keys as usize,
         };
         let (submitter, dispatcher) = (node.submitter(), Dispatcher::new(node.clone()));
         let client = Client::new(

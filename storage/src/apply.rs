@@ -9,6 +9,7 @@
 //! The engine is updated write-behind: `begin_flush` under the write lock (cheap), [`Flush::write`]
 //! without a lock, then `end_flush` under the write lock.
 
+mod delete_limit;
 mod flush;
 mod open;
 mod promotion;

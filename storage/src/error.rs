@@ -111,6 +111,19 @@ pub enum Rejected {
          prefixes instead of single keys"
     )]
     AuthTooLarge,
+    /// A request would delete more than `--max-delete-keys` keys. etcd has no such limit.
+    #[error(
+        "etcdserver: too many keys in delete request: delete smaller ranges, for example with \
+         'tripod ctl del --batch-size', or raise --max-delete-keys"
+    )]
+    DeleteTooLarge,
+    /// A lease already has `--max-delete-keys` keys, all of which its expiry deletes at once. etcd
+    /// has no such limit.
+    #[error(
+        "etcdserver: too many keys attached to the lease: use another lease, or raise \
+         --max-delete-keys"
+    )]
+    LeaseFull,
 }
 
 /// A failure local to this member. The member must stop serving, or replicas could diverge.

@@ -92,6 +92,11 @@ impl LeaseTable {
         self.leases.get_mut(&id).map(|lease| std::mem::take(&mut lease.keys)).unwrap_or_default()
     }
 
+    /// Returns the number of keys attached to lease `id`, or 0 if it does not exist.
+    pub(crate) fn key_count(&self, id: LeaseId) -> usize {
+        self.leases.get(&id).map_or(0, |lease| lease.keys.len())
+    }
+
     pub(crate) fn info(&self, id: LeaseId) -> Option<LeaseInfo> {
         self.leases.get(&id).map(|lease| info(id, lease))
     }

@@ -252,7 +252,7 @@ fn largest_request_replicates_and_larger_ones_are_rejected() -> Result<()> {
 /// Each delete exceeds the buffer of recent events, so the watcher reads it from history.
 #[test]
 fn large_deletes_are_atomic_and_reach_watchers() -> Result<()> {
-    let mut target = start_cluster(Options::candidate(1)?)?;
+    let mut target = start_cluster(Options::candidate(1)?.flag("--max-delete-keys=0"))?;
     let (client, keys) = (target.client(), size(12_000, 1_000_000));
     for lease in [0, 7] {
         if lease != 0 {
@@ -276,6 +276,37 @@ fn large_deletes_are_atomic_and_reach_watchers() -> Result<()> {
         ensure!((target.revision()?, target.count("many")?) == (revision, 0));
     }
     crash_and_compare(&mut target)?;
+    target.finish()
+}
+
+#[test]
+fn deletes_and_leases_over_the_key_limit_are_rejected() -> Result<()> {
+    let target = start_cluster(Options::candidate(3)?.flag("--max-delete-keys=1500"))?;
+    let dir = TempDir::new()?;
+    let runbook = open_runbook(&target, &dir)?;
+    let refuse = |script: &str, reason: &str| {
+        let error = runbook.sh(script).err().with_context(|| format!("{script} succeeded"))?;
+        ensure!(error.to_string().contains(reason), "{error}");
+        Ok(())
+    };
+    target.fill("/logs", 1_501, b"v", 0)?;
+    let revision = target.revision()?;
+    target.run(target.cluster.wait_consistent(revision))?;
+    refuse("tripod ctl del --prefix /logs/", "too many keys in delete request")?;
+    let txn = r"printf '\ndel --prefix /logs/\n\n\n' | tripod ctl txn";
+    refuse(txn, "too many keys in delete request")?;
+    ensure!((target.revision()?, target.count("/logs")?) == (revision, 1_501));
+    ensure!(runbook.run("tripod ctl del --prefix /logs/ --batch-size")? == "1501\n");
+
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 3600 };
+    target.run(async { Ok(target.client().lease().lease_grant(grant).await?) })?;
+    target.fill("leased", 1_500, b"v", 7)?;
+    // This read also makes the member catch up.
+    runbook.sh("tripod ctl get leased")?;
+    refuse("tripod ctl put another v --lease 7", "too many keys attached to the lease")?;
+    runbook.sh("tripod ctl put leased/000000000 updated --lease 7 && tripod ctl lease revoke 7")?;
+    ensure!(target.count("leased")? == 0);
+    ensure!((rejections(&target, "delete_size")?, rejections(&target, "lease_size")?) == (2, 1));
     target.finish()
 }
 

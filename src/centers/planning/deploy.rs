@@ -190,6 +190,9 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     if let Some(bytes) = manifest.max_request_bytes {
         text += &format!("max-request-bytes: {bytes}\n");
     }
+    if let Some(keys) = manifest.max_delete_keys {
+        text += &format!("max-delete-keys: {keys}\n");
+    }
     text += "center-members:\n";
     for member in center_members(manifest) {
         text += &format!("  - \"{member}\"\n");
@@ -459,7 +462,8 @@ mod tests {
 
     #[test]
     fn renders_limits() {
-        let limits = "quota-backend-bytes: 8589934592\nmax-request-bytes: 4194304\n";
+        let limits =
+            "quota-backend-bytes: 8589934592\nmax-request-bytes: 4194304\nmax-delete-keys: 0\n";
         let manifest = Manifest::parse(&format!("{EXAMPLE}{limits}")).unwrap();
         assert!(file(&machines(&manifest, &[])[0], CONFIG_FILE).contains(limits));
         assert!(Manifest::parse(&format!("{EXAMPLE}max-request-bytes: 0\n")).is_err());

@@ -73,6 +73,10 @@ pub struct Manifest {
     /// Maximum size of a client request in bytes, up to 10 MiB. The default is 1.5 MiB.
     #[serde(default)]
     pub max_request_bytes: Option<std::num::NonZeroU32>,
+    /// Maximum number of keys that a request deletes or a lease holds. The default is 250,000, and 0
+    /// means no limit.
+    #[serde(default)]
+    pub max_delete_keys: Option<u32>,
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,

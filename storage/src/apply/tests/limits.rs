@@ -112,3 +112,27 @@ fn large_deletes_build_no_events_and_match_small_ones() {
         assert_eq!(large, small, "{command:?}");
     }
 }
+
+#[test]
+fn delete_limit_counts_the_live_keys_of_a_branch() {
+    let mut machine = with_quota(3);
+    for key in ["a1", "a2", "b1", "b2", "b3"] {
+        machine.put(key, "");
+    }
+    machine.apply_ok(Command::DeleteRange(delete("b3", "")));
+    let op = |key, end| TxnOp::DeleteRange(delete(key, end));
+    let txn = |success, failure| Txn { success, failure, ..Txn::default() };
+    let nested = TxnOp::Txn(txn(Vec::new(), vec![op("b", "c")]));
+    let all = Command::DeleteRange(delete("a", "c"));
+    for (name, command, keys) in [
+        ("range", all.clone(), 4),
+        ("wrapped", Command::As { caller: Caller::System, command: Box::new(all) }, 4),
+        ("one branch", Command::Txn(txn(vec![op("a", "b"), op("b1", "")], Vec::new())), 3),
+        ("both branches", Command::Txn(txn(vec![op("a1", "")], vec![op("b", "c")])), 2),
+        ("nested", Command::Txn(txn(vec![nested, op("a", "b")], Vec::new())), 4),
+    ] {
+        assert_eq!(machine.check_delete_limit(&command, keys), Ok(()), "{name}");
+        let rejected = machine.check_delete_limit(&command, keys - 1);
+        assert_eq!(rejected, Err(Rejected::DeleteTooLarge), "{name}");
+    }
+}
