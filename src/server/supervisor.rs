@@ -35,8 +35,11 @@ use tripod_storage::{apply::StateMachine, engine::Engine};
 
 use super::{Dependencies, Member, StartError};
 use crate::{
-    centers::{planning::promotion::may_start, recovery::Phase},
-    config::Config,
+    centers::{
+        planning::promotion::may_start,
+        recovery::{MemberReport, Phase},
+    },
+    config::{ClusterState, Config},
     net::frontend::FrontendHandle,
 };
 
@@ -155,13 +158,15 @@ impl Supervisor {
     async fn wait_until_startable(&self) -> Result<(), StartError> {
         let recovery = &self.recovery;
         let mut reminded = tokio::time::Instant::now();
-        let mut has_logged_fence = false;
+        let (mut has_logged_fence, mut has_logged_rejoin) = (false, false);
         loop {
             let state = recovery.state();
             if state.stored.pending.is_some() {
                 recovery.blocking(data::complete_pending).await?;
                 continue;
             }
+            // Before `must_rejoin`, which must see every poll that this has seen.
+            let may_start = !state.stored.promise.is_fenced() && self.may_start();
             if state.stored.promise.is_fenced() {
                 if !std::mem::replace(&mut has_logged_fence, true) {
                     tracing::warn!(
@@ -174,7 +179,14 @@ impl Supervisor {
                 if recovery.needs_summary() {
                     recovery.blocking(data::load_summary).await?;
                 }
-            } else if self.may_start() {
+            } else if self.must_rejoin() {
+                if !std::mem::replace(&mut has_logged_rejoin, true) {
+                    tracing::warn!(
+                        "this member has no data, and its cluster was restored from a backup; run \
+                         'tripod center failback' to add it again"
+                    );
+                }
+            } else if may_start {
                 return Ok(());
             } else if reminded.elapsed() >= REMINDER_INTERVAL {
                 reminded = tokio::time::Instant::now();
@@ -185,6 +197,16 @@ impl Supervisor {
             }
             recovery.changed(&state).await;
         }
+    }
+
+    /// A restored cluster has a new ID, so an empty member would not find it, and would bootstrap
+    /// the original cluster again.
+    fn must_rejoin(&self) -> bool {
+        let (recovery, state) = (&self.recovery, self.recovery.state());
+        let is_restored = |peer: &MemberReport| peer.restored_us > Some(0);
+        state.ids.is_none()
+            && recovery.config.initial_cluster_state != ClusterState::Existing
+            && (state.stored.restored_us > 0 || recovery.reachable_peers().iter().any(is_restored))
     }
 
     fn may_start(&self) -> bool {

@@ -58,5 +58,17 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     fs::remove_dir_all(sites.path("r3/data"))?;
     sites.start(&["r3"])?;
     eventually_blocking("failback", TIMEOUT, || sites.run("center failback"))?;
-    sites.wait_healthy()
+    sites.wait_healthy()?;
+
+    // A voter that loses its disk later does not bootstrap the original cluster.
+    for name in ["r1", "d2"] {
+        sites.kill(&[name])?;
+        fs::remove_dir_all(sites.path(name).join("data"))?;
+        sites.start(&[name])?;
+        sites.wait(&[name], "the restore", |report| report.restored_us > Some(0))?;
+        eventually_blocking("failback", TIMEOUT, || sites.run("center failback"))?;
+        sites.wait_healthy()?;
+        ensure!(sites.ctl(name, "get after --consistency=s")? == "after\nyes\n");
+    }
+    Ok(())
 }
