@@ -53,6 +53,14 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     let old = sites.report("r3")?;
     ensure!(old.cluster_id == before.cluster_id && old.leader().is_none(), "{old:?}");
     sites.refuse("center status", "foreign")?;
+    // Nor does it keep the primary site from starting without the rest of the remote one.
+    sites.kill(&ALL[..6])?;
+    sites.start(&EAST)?;
+    sites.wait_phase(&EAST, Phase::Waiting)?;
+    sites.run("center start --without-remote")?;
+    sites.wait_phase(&EAST, Phase::Serving)?;
+    sites.start(&["r1", "r2"])?;
+    sites.wait_phase(&ALL[..6], Phase::Serving)?;
 
     sites.kill(&["r3"])?;
     fs::remove_dir_all(sites.path("r3/data"))?;

@@ -287,7 +287,11 @@ pub(super) async fn start(args: &StartArgs) -> anyhow::Result<()> {
             "no member is waiting for the remote site; see 'tripod center status'.{unreachable}"
         )
     })?;
-    if let Some(member) = survey.reports.iter().find(|member| newest(member) > epoch) {
+    // Epochs start again at a restore, so those of older data say nothing about this cluster.
+    let restored_us = waiting.iter().filter_map(|member| member.restored_us).max().unwrap_or(0);
+    let is_current = |member: &&MemberReport| member.restored_us.is_none_or(|us| us >= restored_us);
+    let mut current = survey.reports.iter().filter(is_current);
+    if let Some(member) = current.find(|member| newest(member) > epoch) {
         bail!(
             "start refused: {} knows of a promotion to epoch {}; repair the network and run 'tripod \
              center failback'. Nothing was changed.",
