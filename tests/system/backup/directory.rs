@@ -105,6 +105,13 @@ async fn backup_survives_compaction_and_damage_is_detected() -> Result<()> {
     ensure!(value == vec![b'a'; 256 << 10], "the backup has a later write");
     restored.close()?;
 
+    // An older backup of a promoted cluster makes the latest ambiguous.
+    let promoted = Name::parse(&name).context("no name")?.series.name
+        + "-20200101T000000Z-r00000000001000000000-0000000000000001.db";
+    fs::copy(&path, dir.path().join(&promoted))?;
+    let (is_chosen, output) = cli(&format!("backup verify --target {target}"))?;
+    ensure!(!is_chosen && output.contains(&format!("{promoted} has a higher")), "{output}");
+
     let intact = fs::read(&path)?;
     let mut flipped = intact.clone();
     flipped[intact.len() / 2] ^= 1;

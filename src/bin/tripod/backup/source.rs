@@ -111,6 +111,18 @@ impl Catalog {
                 other.name.series.name
             );
         }
+        // After a promotion, a primary site that is cut off still takes backups of the old epoch.
+        let is_ahead = |(entry, _): &&(Entry, usize)| {
+            entry.name.series != found.0.name.series && entry.name.revision > found.0.name.revision
+        };
+        if let (LATEST, Some((ahead, _))) = (name, self.entries.iter().rfind(is_ahead)) {
+            bail!(
+                "{} is the newest backup, but {} has a higher revision and another cluster ID, as \
+                 after a promotion; select one with --backup",
+                found.0.name,
+                ahead.name
+            );
+        }
         Ok(found)
     }
 
