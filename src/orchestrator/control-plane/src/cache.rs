@@ -165,7 +165,11 @@ impl WatchCache {
                 state.revision = state.revision.max(revision);
             }
         }
-        let revision = self.state.read().revision;
+        let revision = {
+            let mut state = self.state.write();
+            state.expire_history(observed_at);
+            state.revision
+        };
         self.revision.send_replace(revision);
     }
 

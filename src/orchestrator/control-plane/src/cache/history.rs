@@ -135,6 +135,12 @@ impl History {
         change.retained_bytes()
     }
 
+    /// Drops the changes up to and including `revision`. Returns the bytes that they retained.
+    pub(super) fn evict_through(&mut self, revision: Revision) -> usize {
+        let count = self.all.changes.partition_point(|change| change.revision <= revision);
+        (0..count).map(|_| self.evict()).sum()
+    }
+
     /// Drops all changes, which expires the watches that have not reached `revision`.
     pub(super) fn clear(&mut self, revision: Revision) {
         self.bytes = 0;

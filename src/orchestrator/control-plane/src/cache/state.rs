@@ -1,8 +1,9 @@
 //! The contents of the watch cache, and the limits on its history.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, VecDeque},
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -18,6 +19,11 @@ const CHANGES_BASE: usize = 4096;
 const HISTORY_BYTES_BASE: usize = 8 << 20;
 /// The same for all resources together, of which there can be any number.
 const TOTAL_HISTORY_BYTES_BASE: usize = 48 << 20;
+/// Age after which a change is dropped, as the store's history is by default. With the size limits
+/// alone, the memory of a quiet cluster would grow for days.
+const HISTORY_AGE_MAX: Duration = Duration::from_secs(300);
+/// Granularity of that age.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// History grows by the live data divided by this, since a larger cluster changes faster and takes
 /// longer to list.
 const HISTORY_SHARE: usize = 8;
@@ -66,6 +72,8 @@ pub(super) struct State {
     listed_revision: Option<Revision>,
     object_bytes: usize,
     history_bytes: usize,
+    /// The revision at some monotonic times within [`HISTORY_AGE_MAX`], oldest first.
+    checkpoints: VecDeque<(Duration, Revision)>,
 }
 
 impl Default for State {
@@ -81,6 +89,7 @@ impl Default for State {
             listed_revision: None,
             object_bytes: 0,
             history_bytes: 0,
+            checkpoints: VecDeque::new(),
         }
     }
 }
@@ -189,6 +198,21 @@ impl State {
             }
             !backlog.is_lost
         });
+    }
+
+    /// Drops the changes that are older than [`HISTORY_AGE_MAX`]. `now` is monotonic.
+    pub(super) fn expire_history(&mut self, now: Duration) {
+        if self.checkpoints.back().is_none_or(|(time, _)| now >= *time + CHECKPOINT_INTERVAL) {
+            self.checkpoints.push_back((now, self.revision));
+        }
+        while let Some(&(time, revision)) = self.checkpoints.front()
+            && now >= time + HISTORY_AGE_MAX
+        {
+            self.checkpoints.pop_front();
+            for collection in self.collections.values_mut() {
+                self.history_bytes -= collection.history.evict_through(revision);
+            }
+        }
     }
 
     fn trim_history(&mut self, id: ResourceId) {

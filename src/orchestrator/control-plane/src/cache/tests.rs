@@ -93,6 +93,24 @@ fn scoped_watch_expires_only_if_it_misses_a_change_of_its_own() {
 }
 
 #[test]
+fn history_expires_after_five_minutes_without_ending_current_watches() {
+    let feeder = Feeder::new();
+    let tick = |seconds| feeder.cache.apply(WatchEvent::Progress(0), Duration::from_secs(seconds));
+    feeder.put_pod("a", "n1");
+    let first = Arc::downgrade(&feeder.cache.object(pods(), "ns", "a").unwrap());
+    feeder.put_pod("a", "n1");
+    let mut current = feeder.watch_node("n1", 3);
+    tick(30);
+    feeder.put_pod("b", "n1");
+    tick(329);
+    assert_eq!(names(&feeder.watch_node("n1", 1).try_next().unwrap()), ["a", "a", "b"]);
+    tick(330);
+    assert!(first.upgrade().is_none(), "the replaced version is freed");
+    assert!(feeder.watch_node("n1", 1).try_next().is_err());
+    assert_eq!(names(&current.try_next().unwrap()), ["b"]);
+}
+
+#[test]
 fn history_is_bounded_in_bytes_and_read_in_batches() {
     let feeder = Feeder::new();
     let large = json!({ "metadata": {}, "data": { "a": "a".repeat(1 << 20) } });
