@@ -126,6 +126,22 @@ fn rotation_goes_on_without_a_member_that_is_down() -> Result<()> {
 }
 
 #[test]
+fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()> {
+    let mut deployment = Deployment::with_remote(1)?;
+    deployment.stop("m1");
+    deployment.stop("m2");
+    let book = &deployment.book;
+    let promote = "tripod center promote b --confirm west --dir deploy";
+    eventually_blocking("the promotion", TIMEOUT, || book.sh(promote))?;
+    book.run("tripod certs rotate-ca trust-new")?;
+    deployment.install(&["m3"])?;
+    let issue = book.find("tripod certs rotate-ca issue-new")? + " --without m1,m2";
+    refused(book.sh(&issue), &["site west is promoted"])?;
+    book.sh("cmp deploy/m3/member.pem m3/member.pem")?;
+    book.sh(&format!("{issue} --powered-off")).map(drop)
+}
+
+#[test]
 fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
     let deployment = Deployment::start()?;
     let (book, path) = (&deployment.book, |path: &str| deployment.path(path));

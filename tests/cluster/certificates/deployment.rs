@@ -26,14 +26,25 @@ pub(super) struct Deployment {
 
 impl Deployment {
     pub(super) fn start() -> Result<Self> {
+        Self::with_remote(0)
+    }
+
+    /// Puts the last `remote` members in the site `west`.
+    pub(super) fn with_remote(remote: usize) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let book = Runbook::open("certificates", env!("CARGO_BIN_EXE_tripod"), dir.path())?;
         let mut this = Self { servers: BTreeMap::new(), book, subnet: Port::claim()?, dir };
         let members =
             MEMBERS.map(|name| json!({ "name": name, "address": this.address(name).ip() }));
+        let (primary, remote) = members.split_at(members.len() - remote);
+        let mut centers = vec![
+            json!({ "name": "a", "site": "east", "role": "production", "members": primary }),
+            json!({ "name": "b", "site": "west", "role": "remote-recovery", "members": remote }),
+        ];
+        centers.retain(|center| center["members"] != json!([]));
         let manifest = json!({
             "cluster": "city",
-            "centers": [{ "name": "a", "site": "a", "role": "production", "members": members }],
+            "centers": centers,
             // This raises the election timeout, so that a busy machine fails no write.
             "round-trip-ms": { "within-center": 0.2, "within-site": 300, "between-sites": 300 },
             "certificate-lifetime": "31d",

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tripod::{
     centers::{
         planning::{deploy, lifetime::Lifetime},
-        recovery::{MEMBER_PATH, RecoveryClient, RequestError},
+        recovery::{MEMBER_PATH, MemberReport, RecoveryClient, RequestError},
     },
     config::Url,
     net::tls::{
@@ -46,6 +46,9 @@ pub(crate) struct RotateArgs {
     /// they start again
     #[arg(long, value_name = "MEMBERS", value_delimiter = ',')]
     without: Vec<String>,
+    /// Confirm that the members in --without are powered off, which a promoted cluster requires
+    #[arg(long, requires = "without")]
+    powered_off: bool,
     /// Validity period of the new CA, such as 3650d [default: that of the old one]
     #[arg(long, value_name = "DURATION")]
     ca_lifetime: Option<Lifetime>,
@@ -161,6 +164,9 @@ async fn check_members(
     let (cert_file, key_file) = (leaf.cert_file.clone(), leaf.key_file.clone());
     let settings = Settings { cert_file, key_file, ..Settings::default() };
     let tls = Arc::new(Connector::new(settings, Trust::File(leaf.ca_file.clone()))?);
+    if !args.without.is_empty() && !args.powered_off {
+        check_not_promoted(&members, &args.without, &tls).await?;
+    }
     let [old, new] =
         [&rotation.old, &rotation.new].map(|ca| CertificateStatus::from_pem("", &ca.certificate));
     let new = new.first().context("the new CA certificate is malformed")?;
@@ -188,6 +194,30 @@ async fn check_members(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// A member of the lost site fences itself when it reads a promoted member's report, which it cannot
+/// do once the certificates have changed.
+async fn check_not_promoted(
+    members: &[(String, Url)],
+    without: &[String],
+    tls: &Arc<Connector>,
+) -> anyhow::Result<()> {
+    for (_, url) in members.iter().filter(|(name, _)| !without.contains(name)) {
+        let mut client = RecoveryClient::new(url.clone(), Some(Arc::clone(tls)));
+        // The caller reports members that do not respond.
+        let report = client.get::<MemberReport>(MEMBER_PATH, REPORT_TIMEOUT).await;
+        let raft = report.ok().and_then(|report| report.raft);
+        if let Some(site) = raft.as_ref().and_then(|raft| raft.promoted_site()) {
+            bail!(
+                "site {site} is promoted, and members that miss this step would not be fenced when \
+                 the network returns; run 'tripod center failback' first, or add --powered-off if \
+                 {} stay off until you have installed their files",
+                without.join(", ")
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name and client URL of each member.
