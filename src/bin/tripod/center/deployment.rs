@@ -196,11 +196,11 @@ impl Deployment {
     ) -> anyhow::Result<MemberReport> {
         let mut client = self.client(name)?;
         let started = Instant::now();
-        let (mut responded, mut reported) = (started, started);
+        let (mut responded, mut reported, mut cause) = (started, started, None);
         while started.elapsed() < DATA_TIMEOUT {
             match client.report(REPORT_TIMEOUT).await {
                 Ok(report) if is_done(&report)? => return Ok(report),
-                Ok(_) => responded = Instant::now(),
+                Ok(report) => (responded, cause) = (Instant::now(), report.error),
                 Err(error) if responded.elapsed() > MEMBER_TIMEOUT => {
                     bail!("member {name} stopped responding before it could {goal}: {error}")
                 }
@@ -208,7 +208,8 @@ impl Deployment {
             }
             if reported.elapsed() >= PROGRESS_INTERVAL {
                 reported = Instant::now();
-                self.progress(&format!("waiting for {name} to {goal}"));
+                let cause = cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
+                self.progress(&format!("waiting for {name} to {goal}{cause}"));
             }
             sleep(POLL_INTERVAL).await;
         }
