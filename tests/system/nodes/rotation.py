@@ -109,6 +109,11 @@ def agent_misses_steps(lab):
     for step in ("trust", "issue", "retire"):
         rotate(lab, "kubernetes-ca", step, "--force", "--timeout=3s")
     wait_for(lambda: old_ca not in ca.read_text() and lab.kubectl("get", "nodes"), "the new CA")
+    log = lab.machines["a"].dir / "agent.log"
+    logged = len(log.read_text())
+    lab.start_agent("a", ["--kubeconfig", stale])
+    wait_for(lambda: "restart the agent with a new kubeconfig" in log.read_text()[logged:], "the advice")
+    lab.stop_agent("a")
     lab.start_agent("a")
     # Without a rotation in progress, this only waits until everything has followed.
     rotate(lab, "kubernetes-ca", "retire")

@@ -92,7 +92,17 @@ impl Members {
             return Ok(Arc::clone(connection));
         }
         let opened = Connection::open(&*self.tls, &self.config()).await;
-        self.outage.send_replace(opened.as_ref().err().cloned());
+        let previous = self.outage.send_replace(opened.as_ref().err().cloned());
+        // Requests queue for the connection, so their own errors can take minutes to appear.
+        if let Err(error) = &opened
+            && previous.is_none_or(|previous| previous.message != error.message)
+        {
+            tracing::warn!(
+                %error,
+                "failed to connect to any member; if the cause is a certificate, restart the agent \
+                 with a new kubeconfig"
+            );
+        }
         let connection = opened?;
         tracing::info!(server = connection.server, "connected to member");
         self.rotate_servers(&connection.server, 0);
