@@ -71,6 +71,10 @@ impl Deployment {
                 eventually(&path, TIMEOUT, get).await?;
             }
         }
+        // Site writes are rejected until the remote member has caught up.
+        let endpoint = format!("http://{}:2379", deployment.address("production"));
+        let put = format!("ctl --endpoints {endpoint} put ready yes");
+        eventually("a write", TIMEOUT, || async { deployment.tripod(&put) }).await?;
         Ok((deployment, kube))
     }
 

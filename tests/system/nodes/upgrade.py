@@ -258,6 +258,8 @@ def restore_keeps_containers(lab):
     lab.kubectl("delete", "secret", "vault")
     output = lab.operate("tripod backup restore --dir deploy --target backups --move-aside")
     lab.operate("\n".join(line for line in output.splitlines() if line.startswith("  ssh ")))
+    for name in MACHINES:
+        lab.join(name)
     wait_for_status(lab, NEW_VERSION, NEW_VERSION, MACHINES)
     wait_for(lambda: lab.machines["b"].run("test", "-d", f"/proc/{later}", check=False).returncode, "the later pod to stop", TIMEOUT_S)
     check_pods(lab, "restored")
