@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tripod::{
     centers::{
         planning::{deploy, lifetime::Lifetime},
-        recovery::{MEMBER_PATH, MemberReport, RecoveryClient, RequestError},
+        recovery::{MEMBER_PATH, RaftReport, RecoveryClient, RequestError},
     },
     config::Url,
     net::tls::{
@@ -164,24 +164,25 @@ async fn check_members(
     let (cert_file, key_file) = (leaf.cert_file.clone(), leaf.key_file.clone());
     let settings = Settings { cert_file, key_file, ..Settings::default() };
     let tls = Arc::new(Connector::new(settings, Trust::File(leaf.ca_file.clone()))?);
-    if !args.without.is_empty() && !args.powered_off {
-        check_not_promoted(&members, &args.without, &tls).await?;
-    }
     let [old, new] =
         [&rotation.old, &rotation.new].map(|ca| CertificateStatus::from_pem("", &ca.certificate));
     let new = new.first().context("the new CA certificate is malformed")?;
-    let check = async |(name, url): &(String, Url)| {
-        let reason = match fetch(RecoveryClient::new(url.clone(), Some(Arc::clone(&tls)))).await {
-            Ok(report) => lacks(rotation.step, &old, new, &report)?,
-            Err(RequestError::Unreachable(_)) if args.without.contains(name) => return None,
-            Err(error) => format!("cannot be asked: {error}; if it is down, add --without {name}"),
-        };
-        Some(format!("\n  {name} {reason}"))
-    };
+    let connect = |(_, url): &(_, Url)| RecoveryClient::new(url.clone(), Some(Arc::clone(&tls)));
     let deadline = Instant::now() + LOAD_TIMEOUT;
     loop {
-        let lagging: String =
-            join_all(members.iter().map(check)).await.into_iter().flatten().collect();
+        let reports = join_all(members.iter().map(connect).map(fetch)).await;
+        check_fencing(args, reports.iter().flatten())?;
+        let lag = |((name, _), report): (&(String, Url), _)| {
+            let reason = match report {
+                Ok(Report { tls, .. }) => lacks(rotation.step, &old, new, &tls)?,
+                Err(RequestError::Unreachable(_)) if args.without.contains(name) => return None,
+                Err(error) => {
+                    format!("cannot be asked: {error}; if it is down, add --without {name}")
+                }
+            };
+            Some(format!("\n  {name} {reason}"))
+        };
+        let lagging: String = members.iter().zip(reports).filter_map(lag).collect();
         if lagging.is_empty() {
             return Ok(());
         }
@@ -198,26 +199,19 @@ async fn check_members(
 
 /// A member of the lost site fences itself when it reads a promoted member's report, which it cannot
 /// do once the certificates have changed.
-async fn check_not_promoted(
-    members: &[(String, Url)],
-    without: &[String],
-    tls: &Arc<Connector>,
+fn check_fencing<'a>(
+    args: &RotateArgs,
+    mut reports: impl Iterator<Item = &'a Report>,
 ) -> anyhow::Result<()> {
-    for (_, url) in members.iter().filter(|(name, _)| !without.contains(name)) {
-        let mut client = RecoveryClient::new(url.clone(), Some(Arc::clone(tls)));
-        // The caller reports members that do not respond.
-        let report = client.get::<MemberReport>(MEMBER_PATH, REPORT_TIMEOUT).await;
-        let raft = report.ok().and_then(|report| report.raft);
-        if let Some(site) = raft.as_ref().and_then(|raft| raft.promoted_site()) {
-            bail!(
-                "site {site} is promoted, and members that miss this step would not be fenced when \
-                 the network returns; run 'tripod center failback' first, or add --powered-off if \
-                 {} stay off until you have installed their files",
-                without.join(", ")
-            );
-        }
+    match reports.find_map(|report| report.raft.as_ref()?.promoted_site()) {
+        Some(site) if !args.without.is_empty() && !args.powered_off => bail!(
+            "site {site} is promoted, and members that miss this step would not be fenced when the \
+             network returns; run 'tripod center failback' first, or add --powered-off if {} stay \
+             off until you have installed their files",
+            args.without.join(", ")
+        ),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 /// Returns the name and client URL of each member.
@@ -237,7 +231,15 @@ fn members(args: &RotateArgs, directory: &Directory) -> anyhow::Result<Vec<(Stri
     Ok(members)
 }
 
-async fn fetch(mut client: RecoveryClient) -> Result<CertificateReport, RequestError> {
+/// The parts of a member's report that a rotation depends on.
+#[derive(Deserialize)]
+struct Report {
+    #[serde(flatten)]
+    tls: CertificateReport,
+    raft: Option<RaftReport>,
+}
+
+async fn fetch(mut client: RecoveryClient) -> Result<Report, RequestError> {
     #[derive(Deserialize)]
     struct Variables {
         #[serde(default, rename = "tripod.tls")]
@@ -246,7 +248,8 @@ async fn fetch(mut client: RecoveryClient) -> Result<CertificateReport, RequestE
     match client.get(MEMBER_PATH, REPORT_TIMEOUT).await {
         // Only members of a manifest have the recovery API.
         Err(RequestError::Rejected { .. }) => {
-            Ok(client.get::<Variables>("/debug/vars", REPORT_TIMEOUT).await?.tls)
+            let Variables { tls } = client.get("/debug/vars", REPORT_TIMEOUT).await?;
+            Ok(Report { tls, raft: None })
         }
         report => report,
     }
