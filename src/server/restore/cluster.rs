@@ -48,15 +48,21 @@ pub struct ClusterRestore {
     pub bump: Option<RevisionBump>,
 }
 
+/// How many promotion jumps a restore stays above the highest revision that it knows of.
+const JUMPS_AHEAD: u64 = 10;
+
 /// Returns a bump past any revision that clients can have seen since a backup at `revision`.
+/// `restored` is the highest revision that an earlier restore of the cluster started at, or 0.
 ///
 /// A constant would not do: promotions and other restores since the backup have made jumps of
 /// their own. The revision therefore becomes the time in microseconds, which grows faster than any
-/// cluster writes.
+/// cluster writes. The clock takes 17 minutes to pass each promotion that follows a restore, so the
+/// revision also stays several such jumps above `revision` and `restored`.
 #[must_use]
-pub fn default_bump(revision: Revision, time_us: u64) -> RevisionBump {
-    let to_time = time_us.saturating_sub(revision.cast_unsigned());
-    RevisionBump { amount: to_time.max(REVISION_JUMP.cast_unsigned()) }
+pub fn default_bump(revision: Revision, restored: Revision, time_us: u64) -> RevisionBump {
+    let known = revision.max(restored).cast_unsigned();
+    let target = time_us.max(known + JUMPS_AHEAD * REVISION_JUMP.cast_unsigned());
+    RevisionBump { amount: target - revision.cast_unsigned() }
 }
 
 impl ClusterRestore {
@@ -121,14 +127,24 @@ impl ClusterRestore {
 mod tests {
     use super::*;
 
+    const NOW_US: u64 = 1_800_000_000_000_000;
+
+    fn restore(revision: Revision, restored: Revision, time_us: u64) -> Revision {
+        revision + default_bump(revision, restored, time_us).amount.cast_signed()
+    }
+
     #[test]
     fn later_restore_of_an_older_backup_reaches_a_higher_revision() {
-        let restored = |revision: u64, time_us| {
-            revision + default_bump(revision.cast_signed(), time_us).amount
-        };
-        let now_us = 1_800_000_000_000_000;
-        let first = restored(2_000_000_500, now_us);
-        assert!(restored(100, now_us + 60_000_000) > first + 1_000_000);
-        assert!(restored(first, 0) > first, "the clock is wrong");
+        let first = restore(2_000_000_500, 0, NOW_US);
+        assert!(restore(100, 0, NOW_US + 60_000_000) > first + 1_000_000);
+        assert!(restore(first, 0, 0) > first, "the clock is wrong");
+    }
+
+    #[test]
+    fn restore_passes_the_promotions_since_the_previous_one() {
+        let first = restore(100, 0, NOW_US);
+        let second = restore(100, first, NOW_US + 1);
+        assert!(second > first + 9 * REVISION_JUMP + 1_000_000);
+        assert!(restore(first, second, NOW_US + 2) > second + 9 * REVISION_JUMP + 1_000_000);
     }
 }

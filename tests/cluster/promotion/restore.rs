@@ -80,3 +80,30 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn repeated_restore_passes_the_revision_of_a_promotion() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.ctl("p1", "snapshot save backup.db")?;
+    let revision =
+        |sites: &Sites| anyhow::Ok(sites.report("r1")?.raft.unwrap_or_default().revision);
+    let restore = |sites: &mut Sites| {
+        sites.run("backup restore --backup backup.db --move-aside")?;
+        sites.start(&ALL)?;
+        sites.wait_healthy()
+    };
+    sites.kill(&ALL)?;
+    restore(&mut sites)?;
+    sites.kill(&EAST)?;
+    sites.wait_leaderless(&WEST)?;
+    sites.run(PROMOTE)?;
+    sites.ctl("r1", "put lost yes")?;
+    let promoted = revision(&sites)?;
+
+    sites.kill(&WEST)?;
+    sites.run("center render city.yaml --out tripod-centers")?;
+    restore(&mut sites)?;
+    let restored = revision(&sites)?;
+    ensure!(restored > promoted, "the revision went back from {promoted} to {restored}");
+    Ok(())
+}

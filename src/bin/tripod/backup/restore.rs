@@ -20,10 +20,12 @@ use tripod::{
     bench::output::print_line,
     centers::planning::{deploy, manifest::Manifest},
     encryption::KeyFile,
+    net::tls::replace_file,
     server::restore::{ClusterRestore, default_bump},
     undo::kubernetes::encryption_key,
 };
 use tripod_storage::{
+    Revision,
     bbolt::Reader,
     disk::sync_ancestors,
     etcd::{ImportSummary, RevisionBump, read_compact_revision, read_origin, read_pairs},
@@ -38,6 +40,8 @@ const DATA_DIR: &str = "data";
 const STAGING_DIR: &str = "restore.part";
 /// Identifies the restore that created a data directory.
 const ID_FILE: &str = "restore-id";
+/// The highest revision that a restore in this directory started at.
+const REVISION_FILE: &str = "restored-revision";
 /// Replaces the data on a real machine.
 const SCRIPT_FILE: &str = "restore.sh";
 const SCRIPT: &str = include_str!("restore.sh");
@@ -57,7 +61,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     keep_cluster_id: bool,
     /// Add this to the revision and mark all earlier ones as compacted, so that watchers relist; 0
-    /// keeps the revision and the history [default: up to the time in microseconds]
+    /// keeps the revision and the history [default: past the time in microseconds and earlier
+    /// restores]
     #[arg(long, value_name = "AMOUNT")]
     bump_revision: Option<u64>,
 }
@@ -75,8 +80,10 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let restore = describe(&args, &manifest, &backup)?;
     let staging = dir.join(STAGING_DIR);
     remove_staging(&staging)?;
-    let summary = build(&restore, &names, &staging).inspect_err(|_| drop(remove_staging(&staging)));
-    let summary = summary.context("the restore failed, and no member was changed")?;
+    let summary = build(&restore, &names, &staging)
+        .and_then(|summary| record_revision(dir, summary.revision).map(|()| summary))
+        .inspect_err(|_| drop(remove_staging(&staging)))
+        .context("the restore failed, and no member was changed")?;
     let aside = dir.join(format!("before-restore.{}", restore.time_us));
     replace(dir, &names, &aside, restore.time_us)
         .context("cannot replace the members' data; start no member, and restore again")?;
@@ -164,11 +171,28 @@ fn describe(
         time_us,
         cluster_id: recorded.filter(|_| args.keep_cluster_id),
         bump: match args.bump_revision {
-            None => Some(default_bump(revision, time_us)),
+            None => Some(default_bump(revision, restored_revision(&args.dir)?, time_us)),
             Some(0) => None,
             Some(amount) => Some(RevisionBump { amount }),
         },
     })
+}
+
+/// Returns the highest revision that a restore in `dir` started at, or 0.
+fn restored_revision(dir: &Path) -> anyhow::Result<Revision> {
+    let path = dir.join(REVISION_FILE);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        text => text.with_context(|| format!("failed to read {}", path.display()))?,
+    };
+    text.trim().parse().with_context(|| {
+        format!("{} does not hold a revision; write the last one in use to it", path.display())
+    })
+}
+
+fn record_revision(dir: &Path, revision: Revision) -> anyhow::Result<()> {
+    let revision = revision.max(restored_revision(dir)?);
+    Ok(replace_file(&dir.join(REVISION_FILE), format!("{revision}\n").as_bytes(), 0o644)?)
 }
 
 fn remove_staging(staging: &Path) -> anyhow::Result<()> {
