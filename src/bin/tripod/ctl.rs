@@ -29,7 +29,7 @@ use std::{ffi::OsString, io::Write as _, process::ExitCode};
 
 use clap::{ValueEnum as _, error::ErrorKind};
 
-pub(super) use self::remote::RemoteClient;
+pub(super) use self::remote::{RemoteClient, environment};
 use self::{
     args::{Command, Ctl, Format, SnapshotCommand},
     client::Client,

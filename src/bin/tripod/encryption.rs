@@ -16,7 +16,11 @@ use tripod::{
     },
 };
 
-use super::{EXIT_FAILURE, center, ctl::RemoteClient, runtime};
+use super::{
+    EXIT_FAILURE, center,
+    ctl::{RemoteClient, environment},
+    runtime,
+};
 
 /// Interval between polls of `status --wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -169,14 +173,8 @@ async fn status(args: &ClusterArgs, wait_s: u32, key_file: Option<&Path>) -> any
 
 impl ClusterArgs {
     fn connect(&self) -> anyhow::Result<RemoteClient> {
-        let utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-            name.into_string().ok().zip(value.into_string().ok())
-        };
-        let mut env: BTreeMap<String, String> = std::env::vars_os().filter_map(utf8).collect();
-        if let Some(dir) = &self.dir {
-            env.extend(center::read_deployment(dir)?.1);
-        }
-        RemoteClient::new(&env.into_iter().collect::<Vec<_>>())
+        let deployment = self.dir.as_deref().map(center::read_deployment).transpose()?;
+        RemoteClient::new(&environment(deployment.into_iter().flat_map(|(_, env)| env)))
     }
 }
 

@@ -19,7 +19,10 @@ use tripod::{
 };
 
 use super::source::{TargetArgs, progress};
-use crate::{center, ctl::RemoteClient};
+use crate::{
+    center,
+    ctl::{RemoteClient, environment},
+};
 
 const CHECKSUM_BYTES: usize = 32;
 /// Longest wait for the next part of the snapshot. The member writes all of it before the first.
@@ -61,17 +64,8 @@ pub(super) async fn run(args: CreateArgs) -> anyhow::Result<()> {
         let (manifest, client_env) = center::read_deployment(dir)?;
         (env, cluster) = (client_env, manifest.cluster.value);
     }
-    for (name, value) in std::env::vars_os() {
-        if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string())
-            && env.iter().all(|(known, _)| *known != name)
-        {
-            env.push((name, value));
-        }
-    }
-    if let Some(endpoints) = args.endpoints {
-        env.retain(|(name, _)| name != "ETCDCTL_ENDPOINTS");
-        env.push(("ETCDCTL_ENDPOINTS".to_owned(), endpoints));
-    }
+    env.extend(args.endpoints.map(|endpoints| ("ETCDCTL_ENDPOINTS".to_owned(), endpoints)));
+    let env = environment(env);
     let (member, ResponseHeader { cluster_id, revision, .. }) =
         Box::pin(choose_member(&env)).await?;
     let time_s = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();

@@ -29,7 +29,7 @@ use super::{
     deployment::{Deployment, REPORT_TIMEOUT},
     expiry, render, restart,
 };
-use crate::ctl::RemoteClient;
+use crate::ctl::{RemoteClient, environment};
 
 /// Arguments of `center status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -119,12 +119,7 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
 
 /// Observes the members that one of `endpoints` lists.
 async fn observe_endpoints(endpoints: &str) -> anyhow::Result<Observations> {
-    let utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    let mut env: Vec<(String, String)> = std::env::vars_os().filter_map(utf8).collect();
-    env.retain(|(name, _)| name != "ETCDCTL_ENDPOINTS");
-    env.push(("ETCDCTL_ENDPOINTS".to_owned(), endpoints.to_owned()));
+    let env = environment([("ETCDCTL_ENDPOINTS".to_owned(), endpoints.to_owned())]);
     let client = RemoteClient::new(&env)?;
     let members = client.members().await;
     let mut members = members.with_context(|| format!("cannot list the members at {endpoints}"))?;

@@ -1,6 +1,6 @@
 //! Exposes the `tripod ctl` client to other subcommands.
 
-use std::ffi::OsString;
+use std::{collections::BTreeMap, ffi::OsString};
 
 use tripod::etcd::proto::etcdserverpb::{
     Member, MemberListRequest, MoveLeaderRequest, OverviewRequest, OverviewResponse, PutRequest,
@@ -13,6 +13,15 @@ use super::{
     client::{Client, Retry},
     exit::Exit,
 };
+
+/// Returns the variables of this process that are valid UTF-8, with `overrides` applied in order.
+pub(crate) fn environment(
+    overrides: impl IntoIterator<Item = (String, String)>,
+) -> Vec<(String, String)> {
+    let inherited = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    inherited.chain(overrides).collect::<BTreeMap<_, _>>().into_iter().collect()
+}
 
 /// A client configured by `ETCDCTL_*` variables.
 pub(crate) struct RemoteClient {
