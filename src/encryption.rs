@@ -17,6 +17,7 @@ mod keys;
 pub mod records;
 mod state;
 
+pub use envelope::key_id;
 pub(crate) use envelope::{Stored, ValueError, decrypt, encrypt};
 pub use keys::{Key, KeyFile, KeyFileError, KeyId};
 pub(crate) use state::{Encryption, WriteKey};

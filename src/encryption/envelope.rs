@@ -32,16 +32,19 @@ pub(crate) enum Stored {
     Corrupt,
 }
 
+/// Returns the ID of the key that a stored value is encrypted with.
+#[must_use]
+pub fn key_id(value: &[u8]) -> Option<KeyId> {
+    let digits = value.strip_prefix(MAGIC.as_bytes())?.get(..ID_DIGITS)?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
 impl Stored {
     /// Classifies a value by its header. Plaintext is a JSON object, or empty in a keys-only read.
     pub(crate) fn of(value: &[u8]) -> Self {
-        let id = || {
-            let digits = value.strip_prefix(MAGIC.as_bytes())?.get(..ID_DIGITS)?;
-            std::str::from_utf8(digits).ok()?.parse().ok()
-        };
         match value.first() {
             None | Some(b'{') => Self::Plaintext,
-            Some(_) => id().map_or(Self::Corrupt, Self::Encrypted),
+            Some(_) => key_id(value).map_or(Self::Corrupt, Self::Encrypted),
         }
     }
 }

@@ -4,9 +4,9 @@
 //! and a damaged line is detected.
 
 use std::{
+    error::Error as _,
     fmt, fs,
-    io::{self, Read as _, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    io::{self, Read as _},
     path::{Path, PathBuf},
     str::FromStr,
 };
@@ -17,6 +17,8 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use serde::{Deserialize, Serialize};
+
+use crate::net::tls;
 
 /// Maximum size of a key file, which is enough for a thousand keys.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -201,26 +203,17 @@ impl KeyFile {
     }
 
     /// Durably and atomically replaces the file at `path`, or the target of a link, with mode 0600.
+    /// The file keeps its owner.
     ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
-        let write = || {
-            let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-            let mut temp = path.clone();
-            temp.as_mut_os_string().push(".part");
-            let _ = fs::remove_file(&temp);
-            let mut file =
-                fs::File::options().write(true).create_new(true).mode(0o600).open(&temp)?;
-            file.write_all(self.text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temp, &path)?;
-            path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
-        };
-        write().map_err(|cause: io::Error| KeyFileError {
+        // Replaces the target of a symbolic link, not the link.
+        let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        tls::replace_file(&target, self.text.as_bytes(), 0o600).map_err(|error| KeyFileError {
             action: "write",
             path: path.to_owned(),
-            cause: cause.to_string(),
+            cause: error.source().unwrap_or(&error).to_string(),
         })
     }
 }

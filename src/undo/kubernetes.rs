@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tripod_storage::{KeyValue, Revision};
 
 use super::{Decision, Effect, Options, Step, Versions, Write};
+use crate::encryption::{self, KeyId};
 
 /// The prefix of all Kubernetes keys.
 pub const ROOT: &str = "/registry/";
@@ -26,8 +27,6 @@ pub type AllocationKeys = fn(&Value) -> BTreeSet<String>;
 
 /// Maximum size of the changed objects, which are held in memory to be ordered.
 const CHANGED_BYTES_MAX: usize = 256 << 20;
-/// Followed by the ID of the encryption key and a colon.
-const ENCRYPTED_PREFIX: &[u8] = b"tripod:enc:v1:";
 
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const ENDPOINTS: &str = "services/endpoints";
@@ -150,12 +149,6 @@ fn load_balancer_addresses(service: &Value) -> impl Iterator<Item = &str> {
     items(service, "/status/loadBalancer/ingress").iter().map(|ingress| text(ingress, "/ip"))
 }
 
-/// Returns the ID of the key that a stored value is encrypted with.
-#[must_use]
-pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
-    value.strip_prefix(ENCRYPTED_PREFIX)?.split(|byte| *byte == b':').next()
-}
-
 /// Returns whether two values of `key` are the same object, apart from what controllers record.
 pub(super) fn is_equivalent(key: &[u8], first: &[u8], second: &[u8]) -> bool {
     let intent = |value: &[u8]| {
@@ -195,7 +188,7 @@ pub struct Planner {
     /// The revision and the Service's key of each allocated address and node port.
     allocations: BTreeMap<String, (Revision, String)>,
     load_balancer_addresses: BTreeSet<String>,
-    encryption_keys: BTreeSet<Vec<u8>>,
+    encryption_keys: BTreeSet<KeyId>,
 }
 
 impl Planner {
@@ -224,7 +217,7 @@ impl Planner {
     }
 
     fn observe_present(&mut self, now: &KeyValue) {
-        self.encryption_keys.extend(encryption_key(&now.value).map(<[u8]>::to_vec));
+        self.encryption_keys.extend(encryption::key_id(&now.value));
         let Some(path) = Path::parse(&now.key).filter(|path| path.resource != "events") else {
             return;
         };
@@ -326,12 +319,12 @@ impl Planner {
             return Ok(Decision::Managed);
         }
         check_restorable(path, &object, now.as_ref())?;
-        let key_id = encryption_key(&stored.value);
+        let key_id = encryption::key_id(&stored.value);
         if object.is_null() && key_id.is_none() {
             return Err("not an object of Tripod's Kubernetes API".into());
         }
         let is_key_in_use =
-            key_id.map_or(self.encryption_keys.is_empty(), |id| self.encryption_keys.contains(id));
+            key_id.map_or(self.encryption_keys.is_empty(), |id| self.encryption_keys.contains(&id));
         if versions.is_secret() && !is_key_in_use && !options.old_encryption_keys {
             return Err("not encrypted with a key that is in use; see --old-encryption-keys".into());
         }

@@ -98,7 +98,12 @@ fn what_the_control_plane_would_reverse_or_misread_is_refused() {
             Value::Null,
             "volume v",
         ),
-        ("secrets/shop/a", json!("tripod:enc:v1:old:x"), Value::Null, "--old-encryption-keys"),
+        (
+            "secrets/shop/a",
+            json!("tripod:enc:v1:000000000000000a:x"),
+            Value::Null,
+            "--old-encryption-keys",
+        ),
         ("configmaps/shop/a", object("1", None), object("2", None), "created again"),
         ("configmaps/gone/a", object("1", None), Value::Null, "--namespace gone"),
     ];
@@ -106,7 +111,7 @@ fn what_the_control_plane_would_reverse_or_misread_is_refused() {
         let got = plan(&[
             namespace.clone(),
             ("ranges/servicenodeports/UDP-30080", Value::Null, json!("\"other\"")),
-            ("tripod.io/authority", Value::Null, json!("tripod:enc:v1:new:x")),
+            ("tripod.io/authority", Value::Null, json!("tripod:enc:v1:000000000000000b:x")),
             (key, then, now),
         ]);
         assert!(matches!(&got.as_deref(), Ok([line]) if line.contains(reason)), "{key}: {got:?}");

@@ -19,10 +19,9 @@ use tripod::{
     backup::Name,
     bench::output::print_line,
     centers::planning::{deploy, manifest::Manifest},
-    encryption::KeyFile,
+    encryption::{KeyFile, key_id},
     net::tls::replace_file,
     server::restore::{ClusterRestore, default_bump},
-    undo::kubernetes::encryption_key,
 };
 use tripod_storage::{
     Revision,
@@ -265,9 +264,9 @@ fn check_encryption_keys(
     }
     let (pairs, _) =
         read_pairs(&open(backup)?, b"/registry/tripod.io/", b"/registry/tripod.io0", 1 << 20)?;
-    let ids: BTreeSet<_> = pairs.iter().filter_map(|pair| encryption_key(&pair.value)).collect();
+    let ids: BTreeSet<_> = pairs.iter().filter_map(|pair| key_id(&pair.value)).collect();
     let source = dir.join(deploy::ENCRYPTION_KEY_FILE);
-    for id in ids.into_iter().map(String::from_utf8_lossy) {
+    for id in ids {
         ensure!(
             manifest.is_encrypted(),
             "the backup is encrypted with key {id}, but the manifest turns 'encryption' off; turn \
@@ -277,7 +276,7 @@ fn check_encryption_keys(
         for (_, member) in manifest.members() {
             let path = dir.join(member.name.as_str()).join(deploy::ENCRYPTION_KEY_FILE);
             ensure!(
-                KeyFile::read(&path)?.keys().iter().any(|key| key.id().to_string() == id),
+                KeyFile::read(&path)?.keys().iter().any(|key| key.id() == id),
                 "the backup is encrypted with key {id}, which {} lacks, so the Kubernetes API \
                  would not start; nothing was changed. Copy the key's line from {source}.retired \
                  or from your copy of the key file to the top of {source}, run 'tripod center \
