@@ -17,7 +17,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    thread::{self, JoinHandle},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -36,12 +36,14 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Minimum interval between error messages about a failing log.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// How long closing waits for the queued events, so that a hung disk cannot block a shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The status of a request whose client disconnected first, as in nginx and Kubernetes.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// A handle to a member's audit log. Cheap to clone. The default is disabled.
 ///
-/// Dropping the last handle writes the queued events.
+/// Dropping the last handle writes the queued events, and blocks for at most five seconds.
 #[derive(Clone, Debug, Default)]
 pub struct AuditLog(Option<Arc<Writer>>);
 
@@ -57,7 +59,6 @@ pub struct Counts {
 #[derive(Debug)]
 struct Writer {
     shared: Arc<Shared>,
-    thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +74,8 @@ struct Queue {
     /// Complete lines.
     lines: Vec<u8>,
     is_closed: bool,
+    /// Whether the last events have been written.
+    is_finished: bool,
 }
 
 impl AuditLog {
@@ -89,8 +92,8 @@ impl AuditLog {
         let shared = Arc::<Shared>::default();
         let thread_shared = Arc::clone(&shared);
         let thread = thread::Builder::new().name("tripod-audit".to_owned());
-        let thread = Some(thread.spawn(move || thread_shared.write_until_closed(file))?);
-        Ok(Self(Some(Arc::new(Writer { shared, thread }))))
+        thread.spawn(move || thread_shared.write_until_closed(file))?;
+        Ok(Self(Some(Arc::new(Writer { shared }))))
     }
 
     /// Returns whether events are written anywhere.
@@ -121,7 +124,7 @@ impl AuditLog {
     }
 
     fn push(&self, line: &[u8]) {
-        let Some(Writer { shared, .. }) = self.0.as_deref() else { return };
+        let Some(Writer { shared }) = self.0.as_deref() else { return };
         shared.events.fetch_add(1, Ordering::Relaxed);
         let mut queue = shared.queue.lock();
         if queue.lines.len() + line.len() > QUEUE_BYTES_MAX {
@@ -159,6 +162,8 @@ impl Shared {
                 }
             }
             if is_closed {
+                self.queue.lock().is_finished = true;
+                self.changed.notify_one();
                 return;
             }
             thread::sleep(BATCH_INTERVAL);
@@ -168,10 +173,16 @@ impl Shared {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.shared.queue.lock().is_closed = true;
-        self.shared.changed.notify_one();
-        // A panic of the thread has already been printed.
-        let _ = self.thread.take().map(JoinHandle::join);
+        let Shared { queue, changed, .. } = &*self.shared;
+        let mut queue = queue.lock();
+        queue.is_closed = true;
+        changed.notify_one();
+        changed.wait_while_for(&mut queue, |queue| !queue.is_finished, CLOSE_TIMEOUT);
+        if !queue.is_finished {
+            tracing::error!(
+                "failed to write the audit log before stopping; check the disk of --audit-log-path"
+            );
+        }
     }
 }
 
@@ -215,11 +226,12 @@ mod tests {
     }
 
     #[test]
-    fn stalled_disk_drops_events_instead_of_queueing_them() {
-        let log = AuditLog(Some(Arc::new(Writer { shared: Arc::default(), thread: None })));
+    fn stalled_disk_drops_events_and_does_not_block_closing() {
+        let log = AuditLog(Some(Arc::new(Writer { shared: Arc::default() })));
         for _ in 0..6 {
             log.push(&vec![b'\n'; QUEUE_BYTES_MAX / 4]);
         }
         assert_eq!(log.counts(), Some(Counts { events: 6, dropped: 2 }));
+        drop(log);
     }
 }
