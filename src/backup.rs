@@ -33,6 +33,6 @@ pub use self::{
     error::Error,
     file::{Output, verify},
     name::{Name, Series},
-    target::{Entry, Job, Target},
+    target::{Entry, Exported, Job, Target},
     throttle::Throttle,
 };

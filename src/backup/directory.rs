@@ -10,9 +10,9 @@ use std::{
     path::Path,
 };
 
-use tripod_storage::{Revision, disk::sync_ancestors};
+use tripod_storage::disk::sync_ancestors;
 
-use super::{Entry, Error, Job, Name, Output, error::unless_missing, file};
+use super::{Entry, Error, Exported, Job, Name, Output, error::unless_missing, file};
 
 pub(super) fn list(dir: &Path) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
@@ -28,7 +28,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<Entry>> {
 pub(super) fn store(
     dir: &Path,
     job: &Job<'_>,
-    write: impl FnOnce(&mut Output<'_>) -> io::Result<Revision>,
+    write: impl FnOnce(&mut Output<'_>) -> io::Result<Exported>,
 ) -> Result<Entry, Error> {
     let failed = || Error::io(format!("write a backup to {}", dir.display()));
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed())?;
@@ -41,10 +41,10 @@ pub(super) fn store(
             return write(output);
         }
         let mut staged = job.create_staging_file()?;
-        let revision = write(&mut Output::new(&staged, job.throttle, job.reserve_bytes))?;
+        let exported = write(&mut Output::new(&staged, job.throttle, job.reserve_bytes))?;
         staged.rewind()?;
         io::copy(&mut BufReader::with_capacity(file::CHUNK_BYTES, staged), output)?;
-        Ok(revision)
+        Ok(exported)
     };
     let stored = job.fill(&file, dir, write).and_then(|entry| {
         let path = dir.join(entry.name.to_string());

@@ -20,7 +20,7 @@ pub struct Series {
 /// The name of a backup. Ordered by time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// When the backup was started, in seconds since the Unix epoch.
+    /// When its export started, in seconds since the Unix epoch.
     pub time_s: u64,
     /// The revision of the store in the backup.
     pub revision: Revision,

@@ -26,7 +26,7 @@ use tripod_storage::{
 };
 
 use super::{
-    Entry, Error, Job, Series, Target, Throttle,
+    Entry, Error, Exported, Job, Series, Target, Throttle,
     policy::{self, Candidate},
 };
 use crate::{
@@ -98,6 +98,8 @@ struct State {
     progress_at: Option<Instant>,
     /// Set if this member has failed since the newest backup.
     failed_at: Option<Instant>,
+    /// Whether this member has made no progress for [`STALL_TIMEOUT`].
+    is_stalled: bool,
 }
 
 impl State {
@@ -105,6 +107,17 @@ impl State {
         let newest_s = policy::newest(self.stats.newest_s.into_iter().chain(time_s), now_s);
         if newest_s != self.stats.newest_s {
             (self.stats.newest_s, self.failed_at) = (newest_s, None);
+        }
+    }
+
+    /// Reports a stall once. The worker cannot, because it is blocked in a system call.
+    fn check_progress(&mut self, now: Instant) {
+        let was_stalled = self.is_stalled;
+        self.is_stalled = self.progress_at.is_some_and(|time| now - time >= STALL_TIMEOUT);
+        if self.is_stalled && !was_stalled {
+            let error = format!("the target has not responded for {STALL_TIMEOUT:?}");
+            tracing::warn!(error, "backup failed");
+            self.stats.failures += 1;
         }
     }
 }
@@ -126,6 +139,7 @@ impl Monitor {
     fn respond(&self, poll: Poll) -> Report {
         let mut state = self.state.lock();
         state.learn(poll.newest_s, poll.now_s);
+        state.check_progress(Instant::now());
         if poll.start && state.progress_at.is_none() {
             (state.requested_s, state.progress_at) = (Some(poll.now_s), Some(Instant::now()));
             state.stats.is_running = true;
@@ -205,13 +219,13 @@ impl Scheduler {
             monitor.requested.notified().await;
             let Some(time_s) = monitor.state.lock().requested_s.take() else { continue };
             let started = Instant::now();
-            let result = self.back_up(time_s).await;
+            let result = self.back_up(time_s, started).await;
             let mut state = monitor.state.lock();
             (state.progress_at, state.stats.is_running) = (None, false);
             match result {
                 Ok(Entry { name, size_bytes }) => {
                     tracing::info!(%name, size_bytes, "stored and verified a backup");
-                    state.learn(Some(time_s), self.now_s().max(time_s));
+                    state.learn(Some(name.time_s), self.now_s().max(name.time_s));
                     state.stats.successes += 1;
                     (state.stats.size_bytes, state.stats.duration) =
                         (size_bytes, started.elapsed());
@@ -225,7 +239,7 @@ impl Scheduler {
         }
     }
 
-    async fn back_up(&self, time_s: u64) -> Result<Entry, Error> {
+    async fn back_up(&self, time_s: u64, started: Instant) -> Result<Entry, Error> {
         // The backup then has every write that was acknowledged before it started.
         let caught_up = self.node.read_index().await.map_err(io::Error::other);
         caught_up.map_err(Error::io("catch up with the leader"))?;
@@ -234,7 +248,7 @@ impl Scheduler {
             let cause = io::Error::other("the CORRUPT alarm is active");
             return Err(Error::io("start a backup")(cause));
         }
-        self.on_thread(move |worker| worker.back_up(time_s)).await
+        self.on_thread(move |worker| worker.back_up(time_s, started)).await
     }
 
     /// Uses a thread of its own, because shutdown waits for the blocking pool.
@@ -382,7 +396,8 @@ impl Worker {
         Ok(policy::newest(own.map(|name| name.time_s), now_s))
     }
 
-    fn back_up(&self, time_s: u64) -> Result<Entry, Error> {
+    /// `time_s` is the leader's time at `started`.
+    fn back_up(&self, time_s: u64, started: Instant) -> Result<Entry, Error> {
         // Opened each time, so that new credentials need no restart.
         let (target, throttle) = (Target::open(&self.settings)?, self.throttle());
         let job = self.job(time_s, &throttle);
@@ -392,7 +407,14 @@ impl Worker {
         self.report_cleanup(target.clean(&job, false));
         let entry = target.store(&job, |output| {
             let node = self.node.upgrade().ok_or_else(|| io::Error::other("the member stopped"))?;
-            snapshot::export(&node, output, PAGE_BYTES, &AtomicBool::new(true))
+            // A slow target delays the export, and the name must not predate the writes that it has.
+            let delay = started.elapsed();
+            if delay >= STALL_TIMEOUT {
+                // Another member has taken over, and this one may no longer be up to date.
+                return Err(io::Error::other("the target responded too late"));
+            }
+            let revision = snapshot::export(&node, output, PAGE_BYTES, &AtomicBool::new(true))?;
+            Ok(Exported { revision, time_s: time_s + delay.as_secs() })
         })?;
         self.report_cleanup(target.clean(&job, true));
         let names = existing.iter().map(|entry| &entry.name);
@@ -417,6 +439,23 @@ impl Worker {
         if let Err(error) = result {
             tracing::warn!(error = error.display_chain(), "failed to clean up backups");
             self.monitor.state.lock().stats.cleanup_failures += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stall_counts_as_one_failure() {
+        let (mut state, start) = (State::default(), Instant::now());
+        for (progress_s, now_s, failures) in
+            [(0, 239, 0), (0, 240, 1), (0, 900, 1), (900, 901, 1), (900, 1140, 2)]
+        {
+            state.progress_at = Some(start + Duration::from_secs(progress_s));
+            state.check_progress(start + Duration::from_secs(now_s));
+            assert_eq!(state.stats.failures, failures, "after {now_s} s");
         }
     }
 }

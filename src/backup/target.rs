@@ -36,6 +36,15 @@ pub struct Entry {
     pub size_bytes: u64,
 }
 
+/// The state of the store that an export holds.
+#[derive(Clone, Copy, Debug)]
+pub struct Exported {
+    /// Its revision, or a lower bound of it.
+    pub revision: Revision,
+    /// When the export started, in seconds since the Unix epoch.
+    pub time_s: u64,
+}
+
 /// A backup to take.
 #[derive(Clone, Copy, Debug)]
 pub struct Job<'a> {
@@ -65,13 +74,13 @@ impl Job<'_> {
         &self,
         file: &File,
         dir: &Path,
-        write: impl FnOnce(&mut Output<'_>) -> io::Result<Revision>,
+        write: impl FnOnce(&mut Output<'_>) -> io::Result<Exported>,
     ) -> Result<Entry, Error> {
         let failed = || Error::io(format!("write a backup to {}", dir.display()));
         let mut output = Output::new(file, self.throttle, self.reserve_bytes);
-        let revision = write(&mut output).map_err(failed())?;
+        let Exported { revision, time_s } = write(&mut output).map_err(failed())?;
         let size_bytes = output.finish().map_err(failed())?;
-        let mut name = Name { time_s: self.time_s, revision, series: self.series.clone() };
+        let mut name = Name { time_s, revision, series: self.series.clone() };
         name.revision =
             revision.max(file::verify(file, &name.to_string(), self.throttle)?.revision);
         Ok(Entry { name, size_bytes })
@@ -116,15 +125,14 @@ impl Target {
         Ok(entries)
     }
 
-    /// Stores the database that `write` produces, reads it back, and only then lists it. `write`
-    /// returns the database's revision, or a lower bound of it.
+    /// Stores the database that `write` produces, reads it back, and only then lists it.
     ///
     /// # Errors
     /// Fails without changing the list of backups.
     pub fn store(
         &self,
         job: &Job<'_>,
-        write: impl FnOnce(&mut Output<'_>) -> io::Result<Revision>,
+        write: impl FnOnce(&mut Output<'_>) -> io::Result<Exported>,
     ) -> Result<Entry, Error> {
         match &self.kind {
             Kind::Directory(dir) => directory::store(dir, job, write),

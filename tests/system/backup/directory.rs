@@ -1,6 +1,12 @@
 //! Backups to directories.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    process::Command,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use sha2::{Digest as _, Sha256};
@@ -195,6 +201,32 @@ async fn follower_with_a_full_disk_hands_over_to_the_leader() -> Result<()> {
     // This target is on another file system, so the backup is staged and copied.
     fs::remove_file(disk.root.path().join("ballast"))?;
     wait_for_more(|| cluster.members[0].http(), SUCCESSES, 1)?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_that_a_hung_target_delays_is_dated_by_its_contents() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let flags = format!(
+        "--backup-target={} --backup-name=a --backup-interval=1s --backup-keep=0 \
+         --backup-reserve-bytes=0",
+        dir.path().display()
+    );
+    let cluster = Cluster::start(options(1, &flags)?).await?;
+    let (member, client) = (&cluster.members[0], cluster.members[0].client());
+    wait_for_more(|| member.http(), SUCCESSES, 1)?;
+    // The cleanup before an export opens leftovers, which blocks on a FIFO without a reader.
+    let fifo = dir.path().join(".a.0000000000000000.part");
+    ensure!(Command::new("mkfifo").arg(&fifo).status()?.success());
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    let written_s = UNIX_EPOCH.elapsed()?.as_secs();
+    let revision = fill(&client, 1, b'a').await?;
+    let _reader = fs::File::open(&fifo)?;
+    wait_for_more(|| member.http(), SUCCESSES, 1)?;
+    let names = files(dir.path(), ".db").into_iter().filter_map(|name| Name::parse(&name));
+    let first = names.filter(|name| name.revision >= revision).min().context("no backup")?;
+    // The start and the delay are both rounded down.
+    ensure!(first.time_s + 2 >= written_s, "{first} has a write from {written_s}");
     cluster.close()
 }
 

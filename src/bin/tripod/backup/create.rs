@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tonic::Streaming;
 use tripod::{
-    backup::{Job, Series, Target},
+    backup::{Exported, Job, Series, Target},
     bench::output,
     config::{Backup, Config},
     etcd::proto::etcdserverpb::{ResponseHeader, SnapshotResponse},
@@ -87,8 +87,9 @@ pub(super) async fn run(args: CreateArgs) -> anyhow::Result<()> {
         if let Err(error) = target.clean(&job, false) {
             eprintln!("warning: {:#}", anyhow::Error::from(error));
         }
+        let exported = Exported { revision, time_s };
         let entry = target
-            .store(&job, |out| runtime.block_on(receive(&mut stream, out)).map(|()| revision))?;
+            .store(&job, |out| runtime.block_on(receive(&mut stream, out)).map(|()| exported))?;
         output::print_line(&format!("stored and verified {}/{}", target.location(), entry.name));
         Ok(())
     };
