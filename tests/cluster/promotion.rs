@@ -266,6 +266,11 @@ fn killed_commands_resume_and_report_compaction() -> Result<()> {
 fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()> {
     use std::io::BufRead as _;
     let mut sites = Sites::up(&json!({}))?;
+    // If r1 led when it is fenced, the others would count it as a live leader for a while.
+    let preferred = [sites.report("p1")?.member_id, sites.report("p2")?.member_id];
+    sites.wait(&WEST, "the preferred leader", |report| {
+        report.leader().is_some_and(|leader| preferred.contains(&leader))
+    })?;
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
     let seed = sites.report("r1")?.member_id;
