@@ -218,7 +218,9 @@ async fn backup_that_a_hung_target_delays_is_dated_by_its_contents() -> Result<(
     // The cleanup before an export opens leftovers, which blocks on a FIFO without a reader.
     let fifo = dir.path().join(".a.0000000000000000.part");
     ensure!(Command::new("mkfifo").arg(&fifo).status()?.success());
+    // The length of the hang, which must exceed the tolerance below.
     tokio::time::sleep(Duration::from_secs(8)).await;
+    ensure!(metric(member.http(), "tripod_backup_in_progress")? == 1, "no backup hangs");
     let written_s = UNIX_EPOCH.elapsed()?.as_secs();
     let revision = fill(&client, 1, b'a').await?;
     let _reader = fs::File::open(&fifo)?;

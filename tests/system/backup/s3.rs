@@ -139,7 +139,9 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     let old_series = list()?;
     let restored = runbook.sh("tripod backup restore --dir deploy --move-aside")?;
     ensure!(restored.contains(old_series.last().context("no backup")?), "{restored}");
-    ensure!(!restored.contains("this is a backup of"), "{restored}");
+    // This test raises alarms, which a backup records.
+    let mut warnings = restored.lines().filter(|line| line.contains("warning"));
+    ensure!(warnings.all(|line| line.contains("was taken during a")), "{restored}");
     servers = (0..4).map(|i| Server::start(&path(i, ""))).collect::<Result<_>>()?;
     wait_until("the restored key", || Ok(runbook.sh("tripod ctl get key")? == "key\nvalue\n"))?;
     wait_for_more(http(3), SUCCESSES, 4)?;
