@@ -243,6 +243,7 @@ impl RaftNode {
             leader: self.leader(),
             is_learner: !voters.contains(&self.inner.config.node_id),
             last_log_index: metrics.last_log_index.unwrap_or(0),
+            purged_index: metrics.purged.index().unwrap_or(0),
             committed_index: metrics.local_committed.index().unwrap_or(0),
             applied_index: self.inner.shared.applied_index().unwrap_or(0),
             members: membership.nodes().map(member).collect(),

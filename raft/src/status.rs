@@ -17,6 +17,9 @@ pub struct Status {
     pub is_learner: bool,
     /// Last index in the log; 0 for an empty log.
     pub last_log_index: u64,
+    /// Last index purged from the log; 0 if none is. A member that is further behind needs a
+    /// snapshot.
+    pub purged_index: u64,
     /// Last index known to be committed. In a single-member cluster, includes entries still being
     /// synced.
     pub committed_index: u64,

@@ -149,6 +149,7 @@ impl LogRecords {
         self.cache.purge_to(up_to.index);
         self.purged = Some(up_to);
         self.last = self.last.max(Some(up_to));
+        tracing::info!(compact_index = up_to.index, "compacted Raft logs");
         Ok(())
     }
 }
