@@ -122,10 +122,13 @@ async fn follower_behind_purged_log_catches_up_by_snapshot() {
     fill(&cluster.node(leader), "before-", 10).await;
     cluster.kill(offline).await;
     let node = cluster.node(leader);
+    let offline_index = node.status().last_log_index;
     // One entry per put, because purging is triggered by entry count.
     for index in 0..300 {
         node.propose(put(&format!("while-away-{index}"), "x")).await.unwrap();
     }
+    eventually("the log is purged", || (node.status().purged_index > offline_index).then_some(()))
+        .await;
     cluster.start(offline);
     let restarted = cluster.node(offline);
     eventually("a snapshot is installed", || {

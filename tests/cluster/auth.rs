@@ -13,7 +13,7 @@ use tripod_test_support::{
     },
     client::Client,
     cluster::{Cluster, Options, START_TIMEOUT},
-    wait,
+    purged_log, wait,
 };
 
 /// Short enough to trigger the weak-password warning.
@@ -139,6 +139,7 @@ async fn users_survive_snapshot_transfer_and_full_restart() -> Result<()> {
     let mut cluster = Cluster::start(options).await?;
     let lagging = (cluster.leader().await? + 1) % 3;
     cluster.members[lagging].kill()?;
+    let stopped_index = purged_log::raft_index(&cluster).await?;
     let client = cluster.members[(lagging + 1) % 3].client();
     enable(&client).await?;
     let root = login(&client, "root", ROOT_PASSWORD).await?;
@@ -148,10 +149,11 @@ async fn users_survive_snapshot_transfer_and_full_restart() -> Result<()> {
         let request = pb::PutRequest { key: key.into(), ..Default::default() };
         client.kv().put(with_token(&root, request)).await?;
     }
+    purged_log::wait_purged(&cluster, stopped_index).await?;
     cluster.start_stopped().await?;
-    let log = cluster.members[lagging].log().to_lowercase();
-    ensure!(log.contains("snapshot"), "the member caught up without a snapshot");
     check_users(&cluster.members[lagging].client()).await?;
+    let log = cluster.members[lagging].log();
+    ensure!(log.contains("applied snapshot"), "the member caught up without a snapshot");
     for member in &mut cluster.members {
         member.kill()?;
     }

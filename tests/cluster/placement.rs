@@ -11,7 +11,7 @@ use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     process::run,
-    wait,
+    purged_log, wait,
 };
 
 /// Longer than the timeout of a write that waits for another site.
@@ -133,10 +133,12 @@ async fn prefers_snapshot_from_same_center() -> Result<()> {
     })
     .await?;
     cluster.members[3].kill()?;
+    let stopped_index = purged_log::raft_index(&cluster).await?;
     let client = cluster.members[0].client();
     for number in 0..KEYS {
         client.put(format!("key/{number}"), "x".repeat(1_000)).await?;
     }
+    purged_log::wait_purged(&cluster, stopped_index).await?;
     cluster.start_stopped().await?;
     cluster.wait_consistent(client.revision().await?).await?;
     let (source_log, target_log) = (cluster.members[2].log(), cluster.members[3].log());

@@ -9,7 +9,7 @@ use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     history::Change,
-    wait,
+    purged_log, wait,
     workload::Watcher,
 };
 
@@ -31,6 +31,7 @@ async fn lagging_member_catches_up_by_snapshot() -> Result<()> {
     cluster.members[0].client().put("before", "1").await?;
     let lagging = (cluster.leader().await? + 1) % 3;
     cluster.members[lagging].kill()?;
+    let stopped_index = purged_log::raft_index(&cluster).await?;
     let before = cluster.members[lagging].log().len();
     let others: Vec<Client> =
         cluster.members.iter().filter(|member| member.is_started()).map(Member::client).collect();
@@ -42,6 +43,7 @@ async fn lagging_member_catches_up_by_snapshot() -> Result<()> {
     // fails if the member waits for a request already covered by the snapshot. etcd may do that.
     let is_tripod = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
     if is_tripod {
+        purged_log::wait_purged(&cluster, stopped_index).await?;
         let flag = format!("--election-timeout={}", START_TIMEOUT.as_millis());
         cluster.members[lagging].add_flag(flag);
     }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use tripod_test_support::{
     cluster::{Cluster, Options},
     http::{Http, Lines},
-    wait,
+    purged_log, wait,
 };
 
 fn deadline() -> Instant {
@@ -68,14 +68,11 @@ async fn v2_keys_replicate_to_all_members() -> Result<()> {
 
     let lagging = (leader + 1) % 3;
     cluster.members[lagging].kill()?;
+    let stopped_index = purged_log::raft_index(&cluster).await?;
     let port = ports[leader];
     tokio::task::spawn_blocking(move || -> Result<()> {
         let mut http = Http::new(port);
         for index in 0..600 {
-            if index == 400 {
-                // The log is purged only after the store has flushed, which takes a moment.
-                std::thread::sleep(Duration::from_secs(1));
-            }
             let set =
                 http.form("PUT", &format!("/v2/keys/n/{}", index % 50), &format!("value={index}"))?;
             ensure!(set.status < 300, "{}", set.text());
@@ -83,6 +80,7 @@ async fn v2_keys_replicate_to_all_members() -> Result<()> {
         Ok(())
     })
     .await??;
+    purged_log::wait_purged(&cluster, stopped_index).await?;
     let before = cluster.members[lagging].log().len();
     cluster.start_stopped().await?;
     tokio::task::spawn_blocking(move || wait_for_agreement(&ports)).await??;

@@ -161,20 +161,15 @@ fn role_larger_than_a_frame_replicates() -> Result<()> {
     let (client, follower) = (target.client_for(leader, TIMEOUT), (leader + 1) % 3);
     target.cluster.members[follower].stop()?;
     target.run(async {
+        let stopped_index = purged_log::raft_index(&target.cluster).await?;
         add_role(&client, "large").await?;
         for byte in 0..PERMISSIONS {
             grant_large_key(&client, "large", byte).await?;
         }
-        wait::eventually("the log is purged", TIMEOUT, || async {
-            let saved = || target.cluster.members[leader].log().matches("saved snapshot").count();
-            let before = saved();
-            for _ in 0..150 {
-                client.put("key", "value").await?;
-            }
-            ensure!(saved() > before + 1);
-            Ok(())
-        })
-        .await
+        for _ in 0..150 {
+            client.put("key", "value").await?;
+        }
+        purged_log::wait_purged(&target.cluster, stopped_index).await
     })?;
     for message in ["applied snapshot", "fetched snapshot from peer"] {
         target.runtime.block_on(target.cluster.start_stopped())?;

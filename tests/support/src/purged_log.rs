@@ -1,8 +1,13 @@
-//! Populates members until they purge their logs, so that startup depends on the store.
+//! Populates members until they purge their logs, so that startup depends on the store and a
+//! lagging member needs a snapshot.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
-use crate::{client::Client, cluster::Options};
+use crate::{
+    client::Client,
+    cluster::{Cluster, Member, Options, START_TIMEOUT},
+    wait,
+};
 
 /// Enough puts to purge the log several times.
 const PUTS: usize = 900;
@@ -25,4 +30,30 @@ pub async fn fill(client: &Client) -> Result<i64> {
 pub async fn fingerprint(client: &Client, revision: i64) -> Result<(u32, usize)> {
     let hash = client.hash_kv(revision).await?.hash;
     Ok((hash, client.events(2, revision).await?.len()))
+}
+
+/// Returns the leader's Raft index, which marks where the log of a member that just stopped ends.
+pub async fn raft_index(cluster: &Cluster) -> Result<u64> {
+    Ok(cluster.members[cluster.leader().await?].client().status().await?.raft_index)
+}
+
+/// Waits until every running member has purged its log beyond `index`.
+///
+/// A saved snapshot does not imply this: the leader keeps the entries that it is sending to a
+/// stopped member until that attempt fails, which the replication backoff delays by up to a second.
+pub async fn wait_purged(cluster: &Cluster, index: u64) -> Result<()> {
+    wait::eventually("the log is purged", START_TIMEOUT, || async {
+        for member in cluster.members.iter().filter(|member| member.is_started()) {
+            let purged = purged_index(member);
+            ensure!(purged > Some(index), "{} purged up to {purged:?}, not {index}", member.name);
+        }
+        Ok(())
+    })
+    .await
+}
+
+fn purged_index(member: &Member) -> Option<u64> {
+    let log = member.log();
+    let line = log.lines().rfind(|line| line.contains("compacted Raft logs"))?;
+    serde_json::from_str::<serde_json::Value>(line).ok()?["compact-index"].as_u64()
 }
