@@ -5,7 +5,7 @@ mod restore;
 mod sites;
 mod status;
 
-use std::{fs, io::Write as _, process::Stdio, sync::Arc};
+use std::{fs, io::Write as _, process::Stdio, sync::Arc, time::Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -262,15 +262,39 @@ fn killed_commands_resume_and_report_compaction() -> Result<()> {
     Ok(())
 }
 
+/// A leader without a quorum sends heartbeats until it is fenced. They must not count afterwards.
+#[test]
+fn fenced_leader_does_not_block_the_fencing_of_its_followers() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    let leader_id = sites.report("r1")?.member_id;
+    eventually_blocking("r1 leads", TIMEOUT, || {
+        let leader = wait_for_production_leader(&sites)?;
+        sites.run(&sites.ctl_args(leader, &format!("move-leader {leader_id:x}")))?;
+        ensure!(sites.report("r1")?.is_leader());
+        Ok(())
+    })?;
+    sites.kill(&EAST)?;
+    sites.wait_leaderless(&WEST)?;
+    let fence = serde_json::to_value(Action::Fence { epoch: 1, ignore_leader: false })?;
+    ensure!(sites.http("r1").post("/tripod/action", &fence)?.status == 200);
+    let fenced_at = Instant::now();
+    eventually_blocking("r2 polls the fenced leader", TIMEOUT, || {
+        let elapsed_ms = u64::try_from(fenced_at.elapsed().as_millis())?;
+        let peers = sites.report("r2")?.peers;
+        let contact = peers.iter().find(|peer| peer.name == "r1").context("no contact")?;
+        ensure!(contact.last_contact_ms.is_some_and(|age_ms| age_ms < elapsed_ms));
+        Ok(())
+    })?;
+    let response = sites.http("r2").post("/tripod/action", &fence)?;
+    ensure!(response.status == 200, "{}", response.text());
+    sites.wait(&WEST[..2], "frozen logs", |report| report.log.is_some())?;
+    sites.run(PROMOTE).map(drop)
+}
+
 #[test]
 fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()> {
     use std::io::BufRead as _;
     let mut sites = Sites::up(&json!({}))?;
-    // If r1 led when it is fenced, the others would count it as a live leader for a while.
-    let preferred = [sites.report("p1")?.member_id, sites.report("p2")?.member_id];
-    sites.wait(&WEST, "the preferred leader", |report| {
-        report.leader().is_some_and(|leader| preferred.contains(&leader))
-    })?;
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
     let seed = sites.report("r1")?.member_id;

@@ -32,6 +32,9 @@ use crate::{
 const FILE: &str = "recovery.json";
 /// Longest wait for a state change before the peers' reports are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the last report of an unreachable leader is trusted. It outlasts the leader's last
+/// heartbeat, because a member closes its client port while it is being fenced.
+const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
 /// The contents of [`FILE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +93,14 @@ struct Polled {
     is_reachable: bool,
     /// The last report, its arrival time and its round-trip time.
     last: Option<(MemberReport, Instant, Duration)>,
+}
+
+impl Polled {
+    /// Returns the last report, unless the peer is unreachable and it is older than `age_max`.
+    fn recent(&self, age_max: Duration) -> Option<&MemberReport> {
+        let (report, at, _) = self.last.as_ref()?;
+        (self.is_reachable || at.elapsed() < age_max).then_some(report)
+    }
 }
 
 /// State shared by the supervisor, the peer pollers and the recovery API.
@@ -335,18 +346,20 @@ impl Recovery {
         }
     }
 
-    /// A leader that has lost its quorum keeps sending heartbeats to the members that it reaches.
-    /// Only its own report shows that it can no longer commit.
+    /// A leader that has lost its quorum keeps sending heartbeats to the members that it reaches,
+    /// and the last one counts for a while after it is fenced. Only its own report shows that it
+    /// can no longer commit.
     fn raft_report(&self, node: &RaftNode) -> RaftReport {
         let mut report = local_raft_report(node);
-        let (leader, term) = (report.leader, report.term);
-        let lacks_quorum = |(peer, ..): &(MemberReport, Instant, Duration)| {
-            let is_leaderless = |raft: &RaftReport| raft.term == term && raft.leader.is_none();
-            Some(peer.member_id) == leader && peer.raft.as_ref().is_some_and(is_leaderless)
+        let leader = report.leader.map(|id| (node.config().cluster_id, id));
+        let is_leaderless = |raft: &RaftReport| raft.term == report.term && raft.leader.is_none();
+        let is_deposed = |peer: &MemberReport| {
+            Some((peer.cluster_id, peer.member_id)) == leader
+                && (peer.is_fenced() || peer.raft.as_ref().is_some_and(is_leaderless))
         };
+        let age_max = REPORT_ELECTION_TIMEOUTS * node.config().election_timeout();
         let peers = self.peers.lock();
-        let mut reachable = peers.values().filter(|polled| polled.is_reachable);
-        if reachable.any(|polled| polled.last.as_ref().is_some_and(lacks_quorum)) {
+        if peers.values().filter_map(|polled| polled.recent(age_max)).any(is_deposed) {
             report.leader = None;
         }
         report
