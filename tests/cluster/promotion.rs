@@ -5,7 +5,7 @@ mod restore;
 mod sites;
 mod status;
 
-use std::{fs, io::Write as _, process::Stdio, sync::Arc, time::Instant};
+use std::{fs, io::Write as _, process::Stdio, sync::Arc};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -275,18 +275,10 @@ fn fenced_leader_does_not_block_the_fencing_of_its_followers() -> Result<()> {
     })?;
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
-    let fence = serde_json::to_value(Action::Fence { epoch: 1, ignore_leader: false })?;
-    ensure!(sites.http("r1").post("/tripod/action", &fence)?.status == 200);
-    let fenced_at = Instant::now();
-    eventually_blocking("r2 polls the fenced leader", TIMEOUT, || {
-        let elapsed_ms = u64::try_from(fenced_at.elapsed().as_millis())?;
-        let peers = sites.report("r2")?.peers;
-        let contact = peers.iter().find(|peer| peer.name == "r1").context("no contact")?;
-        ensure!(contact.last_contact_ms.is_some_and(|age_ms| age_ms < elapsed_ms));
-        Ok(())
-    })?;
-    let response = sites.http("r2").post("/tripod/action", &fence)?;
-    ensure!(response.status == 200, "{}", response.text());
+    let fence = Action::Fence { epoch: 1, ignore_leader: false };
+    ensure!(sites.act("r1", &fence)? == 200);
+    sites.wait_polled(&["r2"], "r1")?;
+    ensure!(sites.act("r2", &fence)? == 200, "r2 still has a leader");
     sites.wait(&WEST[..2], "frozen logs", |report| report.log.is_some())?;
     sites.run(PROMOTE).map(drop)
 }
@@ -301,13 +293,7 @@ fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()>
     let voters = vec![Voter { id: seed, ..Voter::default() }];
     let decision = Decision { epoch: 1, seed, term: 1, voters, ..Decision::default() };
     for action in [Action::Fence { epoch: 1, ignore_leader: true }, Action::Decide(decision)] {
-        let body = serde_json::to_value(action)?;
-        // The port closes briefly when the member stops.
-        eventually_blocking("r1 performs the action", TIMEOUT, || {
-            let response = sites.http("r1").post("/tripod/action", &body)?;
-            ensure!(response.status == 200, "{}", response.text());
-            Ok(())
-        })?;
+        ensure!(sites.act("r1", &action)? == 200, "{action:?}");
     }
     sites.wait(&["r1"], "a frozen log", |report| report.log.is_some())?;
     // The prompt holds the command between its survey and its first action.
@@ -329,9 +315,9 @@ fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()>
 #[test]
 fn failback_repairs_a_promotion_that_was_abandoned_after_fencing() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
-    let fence = |ignore_leader| serde_json::to_value(Action::Fence { epoch: 1, ignore_leader });
-    ensure!(sites.http("r1").post("/tripod/action", &fence(false)?)?.status == 409);
-    ensure!(sites.http("r1").post("/tripod/action", &fence(true)?)?.status == 200);
+    let fence = |ignore_leader| sites.act("r1", &Action::Fence { epoch: 1, ignore_leader });
+    ensure!(fence(false)? == 409);
+    ensure!(fence(true)? == 200);
     sites.kill(&["r1"])?;
     // The fence outlives the process, and the setting that enables fencing.
     let config = fs::read_to_string(sites.path("r1/tripod.yaml"))?;

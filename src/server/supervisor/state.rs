@@ -33,7 +33,8 @@ const FILE: &str = "recovery.json";
 /// Longest wait for a state change before the peers' reports are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the last report of an unreachable leader is trusted. It outlasts the leader's last
-/// heartbeat, because a member closes its client port while it is being fenced.
+/// heartbeat, because a member closes its client port while it is being fenced. If the leader
+/// regains its quorum in that time, its followers report none until this expires or a poll succeeds.
 const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
 /// The contents of [`FILE`].
@@ -438,4 +439,19 @@ fn write(config: &Config, stored: &Stored) -> Result<(), StartError> {
     };
     let action = format!("write {}", dir.join(FILE).display());
     write().map_err(|source| StartError::Io { action, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_of_an_unreachable_peer_expires() {
+        let last = Some((MemberReport::default(), Instant::now(), Duration::ZERO));
+        let mut polled = Polled { is_reachable: false, last };
+        assert!(polled.recent(Duration::from_secs(3600)).is_some());
+        assert!(polled.recent(Duration::ZERO).is_none());
+        polled.is_reachable = true;
+        assert!(polled.recent(Duration::ZERO).is_some());
+    }
 }

@@ -47,7 +47,7 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     fs::rename(sites.path("old-r3/data"), sites.path("r3/data"))?;
     sites.start(&["r3"])?;
     sites.wait(&["r3"], "its old data", |report| report.raft.is_some() && report.epoch == 1)?;
-    sites.wait(&ALL[..6], "a poll of r3", |report| report.reaches("r3"))?;
+    sites.wait_polled(&ALL[..6], "r3")?;
     sites.ctl("p1", "put --durability site after yes")?;
     sites.wait_phase(&ALL[..6], Phase::Serving)?;
     let old = sites.report("r3")?;

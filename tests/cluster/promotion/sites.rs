@@ -7,12 +7,12 @@ use std::{
     net::Ipv4Addr,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod::centers::recovery::{MemberReport, Phase};
+use tripod::centers::recovery::{Action, MemberReport, Phase};
 use tripod_test_support::{http::Http, port::Port, wait::eventually_blocking};
 
 pub(super) const EAST: [&str; 4] = ["p1", "p2", "d1", "d2"];
@@ -137,6 +137,29 @@ impl Sites {
 
     pub(super) fn report(&self, name: &str) -> Result<MemberReport> {
         Ok(serde_json::from_value(self.http(name).get("/tripod/member")?.json()?)?)
+    }
+
+    /// Posts `action` and returns the HTTP status. Retries only if there is no response, because a
+    /// member closes its connections when it is fenced.
+    pub(super) fn act(&self, name: &str, action: &Action) -> Result<u16> {
+        let body = serde_json::to_value(action)?;
+        let post = || self.http(name).post("/tripod/action", &body);
+        Ok(eventually_blocking("a response", TIMEOUT, post)?.status)
+    }
+
+    /// Waits until each of `names` has received a new report from `peer`.
+    pub(super) fn wait_polled(&self, names: &[&str], peer: &str) -> Result<()> {
+        let start = Instant::now();
+        names.iter().try_for_each(|name| {
+            eventually_blocking("a poll", TIMEOUT, || {
+                let elapsed_ms = u64::try_from(start.elapsed().as_millis())?;
+                let peers = self.report(name)?.peers;
+                let contact = peers.iter().find(|contact| contact.name == peer);
+                let age_ms = contact.and_then(|contact| contact.last_contact_ms);
+                ensure!(age_ms.is_some_and(|age_ms| age_ms < elapsed_ms), "{name}: {contact:?}");
+                Ok(())
+            })
+        })
     }
 
     /// Waits until the report of each of `names` satisfies `condition`.
