@@ -80,7 +80,7 @@ fn runbook_finds_deletes_denials_and_administrative_calls() -> Result<()> {
     let runbook = &deployment.runbook;
     runbook.sh(&format!(
         "set -e; kubectl create secret generic one --from-literal=password={PASSWORD}
-         kubectl delete secret one; ! kubectl get secrets --as mallory
+         kubectl delete secret one; if kubectl get secrets --as mallory; then exit 1; fi
          tripod ctl put not-audited value; tripod snapshot save snapshot.db"
     ))?;
     deployment.curl("application", r#"$URL/v3/cluster/member/remove -d '{"ID":"255"}'"#)?;

@@ -286,8 +286,10 @@ async fn missing_or_wrong_key_is_reported_and_destroys_nothing() -> Result<()> {
     member.stop()?;
     assert_eq!(files_with(&plaintext(), &member.data_dir)?, "");
 
+    let logged = member.log().len();
     member.start()?;
-    eventually_blocking("a warning", TIMEOUT, || member.log().find("chmod 600").context("none"))?;
+    let warning = || member.log()[logged..].find("chmod 600").context("none");
+    eventually_blocking("a warning at startup", TIMEOUT, warning)?;
     member.stop()?;
     member.add_flag(format!("--encryption-key-file={}/keys", member.data_dir.display()));
     member.start()?;
