@@ -164,15 +164,20 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
     expect_warnings(0)?;
     render("29d")?;
     expect_warnings(6)?;
-    let status = book.run("tripod center status")?;
-    for text in [
-        "Warning: Certificate operator (CN=root, ",
-        "client-serving, peer-outgoing, peer-serving (CN=m2, ",
-        "of m2 expires in 28 days",
-        "\n  tripod certs renew --dir deploy",
-    ] {
-        ensure!(status.contains(text), "{text}: {status}");
-    }
+    // A member reloads each of its TLS configurations separately.
+    eventually_blocking("the warnings' text", TIMEOUT, || {
+        let status = book.run("tripod center status")?;
+        for text in [
+            "Warning: Certificate operator (CN=root, ",
+            "client-serving, peer-outgoing, peer-serving (CN=m1, ",
+            "client-serving, peer-outgoing, peer-serving (CN=m2, ",
+            "of m2 expires in 28 days",
+            "\n  tripod certs renew --dir deploy",
+        ] {
+            ensure!(status.contains(text), "{text}: {status}");
+        }
+        Ok(())
+    })?;
     let operator = connector(&path("deploy/client"), "member")?;
     let mut https = Https::connect(deployment.address("m1"), &operator)?;
     let page: Value = serde_json::from_str(&https.get("/ui/data")?)?;

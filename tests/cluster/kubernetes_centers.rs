@@ -78,6 +78,19 @@ impl Deployment {
         Ok((deployment, kube))
     }
 
+    /// Waits until `production` leads, as the rendered preference says.
+    async fn wait_for_preferred_leader(&self) -> Result<()> {
+        eventually("production leads", TIMEOUT, || async {
+            let mut http = self.http("production");
+            let status = http.post("/v3/maintenance/status", &json!({}))?.json()?;
+            match &status["leader"] {
+                leader if leader.is_string() && *leader == status["header"]["member_id"] => Ok(()),
+                _ => anyhow::bail!("{status}"),
+            }
+        })
+        .await
+    }
+
     /// Kills the running members, applies `edit` to each config file, and starts all members.
     fn restart_all(&mut self, edit: impl Fn(String) -> String) -> Result<()> {
         while let Some(name) = self.members.keys().next().copied() {

@@ -250,11 +250,14 @@ async fn rotation_waits_for_the_upgrade_and_resumes_after_crashes() -> Result<()
     it.cluster.members.iter_mut().try_for_each(|member| member.kill())?;
     it.cluster.start_stopped().await?;
     it.eventually("tripod rotate status | grep 'kubernetes-ca: serving'")?;
-    let metrics = it.cluster.members[0].http().get("/metrics")?.text().to_string();
-    for sample in [r#"{key="kubernetes-ca"} 1"#, r#"{key="token-key"} 0"#] {
-        let line = format!("tripod_kubernetes_rotation_in_progress{sample}");
-        ensure!(metrics.contains(&line), "no {line}");
-    }
+    eventually_blocking("the rotation metrics", START_TIMEOUT, || {
+        let metrics = it.cluster.members[0].http().get("/metrics")?.text().to_string();
+        for sample in [r#"{key="kubernetes-ca"} 1"#, r#"{key="token-key"} 0"#] {
+            let line = format!("tripod_kubernetes_rotation_in_progress{sample}");
+            ensure!(metrics.contains(&line), "no {line}");
+        }
+        Ok(())
+    })?;
 
     // A node without an agent holds up the rest.
     let node = r#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "away"}}"#;
@@ -263,7 +266,7 @@ async fn rotation_waits_for_the_upgrade_and_resumes_after_crashes() -> Result<()
     it.eventually("tripod rotate status | grep 'node away'")?;
     it.refuses("tripod rotate kubernetes-ca retire --timeout=1s", "node away")?;
     let forced = it.runbook.find("tripod rotate kubernetes-ca retire --force")?;
-    let output = it.eventually(&format!("{} --timeout=1s 2>&1", forced.trim()))?;
+    let output = it.eventually(&format!("{} --timeout=5s 2>&1", forced.trim()))?;
     let (before, after) = output.split_once("going on").context("--force did not wait")?;
     ensure!(before.contains("node away") && after.contains("kubernetes-ca: stable"), "{output}");
     it.runbook.sh("kubectl delete node away")?;

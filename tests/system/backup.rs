@@ -33,7 +33,7 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> Result<bool>) ->
 
 /// Waits until a counter has grown by `count`.
 fn wait_for_more(http: impl Fn() -> Http, name: &str, count: u64) -> Result<()> {
-    let before = metric(http(), name)?;
+    let before = eventually_blocking(name, TIMEOUT, || metric(http(), name))?;
     wait_until(name, || Ok(metric(http(), name)? >= before + count))
 }
 

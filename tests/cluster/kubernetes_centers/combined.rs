@@ -5,7 +5,7 @@ mod webhooks;
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod_test_support::{http::HttpResponse, kube::Kube, wait::eventually};
 
@@ -182,19 +182,6 @@ impl Cluster {
         ensure!(revisions.iter().collect::<BTreeSet<_>>().len() == 1, "{group}: {revisions:?}");
         Ok(())
     }
-
-    /// Waits until `production` leads, as the rendered preference says.
-    async fn wait_for_preferred_leader(&self) -> Result<()> {
-        eventually("production leads", TIMEOUT, || async {
-            let mut http = self.deployment.http("production");
-            let status = http.post("/v3/maintenance/status", &json!({}))?.json()?;
-            match &status["leader"] {
-                leader if leader.is_string() && *leader == status["header"]["member_id"] => Ok(()),
-                _ => bail!("{status}"),
-            }
-        })
-        .await
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,7 +196,7 @@ async fn features_work_together_across_leader_change_restart_and_safe_mode() -> 
     for group in ["before", "after"] {
         cluster.add_to_group("production", group, &[0, 1]).await?;
     }
-    cluster.wait_for_preferred_leader().await?;
+    cluster.deployment.wait_for_preferred_leader().await?;
     cluster.check_unbound("remote", "before").await?;
     let since = cluster.check_unbound("remote", "after").await?;
     cluster.add_to_group("production", "before", &[2]).await?;

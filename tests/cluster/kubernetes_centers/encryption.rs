@@ -17,6 +17,8 @@ const SECRET_COUNT: usize = 300;
 #[tokio::test]
 async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() -> Result<()> {
     let (mut deployment, kube) = Deployment::start("site").await?;
+    // A write that is in flight during the leadership transfer may time out.
+    deployment.wait_for_preferred_leader().await?;
     let api = deployment.api("production");
     let create =
         async |index| kube.call_at(api, "POST", SECRETS, &secret(&format!("s{index}"))).await;
@@ -48,16 +50,15 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     refuse(&book.find("tripod encryption retire-key")?, "it is the write key")?;
 
     deployment.spawn("recovery")?;
-    eventually_blocking("a partial rotation", TIMEOUT, || {
+    let left = eventually_blocking("a partial rotation", TIMEOUT, || {
         let count =
             |state| metric(deployment.http("production"), &format!("values{{state={state:?}}}"));
-        ensure!(count("old_key")? > 0 && count("current")? > 0);
-        Ok(())
+        let left = count("old_key")?;
+        ensure!(left > 0 && count("current")? > 0);
+        Ok(left)
     })?;
-    let left = metric(deployment.http("production"), "values{state=\"old_key\"}")?;
     deployment.restart_all(|config| config)?;
     eprintln!("killed all members with {left} values left");
-    ensure!(left > 0, "the rotation was not interrupted");
     assert!(book.run("tripod encryption status --dir")?.contains("safe to retire"));
     assert!(book.run("tripod encryption retire-key")?.contains("Older backups still need"));
     book.run("tripod center render")?;
@@ -65,6 +66,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     assert!(remote_keys.get(old_key).is_none());
 
     // The promoted site restarts with only the new key.
+    deployment.wait_for_preferred_leader().await?;
     check_secret(&kube, api, "s0").await?;
     kube.call_at(api, "POST", SECRETS, &secret("last")).await?;
     CENTERS.iter().try_for_each(|(name, ..)| deployment.kill(name))?;

@@ -32,7 +32,8 @@ pub async fn fingerprint(client: &Client, revision: i64) -> Result<(u32, usize)>
     Ok((hash, client.events(2, revision).await?.len()))
 }
 
-/// Returns the leader's Raft index, which marks where the log of a member that just stopped ends.
+/// Returns the leader's commit index. On an idle cluster, the log of a member that has just stopped
+/// ends no later.
 pub async fn raft_index(cluster: &Cluster) -> Result<u64> {
     Ok(cluster.members[cluster.leader().await?].client().status().await?.raft_index)
 }

@@ -48,13 +48,19 @@ async fn follower_takes_over_from_one_that_is_killed_while_writing() -> Result<(
     cluster.start_stopped().await?;
     let leader = cluster.leader().await?;
     fill(&cluster.members[leader].client(), 4, b'a').await?;
-    wait_until("a backup", || Ok((0..3).any(|index| !files(&dir(index), ".db").is_empty())))?;
-    let first = (0..3).find(|index| !files(&dir(*index), ".db").is_empty()).context("none")?;
-    ensure!(first != leader, "the leader took a backup");
-    let second = 3 - leader - first;
+    let mut followers = Vec::new();
+    for index in (0..3).filter(|index| *index != leader) {
+        let header = cluster.members[index].client().status().await?.header;
+        followers.push((header.context("no header")?.member_id, index));
+    }
+    followers.sort_unstable();
+    let (first, second) = (followers[0].1, followers[1].1);
+    // The follower with the lower ID is preferred. Others may take backups until it has started.
+    wait_for_more(|| cluster.members[first].http(), SUCCESSES, 1)?;
+    let (leader_files, second_files) = (files(&dir(leader), ""), files(&dir(second), ""));
     fs::write(dir(first).join("notes.db"), "not a backup")?;
     wait_for_more(|| cluster.members[first].http(), SUCCESSES, 3)?;
-    ensure!(files(&dir(second), "").is_empty(), "two members took backups");
+    ensure!(files(&dir(second), "") == second_files, "two members took backups");
 
     wait_until("a backup is in progress", || {
         cluster.members[first].pause()?;
@@ -72,7 +78,7 @@ async fn follower_takes_over_from_one_that_is_killed_while_writing() -> Result<(
         cli(&format!("backup verify --all --target {}", dir(first).display()))?;
     ensure!(is_intact, "{output}");
     wait_for_more(|| cluster.members[second].http(), SUCCESSES, 1)?;
-    ensure!(files(&dir(leader), "").is_empty(), "the leader took a backup");
+    ensure!(files(&dir(leader), "") == leader_files, "the leader took a backup");
     cluster.start_stopped().await?;
     wait_until("the partial file is removed", || Ok(!dir(first).join(&part[0]).exists()))?;
     cluster.close()
