@@ -447,10 +447,11 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     ensure!(value.trim() == "world", "after a restart: {value}");
     let mut drill = cluster.command("center drill recovery --fault kill --seconds 60");
     let drill = drill.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    wait_for_lost_center(&cluster)?;
+    let lost = wait_for_lost_center(&cluster);
     cluster.stop()?;
     let output = drill.wait_with_output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    lost.with_context(|| format!("the drill printed: {stderr}"))?;
     ensure!(
         !output.status.success() && stderr.contains("'tripod center up' has exited"),
         "{stderr}"

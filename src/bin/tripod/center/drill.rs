@@ -36,6 +36,8 @@ const WARMUP: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(10);
 /// How long to wait for leadership to return to the preferred center.
 const FAILBACK_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a member may be without a leader before the drill counts it as down.
+const ELECTION_GRACE: Duration = Duration::from_secs(5);
 /// Interval between status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Prefix of the keys written during a drill.
@@ -127,7 +129,7 @@ impl Writer {
 /// Runs the drill.
 pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let manifest = render::load_manifest(&args.dir)?;
-    let serving = status::serving_members(&manifest, &args.dir).await?;
+    let serving = wait_for_members(&manifest, args).await?;
     let outcome = check_drill(&manifest, args, &serving)?;
     let preferred_leader =
         Plan::simulate(&manifest, &[]).leader.context("the manifest has voters")?;
@@ -250,6 +252,19 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
          member logs"
     );
     Ok(())
+}
+
+/// Returns the members that have a leader. Healthy members briefly have none during a leadership
+/// transfer, so this waits up to [`ELECTION_GRACE`] for all of them.
+async fn wait_for_members(manifest: &Manifest, args: &DrillArgs) -> anyhow::Result<Vec<String>> {
+    let started = Instant::now();
+    loop {
+        let serving = status::serving_members(manifest, &args.dir).await?;
+        if serving.len() == manifest.members().count() || started.elapsed() >= ELECTION_GRACE {
+            return Ok(serving);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the planned outcome of the drill, or an error if it would stop all writes.
