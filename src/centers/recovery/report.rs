@@ -147,6 +147,9 @@ impl MemberReport {
 pub struct RaftReport {
     /// The leader, if there was contact with it within two election timeouts and it has a quorum.
     pub leader: Option<u64>,
+    /// Whether this member won `term` but has lost contact with a quorum. A candidate also has no
+    /// leader, but has not lost a quorum. Earlier builds do not report this.
+    pub has_lost_quorum: Option<bool>,
     /// The current term.
     pub term: u64,
     /// The index of the last log entry.

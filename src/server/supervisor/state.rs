@@ -353,10 +353,8 @@ impl Recovery {
     fn raft_report(&self, node: &RaftNode) -> RaftReport {
         let mut report = local_raft_report(node);
         let leader = report.leader.map(|id| (node.config().cluster_id, id));
-        let is_leaderless = |raft: &RaftReport| raft.term == report.term && raft.leader.is_none();
         let is_deposed = |peer: &MemberReport| {
-            Some((peer.cluster_id, peer.member_id)) == leader
-                && (peer.is_fenced() || peer.raft.as_ref().is_some_and(is_leaderless))
+            Some((peer.cluster_id, peer.member_id)) == leader && cannot_commit(peer, report.term)
         };
         let age_max = REPORT_ELECTION_TIMEOUTS * node.config().election_timeout();
         let peers = self.peers.lock();
@@ -382,6 +380,15 @@ impl Recovery {
     }
 }
 
+/// Returns whether the report of the leader of `term` shows that it can no longer commit. The
+/// report may predate its election.
+fn cannot_commit(leader: &MemberReport, term: u64) -> bool {
+    let has_lost_quorum = |raft: &RaftReport| {
+        raft.term == term && raft.has_lost_quorum.unwrap_or(raft.leader.is_none())
+    };
+    leader.is_fenced() || leader.raft.as_ref().is_some_and(has_lost_quorum)
+}
+
 pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     let (status, leader) = (node.status(), node.confirmed_leader());
     let state = node.state().read();
@@ -393,6 +400,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     RaftReport {
         cluster_version: node.cluster_version(),
         leader,
+        has_lost_quorum: Some(status.leader == Some(status.node_id) && leader.is_none()),
         term: status.term,
         last_log_index: status.last_log_index,
         applied_index: status.applied_index,
@@ -444,6 +452,18 @@ fn write(config: &Config, stored: &Stored) -> Result<(), StartError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn report_of_a_candidate_does_not_depose_it_after_it_wins() {
+        let leaderless = |has_lost_quorum| {
+            let raft = RaftReport { term: 2, has_lost_quorum, ..RaftReport::default() };
+            MemberReport { raft: Some(raft), ..MemberReport::default() }
+        };
+        assert!(!cannot_commit(&leaderless(Some(false)), 2));
+        assert!(cannot_commit(&leaderless(Some(true)), 2));
+        assert!(!cannot_commit(&leaderless(Some(true)), 3), "it was elected again");
+        assert!(cannot_commit(&leaderless(None), 2), "an earlier build");
+    }
 
     #[test]
     fn report_of_an_unreachable_peer_expires() {
