@@ -315,6 +315,9 @@ fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()>
 #[test]
 fn failback_repairs_a_promotion_that_was_abandoned_after_fencing() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
+    // r1 has no leader for a moment while leadership moves to the preferred center.
+    let leader_id = sites.report(wait_for_production_leader(&sites)?)?.member_id;
+    sites.wait(&WEST, "the preferred leader", |report| report.leader() == Some(leader_id))?;
     let fence = |ignore_leader| sites.act("r1", &Action::Fence { epoch: 1, ignore_leader });
     ensure!(fence(false)? == 409);
     ensure!(fence(true)? == 200);

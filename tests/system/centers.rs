@@ -393,13 +393,16 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let mut cluster = CenterCluster::start(dir.path(), example())?;
-    let status =
-        eventually_blocking("a healthy cluster", TIMEOUT, || cluster.run_ok("center status"))?;
-    ensure!(
-        status.matches("follower").count() == 4 && status.matches("learner").count() == 2,
-        "{status}"
-    );
-    ensure!(status.contains("RPO if site shanghai fails now"), "{status}");
+    // The RPO is missing if leadership moves while the command runs.
+    eventually_blocking("a healthy cluster", TIMEOUT, || {
+        let status = cluster.run_ok("center status")?;
+        ensure!(
+            status.matches("follower").count() == 4 && status.matches("learner").count() == 2,
+            "{status}"
+        );
+        ensure!(status.contains("RPO if site shanghai fails now"), "{status}");
+        Ok(())
+    })?;
     cluster.run_ok("ctl put hello world")?;
     cluster.wait_for_site_durability()?;
     check_browser_login(&cluster)?;

@@ -102,7 +102,10 @@ fn status_orders_restarts_and_waits_for_the_previous_member() -> Result<()> {
     let member = &console["assessment"]["members"][0];
     ensure!(member["buildVersion"] == tripod::version::TRIPOD && member["formatVersion"] == 2);
     sites.kill(&["r2"])?;
-    sites.refuse("center status --safe-to-restart r3", "r2 must be up and caught up first")?;
+    // The reason differs while leadership moves to the preferred center.
+    eventually_blocking("a refusal", TIMEOUT, || {
+        sites.refuse("center status --safe-to-restart r3", "r2 must be up and caught up first")
+    })?;
     sites.start(&["r2"])?;
     eventually_blocking("r3", TIMEOUT, || sites.run("center status --safe-to-restart r3")).map(drop)
 }
