@@ -50,15 +50,16 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     refuse(&book.find("tripod encryption retire-key")?, "it is the write key")?;
 
     deployment.spawn("recovery")?;
-    let left = eventually_blocking("a partial rotation", TIMEOUT, || {
+    eventually_blocking("a partial rotation", TIMEOUT, || {
         let count =
             |state| metric(deployment.http("production"), &format!("values{{state={state:?}}}"));
-        let left = count("old_key")?;
-        ensure!(left > 0 && count("current")? > 0);
-        Ok(left)
+        ensure!(count("old_key")? > 0 && count("current")? > 0);
+        Ok(())
     })?;
+    let left = metric(deployment.http("production"), "values{state=\"old_key\"}")?;
     deployment.restart_all(|config| config)?;
     eprintln!("killed all members with {left} values left");
+    ensure!(left > 0, "the rotation was not interrupted");
     assert!(book.run("tripod encryption status --dir")?.contains("safe to retire"));
     assert!(book.run("tripod encryption retire-key")?.contains("Older backups still need"));
     book.run("tripod center render")?;

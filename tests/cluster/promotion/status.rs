@@ -103,9 +103,15 @@ fn status_orders_restarts_and_waits_for_the_previous_member() -> Result<()> {
     ensure!(member["buildVersion"] == tripod::version::TRIPOD && member["formatVersion"] == 2);
     sites.kill(&["r2"])?;
     // The reason differs while leadership moves to the preferred center.
-    eventually_blocking("a refusal", TIMEOUT, || {
-        sites.refuse("center status --safe-to-restart r3", "r2 must be up and caught up first")
+    let result = eventually_blocking("a refusal", TIMEOUT, || {
+        match sites.run("center status --safe-to-restart r3") {
+            Err(error) if !error.to_string().contains("r2 must be up and caught up first") => {
+                Err(error)
+            }
+            result => Ok(result),
+        }
     })?;
+    ensure!(result.is_err(), "r3 is safe to restart while r2 is down");
     sites.start(&["r2"])?;
     eventually_blocking("r3", TIMEOUT, || sites.run("center status --safe-to-restart r3")).map(drop)
 }

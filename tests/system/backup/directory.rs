@@ -55,9 +55,9 @@ async fn follower_takes_over_from_one_that_is_killed_while_writing() -> Result<(
     }
     followers.sort_unstable();
     let (first, second) = (followers[0].1, followers[1].1);
-    // The follower with the lower ID is preferred. Others may take backups until it has started.
+    // The follower with the lower ID is preferred. The other may take backups until it has started.
     wait_for_more(|| cluster.members[first].http(), SUCCESSES, 1)?;
-    let (leader_files, second_files) = (files(&dir(leader), ""), files(&dir(second), ""));
+    let second_files = files(&dir(second), "");
     fs::write(dir(first).join("notes.db"), "not a backup")?;
     wait_for_more(|| cluster.members[first].http(), SUCCESSES, 3)?;
     ensure!(files(&dir(second), "") == second_files, "two members took backups");
@@ -78,7 +78,7 @@ async fn follower_takes_over_from_one_that_is_killed_while_writing() -> Result<(
         cli(&format!("backup verify --all --target {}", dir(first).display()))?;
     ensure!(is_intact, "{output}");
     wait_for_more(|| cluster.members[second].http(), SUCCESSES, 1)?;
-    ensure!(files(&dir(leader), "") == leader_files, "the leader took a backup");
+    ensure!(files(&dir(leader), "").is_empty(), "the leader took a backup");
     cluster.start_stopped().await?;
     wait_until("the partial file is removed", || Ok(!dir(first).join(&part[0]).exists()))?;
     cluster.close()
