@@ -63,6 +63,8 @@ pub mod encryption;
 #[doc(hidden)]
 pub mod etcd;
 #[doc(hidden)]
+pub mod fs;
+#[doc(hidden)]
 pub mod metrics;
 #[doc(hidden)]
 pub mod net;

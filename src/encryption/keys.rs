@@ -4,7 +4,6 @@
 //! and a damaged line is detected.
 
 use std::{
-    error::Error as _,
     fmt, fs,
     io::{self, Read as _},
     path::{Path, PathBuf},
@@ -18,7 +17,7 @@ use ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::net::tls;
+use crate::fs::replace_file;
 
 /// Maximum size of a key file, which is enough for a thousand keys.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -210,10 +209,10 @@ impl KeyFile {
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
         // Replaces the target of a symbolic link, not the link.
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        tls::replace_file(&target, self.text.as_bytes(), 0o600).map_err(|error| KeyFileError {
+        replace_file(&target, self.text.as_bytes(), 0o600).map_err(|error| KeyFileError {
             action: "write",
             path: path.to_owned(),
-            cause: error.source().unwrap_or(&error).to_string(),
+            cause: error.source.to_string(),
         })
     }
 }

@@ -55,7 +55,6 @@ pub use cert_info::{CertInfo, read_cert_info};
 pub use client::{Connector, Trust};
 pub use crl::revoked_serials;
 pub use distrust::TrustedStream;
-pub use files::replace_file;
 pub use generate::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject};
 pub use half_open::HANDSHAKES_MAX;
 pub use inventory::{CertificateReport, CertificateSource, CertificateStatus, Inventory};
@@ -138,6 +137,12 @@ pub enum Error {
     /// Certificate generation failed.
     #[error("failed to generate certificate: {0}")]
     Generate(String),
+}
+
+impl From<crate::fs::Error> for Error {
+    fn from(error: crate::fs::Error) -> Self {
+        Self::Io { action: error.action, path: error.path, source: error.source }
+    }
 }
 
 impl Error {

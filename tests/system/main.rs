@@ -6,6 +6,7 @@ mod backup;
 mod centers;
 mod deployed_benchmark;
 mod disk;
+mod durable_files;
 mod interrupted_startup;
 mod leader_faults;
 mod link_faults;

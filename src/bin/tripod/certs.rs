@@ -19,6 +19,7 @@ use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
 use tripod::{
     centers::planning::lifetime::Lifetime,
+    fs::replace_file,
     net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials},
 };
 
@@ -248,10 +249,7 @@ fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
     }
     let serials: Vec<String> = serials.into_iter().collect();
     let crl = issuer.revoke(&serials, now, now + args.days * DAY_SECS)?;
-    let temp_path = out.with_extension("tmp");
-    fs::write(&temp_path, crl)
-        .and_then(|()| fs::rename(&temp_path, &out))
-        .with_context(|| format!("cannot write {}", out.display()))?;
+    replace_file(&out, crl.as_bytes(), 0o644)?;
     let serials = serials.join(" ");
     Ok(format!(
         "{0}: revokes {serials}\nPass it to each member with --client-crl-file {0}",

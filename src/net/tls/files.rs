@@ -1,4 +1,4 @@
-//! Reading and writing PEM files.
+//! Reading PEM files.
 
 use std::{
     fs,
@@ -100,38 +100,6 @@ pub(super) fn root_store(path: &Path) -> Result<RootCertStore, Error> {
             .map_err(|error| invalid_file(path, format!("invalid CA certificate: {error}")))?;
     }
     Ok(store)
-}
-
-/// Creates and syncs a file. Fails if it already exists.
-pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
-    use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
-    let write = || {
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-        file.write_all(bytes)?;
-        file.sync_all()
-    };
-    write().map_err(|source| Error::Io { action: "create", path: path.to_owned(), source })
-}
-
-/// Creates or replaces a file atomically and durably. A replaced file keeps its owner.
-///
-/// # Errors
-/// Returns [`Error::Io`] if the file or its directory cannot be written.
-pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
-    use std::os::unix::fs::{MetadataExt as _, chown};
-    let mut part = path.to_owned();
-    part.as_mut_os_string().push(".part");
-    // An interrupted call may have left it behind.
-    let _ = fs::remove_file(&part);
-    write_new(&part, bytes, mode)?;
-    if let Ok(old) = fs::metadata(path) {
-        // Only root can give a file away, and only root needs to.
-        let _ = chown(&part, Some(old.uid()), Some(old.gid()));
-    }
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::rename(&part, path)
-        .and_then(|()| fs::File::open(dir)?.sync_all())
-        .map_err(|source| Error::Io { action: "replace", path: path.to_owned(), source })
 }
 
 /// Loads the system's root CAs.

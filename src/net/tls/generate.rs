@@ -12,6 +12,7 @@ use rcgen::{
 use time::OffsetDateTime;
 
 use super::{Error, files, suites};
+use crate::fs::{replace_file, write_new};
 
 const KEY_MODE: u32 = 0o600;
 const CERT_MODE: u32 = 0o644;
@@ -58,8 +59,8 @@ impl CertKeyPair {
     /// # Errors
     /// Returns [`Error::Io`] if a file exists or cannot be written.
     pub fn write(&self, cert_file: &Path, key_file: &Path) -> Result<(), Error> {
-        files::write_new(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
-        files::write_new(cert_file, self.cert_pem.as_bytes(), CERT_MODE)
+        write_new(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
+        Ok(write_new(cert_file, self.cert_pem.as_bytes(), CERT_MODE)?)
     }
 
     /// Reads a certificate chain and its key.
@@ -81,12 +82,12 @@ impl CertKeyPair {
     pub fn replace(&self, cert_file: &Path, key_file: &Path) -> Result<(), Error> {
         if let Ok(old_keys) = fs::read(key_file) {
             let both = [self.key_pem.as_bytes(), b"\n", &old_keys].concat();
-            files::replace_file(key_file, &both, KEY_MODE)?;
-            files::replace_file(cert_file, self.cert_pem.as_bytes(), CERT_MODE)?;
-            return files::replace_file(key_file, self.key_pem.as_bytes(), KEY_MODE);
+            replace_file(key_file, &both, KEY_MODE)?;
+            replace_file(cert_file, self.cert_pem.as_bytes(), CERT_MODE)?;
+            return Ok(replace_file(key_file, self.key_pem.as_bytes(), KEY_MODE)?);
         }
-        files::replace_file(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
-        files::replace_file(cert_file, self.cert_pem.as_bytes(), CERT_MODE)
+        replace_file(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
+        Ok(replace_file(cert_file, self.cert_pem.as_bytes(), CERT_MODE)?)
     }
 }
 

@@ -2,9 +2,8 @@
 
 use std::{
     fs, io,
-    io::Write as _,
     net::{Ipv4Addr, SocketAddr},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -14,6 +13,7 @@ use tripod_control_plane::ca::CertAndKey;
 
 use crate::{
     config::Config,
+    fs::replace_file,
     net::tls::{self, Acceptor, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Settings},
 };
 
@@ -81,21 +81,18 @@ impl Files {
             .all(|(name, server)| existing.contains(name) && existing.contains(server));
         let renewed = renew_kubeconfig(&existing, &old_ca, ca, admin).filter(|_| has_contexts);
         let text = renewed.unwrap_or_else(|| kubeconfig(&self.contexts, ca, admin));
-        let write = || -> io::Result<()> {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-            write_private(
-                &self.dir.join(SERVER),
-                &format!("{}{}", server.certificate, server.key),
-            )?;
-            write_private(&self.dir.join(CA), ca)?;
-            write_private(&self.dir.join(KUBECONFIG), &text)?;
-            // Earlier releases wrote these, and do so again after a rollback.
-            for name in ["server.crt", "server.key"] {
-                let _ = fs::remove_file(self.dir.join(name));
-            }
-            fs::File::open(&self.dir)?.sync_all()
-        };
-        write().map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))
+        let failed = |error: io::Error| format!("cannot write to {}: {error}", self.dir.display());
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(failed)?;
+        let server = format!("{}{}", server.certificate, server.key);
+        for (name, text) in [(SERVER, server.as_str()), (CA, ca), (KUBECONFIG, text.as_str())] {
+            replace_file(&self.dir.join(name), text.as_bytes(), 0o600)
+                .map_err(|error| failed(error.source))?;
+        }
+        // Earlier releases wrote these, and do so again after a rollback.
+        for name in ["server.crt", "server.key"] {
+            let _ = fs::remove_file(self.dir.join(name));
+        }
+        Ok(())
     }
 }
 
@@ -143,16 +140,6 @@ fn renew_kubeconfig(text: &str, old_ca: &str, ca: &str, admin: &CertAndKey) -> O
         renewed.extend([field, ": ", STANDARD.encode(pem).as_str(), "\n"]);
     }
     (is_replaced == [true; 3]).then_some(renewed)
-}
-
-/// Atomically writes a file with mode 0600.
-fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    let temp = path.with_extension("new");
-    let _ = fs::remove_file(&temp);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(temp, path)
 }
 
 /// Renders a kubeconfig with embedded credentials, and a cluster for each context.

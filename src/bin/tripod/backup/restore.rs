@@ -20,7 +20,7 @@ use tripod::{
     bench::output::print_line,
     centers::planning::{deploy, manifest::Manifest},
     encryption::{KeyFile, key_id},
-    net::tls::replace_file,
+    fs::replace_file,
     server::restore::{ClusterRestore, default_bump},
 };
 use tripod_storage::{
@@ -245,8 +245,7 @@ fn replace(dir: &Path, names: &[&str], aside: &Path, id: u64) -> anyhow::Result<
             rename(&data, &aside.join(name))?;
         }
         rename(&staging.join(name), &data)?;
-        let script = dir.join(name).join(SCRIPT_FILE);
-        fs::write(&script, SCRIPT).with_context(|| format!("cannot write {}", script.display()))?;
+        replace_file(&dir.join(name).join(SCRIPT_FILE), SCRIPT.as_bytes(), 0o644)?;
     }
     fs::remove_dir(staging)?;
     fs::remove_file(&marker)?;

@@ -1,10 +1,12 @@
 //! Copies the S3 credentials and CA that the manifest names into the output of `render`.
 
-use std::{fs, io::Write as _, path::Path};
+use std::{fs, path::Path};
 
 use anyhow::Context as _;
-use tripod::centers::planning::{backup, manifest::Manifest};
-use tripod_storage::disk::create_private_file;
+use tripod::{
+    centers::planning::{backup, manifest::Manifest},
+    fs::replace_file,
+};
 
 /// The name and content of each copy.
 pub(super) struct BackupFiles(Vec<(&'static str, Vec<u8>)>);
@@ -21,11 +23,7 @@ impl BackupFiles {
     /// Replaces the copies in `dir` atomically. Only the owner can read them.
     pub(super) fn write(&self, dir: &Path) -> anyhow::Result<()> {
         for (name, bytes) in &self.0 {
-            let (path, part) = (dir.join(name), dir.join(format!("{name}.part")));
-            create_private_file(&part)
-                .and_then(|mut file| file.write_all(bytes))
-                .and_then(|()| fs::rename(&part, &path))
-                .with_context(|| format!("cannot write {}", path.display()))?;
+            replace_file(&dir.join(name), bytes, 0o600)?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -19,7 +19,8 @@ use tripod::{
         deploy::{CA_FILE, CERT_FILE, KEY_FILE},
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
     },
-    net::tls::{CertKeyPair, CertificateAuthority, Subject, replace_file},
+    fs::replace_file,
+    net::tls::{CertKeyPair, CertificateAuthority, Subject},
 };
 
 use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
@@ -76,7 +77,7 @@ pub(super) fn write(
         backup_files.write(&member_dir)?;
         write_keys(&member_dir)?;
         for (name, text) in &machine.files {
-            write_atomic(&member_dir.join(name), text)?;
+            replace_file(&member_dir.join(name), text.as_bytes(), 0o644)?;
         }
         if let Some(ca) = &ca {
             let hosts = vec![machine.address.to_string()];
@@ -100,11 +101,12 @@ pub(super) fn write(
         if let Some(ca) = &ca {
             ensure_certificate(ca, lifetime_s, &client_dir, role, common_name, Vec::new())?;
         }
-        write_atomic(&client_dir.join(ENV_FILE), &client_env(manifest, &client_dir)?)?;
+        let env = client_env(manifest, &client_dir)?;
+        replace_file(&client_dir.join(ENV_FILE), env.as_bytes(), 0o644)?;
     }
     backup_files.write(&dir.join(CLIENT_DIR))?;
     // Written last, to mark the directory as complete.
-    write_atomic(&dir.join(MANIFEST_FILE), text)
+    Ok(replace_file(&dir.join(MANIFEST_FILE), text.as_bytes(), 0o644)?)
 }
 
 /// Returns deployment instructions for the operator.
@@ -320,15 +322,6 @@ fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir)
         .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)))
         .with_context(|| format!("failed to create directory {}", dir.display()))
-}
-
-/// Replaces a file atomically.
-fn write_atomic(path: &Path, text: &str) -> anyhow::Result<()> {
-    let mut temp_path: PathBuf = path.to_owned();
-    temp_path.as_mut_os_string().push(".part");
-    fs::write(&temp_path, text)
-        .and_then(|()| fs::rename(&temp_path, path))
-        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use tripod::{
     centers::{assessment::EXPIRY_WARNING_S, planning::deploy::CA_FILE},
-    net::tls::{CertInfo, CertKeyPair, CertificateAuthority, replace_file},
+    fs::replace_file,
+    net::tls::{CertInfo, CertKeyPair, CertificateAuthority},
 };
 use x509_parser::pem::Pem;
 

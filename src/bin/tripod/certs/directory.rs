@@ -13,7 +13,8 @@ use tripod::{
         lifetime::Lifetime,
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest},
     },
-    net::tls::{BACKDATE_S, CertInfo, CertKeyPair, Subject, replace_file, revoked_serials},
+    fs::replace_file,
+    net::tls::{BACKDATE_S, CertInfo, CertKeyPair, Subject, revoked_serials},
 };
 
 use super::{

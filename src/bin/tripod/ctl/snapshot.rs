@@ -1,7 +1,7 @@
 //! The `snapshot save`, `status` and `restore` commands.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::Write as _,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -13,6 +13,7 @@ use tripod::{
     bench::Progress,
     config::{Config, duration},
     etcd::proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
+    fs::rename_synced,
     server::restore::{RestoreOptions, file_status, restore},
 };
 use tripod_storage::{disk::create_private_file, etcd::RevisionBump};
@@ -59,8 +60,7 @@ pub(super) async fn save(
             return Err(Exit { code: INTERRUPTED, ..exit });
         }
     };
-    let renamed = fs::rename(&temp_path, path).and_then(|()| sync_parent(path));
-    renamed.map_err(|error| {
+    rename_synced(&temp_path, path).map_err(|error| {
         Exit::new(FAILED, format!("could not rename {} ({error})", temp_path.display()))
     })?;
     let elapsed = duration::format(started.elapsed());
@@ -111,11 +111,6 @@ async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit>
     }
     file.sync_all().map_err(io_error("sync"))?;
     Ok((received, version))
-}
-
-fn sync_parent(path: &Path) -> std::io::Result<()> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// Runs a subcommand that needs no server. Returns `None` for any other.
