@@ -4,5 +4,6 @@
 
 pub mod frontend;
 pub mod peer;
+pub(crate) mod stream;
 pub mod tls;
 pub mod transport;

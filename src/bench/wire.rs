@@ -14,11 +14,11 @@
 mod fields;
 mod h2;
 mod http1;
-mod stream;
 
 pub(crate) use h2::{GrpcCodec, MESSAGE_PREFIX_BYTES};
 pub(crate) use http1::JsonCodec;
-pub(crate) use stream::Stream;
+
+pub(crate) use crate::net::stream::Stream;
 
 /// The reason a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]

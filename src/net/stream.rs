@@ -1,4 +1,4 @@
-//! The benchmark's transport: plain TCP or TLS.
+//! An outgoing TCP connection with optional TLS.
 
 use std::{
     io,
