@@ -1,8 +1,9 @@
-//! Networking: listeners, TLS, HTTP and gRPC framing, and peer connections.
+//! Networking: listeners, TLS, HTTP and gRPC framing, and outgoing connections.
 //!
 //! These modules are independent of the etcd and Kubernetes APIs that are served over them.
 
 pub mod frontend;
+pub(crate) mod http_client;
 pub mod peer;
 pub(crate) mod stream;
 pub mod tls;

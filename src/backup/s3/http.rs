@@ -3,24 +3,19 @@
 //! A signed URL contains the access key ID, and an error response may repeat it. Errors therefore
 //! include neither, only the status and S3's error code.
 
-use std::{io, path::Path, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{Method, Response, StatusCode, Uri, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, Response, StatusCode, Uri, header};
 use rusty_s3::Bucket;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    runtime::Runtime,
-    task::JoinSet,
-    time::timeout,
-};
+use tokio::{runtime::Runtime, time::timeout};
 
 use crate::{
     backup::Error,
-    net::tls::{Connector, Settings, Trust},
+    net::{
+        http_client::{Connection, read_body},
+        tls::{Connector, Settings, Trust},
+    },
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,9 +52,9 @@ impl Request {
 
 /// A client of one endpoint. Each request has its own connection.
 pub(super) struct Http {
-    host: String,
-    port: u16,
-    tls: Option<Connector>,
+    /// `host:port`.
+    authority: String,
+    tls: Option<Arc<Connector>>,
     runtime: Runtime,
 }
 
@@ -70,10 +65,11 @@ impl Http {
         let trust = if is_system { Trust::System } else { Trust::File(ca_file.to_owned()) };
         let tls = (url.scheme() == "https").then(|| Connector::new(Settings::default(), trust));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let tls = tls.transpose().map_err(|error| Error::Settings(error.display_chain()))?;
+        let host = url.host_str().unwrap_or_default();
         Ok(Self {
-            host: url.host_str().unwrap_or_default().to_owned(),
-            port: url.port_or_known_default().unwrap_or_default(),
-            tls: tls.transpose().map_err(|error| Error::Settings(error.display_chain()))?,
+            authority: format!("{host}:{}", url.port_or_known_default().unwrap_or_default()),
+            tls: tls.map(Arc::new),
             runtime: runtime.map_err(Error::io("start the S3 client"))?,
         })
     }
@@ -88,9 +84,7 @@ impl Http {
                     Some(rejection) => rejection,
                     None => return Ok(response),
                 },
-                Err(error) => {
-                    (io::Error::other(format!("{}:{}: {error}", self.host, self.port)), true)
-                }
+                Err(error) => (io::Error::other(format!("{}: {error}", self.authority)), true),
             };
             match delays.next() {
                 Some(delay) if is_transient => std::thread::sleep(delay),
@@ -100,41 +94,23 @@ impl Http {
     }
 
     async fn attempt(&self, request: &Request) -> io::Result<Response<Bytes>> {
-        let address = format!("{}:{}", self.host, self.port);
-        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
-        socket.set_nodelay(true)?;
-        match &self.tls {
-            Some(tls) => exchange(Box::pin(tls.connect(socket, &self.host)).await?, request).await,
-            None => exchange(socket, request).await,
+        let uri: Uri = request.url.parse().map_err(io::Error::other)?;
+        let mut head = hyper::Request::builder()
+            .method(request.method.clone())
+            .uri(uri.path_and_query().map_or("/", |path| path.as_str()))
+            .header(header::HOST, uri.authority().map_or("", |authority| authority.as_str()));
+        if matches!(request.method, Method::PUT | Method::POST) {
+            // S3 requires it even for an empty body.
+            head = head.header(header::CONTENT_LENGTH, request.body.len());
         }
+        if let Some(range) = &request.range {
+            head = head.header(header::RANGE, range);
+        }
+        let open = Connection::open(&self.authority, self.tls.as_ref());
+        let mut connection = timeout(CONNECT_TIMEOUT, open).await??;
+        let (head, body) = connection.send(head, request.body.clone()).await?.into_parts();
+        Ok(Response::from_parts(head, read_body(body, RESPONSE_BYTES_MAX).await?))
     }
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: &Request,
-) -> io::Result<Response<Bytes>> {
-    let uri: Uri = request.url.parse().map_err(io::Error::other)?;
-    let mut head = hyper::Request::builder()
-        .method(request.method.clone())
-        .uri(uri.path_and_query().map_or("/", |path| path.as_str()))
-        .header(header::HOST, uri.authority().map_or("", |authority| authority.as_str()));
-    if matches!(request.method, Method::PUT | Method::POST) {
-        // S3 requires it even for an empty body.
-        head = head.header(header::CONTENT_LENGTH, request.body.len());
-    }
-    if let Some(range) = &request.range {
-        head = head.header(header::RANGE, range);
-    }
-    let message = head.body(Full::new(request.body.clone())).map_err(io::Error::other)?;
-    let handshake = http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, driver) = handshake.map_err(io::Error::other)?;
-    let mut connection = JoinSet::new();
-    // The sender reports connection errors.
-    connection.spawn(async move { drop(driver.await) });
-    let (head, body) = sender.send_request(message).await.map_err(io::Error::other)?.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
-    Ok(Response::from_parts(head, body.to_bytes()))
 }
 
 /// Returns the error in a response, and whether a retry may succeed.

@@ -4,21 +4,17 @@ use std::{fs, path::Path, time::Instant};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::{
-    Method, Request, Response,
-    body::Incoming,
-    client::conn::http1::{self, SendRequest},
-    header,
-};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, Request, Response, body::Incoming, header};
 use serde_json::{Value, json};
 
 use super::{Error, POLL_INTERVAL, START_TIMEOUT, api_error};
-use crate::bench::{
-    plan::{TlsConnectors, TlsFiles},
-    wire::Stream,
+use crate::{
+    bench::plan::{TlsConnectors, TlsFiles},
+    net::http_client::{self, read_body},
 };
+
+/// Above the size of a list of all pods in the largest run.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// Address and credentials of the API server.
 #[derive(Clone, Debug)]
@@ -59,43 +55,31 @@ impl ApiClient {
     pub(super) async fn connect(&self) -> Result<Connection, Error> {
         let to_error = api_error("connect to the API server");
         let started = Instant::now();
-        let stream = loop {
-            match Stream::connect(&self.address, Some(&self.tls.http)).await {
-                Ok(stream) => break stream,
+        loop {
+            match http_client::Connection::open(&self.address, Some(&self.tls.http)).await {
+                Ok(connection) => return Ok(Connection(connection)),
                 Err(error) if started.elapsed() > START_TIMEOUT => return Err(to_error(&error)),
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
-        };
-        Connection::start(stream, &self.address).await
+        }
     }
 }
 
 /// Compacts the store to its current revision through the etcd API at `address`.
 pub(super) async fn compact(address: &str) -> Result<(), Error> {
-    let stream = Stream::connect(address, None).await;
-    let stream = stream.map_err(|error| api_error("connect to the store")(&error))?;
-    let mut store = Connection::start(stream, address).await?;
+    let store = http_client::Connection::open(address, None).await;
+    let mut store = Connection(store.map_err(|error| api_error("connect to the store")(&error))?);
     let range = store.call(Method::POST, "/v3/kv/range", &json!({ "key": "AA==" })).await?;
     let range: Value = serde_json::from_slice(&range).unwrap_or_default();
     let request = json!({ "revision": range["header"]["revision"], "physical": true });
     store.call(Method::POST, "/v3/kv/compaction", &request).await.map(drop)
 }
 
-/// One connection, one request at a time.
-pub(super) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
-    host: String,
-}
+/// A connection for JSON requests, one at a time.
+pub(super) struct Connection(http_client::Connection);
 
 impl Connection {
-    async fn start(stream: Stream, host: &str) -> Result<Self, Error> {
-        let handshake = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, driver) =
-            handshake.map_err(|error| api_error(&format!("connect to {host}"))(&error))?;
-        tokio::spawn(driver);
-        Ok(Self { sender, host: host.to_owned() })
-    }
-
+    /// Returns a successful response. Its body is readable while this connection exists.
     pub(super) async fn send(
         &mut self,
         method: Method,
@@ -109,27 +93,14 @@ impl Connection {
             "application/json"
         };
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
-        let request = Request::builder().method(method).uri(path);
-        let request =
-            request.header(header::HOST, &self.host).header(header::CONTENT_TYPE, content_type);
-        let request =
-            request.body(Full::new(body)).map_err(|error| api_error(&operation)(&error))?;
-        self.sender.ready().await.map_err(|error| api_error(&operation)(&error))?;
-        let response = self
-            .sender
-            .send_request(request)
-            .await
-            .map_err(|error| api_error(&operation)(&error))?;
+        let head = Request::builder().method(method).uri(path);
+        let response = self.0.send(head.header(header::CONTENT_TYPE, content_type), body).await;
+        let response = response.map_err(|error| api_error(&operation)(&error))?;
         if response.status().is_success() {
             return Ok(response);
         }
         let status = response.status();
-        let text = response
-            .into_body()
-            .collect()
-            .await
-            .map(|collected| collected.to_bytes())
-            .unwrap_or_default();
+        let text = read_body(response.into_body(), RESPONSE_BYTES_MAX).await.unwrap_or_default();
         Err(api_error(&operation)(&format!("{status}: {}", String::from_utf8_lossy(&text))))
     }
 
@@ -139,12 +110,7 @@ impl Connection {
         path: &str,
         body: &Value,
     ) -> Result<Bytes, Error> {
-        let response = self.send(method, path, body).await?;
-        Ok(response
-            .into_body()
-            .collect()
-            .await
-            .map_err(|error| api_error(path)(&error))?
-            .to_bytes())
+        let body = self.send(method, path, body).await?.into_body();
+        read_body(body, RESPONSE_BYTES_MAX).await.map_err(|error| api_error(path)(&error))
     }
 }

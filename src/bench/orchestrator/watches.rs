@@ -9,7 +9,10 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Error, POLL_INTERVAL, client::ApiClient};
+use super::{
+    Error, POLL_INTERVAL,
+    client::{ApiClient, Connection},
+};
 
 /// What the watches have seen. Pods stay counted after their deletion.
 #[derive(Debug, Default)]
@@ -89,7 +92,7 @@ pub(super) async fn start(
     let mut events = Some(open(&client, &path).await?);
     tokio::spawn(async move {
         loop {
-            if let Some(events) = events {
+            if let Some((_connection, events)) = events {
                 read(events, &counts).await;
             }
             counts.0.lock().watch_restarts += 1;
@@ -100,8 +103,10 @@ pub(super) async fn start(
     Ok(())
 }
 
-async fn open(client: &ApiClient, path: &str) -> Result<Incoming, Error> {
-    Ok(client.connect().await?.send(Method::GET, path, &Value::Null).await?.into_body())
+async fn open(client: &ApiClient, path: &str) -> Result<(Connection, Incoming), Error> {
+    let mut connection = client.connect().await?;
+    let events = connection.send(Method::GET, path, &Value::Null).await?.into_body();
+    Ok((connection, events))
 }
 
 async fn read(mut events: Incoming, counts: &PodCounts) {

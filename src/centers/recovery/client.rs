@@ -3,11 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{Method, Request, body::Incoming, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, Request, body::Incoming};
 use serde::de::DeserializeOwned;
-use tokio::{net::TcpStream, task::JoinSet, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     ACTION_PATH, Action, ActionResult, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH,
@@ -15,7 +13,10 @@ use super::{
 };
 use crate::{
     config::Url,
-    net::{tls::Connector, transport::service::Duplex},
+    net::{
+        http_client::{Connection, read_body},
+        tls::Connector,
+    },
 };
 
 /// Maximum size of a buffered response.
@@ -56,8 +57,7 @@ pub struct RecoveryClient {
     tls: Option<Arc<Connector>>,
     /// The generation of `tls` that `connection` was opened with.
     generation: u64,
-    /// The request sender, and the task that drives the connection until it is dropped.
-    connection: Option<(http1::SendRequest<Full<Bytes>>, JoinSet<()>)>,
+    connection: Option<Connection>,
 }
 
 impl RecoveryClient {
@@ -133,24 +133,18 @@ impl RecoveryClient {
         path: &str,
         body: Vec<u8>,
     ) -> Result<Incoming, RequestError> {
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, self.url.authority())
-            .body(Full::from(body))
-            .map_err(unreachable)?;
         let generation = self.tls.as_ref().map_or(0, |tls| tls.refresh());
         if std::mem::replace(&mut self.generation, generation) != generation {
             // Present the new certificate, and verify the member against the new CAs.
             self.connection = None;
         }
-        let connection = match self.connection.take().filter(|(sender, _)| !sender.is_closed()) {
+        let connection = match self.connection.take().filter(|connection| !connection.is_closed()) {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let (sender, _) = self.connection.insert(connection);
-        sender.ready().await.map_err(unreachable)?;
-        let response = sender.send_request(request).await.map_err(unreachable)?;
+        let head = Request::builder().method(method).uri(path);
+        let response = self.connection.insert(connection).send(head, body.into()).await;
+        let response = response.map_err(unreachable)?;
         let status = response.status();
         if status.is_success() {
             return Ok(response.into_body());
@@ -160,29 +154,16 @@ impl RecoveryClient {
         Err(RequestError::Rejected { status: status.as_u16(), message })
     }
 
-    async fn connect(
-        &self,
-    ) -> Result<(http1::SendRequest<Full<Bytes>>, JoinSet<()>), RequestError> {
-        let socket = TcpStream::connect(self.url.authority()).await.map_err(unreachable)?;
-        socket.set_nodelay(true).map_err(unreachable)?;
-        let stream: Box<dyn SendDuplex> = if self.url.scheme().is_secure() {
-            let tls = self.tls.as_ref().ok_or_else(|| unreachable("TLS is not configured"))?;
-            Box::new(tls.connect(socket, self.url.host()).await.map_err(unreachable)?)
+    async fn connect(&self) -> Result<Connection, RequestError> {
+        let tls = if self.url.scheme().is_secure() {
+            Some(self.tls.as_ref().ok_or_else(|| unreachable("TLS is not configured"))?)
         } else {
-            Box::new(socket)
+            None
         };
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(unreachable)?;
-        let mut task = JoinSet::new();
-        // The sender reports connection errors.
-        task.spawn(async move { drop(driver.await) });
-        Ok((sender, task))
+        Connection::open(&self.url.authority(), tls).await.map_err(unreachable)
     }
 }
 
-trait SendDuplex: Duplex + Send {}
-
-impl<IO: Duplex + Send> SendDuplex for IO {}
-
 async fn collect(body: Incoming) -> Result<Bytes, RequestError> {
-    Ok(Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(unreachable)?.to_bytes())
+    read_body(body, RESPONSE_BYTES_MAX).await.map_err(unreachable)
 }
