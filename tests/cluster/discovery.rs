@@ -147,41 +147,13 @@ async fn slow_request_warnings_omit_keys_and_values() -> Result<()> {
     cluster.close()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn check_perf_prints_verdict_and_cleans_up() -> Result<()> {
-    let cluster = Cluster::start(Options::candidate(1)?).await?;
-    let endpoints = cluster.endpoints();
-    tokio::task::spawn_blocking(move || -> Result<()> {
-        let ctl = |arguments: &[&str]| {
-            run(Command::new(env!("CARGO_BIN_EXE_tripod"))
-                .args(["ctl", "--endpoints", &endpoints])
-                .args(arguments))
-        };
-        let flags = ["--seconds=2", "--auto-compact", "--auto-defrag=true"];
-        // A busy machine may fail the check, but only the verdict changes.
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
-        command.args(["ctl", "--endpoints", &endpoints, "check", "perf"]).args(flags);
-        let stdout = String::from_utf8(command.output()?.stdout)?;
-        let lines: Vec<&str> = stdout.lines().collect();
-        ensure!(lines.len() == 8, "{stdout}");
-        for (line, want) in lines.iter().zip([
-            "Compacting with revision ",
-            "Compacted with revision ",
-            "Defragmenting \"",
-            "Defragmented \"",
-        ]) {
-            ensure!(line.starts_with(want), "{stdout}");
-        }
-        ensure!(lines[4].contains("hroughput") && lines[4].ends_with(" writes/s"), "{stdout}");
-        ensure!(["PASS", "FAIL"].contains(&lines[7]), "{stdout}");
-        ensure!(ctl(&["get", "/etcdctl-check-perf/", "--prefix"])?.is_empty(), "keys are left");
-        ctl(&["put", "/etcdctl-check-perf/x", "y"])?;
-        let error = ctl(&["check", "perf"]).expect_err("prefix is not empty").to_string();
-        ensure!(error.contains("has keys. Delete with"), "{error}");
-        let unknown = ctl(&["check", "datascale", "--load=q"]).expect_err("no such load");
-        ensure!(unknown.to_string().contains("unknown load option q"), "{unknown}");
-        Ok(())
-    })
-    .await??;
-    cluster.close()
+#[test]
+fn ctl_check_points_to_bench() -> Result<()> {
+    for line in ["ctl --endpoints 127.0.0.1:1 check perf", "ctl check datascale --load=s"] {
+        let output = Command::new(env!("CARGO_BIN_EXE_tripod")).args(line.split(' ')).output()?;
+        let stderr = String::from_utf8(output.stderr)?;
+        ensure!(output.status.code() == Some(4), "{line}: {}: {stderr}", output.status);
+        ensure!(stderr.lines().count() == 1 && stderr.contains("'tripod bench'"), "{stderr}");
+    }
+    Ok(())
 }

@@ -1,12 +1,12 @@
 //! `tripod ctl`: etcdctl's commands over gRPC, for any etcd-compatible server.
 //!
 //! Arguments, output and exit codes are those of etcdctl 3.5 (`tests/compat/ctl-diff.sh` compares
-//! the two). Intentional differences: usage errors print Tripod's help text, and inputs that make
-//! etcdctl panic produce an error message. Source: observed behavior of etcdctl 3.5.1.
+//! the two). Intentional differences: usage errors print Tripod's help text, inputs that make
+//! etcdctl panic produce an error message, and `tripod bench` replaces `check`. Source: observed
+//! behavior of etcdctl 3.5.1.
 
 pub(super) mod args;
 mod auth;
-mod check;
 pub(super) mod client;
 mod concurrency;
 mod dial;
@@ -27,7 +27,10 @@ mod watch;
 
 use std::{ffi::OsString, io::Write as _, process::ExitCode};
 
-use clap::{ValueEnum as _, error::ErrorKind};
+use clap::{
+    ValueEnum as _,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
 
 pub(super) use self::remote::{RemoteClient, environment};
 use self::{
@@ -67,6 +70,10 @@ pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
             let _ = write(error.render().to_string().as_bytes());
             return ExitCode::SUCCESS;
         }
+        Err(error) if is_check_command(&error) => {
+            eprintln!("Error: 'check' is not supported; use 'tripod bench', or etcd's own etcdctl");
+            return ExitCode::from(BAD_FEATURE);
+        }
         Err(error) => {
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { FAILED } else { 0 });
@@ -89,6 +96,12 @@ pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
             ExitCode::from(code)
         }
     }
+}
+
+/// Returns whether parsing failed on etcdctl's `check perf` or `check datascale`.
+fn is_check_command(error: &clap::Error) -> bool {
+    let unknown = error.get(ContextKind::InvalidSubcommand);
+    matches!(unknown, Some(ContextValue::String(name)) if name == "check")
 }
 
 /// Returns the command tree under the given name, for completion.
@@ -140,7 +153,6 @@ async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
         Command::User(command) => auth::user(&session, command).await,
         Command::Role(command) => auth::role(&session, command).await,
         Command::Endpoint(args) => endpoint::run(&session, &global, args).await,
-        Command::Check(command) => check::run(&session, &global, command).await,
         Command::Compaction(args) => kv::compact(&session, args).await,
         Command::Alarm(command) => endpoint::alarms(&session, command).await,
         Command::Defrag(args) => endpoint::defrag(&session, &global, args).await,

@@ -168,9 +168,6 @@ pub(super) enum Command {
     Role(RoleCommand),
     /// Inspect individual endpoints
     Endpoint(EndpointArgs),
-    /// Check cluster performance and memory usage
-    #[command(subcommand)]
-    Check(super::check::CheckCommand),
     /// Compact the history before a revision
     #[command(alias = "compact")]
     Compaction(CompactionArgs),
