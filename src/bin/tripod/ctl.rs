@@ -5,14 +5,16 @@
 //! etcdctl panic produce an error message, and `tripod bench` replaces `check`. Source: observed
 //! behavior of etcdctl 3.5.1.
 
-pub(super) mod args;
+mod args;
 mod auth;
 pub(super) mod client;
 mod concurrency;
 mod dial;
 pub(super) mod discover;
 mod endpoint;
-pub(super) mod exit;
+pub(super) mod error;
+mod exit;
+pub(super) mod flags;
 pub(super) mod go;
 mod kv;
 mod lease;

@@ -31,10 +31,9 @@ use crate::{
     EXIT_FAILURE, EXIT_USAGE,
     backup::{LocalBackup, SourceArgs},
     ctl::{
-        args::{self, GlobalFlags},
         client::{Client, Retry},
         discover,
-        exit::Exit,
+        flags::{GlobalFlags, parse_with_globals},
         go,
     },
     runtime,
@@ -131,7 +130,7 @@ fn run<T: Parser>(
     args: &[OsString],
     command: impl AsyncFnOnce(T) -> anyhow::Result<u8>,
 ) -> ExitCode {
-    let parsed = match args::parse_with_globals(name, args, std::env::vars_os()) {
+    let parsed = match parse_with_globals(name, args, std::env::vars_os()) {
         Ok(parsed) => parsed,
         Err(error) => {
             let _ = error.print();
@@ -143,10 +142,6 @@ fn run<T: Parser>(
         eprintln!("Error: {error:#}");
         EXIT_FAILURE
     }))
-}
-
-fn into_error(exit: Exit) -> anyhow::Error {
-    anyhow!(exit.message)
 }
 
 /// The cluster, and the earlier state of the selected keys.
@@ -175,13 +170,13 @@ impl Context {
         let is_json = selection.json || format == "json";
         let report = Report::new(is_json, selection.values, selection.show_secrets);
         global.normalize_endpoints();
-        global.prompt_for_password().map_err(into_error)?;
-        Box::pin(discover::endpoints(&mut global)).await.map_err(into_error)?;
-        let client = Client::new(&global).map_err(into_error)?;
+        global.prompt_for_password()?;
+        Box::pin(discover::endpoints(&mut global)).await?;
+        let client = Client::new(&global)?;
         let prefix = prefix.map_or(kubernetes::ROOT.into(), |text| text.as_bytes().to_vec().into());
         let backup = if source.is_set() { Some(Box::pin(source.fetch(None)).await?) } else { None };
         let request = RangeRequest { key: cursor::first_key(&prefix), ..RangeRequest::default() };
-        let response = client.call(Retry::Allowed, &request).await.map_err(into_error);
+        let response = client.call(Retry::Allowed, &request).await;
         let header = response.context("cannot read from the cluster")?.header.unwrap_or_default();
         let then = backup.as_ref().map(|backup| backup.revision).or(revision).unwrap_or_default();
         let (now, cluster_id) = (header.revision, format!("{:x}", header.cluster_id));
@@ -275,7 +270,7 @@ impl Plan<'_> {
                     leases.clear();
                 }
                 let request = LeaseTimeToLiveRequest { id, keys: false };
-                let lease = client.call(Retry::Allowed, &request).await.map_err(into_error);
+                let lease = client.call(Retry::Allowed, &request).await;
                 leases.insert(
                     id,
                     lease.with_context(|| format!("cannot read lease {id:x}"))?.ttl >= 0,

@@ -8,17 +8,16 @@ mod backup;
 mod normalize;
 mod users;
 
-use std::{ffi::OsString, time::Duration};
+use std::ffi::OsString;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use tripod::config::duration;
 
-pub(crate) use self::normalize::parse_with_globals;
 pub(super) use self::{
     backup::{MirrorArgs, RestoreArgs, SnapshotCommand},
     normalize::{command, parse, parse_line},
     users::{AuthCommand, RoleCommand, UserCommand},
 };
+use super::flags::GlobalFlags;
 
 /// Command-line client for any etcd-compatible server
 #[derive(Debug, Parser)]
@@ -53,89 +52,6 @@ impl Format {
             Self::Table => "table",
             Self::Protobuf => "protobuf",
         }
-    }
-}
-
-/// Default value of `--command-timeout`.
-pub(super) const COMMAND_TIMEOUT: &str = "5s";
-
-fn parse_go_duration(text: &str) -> Result<Duration, duration::DurationError> {
-    duration::parse(text)
-}
-
-/// Global flags.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct GlobalFlags {
-    /// Comma-separated server endpoints
-    #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
-    pub(super) endpoints: Vec<String>,
-    /// Output format (simple, json, fields, table or protobuf)
-    #[arg(short = 'w', long, global = true, default_value = "simple")]
-    pub(crate) write_out: String,
-    /// Print bytes as hexadecimal escapes
-    #[arg(long, global = true)]
-    pub(super) hex: bool,
-    /// Connection timeout
-    #[arg(long, global = true, default_value = "2s",
-          value_parser = parse_go_duration, value_name = "TIME")]
-    pub(super) dial_timeout: Duration,
-    /// Timeout for short-lived commands
-    #[arg(long, global = true, default_value = COMMAND_TIMEOUT,
-          value_parser = parse_go_duration, value_name = "TIME")]
-    pub(super) command_timeout: Duration,
-    /// Idle time before sending a keepalive ping
-    #[arg(long, global = true, default_value = "2s",
-          value_parser = parse_go_duration, value_name = "TIME")]
-    pub(super) keepalive_time: Duration,
-    /// Timeout for keepalive pings
-    #[arg(long, global = true, default_value = "6s",
-          value_parser = parse_go_duration, value_name = "TIME")]
-    pub(super) keepalive_timeout: Duration,
-    /// Credentials as NAME:PASSWORD, or NAME with --password
-    #[arg(long, global = true, default_value = "")]
-    pub(super) user: String,
-    /// Password for --user
-    #[arg(long, global = true, default_value = "")]
-    pub(super) password: String,
-    /// CA bundle for verifying server certificates
-    #[arg(long, global = true, default_value = "")]
-    pub(super) cacert: String,
-    /// Client certificate
-    #[arg(long, global = true, default_value = "")]
-    pub(super) cert: String,
-    /// Private key for --cert
-    #[arg(long, global = true, default_value = "")]
-    pub(super) key: String,
-    /// Use plaintext for endpoints without a scheme; set to false to use TLS
-    #[arg(long, global = true, default_value = "true")]
-    pub(super) insecure_transport: bool,
-    /// Skip server certificate verification
-    #[arg(long, global = true)]
-    pub(super) insecure_skip_tls_verify: bool,
-    /// Allow plaintext endpoints from DNS discovery; set to false to ignore them
-    #[arg(long, global = true, default_value = "true")]
-    pub(super) insecure_discovery: bool,
-    /// Domain for DNS SRV discovery of endpoints
-    #[arg(short = 'd', long, global = true, default_value = "")]
-    pub(super) discovery_srv: String,
-    /// Service name suffix for --discovery-srv
-    #[arg(long, global = true, default_value = "")]
-    pub(super) discovery_srv_name: String,
-    /// Write durability: 'quorum', or 'site' to also wait for another site; empty uses the cluster
-    /// setting
-    #[arg(long, global = true, default_value = "", value_name = "LEVEL")]
-    pub(super) durability: String,
-    /// Enable client debug logging
-    #[arg(long, global = true, hide = true)]
-    pub(super) debug: bool,
-}
-
-impl GlobalFlags {
-    /// Trims whitespace around endpoints and drops empty entries.
-    pub(crate) fn normalize_endpoints(&mut self) {
-        let raw = std::mem::take(&mut self.endpoints);
-        let trimmed = raw.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
-        self.endpoints = trimmed.map(str::to_owned).collect();
     }
 }
 

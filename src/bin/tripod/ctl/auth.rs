@@ -10,6 +10,7 @@ use super::{
     Session,
     args::{AuthCommand, PermissionArgs, Positional, RoleCommand, UserCommand},
     client::Retry,
+    error::ErrorKind,
     exit::Exit,
     kv::prefix_end,
     password,
@@ -74,8 +75,8 @@ async fn enable(session: &Session) -> Result<(), Exit> {
     loop {
         let result = session.client.call(Retry::Never, &pb::AuthEnableRequest {}).await;
         match result {
-            Err(exit) if exit.message == "etcdserver: root user does not have root role" => {}
-            result => return result.map(drop),
+            Err(error) if error.kind == ErrorKind::RootRoleMissing => {}
+            result => return result.map(drop).map_err(Exit::from),
         }
         let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
         session.client.call(Retry::Never, &pb::AuthRoleAddRequest { name: role.clone() }).await?;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
-    Code, Request, Response, Status,
+    Request, Response, Status,
     metadata::{Ascii, MetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
@@ -23,10 +23,9 @@ use tripod::etcd::proto::{
 };
 
 use super::{
-    args::GlobalFlags,
     dial::{Address, Dialer},
-    exit::{BAD_CONNECTION, Exit, dial_error_text, status_text},
-    password,
+    error::{Error, ErrorKind},
+    flags::GlobalFlags,
 };
 
 /// Delay before an endpoint or a request is retried.
@@ -39,11 +38,11 @@ const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(300);
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// A channel that attaches the auth token and durability level to every request.
-pub(super) type Connection = InterceptedService<Channel, RequestMetadata>;
+pub(crate) type Connection = InterceptedService<Channel, RequestMetadata>;
 
 /// Optional metadata attached to every request.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RequestMetadata {
+pub(crate) struct RequestMetadata {
     token: Option<MetadataValue<Ascii>>,
     durability: Option<MetadataValue<Ascii>>,
 }
@@ -61,14 +60,14 @@ impl Interceptor for RequestMetadata {
 }
 
 /// Parses `--durability`. Returns `None` to use the cluster's setting.
-fn durability(global: &GlobalFlags) -> Result<Option<MetadataValue<Ascii>>, Exit> {
+fn durability(global: &GlobalFlags) -> Result<Option<MetadataValue<Ascii>>, Error> {
     match global.durability.as_str() {
         "" => Ok(None),
         "quorum" => Ok(Some(MetadataValue::from_static("quorum"))),
         "site" => Ok(Some(MetadataValue::from_static("site"))),
-        other => Err(Exit::bad_args(format!(
-            "invalid --durability {other}: expected 'quorum' or 'site'"
-        ))),
+        other => {
+            Err(Error::usage(format!("invalid --durability {other}: expected 'quorum' or 'site'")))
+        }
     }
 }
 
@@ -93,22 +92,15 @@ enum Probe {
 }
 
 impl Probe {
-    async fn send(self, connection: Connection) -> Result<(), Status> {
-        match self {
+    async fn send(self, connection: Connection) -> Result<(), Error> {
+        let result = match self {
             Self::Quorum => {
                 unary::send(connection, &MemberListRequest { linearizable: true }).await.map(drop)
             }
             Self::Liveness => unary::send(connection, &StatusRequest {}).await.map(drop),
-        }
+        };
+        result.map_err(Error::from)
     }
-}
-
-/// Why an endpoint cannot be used.
-enum ConnectError {
-    /// Another endpoint, or a later attempt, may succeed.
-    Unavailable(String),
-    /// Authentication failed.
-    Rejected(Status),
 }
 
 /// One endpoint.
@@ -147,8 +139,6 @@ struct State {
     index: usize,
     connection: Option<Connection>,
     probe: Probe,
-    /// Whether a server rejected the credentials.
-    auth_failed: bool,
     /// The most recent endpoint failure, shown to the user on timeout.
     last_error: Option<String>,
 }
@@ -158,9 +148,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if there are no endpoints, or if an endpoint or the TLS flags are invalid.
-    pub(crate) fn new(global: &GlobalFlags) -> Result<Self, Exit> {
+    pub(crate) fn new(global: &GlobalFlags) -> Result<Self, Error> {
         if global.endpoints.is_empty() {
-            return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
+            return Err(Error::new(ErrorKind::NoEndpoints, "etcdclient: no available endpoints"));
         }
         let is_secure = |name: &str| Address::parse(name, global).secure;
         let dialer = if global.endpoints.iter().any(|name| is_secure(name)) {
@@ -170,32 +160,32 @@ impl Client {
         };
         let endpoints = global.endpoints.iter().map(|name| {
             let endpoint = Endpoint::from_shared(Address::parse(name, global).uri())
-                .map_err(|error| Exit::bad_args(format!("bad endpoint {name:?}: {error}")))?
+                .map_err(|error| Error::usage(format!("bad endpoint {name:?}: {error}")))?
                 .connect_timeout(global.dial_timeout)
                 .http2_keep_alive_interval(global.keepalive_time.max(KEEPALIVE_TIME_MIN))
                 .keep_alive_timeout(global.keepalive_timeout);
             let dialer = dialer.clone().filter(|_| is_secure(name));
-            Ok::<_, Exit>(Server { name: name.clone(), endpoint, dialer })
+            Ok::<_, Error>(Server { name: name.clone(), endpoint, dialer })
         });
         Ok(Self {
             servers: endpoints.collect::<Result<_, _>>()?,
             dial_timeout: global.dial_timeout,
             command_timeout: global.command_timeout,
-            user: credentials(global)?,
+            user: credentials(global),
             durability: durability(global)?,
             state: RefCell::default(),
         })
     }
 
     /// Creates a client for a single endpoint with the same flags.
-    pub(super) fn for_endpoint(&self, global: &GlobalFlags, endpoint: &str) -> Result<Self, Exit> {
+    pub(crate) fn for_endpoint(&self, global: &GlobalFlags, endpoint: &str) -> Result<Self, Error> {
         let global = GlobalFlags { endpoints: vec![endpoint.to_owned()], ..global.clone() };
         Self::new(&global)
     }
 
     /// Also accepts endpoints that have no quorum or are learners, for requests that a member serves
     /// from its local state.
-    pub(super) fn allow_local_reads(&self) {
+    pub(crate) fn allow_local_reads(&self) {
         self.state.borrow_mut().probe = Probe::Liveness;
     }
 
@@ -207,7 +197,7 @@ impl Client {
         &self,
         retry: Retry,
         request: &R,
-    ) -> Result<R::Response, Exit> {
+    ) -> Result<R::Response, Error> {
         let response = self.exchange(retry, R::PATH, request.encode_to_vec().into()).await?;
         Ok(unary::decode(response)?)
     }
@@ -219,57 +209,49 @@ impl Client {
         retry: Retry,
         path: &'static str,
         request: Bytes,
-    ) -> LocalBoxFuture<'_, Result<Bytes, Exit>> {
+    ) -> LocalBoxFuture<'_, Result<Bytes, Error>> {
         let send = async move |connection| unary::exchange(connection, path, request.clone()).await;
         Box::pin(self.call_with(retry, send))
     }
 
     /// Like [`Client::call`], but runs an arbitrary `request` on the connection.
-    pub(super) async fn call_with<T>(
+    pub(crate) async fn call_with<T>(
         &self,
         retry: Retry,
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
-    ) -> Result<T, Exit> {
-        self.call_status(retry, request).await.map_err(|status| {
-            let reason = self.state.borrow_mut().last_error.take();
-            if let Some(reason) = reason.filter(|_| is_endpoint_failure(&status)) {
-                eprintln!("warning: {reason}");
-            }
-            self.to_exit(status)
-        })
-    }
-
-    /// Like [`Client::call_with`], but returns the raw gRPC status on failure.
-    async fn call_status<T>(
-        &self,
-        retry: Retry,
-        request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
-    ) -> Result<T, Status> {
+    ) -> Result<T, Error> {
         let attempts = async {
             loop {
                 let connection = self.connection().await?;
-                match request(connection).await {
+                let error = match request(connection).await {
                     Ok(response) => return Ok(response.into_inner()),
-                    Err(status) if is_unavailable(&status) && retry == Retry::Allowed => {
-                        self.fail_over(status_text(&status));
-                        sleep(RETRY_BACKOFF).await;
-                    }
-                    Err(status) => return Err(status),
+                    Err(status) => Error::from(status),
+                };
+                if retry == Retry::Never || !error.is_unavailable() {
+                    return Err(error);
                 }
+                self.fail_over(error.message);
+                sleep(RETRY_BACKOFF).await;
             }
         };
-        let result = timeout(self.command_timeout, attempts)
-            .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")));
+        let result: Result<T, Error> =
+            timeout(self.command_timeout, attempts).await.unwrap_or_else(|_| Err(Error::timeout()));
+        let has_endpoint_failed = result.as_ref().is_err_and(Error::is_endpoint_failure);
         // The connection exists only if the request was sent.
         let was_sent = self.state.borrow().connection.is_some();
-        if was_sent && self.servers.len() > 1 && result.as_ref().is_err_and(is_endpoint_failure) {
+        if was_sent && self.servers.len() > 1 && has_endpoint_failed {
             self.fail_over(match retry {
                 Retry::Allowed => "no response".to_owned(),
                 Retry::Never => "the request may have been applied, so it was not sent to another \
                                  endpoint; check its result before repeating it"
                     .to_owned(),
             });
+        }
+        if result.is_err() {
+            let reason = self.state.borrow_mut().last_error.take();
+            if let Some(reason) = reason.filter(|_| has_endpoint_failed) {
+                eprintln!("warning: {reason}");
+            }
         }
         result
     }
@@ -278,20 +260,20 @@ impl Client {
     ///
     /// # Errors
     /// Fails if no endpoint is reachable or authentication fails.
-    pub(super) async fn dial(&self) -> Result<Connection, Exit> {
+    pub(crate) async fn dial(&self) -> Result<Connection, Error> {
         match timeout_at(Instant::now() + self.dial_timeout, self.connection()).await {
-            Ok(connection) => connection.map_err(|status| self.to_exit(status)),
+            Ok(connection) => connection,
             Err(_) => {
                 if let Some(reason) = self.state.borrow_mut().last_error.take() {
                     eprintln!("warning: {reason}");
                 }
-                Err(Exit::deadline())
+                Err(Error::timeout())
             }
         }
     }
 
     /// Drops the current connection and advances to the next endpoint.
-    pub(super) fn fail_over(&self, reason: String) {
+    pub(crate) fn fail_over(&self, reason: String) {
         let mut state = self.state.borrow_mut();
         state.connection = None;
         let name = &self.servers[state.index % self.servers.len()].name;
@@ -301,7 +283,7 @@ impl Client {
 
     /// Returns the current connection, or connects to the first usable endpoint. Retries
     /// indefinitely, so the caller must apply a timeout.
-    async fn connection(&self) -> Result<Connection, Status> {
+    async fn connection(&self) -> Result<Connection, Error> {
         if let Some(connection) = self.state.borrow().connection.clone() {
             return Ok(connection);
         }
@@ -326,114 +308,65 @@ impl Client {
                     (state.index, state.connection) = (index, Some(connection.clone()));
                     return Ok(connection);
                 }
-                Err(ConnectError::Unavailable(reason)) => {
-                    state.last_error = Some(format!("{}: {reason}", self.servers[index].name));
+                Err(error) if error.kind == ErrorKind::Login => return Err(error),
+                Err(error) => {
+                    state.last_error = Some(format!("{}: {error}", self.servers[index].name));
                     attempts.push(attempt(index, true));
-                }
-                Err(ConnectError::Rejected(status)) => {
-                    state.auth_failed = true;
-                    return Err(status);
                 }
             }
         }
     }
 
     /// Connects to `server` and authenticates. If there is a choice of endpoints, also probes it.
-    async fn connect(&self, server: &Server) -> Result<Connection, ConnectError> {
-        let channel = server.connect().await;
-        let channel =
-            channel.map_err(|error| ConnectError::Unavailable(dial_error_text(&error)))?;
+    /// After any error but [`ErrorKind::Login`], another endpoint or a later attempt may succeed.
+    async fn connect(&self, server: &Server) -> Result<Connection, Error> {
+        let channel = server.connect().await.map_err(|error| Error::connection(&error))?;
         let has_choice = self.servers.len() > 1;
-        let unavailable = |status: &Status| ConnectError::Unavailable(status_text(status));
         let metadata = match self.authenticate(&channel).await {
             Ok(metadata) => metadata,
-            Err(status) if has_choice && is_unavailable(&status) => {
-                return Err(unavailable(&status));
-            }
-            Err(status) => return Err(ConnectError::Rejected(status)),
+            Err(error) if has_choice && error.is_unavailable() => return Err(error),
+            Err(error) => return Err(Error { kind: ErrorKind::Login, ..error }),
         };
         let connection = InterceptedService::new(channel, metadata);
         let probe = self.state.borrow().probe;
         // Other errors, such as a missing permission, are left for the request itself to report.
         if has_choice
-            && let Err(status) = probe.send(connection.clone()).await
-            && is_endpoint_failure(&status)
+            && let Err(error) = probe.send(connection.clone()).await
+            && error.is_endpoint_failure()
         {
-            return Err(unavailable(&status));
+            return Err(error);
         }
         Ok(connection)
     }
 
     /// Obtains an auth token, unless authentication is disabled on the server.
-    async fn authenticate(&self, channel: &Channel) -> Result<RequestMetadata, Status> {
+    async fn authenticate(&self, channel: &Channel) -> Result<RequestMetadata, Error> {
         let metadata = RequestMetadata { token: None, durability: self.durability.clone() };
         let Some((name, password)) = &self.user else { return Ok(metadata) };
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        match unary::send(
-            InterceptedService::new(channel.clone(), RequestMetadata::default()),
-            &request,
-        )
-        .await
-        {
+        let anonymous = InterceptedService::new(channel.clone(), RequestMetadata::default());
+        match unary::send(anonymous, &request).await.map_err(Error::from) {
             Ok(response) => {
                 let token = response.token.parse().map_err(|_| {
                     Status::unauthenticated("the server's token cannot be sent as metadata")
                 })?;
                 Ok(RequestMetadata { token: Some(token), ..metadata })
             }
-            Err(status) if status.message().contains("authentication is not enabled") => {
-                Ok(metadata)
-            }
-            Err(status) => Err(status),
+            Err(error) if error.kind == ErrorKind::AuthNotEnabled => Ok(metadata),
+            Err(error) => Err(error),
         }
     }
-
-    /// Converts a status to an exit. As in etcdctl, an authentication failure counts as a
-    /// connection error.
-    fn to_exit(&self, status: Status) -> Exit {
-        let exit = Exit::from(status);
-        if self.state.borrow().auth_failed { Exit { code: BAD_CONNECTION, ..exit } } else { exit }
-    }
-}
-
-/// Returns whether the server is unavailable or the connection failed, so that another endpoint may
-/// succeed.
-pub(super) fn is_unavailable(status: &Status) -> bool {
-    // Only locally created statuses have a source error.
-    status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
-}
-
-/// Returns whether the endpoint was unavailable or too slow, rather than rejecting the request. An
-/// unconfirmed site-durable write also has the code `DeadlineExceeded`, but its outcome is known.
-fn is_endpoint_failure(status: &Status) -> bool {
-    is_unavailable(status)
-        || status.code() == Code::DeadlineExceeded && !status.message().starts_with("etcdserver: ")
 }
 
 /// Returns the user name and password from the flags.
-fn credentials(global: &GlobalFlags) -> Result<Option<(String, String)>, Exit> {
+fn credentials(global: &GlobalFlags) -> Option<(String, String)> {
     // etcdctl ignores a password without a user.
     if global.user.is_empty() {
-        return Ok(None);
+        return None;
     }
     if !global.password.is_empty() {
-        return Ok(Some((global.user.clone(), global.password.clone())));
+        return Some((global.user.clone(), global.password.clone()));
     }
     let (name, password) = global.user.split_once(':').unwrap_or((&global.user, ""));
-    Ok(Some((name.to_owned(), password.to_owned())))
-}
-
-impl GlobalFlags {
-    /// Prompts for the password if the flags give only a user name. It is stored so that
-    /// per-endpoint clients do not prompt again.
-    ///
-    /// # Errors
-    /// Fails if the password cannot be read.
-    pub(crate) fn prompt_for_password(&mut self) -> Result<(), Exit> {
-        if !self.user.is_empty() && self.password.is_empty() && !self.user.contains(':') {
-            let password = password::prompt("Password: ")?;
-            self.user = format!("{}:{password}", self.user);
-        }
-        Ok(())
-    }
+    Some((name.to_owned(), password.to_owned()))
 }

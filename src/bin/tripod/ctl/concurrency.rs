@@ -108,7 +108,7 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
         let request = UnlockRequest { key: response.key };
         let unlocked = session.client.call(Retry::Never, &request).await;
         if code == 0 {
-            unlocked.map(drop)
+            unlocked.map(drop).map_err(Exit::from)
         } else {
             Err(Exit::new(code, format!("exit status {code}")))
         }

@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
 use tripod::net::tls::{Connector, Settings, Trust};
 
-use super::{args::GlobalFlags, exit::Exit};
+use super::{error::Error, flags::GlobalFlags};
 
 /// Default port of `https` endpoints.
 const DEFAULT_PORT: u16 = 443;
@@ -74,22 +74,19 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if only one of the certificate and key is set, or if a file is invalid.
-    pub(super) fn new(global: &GlobalFlags) -> Result<Self, Exit> {
+    pub(super) fn new(global: &GlobalFlags) -> Result<Self, Error> {
         let server_name = Some(global.discovery_srv.clone()).filter(|domain| !domain.is_empty());
-        Ok(Self { connector: Arc::new(connector(global, ALPN_PROTOCOLS)?), server_name })
+        Ok(Self { connector: Arc::new(connector(global)?), server_name })
     }
 }
 
-/// Builds a connector from the TLS flags that offers `protocols` with ALPN.
+/// Builds a connector from the TLS flags.
 ///
 /// # Errors
 /// Fails if only one of the certificate and key is set, or if a file is invalid.
-pub(super) fn connector(
-    global: &GlobalFlags,
-    protocols: &'static [&'static [u8]],
-) -> Result<Connector, Exit> {
+fn connector(global: &GlobalFlags) -> Result<Connector, Error> {
     if global.cert.is_empty() != global.key.is_empty() {
-        return Err(Exit::bad_args(format!(
+        return Err(Error::usage(format!(
             "KeyFile and CertFile must both be present[key: {}, cert: {}]",
             global.key, global.cert
         )));
@@ -104,10 +101,10 @@ pub(super) fn connector(
     let settings = Settings {
         cert_file: PathBuf::from(&global.cert),
         key_file: PathBuf::from(&global.key),
-        protocols,
+        protocols: ALPN_PROTOCOLS,
         ..Settings::default()
     };
-    Connector::new(settings, trust).map_err(|error| Exit::bad_args(error.display_chain()))
+    Connector::new(settings, trust).map_err(|error| Error::usage(error.display_chain()))
 }
 
 impl Service<Uri> for Dialer {
@@ -137,7 +134,7 @@ mod tests {
     use tokio::{io::AsyncWriteExt as _, net::TcpListener};
     use tripod::net::tls::{Acceptor, CertificateAuthority, Subject};
 
-    use super::{super::args, *};
+    use super::*;
 
     /// The years 2000 and 2100 as Unix timestamps.
     const NOT_BEFORE: i64 = 946_684_800;
@@ -157,13 +154,13 @@ mod tests {
 
     fn global<'a>(args: impl IntoIterator<Item = &'a str>) -> GlobalFlags {
         let args: Vec<_> = args.into_iter().map(std::ffi::OsString::from).collect();
-        args::parse("ctl", &args, []).unwrap().global
+        GlobalFlags::parse(&args, []).unwrap()
     }
 
     /// Source: etcdctl 3.5.1, observed.
     #[test]
     fn defaults_scheme_and_host() {
-        let (plain, secure) = (&["get", "k"][..], &["get", "k", "--insecure-transport=false"][..]);
+        let (plain, secure): (&[&str], &[&str]) = (&[], &["--insecure-transport=false"]);
         let cases = [
             (plain, "127.0.0.1:2379", "http://127.0.0.1:2379"),
             (plain, ":2379", "http://localhost:2379"),
@@ -171,7 +168,7 @@ mod tests {
             (plain, "https://:2379/", "https://localhost:2379"),
             (secure, ":2379", "https://localhost:2379"),
             (secure, "http://a:1", "http://a:1"),
-            (&["get", "k", "--cacert=ca"], "[::1]:1", "https://[::1]:1"),
+            (&["--cacert=ca"], "[::1]:1", "https://[::1]:1"),
             (secure, "unix:///run/member.sock", "unix:/run/member.sock"),
             (plain, "unix:member.sock", "unix:member.sock"),
         ];
@@ -239,7 +236,7 @@ mod tests {
         for (flags, endpoints) in
             [(vec![], explicit), (vec!["--discovery-srv=example.test"], discovered)]
         {
-            let args = ["get", "k", "--cacert", &ca].into_iter().chain(flags.iter().copied());
+            let args = ["--cacert", &ca].into_iter().chain(flags.iter().copied());
             let mut dialer = Dialer::new(&global(args)).unwrap();
             for (port, want) in endpoints {
                 let uri: Uri = format!("https://127.0.0.1:{port}").parse().unwrap();

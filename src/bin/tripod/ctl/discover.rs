@@ -3,8 +3,8 @@
 use tripod::config::discovery;
 
 use super::{
-    args::GlobalFlags,
-    exit::{BAD_ARGS, Exit, FAILED},
+    error::{Error, ErrorKind},
+    flags::GlobalFlags,
 };
 use crate::dns;
 
@@ -12,14 +12,14 @@ use crate::dns;
 ///
 /// # Errors
 /// Fails if the DNS lookup fails.
-pub(crate) async fn endpoints(global: &mut GlobalFlags) -> Result<(), Exit> {
+pub(crate) async fn endpoints(global: &mut GlobalFlags) -> Result<(), Error> {
     if global.discovery_srv.is_empty() {
         return Ok(());
     }
-    let resolver = dns::resolver().map_err(|reason| Exit::new(BAD_ARGS, reason))?;
+    let resolver = dns::resolver().map_err(Error::usage)?;
     let (domain, name) = (&global.discovery_srv, &global.discovery_srv_name);
     let discovered = discovery::client_endpoints(domain, name, resolver).await;
-    let discovered = discovered.map_err(|error| Exit::new(FAILED, error.to_string()))?;
+    let discovered = discovered.map_err(|error| Error::new(ErrorKind::Other, error.to_string()))?;
     let (accepted, ignored) = filter_insecure(discovered, !global.insecure_discovery);
     for endpoint in ignored {
         eprintln!("ignoring discovered insecure endpoint {endpoint:?}");

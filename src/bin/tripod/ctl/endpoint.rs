@@ -10,9 +10,11 @@ use tripod::etcd::proto::etcdserverpb::{
 
 use super::{
     Session,
-    args::{AlarmCommand, DefragArgs, EndpointArgs, EndpointCommand, Format, GlobalFlags},
+    args::{AlarmCommand, DefragArgs, EndpointArgs, EndpointCommand, Format},
     client::{Client, Retry},
+    error::ErrorKind,
     exit::{Exit, FAILED},
+    flags::GlobalFlags,
     member,
     print::{EndpointHash, EndpointHealth, EndpointStatus, Output},
 };
@@ -56,9 +58,9 @@ async fn status(session: &Session, global: &GlobalFlags, endpoints: &[String]) -
         let response = client.call(Retry::Allowed, &StatusRequest {}).await;
         match response {
             Ok(status) => list.push(EndpointStatus { endpoint: endpoint.clone(), status }),
-            Err(exit) => {
+            Err(error) => {
                 failed = true;
-                eprintln!("Failed to get the status of endpoint {endpoint} ({})", exit.message);
+                eprintln!("Failed to get the status of endpoint {endpoint} ({error})");
             }
         }
     }
@@ -79,9 +81,9 @@ async fn hashes(
         let response = client.call(Retry::Allowed, &HashKvRequest { revision }).await;
         match response {
             Ok(hash) => list.push(EndpointHash { endpoint: endpoint.clone(), hash }),
-            Err(exit) => {
-                eprintln!("Failed to get the hash of endpoint {endpoint} ({})", exit.message);
-                last_error = Some(exit);
+            Err(error) => {
+                eprintln!("Failed to get the hash of endpoint {endpoint} ({error})");
+                last_error = Some(Exit::from(error));
             }
         }
     }
@@ -115,8 +117,8 @@ async fn check_health(client: &Client) -> Result<(), String> {
     match read {
         Ok(_) => {}
         // A permission error also shows that the cluster is working.
-        Err(exit) if exit.message == "etcdserver: permission denied" => {}
-        Err(exit) => return Err(exit.message),
+        Err(error) if error.kind == ErrorKind::PermissionDenied => {}
+        Err(error) => return Err(error.message),
     }
     let alarms = alarm(client, AlarmRequest::default())
         .await
@@ -139,7 +141,7 @@ async fn check_health(client: &Client) -> Result<(), String> {
 
 async fn alarm(client: &Client, request: AlarmRequest) -> Result<AlarmResponse, Exit> {
     let retry = if request.action() == AlarmAction::Get { Retry::Allowed } else { Retry::Never };
-    client.call(retry, &request).await
+    Ok(client.call(retry, &request).await?)
 }
 
 /// Runs `alarm`.
@@ -188,9 +190,9 @@ pub(super) async fn defrag(
                 let text = format!("Finished defragmenting etcd member[{endpoint}]\n");
                 super::write(text.as_bytes())?;
             }
-            Err(exit) => {
+            Err(error) => {
                 failed = true;
-                eprintln!("Failed to defragment etcd member[{endpoint}] ({})", exit.message);
+                eprintln!("Failed to defragment etcd member[{endpoint}] ({error})");
             }
         }
     }

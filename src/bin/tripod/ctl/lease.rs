@@ -76,19 +76,21 @@ async fn grant(session: &Session, args: &Positional) -> Result<(), Exit> {
     let ttl =
         go::parse_int(text, 10).map_err(|error| Exit::bad_args(format!("bad TTL ({error})")))?;
     let request = LeaseGrantRequest { ttl, id: 0 };
-    let response =
-        session.client.call(Retry::Never, &request).await.map_err(|exit| {
-            Exit::new(FAILED, format!("failed to grant lease ({})", exit.message))
-        })?;
+    let response = session
+        .client
+        .call(Retry::Never, &request)
+        .await
+        .map_err(|error| Exit::new(FAILED, format!("failed to grant lease ({error})")))?;
     session.print(&Output::Grant(&response))
 }
 
 async fn revoke(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = lease_id(args, "lease revoke command needs 1 argument")?;
-    let response =
-        session.client.call(Retry::Never, &LeaseRevokeRequest { id }).await.map_err(|exit| {
-            Exit::new(FAILED, format!("failed to revoke lease ({})", exit.message))
-        })?;
+    let response = session
+        .client
+        .call(Retry::Never, &LeaseRevokeRequest { id })
+        .await
+        .map_err(|error| Exit::new(FAILED, format!("failed to revoke lease ({error})")))?;
     session.print(&Output::Revoke(id, &response))
 }
 
@@ -98,7 +100,7 @@ async fn time_to_live(session: &Session, args: &Positional, keys: bool) -> Resul
         .client
         .call(Retry::Allowed, &LeaseTimeToLiveRequest { id, keys })
         .await
-        .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })?;
+        .map_err(|error| Exit::new(BAD_CONNECTION, error.message))?;
     session.print(&Output::TimeToLive { response: &response, keys })
 }
 
@@ -107,7 +109,7 @@ async fn list(session: &Session) -> Result<(), Exit> {
         .client
         .call(Retry::Allowed, &LeaseLeasesRequest {})
         .await
-        .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })?;
+        .map_err(|error| Exit::new(BAD_CONNECTION, error.message))?;
     session.print(&Output::Leases(&response))
 }
 
@@ -124,7 +126,7 @@ async fn renew(session: &Session, id: i64) -> Result<LeaseKeepAliveResponse, Exi
             })
         })
         .await
-        .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })
+        .map_err(|error| Exit::new(BAD_CONNECTION, error.message))
 }
 
 async fn keep_alive(session: &Session, args: &Positional, once: bool) -> Result<(), Exit> {

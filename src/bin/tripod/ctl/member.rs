@@ -10,9 +10,10 @@ use tripod::{
 
 use super::{
     Session,
-    args::{Format, GlobalFlags, MemberCommand, Positional},
+    args::{Format, MemberCommand, Positional},
     client::{Client, Retry},
     exit::{BAD_FEATURE, Exit, FAILED},
+    flags::GlobalFlags,
     go, kv,
     print::Output,
 };
@@ -39,7 +40,7 @@ pub(super) async fn list(client: &Client, linearizable: bool) -> Result<MemberLi
     if !linearizable {
         client.allow_local_reads();
     }
-    client.call(Retry::Allowed, &MemberListRequest { linearizable }).await
+    Ok(client.call(Retry::Allowed, &MemberListRequest { linearizable }).await?)
 }
 
 /// Parses the only argument as a member ID.

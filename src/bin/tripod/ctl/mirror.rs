@@ -23,9 +23,11 @@ use tripod::etcd::proto::{
 
 use super::{
     Session,
-    args::{GlobalFlags, MirrorArgs},
-    client::{Client, Retry, is_unavailable},
-    exit::{Exit, FAILED, INTERRUPTED, status_text},
+    args::MirrorArgs,
+    client::{Client, Retry},
+    error::{Error, ErrorKind},
+    exit::{Exit, FAILED, INTERRUPTED},
+    flags::GlobalFlags,
     kv::{FROM_KEY, prefix_end},
 };
 
@@ -167,7 +169,7 @@ impl Mirror<'_> {
     /// Mirrors changes starting at `next_revision` until the stream fails, and returns the reason.
     async fn watch_changes(&self, next_revision: &mut i64) -> Result<String, Exit> {
         let connection = match self.source.dial().await {
-            Err(exit) if exit == Exit::deadline() => return Ok(exit.message),
+            Err(error) if error.kind == ErrorKind::Timeout => return Ok(error.message),
             connection => connection?,
         };
         let (key, range_end) = self.range();
@@ -181,18 +183,18 @@ impl Mirror<'_> {
         // Send one request, then keep the stream open.
         let requests = futures::stream::iter([request]).chain(futures::stream::pending());
         let mut client = WatchClient::new(connection).max_decoding_message_size(usize::MAX);
-        let opened = client.watch(requests).await;
+        let opened = client.watch(requests).await.map_err(Error::from);
         let mut responses = match opened {
             Ok(responses) => responses.into_inner(),
-            Err(status) if is_unavailable(&status) => return Ok(status_text(&status)),
-            Err(status) => return Err(status.into()),
+            Err(error) if error.is_unavailable() => return Ok(error.message),
+            Err(error) => return Err(error.into()),
         };
         loop {
-            match responses.message().await {
+            match responses.message().await.map_err(Error::from) {
                 Ok(Some(response)) => self.apply(response, next_revision).await?,
                 Ok(None) => return Ok("the server ended the stream".to_owned()),
-                Err(status) if is_unavailable(&status) => return Ok(status_text(&status)),
-                Err(status) => return Err(status.into()),
+                Err(error) if error.is_unavailable() => return Ok(error.message),
+                Err(error) => return Err(error.into()),
             }
         }
     }
@@ -245,9 +247,10 @@ impl Mirror<'_> {
         let request = TxnRequest { success, ..TxnRequest::default() };
         // The mirror is the only writer, so the transaction is safe to retry.
         let committed = self.target.call(Retry::Allowed, &request);
-        committed.await.map(drop).map_err(|exit| {
-            Exit::new(FAILED, format!("cannot write to the destination: {}", exit.message))
-        })
+        committed
+            .await
+            .map(drop)
+            .map_err(|error| Exit::new(FAILED, format!("cannot write to the destination: {error}")))
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-use super::exit::{Exit, FAILED};
+use super::error::{Error, ErrorKind};
 
 /// Disables terminal echo until dropped.
 struct NoEchoGuard(Option<Termios>);
@@ -41,7 +41,7 @@ fn read_line() -> io::Result<String> {
 ///
 /// # Errors
 /// Fails on terminal I/O errors.
-pub(super) fn prompt(text: &str) -> Result<String, Exit> {
+pub(super) fn prompt(text: &str) -> Result<String, Error> {
     let read = || {
         let mut out = io::stdout();
         out.write_all(text.as_bytes())?;
@@ -52,7 +52,7 @@ pub(super) fn prompt(text: &str) -> Result<String, Exit> {
         out.write_all(b"\n")?;
         password
     };
-    read().map_err(|error| Exit::bad_args(format!("failed to ask password: {error}")))
+    read().map_err(|error| Error::usage(format!("failed to ask password: {error}")))
 }
 
 /// Reads a new password for `name`: with confirmation if `interactive`, otherwise as the first word
@@ -60,18 +60,18 @@ pub(super) fn prompt(text: &str) -> Result<String, Exit> {
 ///
 /// # Errors
 /// Fails if a prompted password is empty or does not match its confirmation.
-pub(super) fn read_new(name: &str, interactive: bool) -> Result<String, Exit> {
+pub(crate) fn read_new(name: &str, interactive: bool) -> Result<String, Error> {
     if !interactive {
-        let line = read_line().map_err(|error| Exit::new(FAILED, error.to_string()))?;
+        let line = read_line().map_err(|error| Error::new(ErrorKind::Other, error.to_string()))?;
         return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
     }
     let first = prompt(&format!("Password of {name}: "))?;
     if first.is_empty() {
-        return Err(Exit::bad_args("empty password"));
+        return Err(Error::usage("empty password"));
     }
     let second = prompt(&format!("Type password of {name} again for confirmation: "))?;
     if first != second {
-        return Err(Exit::bad_args("given passwords are different"));
+        return Err(Error::usage("given passwords are different"));
     }
     Ok(first)
 }

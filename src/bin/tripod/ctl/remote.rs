@@ -9,9 +9,9 @@ use tripod::etcd::proto::etcdserverpb::{
 };
 
 use super::{
-    args,
     client::{Client, Retry},
-    exit::Exit,
+    error::Error,
+    flags::GlobalFlags,
 };
 
 /// Returns the variables of this process that are valid UTF-8, with `overrides` applied in order.
@@ -26,7 +26,7 @@ pub(crate) fn environment(
 /// A client configured by `ETCDCTL_*` variables.
 pub(crate) struct RemoteClient {
     client: Client,
-    global: args::GlobalFlags,
+    global: GlobalFlags,
 }
 
 impl RemoteClient {
@@ -36,10 +36,9 @@ impl RemoteClient {
     /// Fails if the endpoints or certificates are invalid.
     pub(crate) fn new(env: &[(String, String)]) -> anyhow::Result<Self> {
         let env = env.iter().map(|(name, value)| (OsString::from(name), value.into()));
-        let argv = ["endpoint", "status"].map(OsString::from);
-        let mut global = args::parse("tripod ctl", &argv, env)?.global;
-        global.prompt_for_password().map_err(into_error)?;
-        Ok(Self { client: Client::new(&global).map_err(into_error)?, global })
+        let mut global = GlobalFlags::parse(&[], env)?;
+        global.prompt_for_password()?;
+        Ok(Self { client: Client::new(&global)?, global })
     }
 
     /// Returns a client with the same settings for a single endpoint.
@@ -47,32 +46,32 @@ impl RemoteClient {
     /// # Errors
     /// Same as [`RemoteClient::new`].
     pub(crate) fn for_endpoint(&self, endpoint: &str) -> anyhow::Result<Self> {
-        let client = self.client.for_endpoint(&self.global, endpoint).map_err(into_error)?;
+        let client = self.client.for_endpoint(&self.global, endpoint)?;
         Ok(Self { client, global: self.global.clone() })
     }
 
     /// Returns the member's status.
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
         let call = self.client.call(Retry::Allowed, &StatusRequest {});
-        call.await.map_err(into_error)
+        Ok(call.await?)
     }
 
     /// Starts a snapshot of the member. The last 32 bytes of the stream are its SHA-256.
     pub(crate) async fn snapshot(&self) -> anyhow::Result<tonic::Streaming<SnapshotResponse>> {
-        let mut client = MaintenanceClient::new(self.client.dial().await.map_err(into_error)?);
+        let mut client = MaintenanceClient::new(self.client.dial().await?);
         let response = client.snapshot(SnapshotRequest {}).await;
-        Ok(response.map_err(|status| into_error(status.into()))?.into_inner())
+        Ok(response.map_err(Error::from)?.into_inner())
     }
 
     /// Returns the leader's view of the cluster, and the versions that the member knows.
     pub(crate) async fn overview(&self) -> anyhow::Result<OverviewResponse> {
-        self.client.call(Retry::Allowed, &OverviewRequest {}).await.map_err(into_error)
+        Ok(self.client.call(Retry::Allowed, &OverviewRequest {}).await?)
     }
 
     /// Returns the membership that the member has applied. Needs no quorum.
     pub(crate) async fn members(&self) -> anyhow::Result<Vec<Member>> {
         let call = self.client.call(Retry::Allowed, &MemberListRequest { linearizable: false });
-        Ok(call.await.map_err(into_error)?.members)
+        Ok(call.await?.members)
     }
 
     /// Puts a key without retrying. After an error, the write may or may not have been applied.
@@ -82,17 +81,14 @@ impl RemoteClient {
             value: value.to_owned().into(),
             ..PutRequest::default()
         };
-        let put = self.client.call(Retry::Never, &request);
-        put.await.map(drop).map_err(into_error)
+        self.client.call(Retry::Never, &request).await?;
+        Ok(())
     }
 
     /// Transfers leadership from this member, which must be the leader, to `target_id`.
     pub(crate) async fn move_leader(&self, target_id: u64) -> anyhow::Result<()> {
-        self.client
-            .call(Retry::Never, &MoveLeaderRequest { target_id })
-            .await
-            .map(drop)
-            .map_err(into_error)
+        self.client.call(Retry::Never, &MoveLeaderRequest { target_id }).await?;
+        Ok(())
     }
 
     /// Returns the keys and values under a prefix.
@@ -100,9 +96,10 @@ impl RemoteClient {
         &self,
         prefix: &str,
     ) -> anyhow::Result<Vec<(tripod::Bytes, tripod::Bytes)>> {
-        let (key, range_end) = (prefix.to_owned().into(), tripod::prefix_end(prefix.as_bytes()));
+        let (key, range_end) =
+            (prefix.to_owned().into(), tripod::client::prefix_end(prefix.as_bytes()));
         let request = RangeRequest { key, range_end, ..RangeRequest::default() };
-        let response = self.client.call(Retry::Allowed, &request).await.map_err(into_error)?;
+        let response = self.client.call(Retry::Allowed, &request).await?;
         Ok(response.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect())
     }
 
@@ -110,11 +107,7 @@ impl RemoteClient {
     pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let read = self.client.call(Retry::Allowed, &request);
-        let kv = read.await.map_err(into_error)?.kvs.into_iter().next();
+        let kv = read.await?.kvs.into_iter().next();
         Ok(kv.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
     }
-}
-
-fn into_error(exit: Exit) -> anyhow::Error {
-    anyhow::Error::msg(exit.message)
 }

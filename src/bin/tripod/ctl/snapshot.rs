@@ -19,9 +19,11 @@ use tripod::{
 use tripod_storage::{disk::create_private_file, etcd::RevisionBump};
 
 use super::{
-    args::{COMMAND_TIMEOUT, GlobalFlags, RestoreArgs, SnapshotCommand},
+    args::{RestoreArgs, SnapshotCommand},
     client::Client,
+    error::Error,
     exit::{Exit, FAILED, INTERRUPTED},
+    flags::{COMMAND_TIMEOUT, GlobalFlags},
     go::byte_size,
     print::{Output, Style},
 };
@@ -51,7 +53,7 @@ pub(super) async fn save(
     let limit = global.command_timeout;
     let limit = if duration::parse(COMMAND_TIMEOUT) == Ok(limit) { Duration::MAX } else { limit };
     let fetched = timeout(limit, fetch(client, &temp_path)).await;
-    let fetched = fetched.unwrap_or_else(|_| Err(Exit::deadline()));
+    let fetched = fetched.unwrap_or_else(|_| Err(Error::timeout().into()));
     let (bytes, version) = match fetched {
         Ok(fetched) => fetched,
         Err(exit) => {

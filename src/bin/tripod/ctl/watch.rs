@@ -27,8 +27,8 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{self, WatchArgs},
-    client::is_unavailable,
-    exit::{BAD_CONNECTION, Exit, FAILED, INTERRUPTED, INVALID_INPUT, status_text},
+    error::{Error, ErrorKind},
+    exit::{BAD_CONNECTION, Exit, FAILED, INTERRUPTED, INVALID_INPUT},
     go, kv,
     print::Output,
 };
@@ -234,8 +234,10 @@ impl Stream<'_> {
         let connection = match self.session.client.dial().await {
             Ok(connection) => connection,
             // Keep retrying until a server is reachable.
-            Err(exit) if exit == Exit::deadline() => return StreamEnd::Reconnect(exit.message),
-            Err(exit) => return StreamEnd::Exit(Exit { code: BAD_CONNECTION, ..exit }),
+            Err(error) if error.kind == ErrorKind::Timeout => {
+                return StreamEnd::Reconnect(error.message);
+            }
+            Err(error) => return StreamEnd::Exit(Exit::new(BAD_CONNECTION, error.message)),
         };
         let (requests, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let outgoing = futures::stream::unfold(receiver, async |mut receiver| {
@@ -259,7 +261,7 @@ impl Stream<'_> {
             let step = tokio::select! {
                 opened = &mut opening => match opened {
                     Ok(responses) => break responses.into_inner(),
-                    Err(status) => Err(Self::classify_error(&status)),
+                    Err(status) => Err(Self::classify_error(status)),
                 },
                 input = inputs.recv(), if self.interactive => {
                     self.handle_input(input, &requests).await
@@ -274,7 +276,7 @@ impl Stream<'_> {
                 response = responses.message() => match response {
                     Ok(Some(response)) => self.handle_response(&response).await,
                     Ok(None) => Err(StreamEnd::Reconnect("the server ended the stream".to_owned())),
-                    Err(status) => Err(Self::classify_error(&status)),
+                    Err(status) => Err(Self::classify_error(status)),
                 },
                 input = inputs.recv(), if self.interactive => {
                     self.handle_input(input, &requests).await
@@ -287,12 +289,12 @@ impl Stream<'_> {
     }
 
     /// Decides whether to reconnect or exit after a stream error.
-    fn classify_error(status: &Status) -> StreamEnd {
-        let text = status_text(status);
-        if is_unavailable(status) && text != "etcdserver: no leader" {
-            return StreamEnd::Reconnect(text);
+    fn classify_error(status: Status) -> StreamEnd {
+        let error = Error::from(status);
+        if error.kind == ErrorKind::Unavailable {
+            return StreamEnd::Reconnect(error.message);
         }
-        eprintln!("watch was canceled ({text})");
+        eprintln!("watch was canceled ({error})");
         StreamEnd::Exit(Exit::new(INTERRUPTED, "watch is canceled by the server"))
     }
 

@@ -15,7 +15,6 @@ use tripod::{
 use super::{
     Context,
     cursor::{Cursor, to_pair},
-    into_error,
     report::Report,
 };
 use crate::ctl::client::Retry;
@@ -115,7 +114,7 @@ impl Run<'_> {
         let (key, revision) = (write.key.clone(), self.context.now);
         let request = RangeRequest { key, revision, ..RangeRequest::default() };
         let response = self.context.client.call(Retry::Allowed, &request).await;
-        let mut response = response.map_err(into_error).context("cannot check a key")?;
+        let mut response = response.context("cannot check a key")?;
         Ok(response.kvs.pop().map(to_pair))
     }
 
@@ -160,7 +159,7 @@ impl Run<'_> {
             };
             txn.success.push(RequestOp { request: Some(request) });
         }
-        let response = self.context.client.call(Retry::Never, &txn).await.map_err(into_error)?;
+        let response = self.context.client.call(Retry::Never, &txn).await?;
         ensure!(response.succeeded, "a key changed during the run");
         Ok(batch.steps)
     }

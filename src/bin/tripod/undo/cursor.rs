@@ -12,8 +12,10 @@ use tripod::{
 };
 use tripod_storage::{bbolt::Reader, etcd::read_pairs};
 
-use super::into_error;
-use crate::ctl::client::{Client, Retry};
+use crate::ctl::{
+    client::{Client, Retry},
+    error::ErrorKind,
+};
 
 /// A range request is limited in keys, so the limit adapts to the largest pair of the last page.
 const PAGE_BYTES_TARGET: usize = 16 << 20;
@@ -111,14 +113,14 @@ impl<'a> Cursor<'a> {
             ..RangeRequest::default()
         };
         let response = match client.call(Retry::Allowed, &request).await {
-            Err(exit) if exit.message.contains("has been compacted") => {
+            Err(error) if error.kind == ErrorKind::Compacted => {
                 bail!("revision {revision} has been compacted; {advice}")
             }
-            Err(exit) if exit.message.contains("too large") && *limit > 1 => {
+            Err(error) if error.kind == ErrorKind::ResponseTooLarge && *limit > 1 => {
                 *limit = limit.div_ceil(8);
                 return Ok(());
             }
-            response => response.map_err(into_error),
+            response => response,
         };
         let response = response.with_context(|| format!("cannot read revision {revision}"))?;
         let largest = response.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).max();

@@ -4,49 +4,12 @@
 //! `ETCDCTL_<FLAG>` variable for each global flag. Empty and invalid variables are treated as
 //! unset.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
-use clap::{
-    Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _, Parser, builder::ValueParser,
-};
+use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, Parser};
 
 use super::Ctl;
-
-/// Prefix of the environment variables that set global flags.
-const ENV_PREFIX: &str = "ETCDCTL_";
-
-/// Parses a boolean like Go's `strconv.ParseBool`.
-fn parse_go_bool(text: &str) -> Result<bool, &'static str> {
-    match text {
-        "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
-        "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-        _ => Err("expected true or false"),
-    }
-}
-
-/// Lets a switch take an optional `=value`, as in Go. The last occurrence wins.
-fn allow_bool_value(switch: Arg) -> Arg {
-    if !matches!(switch.get_action(), ArgAction::SetTrue) {
-        return switch;
-    }
-    let switch = if switch.get_default_values().is_empty() {
-        switch.default_value("false").hide_default_value(true)
-    } else {
-        switch
-    };
-    switch
-        .action(ArgAction::Set)
-        .num_args(0..=1)
-        .require_equals(true)
-        .default_missing_value("true")
-        .value_name("BOOL")
-        .value_parser(ValueParser::new(parse_go_bool))
-}
-
-fn allow_bool_values(command: Command) -> Command {
-    // Accept any unambiguous prefix of a subcommand name.
-    command.infer_subcommands(true).mut_args(allow_bool_value).mut_subcommands(allow_bool_values)
-}
+use crate::ctl::flags::{allow_bool_values, env_flags};
 
 /// Builds the command tree for a binary called `name`.
 pub(in crate::ctl) fn command(name: &'static str) -> Command {
@@ -74,51 +37,9 @@ pub(in crate::ctl) fn parse(
 ) -> Result<Ctl, clap::Error> {
     let command = command(bin_name);
     let mut argv = vec![OsString::from(bin_name)];
-    argv.extend(env_flags(&command, env));
+    argv.extend(env_flags(env));
     argv.extend(move_flags_after_subcommands(&command, args));
     Ctl::from_arg_matches(&command.try_get_matches_from(argv)?)
-}
-
-/// Like [`parse`], for a command outside `ctl` that has its global flags.
-///
-/// # Errors
-/// Same as [`parse`].
-pub(crate) fn parse_with_globals<T: Parser>(
-    bin_name: &'static str,
-    args: &[OsString],
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<T, clap::Error> {
-    let argv = [vec![bin_name.into()], env_flags(&command(bin_name), env), args.to_vec()].concat();
-    let command = allow_bool_values(T::command().name(bin_name).bin_name(bin_name));
-    T::from_arg_matches(&command.try_get_matches_from(argv)?)
-}
-
-/// Converts `ETCDCTL_*` variables to flags.
-fn env_flags(
-    command: &Command,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Vec<OsString> {
-    let flag_name = |name: &str| {
-        let flag = name.strip_prefix(ENV_PREFIX)?.to_lowercase().replace('_', "-");
-        let is_global = command.get_arguments().any(|arg| arg.get_long() == Some(flag.as_str()));
-        is_global.then_some(flag)
-    };
-    let mut flags = Vec::new();
-    for (name, value) in env {
-        let Some(flag) = name.to_str().and_then(flag_name).filter(|_| !value.is_empty()) else {
-            continue;
-        };
-        let mut arg = OsString::from(format!("--{flag}="));
-        arg.push(&value);
-        // Validate the flag in isolation, using a subcommand that takes no arguments.
-        let probe = [OsStr::new("ctl"), &arg, OsStr::new("version")];
-        if command.clone().try_get_matches_from(probe).is_ok() {
-            flags.push(arg);
-        } else {
-            eprintln!("warning: ignoring {}: invalid value for --{flag}", name.display());
-        }
-    }
-    flags
 }
 
 /// Finds the flag `name` in `command` or its subcommands.
