@@ -7,22 +7,15 @@
 
 mod args;
 mod auth;
-pub(super) mod client;
 mod concurrency;
-mod dial;
-pub(super) mod discover;
 mod endpoint;
-pub(super) mod error;
 mod exit;
-pub(super) mod flags;
 pub(super) mod go;
 mod kv;
 mod lease;
 mod member;
 mod mirror;
-mod password;
 mod print;
-mod remote;
 mod snapshot;
 mod txn;
 mod watch;
@@ -34,14 +27,15 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-pub(super) use self::remote::{RemoteClient, environment};
 use self::{
     args::{Command, Ctl, Format, SnapshotCommand},
-    client::Client,
     exit::{BAD_FEATURE, Exit, FAILED},
     print::{Output, Style},
 };
-use super::{runtime, version};
+use super::{
+    remote::{client::Client, discover},
+    runtime, version,
+};
 
 /// The client and output settings shared by all commands.
 struct Session {

@@ -18,7 +18,7 @@ use tripod::{
 
 use super::{
     EXIT_FAILURE, center,
-    ctl::{RemoteClient, environment},
+    remote::{RemoteClient, environment},
     runtime,
 };
 

@@ -30,11 +30,11 @@ use self::{
 use crate::{
     EXIT_FAILURE, EXIT_USAGE,
     backup::{LocalBackup, SourceArgs},
-    ctl::{
+    ctl::go,
+    remote::{
         client::{Client, Retry},
         discover,
         flags::{GlobalFlags, parse_with_globals},
-        go,
     },
     runtime,
 };

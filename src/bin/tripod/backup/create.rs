@@ -21,7 +21,7 @@ use tripod::{
 use super::source::{TargetArgs, progress};
 use crate::{
     center,
-    ctl::{RemoteClient, environment},
+    remote::{RemoteClient, environment},
 };
 
 const CHECKSUM_BYTES: usize = 32;

@@ -28,7 +28,7 @@ use super::{
     control::{self, FaultKind, Request},
     render, status,
 };
-use crate::ctl::RemoteClient;
+use crate::remote::RemoteClient;
 
 /// How long clients write before the fault to establish a baseline, and again after it.
 const WARMUP: Duration = Duration::from_secs(1);

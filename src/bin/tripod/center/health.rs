@@ -29,7 +29,7 @@ use super::{
     deployment::{Deployment, REPORT_TIMEOUT},
     expiry, render, restart,
 };
-use crate::ctl::{RemoteClient, environment};
+use crate::remote::{RemoteClient, environment};
 
 /// Arguments of `center status`.
 #[derive(Clone, Debug, clap::Args)]

@@ -14,7 +14,7 @@ use tripod::{
 };
 
 use super::render;
-use crate::ctl::RemoteClient;
+use crate::remote::RemoteClient;
 
 /// A member that does not respond within this time is reported as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ pub(super) use self::{
     normalize::{command, parse, parse_line},
     users::{AuthCommand, RoleCommand, UserCommand},
 };
-use super::flags::GlobalFlags;
+use crate::remote::flags::GlobalFlags;
 
 /// Command-line client for any etcd-compatible server
 #[derive(Debug, Parser)]

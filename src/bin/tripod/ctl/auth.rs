@@ -9,13 +9,11 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{AuthCommand, PermissionArgs, Positional, RoleCommand, UserCommand},
-    client::Retry,
-    error::ErrorKind,
     exit::Exit,
     kv::prefix_end,
-    password,
     print::{Output, range_text},
 };
+use crate::remote::{client::Retry, error::ErrorKind, password};
 
 /// Name of the superuser and its role.
 const ROOT: &str = "root";

@@ -20,13 +20,12 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{ElectArgs, LockArgs},
-    client::Retry,
     exit::{Exit, FAILED},
     kv::arg_bytes,
     lease,
     print::Output,
 };
-use crate::signals::StopSignals;
+use crate::{remote::client::Retry, signals::StopSignals};
 
 /// Environment variables that pass the lock's key and revision to the command.
 const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";

@@ -11,12 +11,14 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{AlarmCommand, DefragArgs, EndpointArgs, EndpointCommand, Format},
-    client::{Client, Retry},
-    error::ErrorKind,
     exit::{Exit, FAILED},
-    flags::GlobalFlags,
     member,
     print::{EndpointHash, EndpointHealth, EndpointStatus, Output},
+};
+use crate::remote::{
+    client::{Client, Retry},
+    error::ErrorKind,
+    flags::GlobalFlags,
 };
 
 /// Runs an `endpoint` subcommand.

@@ -1,6 +1,6 @@
 //! etcdctl-compatible exit codes and error messages.
 
-use super::error::{Error, ErrorKind};
+use crate::remote::error::{Error, ErrorKind};
 
 /// The request failed.
 pub(super) const FAILED: u8 = 1;

@@ -15,11 +15,11 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{CompactionArgs, DelArgs, Format, GetArgs, PutArgs},
-    client::Retry,
     exit::{BAD_FEATURE, Exit, FAILED},
     go,
     print::Output,
 };
+use crate::remote::client::Retry;
 
 /// The range end that denotes an unbounded range.
 pub(super) const FROM_KEY: &[u8] = b"\0";

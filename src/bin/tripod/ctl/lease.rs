@@ -11,11 +11,11 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{Format, LeaseCommand, Positional},
-    client::Retry,
     exit::{BAD_CONNECTION, Exit, FAILED},
     go,
     print::Output,
 };
+use crate::remote::client::Retry;
 
 /// A lease is renewed this many times within its TTL.
 const RENEWALS_PER_TTL: u32 = 3;

@@ -11,11 +11,13 @@ use tripod::{
 use super::{
     Session,
     args::{Format, MemberCommand, Positional},
-    client::{Client, Retry},
     exit::{BAD_FEATURE, Exit, FAILED},
-    flags::GlobalFlags,
     go, kv,
     print::Output,
+};
+use crate::remote::{
+    client::{Client, Retry},
+    flags::GlobalFlags,
 };
 
 /// Runs a `member` subcommand.

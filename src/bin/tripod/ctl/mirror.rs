@@ -24,11 +24,13 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::MirrorArgs,
+    exit::{Exit, FAILED, INTERRUPTED},
+    kv::{FROM_KEY, prefix_end},
+};
+use crate::remote::{
     client::{Client, Retry},
     error::{Error, ErrorKind},
-    exit::{Exit, FAILED, INTERRUPTED},
     flags::GlobalFlags,
-    kv::{FROM_KEY, prefix_end},
 };
 
 /// Page size of the initial copy.

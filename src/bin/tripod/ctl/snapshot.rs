@@ -20,12 +20,14 @@ use tripod_storage::{disk::create_private_file, etcd::RevisionBump};
 
 use super::{
     args::{RestoreArgs, SnapshotCommand},
-    client::Client,
-    error::Error,
     exit::{Exit, FAILED, INTERRUPTED},
-    flags::{COMMAND_TIMEOUT, GlobalFlags},
     go::byte_size,
     print::{Output, Style},
+};
+use crate::remote::{
+    client::Client,
+    error::Error,
+    flags::{COMMAND_TIMEOUT, GlobalFlags},
 };
 
 /// Size of the checksum at the end of the stream.

@@ -20,11 +20,11 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::{
     Session,
     args::{DelArgs, GetArgs, PutArgs, TxnArgs, parse_line},
-    client::Retry,
     exit::{Exit, INVALID_INPUT},
     go, kv,
     print::Output,
 };
+use crate::remote::client::Retry;
 
 /// Maximum number of lines per block. Any server would reject a transaction this large.
 const BLOCK_LINES_MAX: usize = 100_000;

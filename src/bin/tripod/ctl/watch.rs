@@ -27,11 +27,11 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{self, WatchArgs},
-    error::{Error, ErrorKind},
     exit::{BAD_CONNECTION, Exit, FAILED, INTERRUPTED, INVALID_INPUT},
     go, kv,
     print::Output,
 };
+use crate::remote::error::{Error, ErrorKind};
 
 /// Capacity of the request and input channels.
 const CHANNEL_CAPACITY: usize = 16;

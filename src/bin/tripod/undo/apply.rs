@@ -17,7 +17,7 @@ use super::{
     cursor::{Cursor, to_pair},
     report::Report,
 };
-use crate::ctl::client::Retry;
+use crate::remote::client::Retry;
 
 /// Keys changed since the preview, and nothing was written.
 const EXIT_CONFLICT: u8 = 3;

@@ -12,7 +12,7 @@ use tripod::{
 };
 use tripod_storage::{bbolt::Reader, etcd::read_pairs};
 
-use crate::ctl::{
+use crate::remote::{
     client::{Client, Retry},
     error::ErrorKind,
 };

@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, Parser};
 
 use super::Ctl;
-use crate::ctl::flags::{allow_bool_values, env_flags};
+use crate::remote::flags::{allow_bool_values, env_flags};
 
 /// Builds the command tree for a binary called `name`.
 pub(in crate::ctl) fn command(name: &'static str) -> Command {

@@ -1,4 +1,11 @@
-//! Exposes the `tripod ctl` client to other subcommands.
+//! The gRPC client of all commands, configured by etcdctl's global flags or their variables.
+
+pub(crate) mod client;
+mod dial;
+pub(crate) mod discover;
+pub(crate) mod error;
+pub(crate) mod flags;
+pub(crate) mod password;
 
 use std::{collections::BTreeMap, ffi::OsString};
 
@@ -8,7 +15,7 @@ use tripod::etcd::proto::etcdserverpb::{
     maintenance_client::MaintenanceClient,
 };
 
-use super::{
+use self::{
     client::{Client, Retry},
     error::Error,
     flags::GlobalFlags,
