@@ -4,24 +4,19 @@
 //! members.
 
 mod backup_files;
-mod control;
 mod deployment;
 mod divergence;
-mod drill;
 mod encryption_keys;
 mod expiry;
 mod failback;
-mod faults;
 mod fence;
 mod health;
 mod kubernetes;
-mod local_cluster;
-mod local_node;
+mod lab;
 mod promote;
 mod render;
 mod restart;
 mod status;
-mod wan;
 
 use std::{
     fs,
@@ -35,6 +30,7 @@ use tripod::{
     centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan},
 };
 
+use self::lab::{control, drill, local_cluster};
 pub(crate) use self::render::INCOMPLETE_FILE;
 use super::{EXIT_FAILURE, runtime};
 

@@ -474,7 +474,7 @@ fn ip(options: &[&str], script: &str) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
+    const CITY: &str = include_str!("../../../../../examples/three-center/city.yaml");
 
     #[test]
     fn only_machine_addresses_are_routed_between_centers() {
@@ -496,7 +496,7 @@ mod tests {
 
     #[test]
     fn load_balancer_addresses_follow_arp_or_any_running_machine() {
-        let example = include_str!("../../../../examples/three-center/city-kubernetes.yaml");
+        let example = include_str!("../../../../../examples/three-center/city-kubernetes.yaml");
         let topology = Topology::new(&Manifest::parse(example).unwrap()).unwrap();
         let packet = |destination: [u8; 4], port: u8| {
             let link = [&mac(ROUTER_ADDRESS)[..], &[0; 6], &ETHERTYPE_IPV4].concat();

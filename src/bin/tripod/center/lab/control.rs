@@ -49,7 +49,7 @@ pub(crate) enum FaultKind {
 
 /// A request to `up`. A target is the name of a site, a center or a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(in crate::center) enum Request {
     /// Injects a fault that ends by itself.
     Drill { center: String, fault: FaultKind, seconds: u64 },
     /// Injects a fault that lasts until it is restored.
@@ -115,7 +115,7 @@ impl ControlSocket {
 ///
 /// # Errors
 /// Fails if `up` is not running or rejects the request.
-pub(super) async fn send(dir: &Path, request: &Request) -> anyhow::Result<String> {
+pub(in crate::center) async fn send(dir: &Path, request: &Request) -> anyhow::Result<String> {
     let exchange = async {
         let stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.with_context(|| {
             format!("'tripod center up' is not running in {}; start it first", dir.display())

@@ -29,12 +29,13 @@ use tripod::{
 use super::{
     control::{ControlSocket, Request, Response},
     faults::{Faults, MachineState},
-    kubernetes,
     local_node::{self, LocalNode},
-    render, status,
     wan::{self, Wan},
 };
-use crate::signals::StopSignals;
+use crate::{
+    center::{kubernetes, read_manifest, render, status},
+    signals::StopSignals,
+};
 
 /// Matches `RestartSec` in the systemd units.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
@@ -63,8 +64,12 @@ struct Machine {
 }
 
 /// Runs the cluster until a stop signal arrives. Each node imports the archives in `images`.
-pub(super) async fn run(file: &Path, dir: &Path, images: &[PathBuf]) -> anyhow::Result<()> {
-    let (manifest, text) = super::read_manifest(file)?;
+pub(in crate::center) async fn run(
+    file: &Path,
+    dir: &Path,
+    images: &[PathBuf],
+) -> anyhow::Result<()> {
+    let (manifest, text) = read_manifest(file)?;
     let is_root = rustix::process::geteuid().is_root();
     ensure!(is_root, "'tripod center up' creates network namespaces and must be run as root");
     ensure!(

@@ -24,11 +24,11 @@ use tripod::{
 };
 
 use self::application::{Application, ApplicationReport};
-use super::{
-    control::{self, FaultKind, Request},
-    render, status,
+use super::control::{self, FaultKind, Request};
+use crate::{
+    center::{DEFAULT_DIR, render, status},
+    remote::RemoteClient,
 };
-use crate::remote::RemoteClient;
 
 /// How long clients write before the fault to establish a baseline, and again after it.
 const WARMUP: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(crate) struct DrillArgs {
     #[arg(long = "service", value_name = "NAMESPACE/NAME")]
     services: Vec<String>,
     /// Directory created by 'up' or 'render'
-    #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Print the report as JSON
     #[arg(long)]
@@ -127,7 +127,7 @@ impl Writer {
 }
 
 /// Runs the drill.
-pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
+pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let manifest = render::load_manifest(&args.dir)?;
     let serving = wait_for_members(&manifest, args).await?;
     let outcome = check_drill(&manifest, args, &serving)?;
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn rejects_drill_that_would_stop_writes() {
-        const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
+        const CITY: &str = include_str!("../../../../../examples/three-center/city.yaml");
         let check = |extra_yaml: &str, center: &str, fault, missing: &[&str]| {
             let manifest = Manifest::parse(&(CITY.to_owned() + extra_yaml)).unwrap();
             let serving = manifest.members().map(|(_, member)| member.name.clone());

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tripod::centers::planning::manifest::{Center, Manifest, Member};
 use tripod_agent::Client;
 
-use crate::center::{kubernetes, wan};
+use crate::center::{kubernetes, lab::wan};
 
 /// When Services stop using the pods of a lost center, in milliseconds after the fault, not
 /// counting an election. Peer probes fail after 2 to 5 s, the leader must see that for 10 s in

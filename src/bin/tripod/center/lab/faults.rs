@@ -175,7 +175,7 @@ impl Faults {
 mod tests {
     use super::*;
 
-    const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
+    const CITY: &str = include_str!("../../../../../examples/three-center/city.yaml");
 
     fn fail(faults: &mut Faults, target: &str, fault: FaultKind) -> Response {
         faults.handle(&Request::Fail { target: target.to_owned(), fault }, Instant::now())
