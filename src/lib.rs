@@ -73,6 +73,9 @@ mod role;
 pub mod server;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
+pub mod table;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod undo;
 #[doc(hidden)]
 pub mod version;

@@ -6,7 +6,10 @@ use super::{
     Comparison, Environment, Sample,
     rows::{Group, Row, RowOp},
 };
-use crate::bench::{output, output::format_thousands, stats::median};
+use crate::{
+    bench::{output::format_thousands, stats::median},
+    table,
+};
 
 /// Index of the baseline's samples in [`RowResult::sides`].
 const BASELINE: usize = 0;
@@ -252,7 +255,7 @@ impl Report {
             ]
         };
         (!results.is_empty())
-            .then(|| output::table(&header, &results.iter().map(row).collect::<Vec<_>>()))
+            .then(|| table::table(&header, &results.iter().map(row).collect::<Vec<_>>()))
     }
 
     fn memory_table(&self) -> Option<String> {
@@ -277,7 +280,7 @@ impl Report {
                 ],
             ));
         }
-        (!results.is_empty()).then(|| output::table(&header, &rows))
+        (!results.is_empty()).then(|| table::table(&header, &rows))
     }
 
     fn watch_table(&self) -> Option<String> {
@@ -323,7 +326,7 @@ impl Report {
                 ]);
             }
         }
-        (!results.is_empty()).then(|| output::table(&header, &rows))
+        (!results.is_empty()).then(|| table::table(&header, &rows))
     }
 }
 

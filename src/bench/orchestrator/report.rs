@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use super::probes::{CREATE, GET, Probes};
-use crate::bench::output;
+use crate::table;
 
 /// Resolution of the CPU time in `/proc`. A shorter phase counts as this long.
 const CPU_TICK: Duration = Duration::from_millis(10);
@@ -88,8 +88,8 @@ impl Report {
              single-object API p99: {:.1} ms; node watches restarted: {}\n",
             self.pods,
             self.nodes,
-            output::table(&["change", "count", "server CPU ms each"], &costs),
-            output::table(
+            table::table(&["change", "count", "server CPU ms each"], &costs),
+            table::table(
                 &["API call under load", "requests", "p50 ms", "p99 ms", "max ms"],
                 &latencies
             ),
@@ -137,7 +137,7 @@ impl Scaling<'_> {
         };
         let [small, large] = [self.small, self.large].map(|run| format!("{} nodes", run.nodes));
         let rows: Vec<Vec<String>> = self.ratios().map(row).collect();
-        output::table(&["server CPU ms per", &small, &large, "ratio"], &rows)
+        table::table(&["server CPU ms per", &small, &large, "ratio"], &rows)
     }
 }
 

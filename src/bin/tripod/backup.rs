@@ -8,11 +8,11 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::ensure;
 use tokio::task::spawn_blocking;
-use tripod::{backup::Entry, bench::output, config::duration};
+use tripod::{backup::Entry, config::duration};
 
 use self::source::{Catalog, TargetArgs};
 pub(crate) use self::source::{LocalBackup, SourceArgs};
-use super::{EXIT_FAILURE, runtime};
+use super::{EXIT_FAILURE, output, runtime};
 
 /// Subcommands of `backup`.
 #[derive(Debug, clap::Subcommand)]

@@ -10,13 +10,15 @@ use anyhow::{Context, bail};
 use tripod::bench::{
     Observer, Op, Plan, Progress, Protocol, StopCondition, Summary, compare,
     compare::{Comparison, Filter},
-    load, orchestrator, output,
+    load, orchestrator,
     output::format_thousands,
     plan,
     plan::{TlsConnectors, TlsFiles},
     verify,
     watch::WatchPlan,
 };
+
+use crate::output;
 
 /// Measure the throughput and latency of an etcd endpoint
 #[derive(Debug, clap::Args)]

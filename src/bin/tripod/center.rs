@@ -25,14 +25,11 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use tripod::{
-    bench::output,
-    centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan},
-};
+use tripod::centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan};
 
 use self::lab::{control, drill, local_cluster};
 pub(crate) use self::render::INCOMPLETE_FILE;
-use super::{EXIT_FAILURE, runtime};
+use super::{EXIT_FAILURE, output, runtime};
 
 /// Maximum manifest size. A typical manifest is a few kilobytes.
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;

@@ -24,7 +24,7 @@ use tripod::{
 };
 
 use self::authority::Authority;
-use super::EXIT_FAILURE;
+use super::{EXIT_FAILURE, output};
 
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
@@ -119,7 +119,7 @@ pub(crate) fn run(command: &CertsCommand) -> ExitCode {
     };
     match result {
         Ok(text) => {
-            tripod::bench::output::print_line(text.trim_end());
+            output::print_line(text.trim_end());
             ExitCode::SUCCESS
         }
         Err(error) => {

@@ -8,12 +8,9 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use tripod::{
-    bench::output,
-    encryption::{
-        Key, KeyFile, KeyId,
-        records::{self, Records},
-    },
+use tripod::encryption::{
+    Key, KeyFile, KeyId,
+    records::{self, Records},
 };
 
 use super::{
@@ -21,6 +18,7 @@ use super::{
     remote::{RemoteClient, environment},
     runtime,
 };
+use crate::output;
 
 /// Interval between polls of `status --wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

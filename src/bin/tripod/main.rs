@@ -21,6 +21,7 @@ mod flags;
 mod kubeconfig;
 mod logging;
 mod node;
+mod output;
 mod remote;
 mod rotate;
 mod serve;

@@ -13,14 +13,13 @@ use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tonic::Streaming;
 use tripod::{
     backup::{Exported, Job, Series, Target},
-    bench::output,
     config::{Backup, Config},
     etcd::proto::etcdserverpb::{ResponseHeader, SnapshotResponse},
 };
 
 use super::source::{TargetArgs, progress};
 use crate::{
-    center,
+    center, output,
     remote::{RemoteClient, environment},
 };
 

@@ -17,7 +17,6 @@ use std::{
 use anyhow::{Context as _, ensure};
 use tripod::{
     backup::Name,
-    bench::output::print_line,
     centers::planning::{deploy, manifest::Manifest},
     encryption::{KeyFile, key_id},
     fs::replace_file,
@@ -31,7 +30,10 @@ use tripod_storage::{
 };
 
 use super::{LocalBackup, SourceArgs};
-use crate::center::{DEFAULT_DIR, INCOMPLETE_FILE, read_deployment};
+use crate::{
+    center::{DEFAULT_DIR, INCOMPLETE_FILE, read_deployment},
+    output::print_line,
+};
 
 /// A member's data directory, as in its rendered configuration.
 const DATA_DIR: &str = "data";

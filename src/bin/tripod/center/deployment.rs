@@ -13,7 +13,6 @@ use anyhow::{Context as _, bail, ensure};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tripod::{
-    bench::output,
     centers::{
         planning::{
             deploy,
@@ -27,6 +26,7 @@ use tripod::{
 };
 
 use super::render;
+use crate::output;
 
 /// Timeout for a member's report.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);

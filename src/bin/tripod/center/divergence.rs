@@ -16,19 +16,17 @@ use std::{
 use anyhow::{Context as _, anyhow, bail, ensure};
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, sleep, timeout};
-use tripod::{
-    bench::output,
-    centers::{
-        planning::durability::majority,
-        recovery::{
-            DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite, MemberReport,
-            RaftReport, RequestError,
-        },
+use tripod::centers::{
+    planning::durability::majority,
+    recovery::{
+        DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite, MemberReport, RaftReport,
+        RequestError,
     },
 };
 use tripod_raft::LogSummary;
 
 use super::deployment::{Deployment, MEMBER_TIMEOUT, POLL_INTERVAL};
+use crate::output;
 
 /// Number of lost writes printed. The file has all of them.
 const PRINTED_MAX: usize = 10;

@@ -6,7 +6,6 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context as _, bail, ensure};
 use tokio::time::{Instant, sleep};
 use tripod::{
-    bench::output,
     centers::{
         planning::{preference::rank, promotion::check_majority},
         recovery::{Action, ActionResult, MemberReport, Phase},
@@ -18,6 +17,7 @@ use super::{
     deployment::{Cluster, Deployment, POLL_INTERVAL, REPORT_TIMEOUT, Survey},
     divergence,
 };
+use crate::output;
 
 /// How long members that have just returned may take to reach the others and fence themselves.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,10 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, time::timeout};
-use tripod::{
-    bench::output,
-    centers::planning::{deploy, manifest::Member},
-};
+use tripod::centers::planning::{deploy, manifest::Member};
 use tripod_agent::Client;
 use tripod_control_plane::{
     controllers::{CENTER_LOST_TAINT, OUT_OF_SERVICE_TAINT},
@@ -21,6 +18,7 @@ use tripod_control_plane::{
 };
 
 use super::{DEFAULT_DIR, kubernetes, render};
+use crate::output;
 
 /// Value of the taints that this command sets. `--undo` removes no others.
 const TAINT_VALUE: &str = "center-fenced";

@@ -10,7 +10,6 @@ use anyhow::{Context as _, ensure};
 use futures::future::{join, join_all};
 use tokio::time::timeout;
 use tripod::{
-    bench::output,
     centers::{
         assessment::{
             Assessment, Health, LinkState, MemberAssessment, MemberState, Observation,
@@ -29,7 +28,10 @@ use super::{
     deployment::{Deployment, REPORT_TIMEOUT},
     expiry, render, restart,
 };
-use crate::remote::{RemoteClient, environment};
+use crate::{
+    output,
+    remote::{RemoteClient, environment},
+};
 
 /// Arguments of `center status`.
 #[derive(Clone, Debug, clap::Args)]

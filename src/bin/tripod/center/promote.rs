@@ -12,19 +12,17 @@ use futures::{
     stream::FuturesUnordered,
 };
 use tokio::time::{Instant, timeout};
-use tripod::{
-    bench::output,
-    centers::{
-        planning::{
-            deploy,
-            promotion::{self, Shortfall, Sites},
-        },
-        recovery::{Action, Decision, MemberReport, Phase, RequestError},
+use tripod::centers::{
+    planning::{
+        deploy,
+        promotion::{self, Shortfall, Sites},
     },
+    recovery::{Action, Decision, MemberReport, Phase, RequestError},
 };
 use tripod_raft::LogSummary;
 
 use super::deployment::{Cluster, Deployment, POLL_INTERVAL, REPORT_TIMEOUT, Survey};
+use crate::output;
 
 /// Timeout for the reports of the primary site. It is presumed lost, and writes wait meanwhile.
 const PRIMARY_SITE_TIMEOUT: Duration = Duration::from_secs(1);

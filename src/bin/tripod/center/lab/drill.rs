@@ -14,19 +14,17 @@ use anyhow::{Context as _, bail, ensure};
 use futures::future::{OptionFuture, join_all};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use tripod::{
-    bench::output,
-    centers::planning::{
-        deploy,
-        manifest::Manifest,
-        plan::{FailureDomain, Fault, Outcome, Plan},
-    },
+use tripod::centers::planning::{
+    deploy,
+    manifest::Manifest,
+    plan::{FailureDomain, Fault, Outcome, Plan},
 };
 
 use self::application::{Application, ApplicationReport};
 use super::control::{self, FaultKind, Request};
 use crate::{
     center::{DEFAULT_DIR, render, status},
+    output,
     remote::RemoteClient,
 };
 

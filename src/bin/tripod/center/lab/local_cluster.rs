@@ -18,12 +18,9 @@ use tokio::{
     process::{Child, Command},
     time::{Instant, sleep, timeout},
 };
-use tripod::{
-    bench::output,
-    centers::planning::{
-        deploy,
-        manifest::{CLIENT_DIR, Center, Manifest, Member},
-    },
+use tripod::centers::planning::{
+    deploy,
+    manifest::{CLIENT_DIR, Center, Manifest, Member},
 };
 
 use super::{
@@ -34,6 +31,7 @@ use super::{
 };
 use crate::{
     center::{kubernetes, read_manifest, render, status},
+    output,
     signals::StopSignals,
 };
 
