@@ -1,16 +1,18 @@
 //! The `auth`, `user` and `role` commands.
 
 use prost::Message;
-use tripod::etcd::proto::{
-    authpb::{Permission, UserAddOptions, permission::Type},
-    etcdserverpb as pb,
+use tripod::{
+    client::prefix_end,
+    etcd::proto::{
+        authpb::{Permission, UserAddOptions, permission::Type},
+        etcdserverpb as pb,
+    },
 };
 
 use super::{
     Session,
     args::{AuthCommand, PermissionArgs, Positional, RoleCommand, UserCommand},
     exit::Exit,
-    kv::prefix_end,
     print::{Output, range_text},
 };
 use crate::remote::{client::Retry, error::ErrorKind, password};

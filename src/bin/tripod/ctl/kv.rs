@@ -7,9 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use tripod::etcd::proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
-    range_request::{SortOrder, SortTarget},
+use tripod::{
+    client::prefix_end,
+    etcd::proto::etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+        range_request::{SortOrder, SortTarget},
+    },
 };
 
 use super::{
@@ -29,18 +32,6 @@ const FIRST_KEY: &[u8] = b"\0";
 /// Converts an argument to bytes.
 pub(super) fn arg_bytes(arg: OsString) -> Bytes {
     arg.into_vec().into()
-}
-
-/// Returns the smallest key greater than all keys with `prefix`.
-pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(FROM_KEY)
 }
 
 /// Returns the key and range end selected by a command's arguments.

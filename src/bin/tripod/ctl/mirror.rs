@@ -12,20 +12,23 @@ use std::{cell::Cell, time::Duration};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::time::sleep;
-use tripod::etcd::proto::{
-    etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        WatchRequest, WatchResponse, request_op::Request, watch_client::WatchClient,
-        watch_request::RequestUnion,
+use tripod::{
+    client::prefix_end,
+    etcd::proto::{
+        etcdserverpb::{
+            DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+            WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
+            watch_client::WatchClient, watch_request::RequestUnion,
+        },
+        mvccpb::{Event, event::EventType},
     },
-    mvccpb::{Event, event::EventType},
 };
 
 use super::{
     Session,
     args::MirrorArgs,
     exit::{Exit, FAILED, INTERRUPTED},
-    kv::{FROM_KEY, prefix_end},
+    kv::FROM_KEY,
 };
 use crate::remote::{
     client::{Client, Retry},

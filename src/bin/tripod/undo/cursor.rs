@@ -6,8 +6,8 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use tripod::{
     KeyValue, Revision,
+    client::prefix_end,
     etcd::proto::{etcdserverpb::RangeRequest, mvccpb},
-    prefix_end,
     undo::Versions,
 };
 use tripod_storage::{bbolt::Reader, etcd::read_pairs};

@@ -1,9 +1,11 @@
 //! The default `simple` format, for humans and shell scripts.
 
-use tripod::etcd::proto::{authpb, etcdserverpb as pb, mvccpb};
+use tripod::{
+    client::prefix_end,
+    etcd::proto::{authpb, etcdserverpb as pb, mvccpb},
+};
 
 use super::{Output, Style, alarm_name, table};
-use crate::ctl::kv::prefix_end;
 
 /// The output buffer. Keys and values may contain arbitrary bytes.
 struct Lines {
