@@ -77,16 +77,6 @@ pub enum StartError {
         /// A description of the problem.
         detail: String,
     },
-    /// The data directory uses a storage format that was never released.
-    #[error(
-        "{} uses an unsupported pre-release storage format: save a snapshot with the build that \
-         wrote it, then run 'tripod snapshot restore' with a new data directory",
-        path.display()
-    )]
-    PreReleaseFormat {
-        /// The file or directory that identifies the format.
-        path: PathBuf,
-    },
     /// The store is corrupt, and there is no peer to fetch a snapshot from.
     #[error(
         "{detail}. This member has no peers to recover from: restore a backup into a new \

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_identity_of_earlier_version() {
+    fn reads_identity_without_optional_fields() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), r#"{"cluster_id":1,"member_id":2}"#).unwrap();
         let loaded = load_or_create(&config(), &disk(dir.path()), None).unwrap();

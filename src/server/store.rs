@@ -12,8 +12,6 @@ use super::{EngineKind, StartError, identity};
 
 /// Name of the store directory inside the member directory.
 pub(super) const DIR: &str = "store";
-/// Entries of the member directory that identify an unsupported pre-release storage format.
-const PRE_RELEASE_ENTRIES: [&str; 2] = ["db", "db.current"];
 
 /// The arguments for starting Raft, apart from the store.
 pub(super) struct RaftStarter {
@@ -29,10 +27,6 @@ impl RaftStarter {
     /// Opens the store and starts Raft. If the store is corrupt, first fetches a snapshot from a
     /// peer. Blocks.
     pub(super) fn run(self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
-        let pre_release = PRE_RELEASE_ENTRIES.map(|name| self.raft.data_dir.join(name));
-        if let Some(path) = pre_release.into_iter().find(|path| path.exists()) {
-            return Err(StartError::PreReleaseFormat { path });
-        }
         let detail = match self.try_start(kind) {
             Err(RaftError::CorruptState(detail)) => detail,
             Err(error @ RaftError::ForeignLog { .. }) => {

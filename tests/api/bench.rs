@@ -39,14 +39,20 @@ fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `--before` compares two builds to measure the cost of a change.
+/// `--baseline` compares two builds to measure the cost of a change.
 #[test]
 fn compares_against_another_build() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let binary = env!("CARGO_BIN_EXE_tripod");
     let output = Command::new(binary)
         .args(["bench", "compare", "--rounds", "1", "--duration", "0.3", "--warmup", "0.1"])
-        .args(["--only", "members=1,clients=16,op=put,protocol=grpc", "--before", binary, "--dir"])
+        .args([
+            "--only",
+            "members=1,clients=16,op=put,protocol=grpc",
+            "--baseline",
+            binary,
+            "--dir",
+        ])
         .arg(dir.path())
         .output()?;
     let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);

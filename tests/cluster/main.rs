@@ -35,7 +35,6 @@ mod security;
 mod snapshots;
 mod tls;
 mod undo;
-mod upgrade;
 mod v2;
 mod versions;
 mod wal;

@@ -157,8 +157,7 @@ impl Drop for CenterCluster {
 /// cluster must recover afterwards.
 fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
     let alarms = || cluster.run_ok("ctl alarm list");
-    // Uses the former spelling of `--fault pause`, which must keep working.
-    let mut drill = cluster.command("center drill remote --how freeze --seconds 12");
+    let mut drill = cluster.command("center drill remote --fault pause --seconds 12");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     eventually_blocking("an unconfirmed write", TIMEOUT, || {
         let response = cluster.run_documented("curl --cacert")?;

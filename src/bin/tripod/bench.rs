@@ -116,7 +116,7 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
     /// Use another Tripod binary, run as `PATH serve`, as the baseline instead of etcd
-    #[arg(long, alias = "before", value_name = "PATH", conflicts_with = "etcd")]
+    #[arg(long, value_name = "PATH", conflicts_with = "etcd")]
     baseline: Option<PathBuf>,
     /// Candidate binary, run as `PATH serve` [default: this binary]
     #[arg(long, value_name = "PATH")]

@@ -38,7 +38,6 @@ const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CertsCommand {
     /// Create certificates, and a CA if the directory has none
-    #[command(alias = "make")]
     Create(CreateArgs),
     /// Show the subject, alternative names and expiry of certificates
     Show {

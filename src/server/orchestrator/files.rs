@@ -88,10 +88,6 @@ impl Files {
             replace_file(&self.dir.join(name), text.as_bytes(), 0o600)
                 .map_err(|error| failed(error.source))?;
         }
-        // Earlier releases wrote these, and do so again after a rollback.
-        for name in ["server.crt", "server.key"] {
-            let _ = fs::remove_file(self.dir.join(name));
-        }
         Ok(())
     }
 }

@@ -21,17 +21,15 @@ pub enum FailureDomain {
     Site(String),
 }
 
-/// A single failure. The JSON output keeps the former variant names for compatibility.
+/// A single failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Fault {
     /// All machines in the failure domain are down.
     Lost(FailureDomain),
     /// A network partition between two centers.
-    #[serde(rename = "cut")]
     Partition(String, String),
     /// A one-way partition that drops traffic from the first center to the second.
-    #[serde(rename = "deaf")]
     OneWayPartition(String, String),
 }
 

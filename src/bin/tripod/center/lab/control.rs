@@ -26,24 +26,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The fault to inject into a set of machines.
-// The former names remain as CLI aliases and in JSON, so that existing scripts keep working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum FaultKind {
     /// Partition the machines from all others; their members and containers keep running
-    #[value(alias = "cut")]
-    #[serde(rename = "cut")]
     Partition,
     /// Pause the members, nodes and containers (SIGSTOP), leaving their connections open
-    #[value(alias = "freeze")]
-    #[serde(rename = "freeze")]
     Pause,
     /// Cut the power: kill the members, nodes and containers, and drop their packets in flight
     Kill,
     /// Only transfer leadership out of the center, as before maintenance; also works on real
     /// deployments
-    #[value(alias = "move")]
-    #[serde(rename = "move")]
     MoveLeader,
 }
 

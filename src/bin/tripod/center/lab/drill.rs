@@ -49,7 +49,7 @@ pub(crate) struct DrillArgs {
     /// Center to fail, or to transfer leadership out of
     center: String,
     /// Fault to inject
-    #[arg(long, alias = "how", value_enum, default_value = "partition")]
+    #[arg(long, value_enum, default_value = "partition")]
     fault: FaultKind,
     /// Duration of the fault (5 to 3600)
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(5..=3_600))]
