@@ -95,8 +95,8 @@ async fn start_centers() -> Result<Cluster> {
 async fn console_guides_through_loss_of_primary_site() -> Result<()> {
     let mut cluster = start_centers().await?;
     let drill = json!({
-        "center": "<img src=x>", "how": "kill", "seconds": 30, "pauseMs": 1_700.0,
-        "plannedPauseMs": [1_000.0, 2_000.0], "written": 512, "lost": 0,
+        "center": "<img src=x>", "fault": "kill", "seconds": 30, "rtoMs": 1_700.0,
+        "plannedRtoMs": [1_000.0, 2_000.0], "written": 512, "lost": 0,
     });
     let client = cluster.members[0].client();
     client.put("tripod/drills/1700000000", drill.to_string()).await?;

@@ -370,12 +370,12 @@ fn run_drill(cluster: &CenterCluster, drill: &str) -> Result<f64> {
     let report: Value = serde_json::from_str(cluster.run_ok(drill)?.trim())?;
     let number = |name: &str| report[name].as_f64().with_context(|| format!("{name} in {report}"));
     ensure!(number("lost")? == 0.0 && number("written")? > 0.0, "{report}");
-    let rto_ms = number("pauseMs")?;
+    let rto_ms = number("rtoMs")?;
     ensure!(rto_ms < number("seconds")? * 1e3, "writes did not resume during the fault: {report}");
-    let planned = report["plannedPauseMs"][1].as_f64().context("missing planned RTO")?;
+    let planned = report["plannedRtoMs"][1].as_f64().context("missing planned RTO")?;
     ensure!(report["leader"][1] == report["plannedLeader"], "{report}");
     ensure!(
-        report["homeMs"].is_number(),
+        report["failbackMs"].is_number(),
         "leadership did not return to the preferred center: {report}"
     );
     latency::report("RTO", Duration::from_secs_f64(rto_ms / 1e3));

@@ -77,7 +77,6 @@ pub struct Outcome {
     /// RTO: the minimum and maximum write downtime in milliseconds, which is zero if the leader is
     /// unchanged. `None` if writes stop until the fault is repaired, because quorum or a required
     /// remote site is lost.
-    #[serde(rename = "pauseMs")]
     pub rto_ms: Option<(f64, f64)>,
     /// RPO: the acknowledged writes that may be lost.
     #[serde(rename = "lost")]

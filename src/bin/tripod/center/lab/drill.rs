@@ -70,13 +70,10 @@ pub(crate) struct DrillArgs {
 #[serde(rename_all = "camelCase")]
 struct Report {
     center: String,
-    #[serde(rename = "how")]
     fault: FaultKind,
     seconds: u64,
     /// Measured RTO: the longest gap between acknowledged writes for a client of another center.
-    #[serde(rename = "pauseMs")]
     rto_ms: f64,
-    #[serde(rename = "plannedPauseMs")]
     planned_rto_ms: (f64, f64),
     /// Number of writes acknowledged during the drill.
     written: u64,
@@ -86,7 +83,6 @@ struct Report {
     leader: Option<(String, String)>,
     planned_leader: String,
     /// Time from the center's recovery until leadership returned to the preferred center.
-    #[serde(rename = "homeMs")]
     failback_ms: Option<f64>,
     /// Absent unless `up` runs nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
