@@ -64,7 +64,7 @@ fn manifests(subnet: u16) -> [Value; 5] {
         json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d", "kubernetes-certificate-lifetime": "720h" }),
         json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
-        json!({ "tls": false, "quota-backend-bytes": 1 << 30, "max-request-bytes": 4 << 20, "max-delete-keys": 1000, "lost-center-seconds": 300, "durability": "site", "when-site-lost": "fail" }),
+        json!({ "tls": false, "quota-backend-bytes": 1 << 30, "max-request-bytes": 4 << 20, "max-delete-keys": 1000, "durability": "site", "when-site-lost": "fail" }),
     ];
     options.map(|mut manifest| {
         // The `certificates` tests cover TLS between members.
@@ -132,30 +132,6 @@ fn members_start_from_rendered_files() -> Result<()> {
         render_and_start(&manifest.to_string()).with_context(|| manifest.to_string())?;
     }
     Ok(())
-}
-
-/// Manifests and configurations from before its removal must keep working.
-#[test]
-fn vote_suspension_settings_only_warn() -> Result<()> {
-    let claim = Port::claim()?;
-    let [mut manifest, ..] = manifests(claim.number);
-    let dir = tempfile::tempdir()?;
-    for (seconds, warns) in [(0, false), (300, true)] {
-        manifest["lost-center-seconds"] = seconds.into();
-        fs::write(dir.path().join("manifest.yaml"), manifest.to_string())?;
-        let output = tripod(dir.path(), "center render manifest.yaml --out deploy").output()?;
-        let stderr = String::from_utf8(output.stderr)?;
-        ensure!(output.status.success() && stderr.contains("has no effect") == warns, "{stderr}");
-    }
-    let member = dir.path().join("deploy/m1");
-    let config = member.join(deploy::CONFIG_FILE);
-    fs::write(&config, fs::read_to_string(&config)? + "lost-center-timeout: 300s\n")?;
-    let server = Server::start(&member)?;
-    eventually_blocking("a warning and a start", START_TIMEOUT, || {
-        let log = fs::read_to_string(&server.log)?;
-        ensure!(log.contains("vote suspension was removed") && log.contains("leader elected"));
-        Ok(())
-    })
 }
 
 #[test]

@@ -182,13 +182,6 @@ fn read_manifest(file: &Path) -> anyhow::Result<(Manifest, String)> {
     }
     let text = fs::read_to_string(file).with_context(context)?;
     let manifest = Manifest::parse(&text).with_context(|| file.display().to_string())?;
-    if manifest.lost_center_seconds != 0 {
-        eprintln!(
-            "warning: lost-center-seconds in {} has no effect, because vote suspension was \
-             removed; delete the line",
-            file.display()
-        );
-    }
     Ok((manifest, text))
 }
 

@@ -53,9 +53,6 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<FormatVersion>")]
     pub cluster_version_max: Option<Spanned<FormatVersion>>,
-    /// Deprecated and ignored: vote suspension was removed.
-    #[serde(default)]
-    pub lost_center_seconds: u32,
     /// Default write durability: `quorum`, or `site` to also wait for the remote site.
     #[serde(default)]
     #[schemars(with = "Option<Durability>")]

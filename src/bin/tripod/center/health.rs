@@ -185,7 +185,7 @@ async fn fetch_report(
     member: &CenterMember,
 ) -> anyhow::Result<MemberReport> {
     match deployment.client(&member.name)?.report(REPORT_TIMEOUT).await {
-        // A member that was restored by hand, or rendered by an older version, has no recovery API.
+        // A member that was restored by hand has no recovery API.
         Err(RequestError::Rejected { status: 404, .. }) => {
             Box::pin(derive_report(client, &member.client_url.to_string())).await
         }

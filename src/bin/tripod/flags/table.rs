@@ -230,7 +230,6 @@ const DEFRAG: &str = "the store reclaims space online";
 
 #[rustfmt::skip]
 static COMPAT: &[Flag] = &[
-    ignored(&["lost-center-timeout"], Dur, "vote suspension was removed; the members of an unreachable center remain voters"),
     ignored(&["unsafe-no-fsync"], Bool, "writes are always synced; for disposable data, put --data-dir on tmpfs"),
     unsupported(&["discovery"], Str, &[""], DISCOVERY),
     unsupported(&["discovery-endpoints"], List, &[""], V3_DISCOVERY),
