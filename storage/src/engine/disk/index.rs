@@ -1,7 +1,7 @@
 //! An ordered map from keys to value locations, rebuilt at every startup.
 //!
 //! The index is never synced, and leftovers from a crash are deleted. It is stored in sled so that
-//! memory use does not grow with the number of keys.
+//! it need not stay in memory after startup, which builds all of it in memory first.
 
 use std::{
     fmt, fs, io,
