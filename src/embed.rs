@@ -129,7 +129,7 @@ impl Tripod {
 
     /// Resolves with the reason if the member stops on its own, for example after a disk error.
     pub async fn failed(&self) -> String {
-        self.member.failed().await
+        self.member.failed().await.to_string()
     }
 
     /// Shuts down gracefully, first transferring leadership if this member is the leader.
@@ -292,7 +292,7 @@ impl Builder {
             let reason = format!(
                 "failed to serve the Kubernetes API on {listen_addr}; the port may be in use"
             );
-            return Err(StartError::Failed(reason));
+            return Err(StartError::fault(reason));
         }
         match member.client().with_default_durability().spawn_thread() {
             Ok((client, client_thread)) => {

@@ -50,7 +50,7 @@ pub use supervisor::Supervisor;
 use tokio::sync::watch;
 #[cfg(feature = "kubernetes")]
 use tripod_control_plane::{registry::Registry, runtime::controller::ControllerFactory};
-use tripod_raft::RaftNode;
+use tripod_raft::{Failure, RaftNode};
 pub use tripod_raft::{Platform, SystemPlatform};
 
 use crate::{
@@ -123,7 +123,7 @@ pub struct Member {
     orchestrator: Option<orchestrator::OrchestratorHandle>,
     /// Centers in leader preference order.
     leader_preference: Vec<String>,
-    failed: watch::Receiver<Option<String>>,
+    failed: watch::Receiver<Option<Failure>>,
 }
 
 impl std::fmt::Debug for Member {
@@ -329,10 +329,11 @@ impl Member {
     }
 
     /// Waits until the member fails and returns the cause.
-    pub async fn failed(&self) -> String {
+    pub async fn failed(&self) -> Failure {
         let mut failed = self.failed.clone();
         let reason = failed.wait_for(Option::is_some).await;
-        reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "stopped".to_owned())
+        let reason = reason.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or_else(|| Failure::Fault("stopped".to_owned()))
     }
 
     /// Returns the Kubernetes API address, or `None` if the orchestrator is disabled or its port

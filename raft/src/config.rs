@@ -31,6 +31,9 @@ pub struct Config {
     /// Advertised peer URLs. Peers fall back to them if the membership's URLs fail, so a member
     /// that has moved keeps serving until the membership is updated.
     pub peer_urls: Vec<String>,
+    /// URLs on the hosts of all intended members. A peer that this member's possibly outdated
+    /// membership lacks is admitted if its certificate is valid for one of those hosts.
+    pub expected_urls: Vec<String>,
     /// Time between leader heartbeats, in milliseconds. Set it near the longest round trip
     /// between members.
     pub heartbeat_interval_ms: u64,
@@ -112,6 +115,7 @@ impl Config {
             data_dir: data_dir.into(),
             wal_dir: None,
             peer_urls: Vec::new(),
+            expected_urls: Vec::new(),
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,
             pre_vote: true,
@@ -229,7 +233,7 @@ impl Config {
             // what it acknowledged before the restart. An elected leader cannot.
             enable_leader_restore: Some(false),
             // A member that restarts from an older copy of its data must catch up, not crash the
-            // leader.
+            // leader. `server::history` handles the entries that the cluster may lose that way.
             allow_log_reversion: Some(true),
             broadcast_submitted_on_append: Some(true),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_count),

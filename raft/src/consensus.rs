@@ -397,8 +397,7 @@ fn spawn_tasks(
     };
     tokio::spawn(worker.run(changes));
     let server = Arc::new(PeerServer::new(
-        config.cluster_id,
-        config.node_id,
+        config,
         raft.clone(),
         shared.clone(),
         routes.clone(),
@@ -408,7 +407,7 @@ fn spawn_tasks(
         is_new,
         fatal.clone(),
         initial_peer_urls,
-        log.abandoned(),
+        log.clone(),
         snapshots,
         state.clone(),
     ));

@@ -4,7 +4,10 @@ use std::{io, path::PathBuf};
 
 use tripod_storage::version::FormatVersion;
 
-use crate::types::NodeId;
+use crate::{
+    fatal::{Divergence, Failure},
+    types::NodeId,
+};
 
 /// An error that prevents the member from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +49,12 @@ pub enum Error {
         /// The highest version that this build supports.
         max: FormatVersion,
     },
+    /// The member was removed from its cluster.
+    #[error("cannot start member: {}", Failure::Removed)]
+    Removed,
+    /// The member has stopped because its history differs from its cluster's.
+    #[error(transparent)]
+    Diverged(Divergence),
     /// The configuration is invalid.
     #[error("invalid raft configuration: {0}")]
     Config(String),

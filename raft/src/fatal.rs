@@ -8,14 +8,54 @@ use std::{
     },
 };
 
-/// Called once, with the cause, when the member must stop serving immediately: a disk error, a
-/// corrupt record or an unexpected Raft exit. May be called on any thread and must not block. It
-/// should log the cause and exit the process.
-pub type FatalHook = Arc<dyn Fn(&str) + Send + Sync>;
+use serde::{Deserialize, Serialize};
 
-/// The message passed to the hook when the member learns that it was removed. This is not a fault.
-pub const REMOVED: &str = "the member has been permanently removed from the cluster: its data can no longer be used; \
- to rejoin, add it as a new member and start it with an empty data directory";
+use crate::{stopped::LogPosition, types::NodeId};
+
+/// Called once, with the cause, when the member must stop serving immediately. May be called on any
+/// thread and must not block. It should shut the member down.
+pub type FatalHook = Arc<dyn Fn(&Failure) + Send + Sync>;
+
+/// The reason that a running member stopped itself.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Failure {
+    /// The member was removed from its cluster. This is not a fault.
+    #[error(
+        "the member has been permanently removed from the cluster: its data can no longer be \
+         used; to rejoin, add it as a new member and start it with an empty data directory"
+    )]
+    Removed,
+    /// The member has committed entries that its leader lacks.
+    #[error(transparent)]
+    Diverged(Divergence),
+    /// A disk error, a corrupt record or an unexpected exit of Raft.
+    #[error("{0}")]
+    Fault(String),
+}
+
+/// The evidence that a member's history differs from its cluster's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(
+    "the history of member {member_id:x} has diverged: it has committed entry {} of term {}, \
+     which leader {leader_id:x} of term {leader_term} does not have. Another member's data \
+     directory probably went back in time, as after a machine snapshot is restored, so the \
+     cluster has lost acknowledged writes. This member keeps them and does not serve. To read \
+     them, start a copy of its data with --force-new-cluster on other ports; to rejoin, move its \
+     data aside, remove the member and add it again (docs/runbooks/diverged-member.md)",
+    committed.index,
+    committed.term
+)]
+pub struct Divergence {
+    /// The member that stopped.
+    pub member_id: NodeId,
+    /// Its last committed entry.
+    pub committed: LogPosition,
+    /// The leader that lacks that entry.
+    pub leader_id: NodeId,
+    /// That leader's term.
+    pub leader_term: u64,
+}
 
 /// The hook and whether it was called.
 #[derive(Clone)]
@@ -44,9 +84,14 @@ impl Fatal {
 
     /// Like [`Fatal::report`], but takes a message.
     pub(crate) fn report_message(&self, message: &str) {
+        self.report_failure(&Failure::Fault(message.to_owned()));
+    }
+
+    /// Reports `failure` if it is the first.
+    pub(crate) fn report_failure(&self, failure: &Failure) {
         if !self.inner.1.swap(true, Ordering::SeqCst) {
-            tracing::error!(error = message, "fatal error, stopping member");
-            (self.inner.0)(message);
+            tracing::error!(error = %failure, "fatal error, stopping member");
+            (self.inner.0)(failure);
         }
     }
 

@@ -434,7 +434,7 @@ mod tests {
     #[tokio::test]
     async fn stalled_store_is_fatal() {
         let (unblock, blocked) = mpsc::channel();
-        let fatal = Fatal::new(Arc::new(|_: &str| {}));
+        let fatal = Fatal::new(Arc::new(|_| {}));
         let flusher = start_flusher(
             Arc::new(HangingEngine(MemoryEngine::new(), Mutex::new(blocked))),
             1,
@@ -449,7 +449,7 @@ mod tests {
     #[tokio::test]
     async fn syncs_only_above_byte_threshold() {
         for (value_bytes, is_synced) in [(1 << 20, true), (1 << 10, false)] {
-            let fatal = Fatal::new(Arc::new(|_: &str| {}));
+            let fatal = Fatal::new(Arc::new(|_| {}));
             let flusher = start_flusher(Arc::new(MemoryEngine::new()), value_bytes, fatal);
             // Pruning is the last step of each iteration.
             flusher.wait_pruned().await;

@@ -77,7 +77,7 @@ mod wire;
 
 pub use config::Config;
 pub use error::{CallError, Error, MemberError, ProposeError, ReadError};
-pub use fatal::{FatalHook, REMOVED};
+pub use fatal::{Divergence, Failure, FatalHook};
 pub use fuzz::{decode_untrusted, sample_frames};
 pub use idle::release_idle_memory;
 pub use info::{ClusterInfo, ClusterMember};

@@ -27,7 +27,7 @@ use tripod_storage::codec;
 use crate::{
     addresses::{Address, Addresses},
     counters::Counters,
-    fatal::{Fatal, REMOVED},
+    fatal::{Failure, Fatal},
     metrics::MeteredStream,
     transport::{Lane, PeerStream, PeerTransport},
     types::{NodeId, TypeConfig},
@@ -154,8 +154,8 @@ impl Dialer {
                 (Status::Accepted, id) if id == target => Ok(stream),
                 (Status::Removed, id) if id == target => {
                     // Removal is permanent, and a peer reports it only after applying it.
-                    self.fatal.report_message(REMOVED);
-                    Err(io::Error::new(io::ErrorKind::ConnectionRefused, REMOVED))
+                    self.fatal.report_failure(&Failure::Removed);
+                    Err(io::Error::new(io::ErrorKind::ConnectionRefused, Failure::Removed))
                 }
                 _ => Err(wire::rejection_error(&hello, &welcome)),
             }

@@ -72,6 +72,8 @@ const META_MEMBERS: u8 = 4;
 const META_EPOCH_TERM: u8 = 8;
 /// Meta record: the members that were dropped when this member forced a new cluster.
 const META_ABANDONED: u8 = 9;
+/// Meta record: the evidence that the committed entries differ from the cluster's, if there is any.
+const META_DIVERGENCE: u8 = 10;
 
 /// Maximum bytes of entries that `limited_get_log_entries` returns, and so per AppendEntries
 /// request.

@@ -49,7 +49,7 @@ pub fn fetch_snapshot(
     transport: Arc<dyn PeerTransport>,
 ) -> Result<(), Error> {
     // Errors are returned to the caller; there is no running member to stop.
-    let fatal = Fatal::new(Arc::new(|_: &str| {}));
+    let fatal = Fatal::new(Arc::new(|_| {}));
     let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     log.claim(config.cluster_id, config.node_id)?;
     let mut peers = log.known_members()?;
@@ -79,7 +79,7 @@ pub fn fetch_snapshot(
 /// # Errors
 /// Fails if the log cannot be read.
 pub fn log_owner(config: &Config) -> Result<Option<(u64, NodeId)>, Error> {
-    let fatal = Fatal::new(Arc::new(|_: &str| {}));
+    let fatal = Fatal::new(Arc::new(|_| {}));
     let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     let owner = log.owner();
     log.close();

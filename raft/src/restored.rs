@@ -44,7 +44,7 @@ pub fn bootstrap_restored_with_learners(
     let membership = Membership::new(vec![voters], members)
         .map_err(|error| Error::Bootstrap(error.to_string()))?;
     // Errors are returned to the caller; there is no running member to stop.
-    let fatal = Fatal::new(Arc::new(|_: &str| {}));
+    let fatal = Fatal::new(Arc::new(|_| {}));
     let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     log.claim(config.cluster_id, config.node_id)?;
     // The log ID that openraft gives the initial membership.
@@ -71,7 +71,7 @@ mod tests {
         assert!(bootstrap_restored(&config, members.clone()).is_err(), "log already exists");
         let other = Config::new(2, 9, dir.path().to_owned());
         assert!(bootstrap_restored(&other, members).is_err(), "log belongs to another member");
-        let fatal = Fatal::new(Arc::new(|_: &str| {}));
+        let fatal = Fatal::new(Arc::new(|_| {}));
         let log = LogStore::open(&config, DurableIndex::default(), fatal).unwrap();
         assert!(log.has_only_initial_entry(), "counts as a new member until it has an entry");
     }

@@ -3,6 +3,8 @@
 //! The number of connections is bounded, and each has handshake, frame and idle timeouts. Malformed
 //! input closes only its own connection.
 
+mod admission;
+mod history;
 pub(crate) mod snapshots;
 
 use std::{
@@ -28,11 +30,12 @@ use tokio::{
 use tripod_storage::{apply::StateMachine, codec};
 
 use crate::{
+    Config,
     error::ReadError,
     fatal::Fatal,
-    identity,
     info::{ClusterInfo, ClusterMember},
     lifecycle::Raft,
+    log_store::LogStore,
     members::Members,
     metrics::MeteredStream,
     network::Network,
@@ -41,7 +44,7 @@ use crate::{
     shared_state::SharedState,
     snapshot::SnapshotDir,
     transport::{Lane, PeerIdentity, PeerStream},
-    types::{Batch, LogId, NodeId, Peer, voters},
+    types::{Batch, LogId, NodeId, Peer, Vote, voters},
     wire::{
         self, CallReply, ForwardReply, Frame, FrameReader, HELLO_BYTES, Hello, ReadIndexReply,
         Status, Welcome, kind,
@@ -101,6 +104,13 @@ pub(crate) struct PeerServer {
     fatal: Fatal,
     /// Peer URLs of the initial cluster.
     initial_peer_urls: Vec<String>,
+    /// See [`Config::expected_urls`].
+    expected_urls: Vec<String>,
+    /// Limits the handshakes that ask other members about an unknown peer.
+    lookups: Semaphore,
+    log: LogStore,
+    /// The last leader whose log was compared with this one. Locked during the comparison.
+    compared_leader: tokio::sync::Mutex<Option<Vote>>,
     /// The members that were dropped when this member forced a new cluster. They may still have a
     /// quorum, so they are treated as another cluster instead of being told to stop.
     abandoned: BTreeSet<NodeId>,
@@ -140,8 +150,7 @@ type Writer = WriteHalf<Box<dyn PeerStream>>;
 impl PeerServer {
     #[expect(clippy::too_many_arguments, reason = "called once, during startup")]
     pub(crate) fn new(
-        cluster_id: u64,
-        node_id: NodeId,
+        config: &Config,
         raft: Raft,
         shared: Arc<SharedState>,
         routes: Routes,
@@ -151,17 +160,18 @@ impl PeerServer {
         is_new: bool,
         fatal: Fatal,
         initial_peer_urls: Vec<String>,
-        abandoned: BTreeSet<NodeId>,
+        log: LogStore,
         snapshots: SnapshotDir,
         state: Arc<RwLock<StateMachine>>,
     ) -> Self {
+        let handlers = [(history::CALL_ENTRY_AT, history::handler(log.clone()))];
         Self {
-            cluster_id,
-            node_id,
+            cluster_id: config.cluster_id,
+            node_id: config.node_id,
             raft,
             shared,
             routes,
-            handlers: RwLock::default(),
+            handlers: RwLock::new(handlers.into()),
             member_handlers: RwLock::default(),
             members,
             paused,
@@ -169,7 +179,11 @@ impl PeerServer {
             is_new: AtomicBool::new(is_new),
             fatal,
             initial_peer_urls,
-            abandoned,
+            expected_urls: config.expected_urls.clone(),
+            lookups: Semaphore::new(admission::LOOKUPS_MAX),
+            abandoned: log.abandoned(),
+            log,
+            compared_leader: tokio::sync::Mutex::default(),
             snapshots,
             incoming: Semaphore::new(1),
             state,
@@ -242,8 +256,7 @@ impl PeerServer {
             is_for_us && hello.lane != Lane::Info && self.shared.is_removed(hello.from);
         if let Some(certificate) = &identity.certificate
             && !was_removed
-            && !identity::matches_any_url(certificate.as_ref(), &self.peer_urls_for(hello.from))
-                .await
+            && !self.is_member(certificate.as_ref(), &hello).await
         {
             // Send no response, so that an untrusted peer learns nothing about the cluster.
             return Err(io::Error::new(
@@ -305,22 +318,10 @@ impl PeerServer {
         }
     }
 
-    /// Returns the peer URLs of member `id`. Falls back to those of all members if `id` is not
-    /// known yet, and to those of the initial cluster if there is no log.
-    fn peer_urls_for(&self, id: NodeId) -> Vec<String> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        let member = membership.get_node(&id);
-        let all = || membership.nodes().flat_map(|(_, peer)| peer.peer_urls.clone()).collect();
-        let known = member.map_or_else(all, |peer| peer.peer_urls.clone());
-        if known.is_empty() { self.initial_peer_urls.clone() } else { known }
-    }
-
     /// Serves AppendEntries requests in order. Pipelined requests that arrive during a write share
     /// its fsync.
     async fn serve_append(
-        &self,
+        self: &Arc<Self>,
         from: NodeId,
         mut reader: Reader,
         mut writer: Writer,
@@ -346,8 +347,13 @@ impl PeerServer {
     }
 
     /// Handles an AppendEntries request or heartbeat. Returns `None` if Raft has stopped.
-    async fn append(&self, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
+    async fn append(self: &Arc<Self>, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
         let request = wire::decode_append(frame.body)?;
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let log_ids = [request.prev_log_id, last, request.leader_commit];
+        if !self.check_history(request.vote, log_ids).await {
+            return Ok(None);
+        }
         let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.shared.counters.peers.get(from).record_leader_contact();
@@ -420,7 +426,7 @@ impl PeerServer {
     }
 
     /// Handles one small request. Returns `None` if Raft has stopped.
-    async fn handle(&self, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
+    async fn handle(self: &Arc<Self>, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
         if frame.kind == kind::APPEND {
             return self.append(from, frame).await;
         }

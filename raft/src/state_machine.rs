@@ -30,7 +30,7 @@ use tripod_storage::{
 
 use crate::{
     applied::{AppliedState, MalformedLastApplied},
-    fatal::REMOVED,
+    fatal::Failure,
     flusher::Flusher,
     log_store::LogStore,
     responses::Delivery,
@@ -136,7 +136,7 @@ impl StateStore {
             tokio::time::sleep(REMOVAL_GRACE).await;
             // A promotion overrides a removal that the previous epoch had not completed.
             if shared.is_removed(shared.node_id) {
-                fatal.report_message(REMOVED);
+                fatal.report_failure(&Failure::Removed);
             }
         });
     }

@@ -132,7 +132,7 @@ impl StoppedLog {
     /// Fails if the log is corrupt, unreadable or in use.
     pub fn open(config: Config) -> Result<Self, Error> {
         // Errors are returned to the caller; there is no running member to stop.
-        let fatal = Fatal::new(Arc::new(|_: &str| {}));
+        let fatal = Fatal::new(Arc::new(|_| {}));
         let log = LogStore::open(&config, DurableIndex::default(), fatal)?;
         Ok(Self { config, log })
     }
@@ -282,7 +282,8 @@ mod tests {
         let (sender, started) = std::sync::mpsc::channel();
         let platform = config.platform.clone();
         let start = move || {
-            let (engine, fatal) = (Arc::new(MemoryEngine::new()), Arc::new(|_: &str| {}));
+            let (engine, fatal) =
+                (Arc::new(MemoryEngine::new()), Arc::new(|_: &crate::Failure| {}));
             let transport = TestNetwork::new(1).transport(2);
             sender
                 .send(RaftNode::start(config, Bootstrap::Join, engine, transport, fatal))

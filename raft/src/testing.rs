@@ -6,7 +6,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -20,7 +23,7 @@ use tokio::{
 
 use crate::{
     node::RaftNode,
-    transport::{Lane, PeerIdentity, PeerStream, PeerTransport},
+    transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport},
     types::{NodeId, Peer},
 };
 
@@ -50,6 +53,7 @@ pub struct TestNetwork {
     nodes: Mutex<BTreeMap<NodeId, RaftNode>>,
     faults: watch::Sender<Faults>,
     random: Mutex<u64>,
+    has_certificates: AtomicBool,
 }
 
 impl TestNetwork {
@@ -59,6 +63,7 @@ impl TestNetwork {
             nodes: Mutex::default(),
             faults: watch::Sender::new(Faults::default()),
             random: Mutex::new(seed | 1),
+            has_certificates: AtomicBool::new(false),
         })
     }
 
@@ -70,6 +75,11 @@ impl TestNetwork {
     /// Returns the transport for member `from`.
     pub fn transport(self: &Arc<Self>, from: NodeId) -> Arc<dyn PeerTransport> {
         Arc::new(TestTransport { network: self.clone(), from })
+    }
+
+    /// Makes each member present a certificate for the host of its [`TestNetwork::peer`].
+    pub fn use_certificates(&self) {
+        self.has_certificates.store(true, Ordering::SeqCst);
     }
 
     /// Makes `node` reachable as member `id`.
@@ -134,6 +144,15 @@ impl TestNetwork {
 }
 
 #[derive(Debug)]
+struct Certificate(NodeId);
+
+impl PeerCertificate for Certificate {
+    fn is_valid_for(&self, host: &str) -> bool {
+        host.parse() == Ok(self.0)
+    }
+}
+
+#[derive(Debug)]
 struct TestTransport {
     network: Arc<TestNetwork>,
     from: NodeId,
@@ -164,8 +183,9 @@ impl PeerTransport for TestTransport {
             let (remote_read, remote_write) = split(remote_pump);
             tokio::spawn(pump(self.network.clone(), outbound, local_read, remote_write));
             tokio::spawn(pump(self.network.clone(), inbound, remote_read, local_write));
-            let identity =
-                PeerIdentity { address: format!("{SCHEME}{}", self.from), certificate: None };
+            let has_certificate = self.network.has_certificates.load(Ordering::SeqCst);
+            let certificate = has_certificate.then(|| Arc::new(Certificate(self.from)) as _);
+            let identity = PeerIdentity { address: format!("{SCHEME}{}", self.from), certificate };
             let server = node.clone();
             node.spawn_on_consensus(move || {
                 Box::pin(async move { server.serve_peer(Box::new(remote), identity).await })

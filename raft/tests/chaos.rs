@@ -96,6 +96,7 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
         config.engine_sync_interval_ms = 200;
     })
     .await;
+    cluster.network.use_certificates();
     cluster.leader().await;
     let nodes: Nodes =
         Arc::new(Mutex::new(cluster.nodes().map(|(id, node)| (*id, node.clone())).collect()));

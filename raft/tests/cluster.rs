@@ -639,7 +639,7 @@ async fn tcp_cluster_survives_leader_crash_and_restart() {
         let engine = DiskEngine::open(&dir.join("db")).unwrap();
         let mut config = Config::new(id, 5, dir);
         config.wal_segment_bytes = 1 << 20;
-        let hook = Arc::new(|reason: &str| eprintln!("fatal: {reason}"));
+        let hook = Arc::new(|reason: &tripod_raft::Failure| eprintln!("fatal: {reason}"));
         let node =
             RaftNode::start(config, bootstrap, Arc::new(engine), Arc::new(TcpTransport), hook)
                 .unwrap();

@@ -2,6 +2,8 @@
 
 use std::{io, path::PathBuf};
 
+use tripod_raft::Failure;
+
 use super::{corruption::Mismatch, join::JoinError};
 use crate::{
     auth::KeyError,
@@ -119,7 +121,19 @@ pub enum StartError {
     /// The member stopped or failed during startup.
     #[error("the member stopped during startup")]
     Stopped,
-    /// A fatal error occurred during startup.
-    #[error("{0}")]
-    Failed(String),
+    /// The member stopped itself.
+    #[error(transparent)]
+    Failed(#[from] Failure),
+}
+
+impl StartError {
+    pub(crate) fn fault(message: impl Into<String>) -> Self {
+        Self::Failed(Failure::Fault(message.into()))
+    }
+
+    /// Returns whether the member was removed from its cluster, which is not a fault.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        matches!(self, Self::Failed(Failure::Removed) | Self::Raft(tripod_raft::Error::Removed))
+    }
 }

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
 use tripod_raft::{
-    Bootstrap, Config as RaftConfig, FatalHook, Platform, config::REQUEST_BYTES_LIMIT,
+    Bootstrap, Config as RaftConfig, Failure, FatalHook, Platform, config::REQUEST_BYTES_LIMIT,
 };
 use tripod_storage::engine::Engine;
 
@@ -42,7 +42,7 @@ pub(super) struct StartingMember {
     pub(super) node: RaftGuard,
     pub(super) engine: Arc<dyn Engine>,
     identity: Arc<Identity>,
-    failed: watch::Receiver<Option<String>>,
+    failed: watch::Receiver<Option<Failure>>,
 }
 
 impl StartingMember {
@@ -68,8 +68,8 @@ impl StartingMember {
         let mut raft = raft_config(config, &identity, member_dir);
         raft.platform = platform;
         let (failed_tx, failed) = watch::channel(None);
-        let fatal: FatalHook = Arc::new(move |reason: &str| {
-            failed_tx.send_replace(Some(reason.to_owned()));
+        let fatal: FatalHook = Arc::new(move |failure| {
+            failed_tx.send_replace(Some(failure.clone()));
         });
         // Bind before starting Raft, to fail fast if the port is in use.
         let listeners = peers::bind(config, tls)?;
@@ -224,6 +224,8 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     // Do not advertise the default URL, which peers cannot use to reach this member.
     let advertised = config.initial_advertise_peer_urls.iter_strs().map(str::to_owned);
     raft.peer_urls = advertised.filter(|url| url != DEFAULT_PEER_URL).collect();
+    let center_members = config.center_members.iter();
+    raft.expected_urls = center_members.map(|member| member.client_url.to_string()).collect();
     raft.allow_request_bytes(request_bytes_max(config));
     if config.max_request_bytes as usize > REQUEST_BYTES_LIMIT {
         tracing::warn!("--max-request-bytes is too high; requests are limited to 10 MiB");

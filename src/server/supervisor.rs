@@ -232,6 +232,6 @@ async fn wait_until_unique<T: ?Sized>(value: &Arc<T>) -> Result<(), StartError> 
         }
     };
     tokio::time::timeout(RELEASE_TIMEOUT, released).await.map_err(|_| {
-        StartError::Failed("timed out closing the store after fencing; restart the member".into())
+        StartError::fault("timed out closing the store after fencing; restart the member")
     })
 }

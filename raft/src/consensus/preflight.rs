@@ -2,9 +2,7 @@
 
 use tripod_storage::apply::LastApplied;
 
-use crate::{
-    Config, Error, applied::AppliedState, fatal::REMOVED, lifecycle::Bootstrap, log_store::LogStore,
-};
+use crate::{Config, Error, applied::AppliedState, lifecycle::Bootstrap, log_store::LogStore};
 
 /// Checks that the log, the applied state and the bootstrap mode are consistent. For
 /// [`Bootstrap::ForceNewCluster`], also removes all other members.
@@ -17,7 +15,11 @@ pub(super) fn check(
     let applied = AppliedState::from_last_applied(last_applied)
         .map_err(|error| Error::Bootstrap(error.to_string()))?;
     if applied.removed.contains(&config.node_id) {
-        return Err(Error::Bootstrap(REMOVED.into()));
+        return Err(Error::Removed);
+    }
+    let is_forced = *bootstrap == Bootstrap::ForceNewCluster;
+    if let Some(divergence) = log.divergence().filter(|_| !is_forced) {
+        return Err(Error::Diverged(divergence));
     }
     if applied.log_id.is_some() && log.is_pristine() {
         return Err(Error::Bootstrap(format!(
@@ -45,8 +47,9 @@ pub(super) fn check(
     if applied.log_id.is_some() {
         log.save_membership(applied.membership.membership())?;
     }
-    if *bootstrap == Bootstrap::ForceNewCluster {
+    if is_forced {
         log.force_new_cluster(config.node_id, &applied)?;
+        log.set_divergence(None)?;
     }
     Ok(())
 }

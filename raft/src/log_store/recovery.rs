@@ -1,13 +1,14 @@
-//! Log access for disaster recovery, while Raft is not running.
+//! Log access for disaster recovery, and for the check that a history has not diverged.
 
 use std::collections::BTreeSet;
 
 use serde::de::DeserializeOwned;
 use tripod_storage::codec;
 
-use super::{LogStore, META_ABANDONED, META_EPOCH_TERM, META_OWNER, META_VOTE};
+use super::{LogStore, META_ABANDONED, META_DIVERGENCE, META_EPOCH_TERM, META_OWNER, META_VOTE};
 use crate::{
     Error,
+    fatal::Divergence,
     types::{Entry, LogId, NodeId, Vote},
 };
 
@@ -26,10 +27,14 @@ impl LogStore {
         (inner.vote.map_or(0, |vote| vote.leader_id.term), inner.committed.min(inner.last))
     }
 
+    /// Returns the entry at `index`, if the log has it.
+    pub(crate) fn entry(&self, index: u64) -> Result<Option<Entry>, Error> {
+        Ok(self.read(index, index.saturating_add(1))?.pop())
+    }
+
     /// Returns the term of the entry at `index`, if the log has it.
     pub(crate) fn term_at(&self, index: u64) -> Result<Option<u64>, Error> {
-        let entry = self.read(index, index.saturating_add(1))?.pop();
-        let log_id = entry.map(|entry| entry.log_id).or(self.purged());
+        let log_id = self.entry(index)?.map(|entry| entry.log_id).or(self.purged());
         Ok(log_id.filter(|log_id| log_id.index == index).map(|log_id| log_id.leader_id.term))
     }
 
@@ -74,6 +79,18 @@ impl LogStore {
     /// Returns the members that were left behind when this member forced a new cluster.
     pub(crate) fn abandoned(&self) -> BTreeSet<NodeId> {
         self.meta(META_ABANDONED)
+    }
+
+    /// Returns why this member must not start, if its history has diverged.
+    pub(crate) fn divergence(&self) -> Option<Divergence> {
+        self.meta(META_DIVERGENCE)
+    }
+
+    /// Durably sets or clears [`LogStore::divergence`].
+    pub(crate) fn set_divergence(&self, divergence: Option<Divergence>) -> Result<(), Error> {
+        let mut inner = self.shared.inner.lock();
+        inner.wal()?.set_meta(META_DIVERGENCE, &codec::encode(&divergence))?;
+        Ok(inner.wal()?.sync()?)
     }
 
     fn meta<T: DeserializeOwned + Default>(&self, kind: u8) -> T {

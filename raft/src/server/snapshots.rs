@@ -1,7 +1,7 @@
 //! Serves snapshots to peers, and receives them from the leader or from a member in the same
 //! center.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use openraft::async_runtime::WatchReceiver;
 use tokio::{
@@ -94,7 +94,7 @@ impl PeerServer {
 
     /// Receives snapshots from the leader, one at a time.
     pub(super) async fn serve_snapshots(
-        &self,
+        self: &Arc<Self>,
         mut reader: Reader,
         mut writer: Writer,
     ) -> io::Result<()> {
@@ -104,6 +104,9 @@ impl PeerServer {
             }
             let begin: SnapshotBegin = decode(&frame.body)?;
             wire::check_bounds(Some(&begin.vote), [begin.meta.last_log_id])?;
+            if !self.check_history(begin.vote, [begin.meta.last_log_id, None, None]).await {
+                return Ok(());
+            }
             let Ok(_permit) = self.incoming.try_acquire() else {
                 let busy = Reply::Rejected("another snapshot is being received".into());
                 send(&mut writer, &reply_frame(frame.id, &busy)?).await?;

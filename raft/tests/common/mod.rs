@@ -7,7 +7,7 @@ use std::{
     ops::Bound,
     path::Path,
     sync::{
-        Arc, Once,
+        Arc, Mutex, Once,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tripod_raft::{Bootstrap, Config, NodeId, RaftNode, testing::TestNetwork};
+use tripod_raft::{Bootstrap, Config, Failure, NodeId, RaftNode, testing::TestNetwork};
 use tripod_storage::{
     Error,
     command::{Command, Put, Range},
@@ -28,6 +28,7 @@ pub struct Cluster {
     dir: TempDir,
     nodes: BTreeMap<NodeId, RaftNode>,
     engines: BTreeMap<NodeId, Arc<StallableEngine>>,
+    failures: Arc<Mutex<BTreeMap<NodeId, Failure>>>,
     voters: u64,
     configure: Box<dyn Fn(&mut Config)>,
 }
@@ -57,6 +58,7 @@ impl Cluster {
             dir: tempfile::tempdir().unwrap(),
             nodes: BTreeMap::new(),
             engines: BTreeMap::new(),
+            failures: Arc::default(),
             voters,
             configure: Box::new(configure),
         };
@@ -74,6 +76,14 @@ impl Cluster {
     }
 
     pub fn start_as(&mut self, id: NodeId, bootstrap: Bootstrap) {
+        self.try_start_as(id, bootstrap).unwrap();
+    }
+
+    pub fn try_start_as(
+        &mut self,
+        id: NodeId,
+        bootstrap: Bootstrap,
+    ) -> Result<(), tripod_raft::Error> {
         let mut config = Config::new(id, 77, self.dir.path().join(id.to_string()));
         config.wal_segment_bytes = 1 << 20;
         // Generous timeouts, so that a loaded machine does not cause elections.
@@ -84,16 +94,26 @@ impl Cluster {
         config.strict_reconfiguration = false;
         (self.configure)(&mut config);
         let engine = self.engines.entry(id).or_default().clone();
+        let failures = self.failures.clone();
+        failures.lock().unwrap().remove(&id);
         let node = RaftNode::start(
             config,
             bootstrap,
             engine as Arc<dyn Engine>,
             self.network.transport(id),
-            Arc::new(move |reason| eprintln!("member {id} failed: {reason}")),
-        )
-        .unwrap();
+            Arc::new(move |failure| {
+                eprintln!("member {id} failed: {failure}");
+                failures.lock().unwrap().insert(id, failure.clone());
+            }),
+        )?;
         self.network.attach(id, node.clone());
         self.nodes.insert(id, node);
+        Ok(())
+    }
+
+    /// Returns why the member has stopped itself since its last start.
+    pub fn failure(&self, id: NodeId) -> Option<Failure> {
+        self.failures.lock().unwrap().get(&id).cloned()
     }
 
     pub fn node(&self, id: NodeId) -> RaftNode {

@@ -78,7 +78,7 @@ fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     // Like etcd, exit successfully after removal so that the service manager does not restart it.
-    if error.chain().any(|cause| cause.to_string().contains(tripod_raft::REMOVED)) {
+    if error.downcast_ref().is_some_and(StartError::is_removed) {
         tracing::warn!(reason = %format!("{error:#}"), "member stopped");
         return ExitCode::SUCCESS;
     }
@@ -141,7 +141,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
                 tracing::info!(signal, "stopping");
                 break member;
             }
-            error = member.failed() => anyhow::bail!(error),
+            error = member.failed() => anyhow::bail!(StartError::Failed(error)),
             Some(()) = fenced => member.abort().await,
         }
     };

@@ -76,7 +76,7 @@ pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
     let (ids, archive) = match recovery.state().stored.pending {
         None => return Ok(()),
         Some(Transition::Activate(decision)) => {
-            let missing = || StartError::Failed("the data of this promoted member is gone".into());
+            let missing = || StartError::fault("the data of this promoted member is gone");
             let member = StoppedMember::open(config, None)?.ok_or_else(missing)?;
             member.log.start_epoch(new_epoch(&decision))?;
             tracing::warn!(decision.epoch, decision.site, "starting in the promoted cluster");

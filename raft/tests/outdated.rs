@@ -1,0 +1,140 @@
+//! Members whose data or membership is outdated.
+
+#![allow(clippy::unwrap_used, missing_docs)]
+
+#[expect(unreachable_pub, reason = "shared by several test binaries")]
+mod common;
+
+use common::{Cluster, eventually, get, put};
+use tripod_raft::{Bootstrap, Error, Failure, NodeId, testing::TestNetwork};
+
+async fn write(cluster: &Cluster, through: NodeId, prefix: &str, count: u64) {
+    for number in 0..count {
+        let command = put(&format!("{prefix}{number}"), "x");
+        // An election may be under way, and repeating a put is harmless.
+        let mut attempts = 0..;
+        while let Err(error) = cluster.node(through).propose(command.clone()).await {
+            assert!(attempts.next() < Some(5), "{error}");
+        }
+    }
+}
+
+/// Two of three members acknowledge `lost` writes. One of them is then restored from an older copy
+/// and elects a leader with the third, which accepts `kept` writes. With `reuses_term`, both
+/// histories are written in the same term.
+async fn check_divergence(lost: u64, kept: u64, reuses_term: bool) {
+    let mut cluster = Cluster::new(3, 1).await;
+    let leader = cluster.leader().await;
+    let (reverted, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let (survivor, absent) = if reuses_term { (other, leader) } else { (leader, other) };
+    write(&cluster, leader, "common", 3).await;
+    let has = |cluster: &Cluster, id, key: &str| get(&cluster.node(id), key).map(drop);
+    eventually("all have the prefix", || (1..=3).try_for_each(|id| has(&cluster, id, "common2")))
+        .await;
+    cluster.kill(reverted).await;
+    let copy = cluster.copy_log(reverted);
+    cluster.kill(absent).await;
+    cluster.start(reverted);
+    if cluster.leader().await != survivor {
+        // A follower of the forgotten term would reject that term's second leader.
+        cluster.node(reverted).transfer_leader(survivor).await.unwrap();
+    }
+    write(&cluster, survivor, "lost", lost).await;
+    cluster.kill(reverted).await;
+    cluster.remove(survivor).await;
+
+    cluster.restore_log(reverted, &copy);
+    cluster.start(reverted);
+    cluster.start(absent);
+    write(&cluster, absent, "kept", kept).await;
+    cluster.start(survivor);
+    let failure = eventually("the member stops", || cluster.failure(survivor)).await;
+    let Failure::Diverged(divergence) = failure else { panic!("{failure}") };
+    assert_eq!(divergence.member_id, survivor);
+    assert!(cluster.node(survivor).read_index().await.is_err());
+    write(&cluster, absent, "later", 1).await;
+
+    cluster.remove(survivor).await;
+    let restart = cluster.try_start_as(survivor, Bootstrap::Existing);
+    assert!(matches!(restart, Err(Error::Diverged(again)) if again == divergence), "{restart:?}");
+    for id in [reverted, absent] {
+        assert_eq!(cluster.failure(id), None);
+        cluster.remove(id).await;
+    }
+    cluster.start_as(survivor, Bootstrap::ForceNewCluster);
+    write(&cluster, survivor, "forced", 1).await;
+    assert!(has(&cluster, survivor, &format!("lost{}", lost - 1)).is_some(), "it kept its data");
+    assert!(has(&cluster, survivor, "kept0").is_none(), "it took none of the other history");
+    cluster.restart(survivor).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn member_stops_if_the_leader_lacks_its_committed_entries() {
+    let case = async |(lost, kept)| {
+        let runs = [false, true].map(|reuses_term| check_divergence(lost, kept, reuses_term));
+        futures_util::future::join_all(runs).await;
+    };
+    for sizes in [(20, 4), (4, 20), (5, 5)] {
+        case(sizes).await;
+    }
+}
+
+/// Member 4 becomes the leader while member 3 is down.
+async fn elect_a_stranger(cluster: &mut Cluster) {
+    cluster.network.use_certificates();
+    cluster.leader().await;
+    write(cluster, 3, "before", 1).await;
+    cluster.kill(3).await;
+    cluster.start(4);
+    let leader =
+        eventually("a leader", || [1, 2].into_iter().find(|id| cluster.node(*id).is_leader()));
+    let leader = cluster.node(leader.await);
+    write(cluster, 1, "elected", 1).await;
+    leader.add_voter(4, TestNetwork::peer(4)).await.unwrap();
+    cluster.node(4).wait_joined().await;
+    write(cluster, 4, "joined", 1).await;
+    let mut attempts = 0..;
+    while let Err(error) = leader.transfer_leader(4).await {
+        assert!(attempts.next() < Some(100), "{error}");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    write(cluster, 4, "after", 1).await;
+}
+
+#[tokio::test]
+async fn lagging_member_admits_a_leader_that_other_members_know() {
+    let mut cluster = Cluster::new(3, 2).await;
+    elect_a_stranger(&mut cluster).await;
+    cluster.start(3);
+    eventually("member 3 catches up", || get(&cluster.node(3), "after0")).await;
+    assert_eq!(cluster.leader().await, 4);
+
+    // Nobody knows member 5, although it has a certificate.
+    let stranger = cluster.network.transport(5);
+    let urls = TestNetwork::peer(3).peer_urls;
+    assert!(tripod_raft::ClusterInfo::fetch(&*stranger, &urls).await.is_err());
+    let rejected = cluster.node(3).metrics().peers_rejected;
+    cluster.start_as(
+        5,
+        Bootstrap::New { members: [3, 5].map(|id| (id, TestNetwork::peer(id))).into() },
+    );
+    eventually("member 5 is rejected", || {
+        (cluster.node(3).metrics().peers_rejected > rejected + 1).then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn lagging_member_admits_an_expected_leader_without_asking() {
+    let expect = |config: &mut tripod_raft::Config| {
+        config.expected_urls = (1..=4).flat_map(|id| TestNetwork::peer(id).peer_urls).collect();
+    };
+    let mut cluster = Cluster::with_config(3, 3, expect).await;
+    elect_a_stranger(&mut cluster).await;
+    cluster.network.partition(&[3], &[1, 2]);
+    cluster.start(3);
+    eventually("member 3 catches up", || get(&cluster.node(3), "after0")).await;
+    cluster.shutdown().await;
+}
