@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The replicas that must persist a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "cli", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "centers", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
     /// A majority of the voters.
@@ -20,7 +20,7 @@ pub enum Durability {
 
 /// How site-durable writes behave while the remote site is unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "cli", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "centers", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum WhenSiteLost {
     /// Writes fail. Once the alarm is raised, they are rejected before being applied.

@@ -35,12 +35,15 @@
 //! | Feature | Adds |
 //! |---|---|
 //! | `kubernetes` | the Kubernetes API server, scheduler and controllers (`orchestrator`) |
+//! | `centers` | manifests, rendered configuration files, promotion and failback (`deployment`) |
 //! | `dns-discovery` | cluster bootstrap from DNS SRV records |
 //! | `grpc-client` | tonic clients for remote etcd-compatible servers (`proto`) |
 //! | `s3` | scheduled backups to S3-compatible storage |
 //! | `cli` (default) | all of the above, and the `tripod` binary |
 
 pub mod config;
+#[cfg(feature = "centers")]
+pub mod deployment;
 mod durability;
 mod embed;
 

@@ -28,7 +28,7 @@ pub use self::{
     upgrade::Upgrade,
 };
 use super::recovery::{Build, MemberReport};
-use crate::net::tls::CertificateStatus;
+use crate::{config::CenterMember, net::tls::CertificateStatus};
 
 /// Everything that an observer knows about a cluster.
 #[derive(Clone, Debug, Default)]
@@ -68,6 +68,16 @@ pub struct Observation {
     pub error: Option<String>,
     /// Its lag according to the leader, which is more accurate than comparing two reports.
     pub lag_entries: Option<u64>,
+}
+
+impl Observation {
+    /// Records the report of `member`, or why there is none.
+    #[must_use]
+    pub fn new(member: CenterMember, report: Result<MemberReport, String>) -> Self {
+        let (CenterMember { name, center, site, .. }, error) =
+            (member, report.as_ref().err().cloned());
+        Self { name, center, site, report: report.ok(), error, lag_entries: None }
+    }
 }
 
 /// The state of the cluster as a whole.

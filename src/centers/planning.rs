@@ -1,7 +1,7 @@
 //! Planning and policy for clusters that span several data centers.
 //!
-//! This code is pure: it uses no clock, randomness, network or files. `tripod center` does the I/O,
-//! and running members call the policy functions, such as [`preference`].
+//! This code is pure: apart from reading a manifest, it uses no clock, randomness, network or files.
+//! Running members call the policy functions, such as [`preference`].
 //!
 //! | module | contents |
 //! |---|---|
@@ -15,16 +15,16 @@
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "centers")]
 pub mod audit;
-#[cfg(feature = "cli")]
+#[cfg(feature = "centers")]
 pub mod backup;
-#[cfg(feature = "cli")]
+#[cfg(feature = "centers")]
 pub mod deploy;
 pub mod durability;
-#[cfg(feature = "cli")]
+#[cfg(feature = "centers")]
 pub mod lifetime;
-#[cfg(feature = "cli")]
+#[cfg(feature = "centers")]
 pub mod manifest;
 #[cfg(feature = "cli")]
 pub mod plan;

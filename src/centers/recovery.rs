@@ -9,10 +9,12 @@
 //! | `POST` [`DIVERGENCE_PATH`] with a [`DivergenceRequest`] | one [`DivergenceLine`] per line |
 //!
 //! Errors are plain text. Over TLS, `POST` requires the operator certificate. This module has the
-//! messages and the client; `server::supervisor` serves them.
+//! messages, the client and the coordinator; `server::supervisor` serves them.
 
 mod action;
 mod client;
+#[cfg(feature = "centers")]
+pub mod coordinator;
 mod report;
 
 pub use action::{
@@ -20,6 +22,8 @@ pub use action::{
     LostWrite, Voter,
 };
 pub use client::{RecoveryClient, RequestError};
+#[cfg(feature = "centers")]
+pub use coordinator::REPORT_TIMEOUT;
 pub use report::{
     Archive, Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
 };

@@ -16,7 +16,7 @@ const NAME_BYTES_MAX: usize = 63;
 /// Settings of scheduled backups, which are disabled unless `target` is set. Give every member the
 /// same ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "cli", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "centers", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Backup {
     /// A directory, or `s3://BUCKET/PREFIX`.
@@ -25,18 +25,18 @@ pub struct Backup {
     pub name: String,
     /// Time between backups, such as `1h`.
     #[serde(with = "go_duration")]
-    #[cfg_attr(feature = "cli", schemars(with = "String"))]
+    #[cfg_attr(feature = "centers", schemars(with = "String"))]
     pub interval: Duration,
     /// Number of backups to keep. Zero means no limit.
     pub keep: u32,
     /// Age at which a backup is deleted. Zero means no limit.
     #[serde(with = "go_duration")]
-    #[cfg_attr(feature = "cli", schemars(with = "String"))]
+    #[cfg_attr(feature = "centers", schemars(with = "String"))]
     pub keep_for: Duration,
     /// Age of the newest backup that raises the BACKUP alarm. Zero selects two intervals plus a
     /// minute.
     #[serde(with = "go_duration")]
-    #[cfg_attr(feature = "cli", schemars(with = "String"))]
+    #[cfg_attr(feature = "centers", schemars(with = "String"))]
     pub max_age: Duration,
     /// Limit on the rate at which a backup reads and writes. Zero means no limit.
     pub bytes_per_second: u64,

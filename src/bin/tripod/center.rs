@@ -24,15 +24,13 @@ use std::{
     process::ExitCode,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use tripod::centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan};
 
 use self::lab::{control, drill, local_cluster};
 pub(crate) use self::render::INCOMPLETE_FILE;
 use super::{EXIT_FAILURE, output, runtime};
 
-/// Maximum manifest size. A typical manifest is a few kilobytes.
-const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// Default deployment directory for `up`, `status` and `drill`.
 pub(crate) const DEFAULT_DIR: &str = "tripod-centers";
 
@@ -170,23 +168,8 @@ pub(crate) fn read_deployment(dir: &Path) -> anyhow::Result<(Manifest, Vec<(Stri
     Ok((render::load_manifest(dir)?, env))
 }
 
-/// Returns the parsed manifest and its source text.
-fn read_manifest(file: &Path) -> anyhow::Result<(Manifest, String)> {
-    let context = || format!("cannot read {}", file.display());
-    let bytes = fs::metadata(file).with_context(context)?.len();
-    if bytes > MANIFEST_BYTES_MAX {
-        bail!(
-            "{} is {bytes} bytes, which exceeds the limit of {MANIFEST_BYTES_MAX}",
-            file.display()
-        );
-    }
-    let text = fs::read_to_string(file).with_context(context)?;
-    let manifest = Manifest::parse(&text).with_context(|| file.display().to_string())?;
-    Ok((manifest, text))
-}
-
 fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
-    let (manifest, _) = read_manifest(file)?;
+    let manifest = Manifest::read(file)?;
     let plan = Plan::new(&manifest);
     if let Some(html) = html {
         fs::write(html, plan.to_html(&manifest))
@@ -208,7 +191,7 @@ fn render(
     joining: &[String],
     lifetime: Option<Lifetime>,
 ) -> anyhow::Result<()> {
-    let (mut manifest, text) = read_manifest(file)?;
+    let (mut manifest, text) = Manifest::read_with_text(file)?;
     manifest.certificate_lifetime = lifetime.unwrap_or(manifest.certificate_lifetime);
     render::write(&manifest, &text, out, joining)?;
     output::print_line(&render::instructions(&manifest, out));

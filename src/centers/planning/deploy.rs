@@ -28,6 +28,8 @@ pub const PEER_PORT: u16 = 2380;
 /// The Kubernetes API port.
 pub const KUBERNETES_PORT: u16 = 6443;
 
+/// The copy of the manifest from which a directory was rendered.
+pub const MANIFEST_FILE: &str = "manifest.yaml";
 /// The member's configuration file.
 pub const CONFIG_FILE: &str = "tripod.yaml";
 /// The member's systemd unit.

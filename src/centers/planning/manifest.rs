@@ -3,7 +3,13 @@
 //! Invalid input is rejected with its line number and is never corrected silently. Valid but unwise
 //! layouts, such as an even number of voters, show up in the [`plan`](super::plan).
 
-use std::{collections::BTreeSet, fmt, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    fmt, fs,
+    io::{self, Read as _},
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -31,6 +37,8 @@ pub const BROWSER_DIR: &str = "browser";
 const NAME_BYTES_MAX: usize = 63;
 /// Maximum number of members. More would slow down writes for little benefit.
 const MEMBERS_MAX: usize = 15;
+/// Maximum size of a manifest file. A typical one is a few kilobytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of centers.
 const CENTERS_MAX: usize = 9;
 /// Maximum round-trip time, in milliseconds.
@@ -222,6 +230,18 @@ pub struct ManifestError {
     pub message: String,
 }
 
+/// The reason that a manifest file cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReadManifestError {
+    /// The file at this path is unreadable or too large.
+    #[error("cannot read {}", .0.display())]
+    Io(PathBuf, #[source] io::Error),
+    /// The file at this path is invalid.
+    #[error("{}", .0.display())]
+    Invalid(PathBuf, #[source] ManifestError),
+}
+
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -249,6 +269,29 @@ impl Manifest {
         })?;
         manifest.validate()?;
         Ok(manifest)
+    }
+
+    /// Reads, parses and validates a manifest file of up to 1 MiB.
+    ///
+    /// # Errors
+    /// See [`ReadManifestError`].
+    pub fn read(path: impl AsRef<Path>) -> Result<Self, ReadManifestError> {
+        Ok(Self::read_with_text(path.as_ref())?.0)
+    }
+
+    /// Like [`Manifest::read`], but also returns the file's text.
+    #[doc(hidden)]
+    pub fn read_with_text(path: &Path) -> Result<(Self, String), ReadManifestError> {
+        let text =
+            read_text(path).map_err(|error| ReadManifestError::Io(path.to_owned(), error))?;
+        let manifest = Self::parse(&text);
+        Ok((manifest.map_err(|error| ReadManifestError::Invalid(path.to_owned(), error))?, text))
+    }
+
+    /// Returns the cluster's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.cluster.value
     }
 
     /// Returns the manifest's JSON Schema, for editor validation.
@@ -483,6 +526,15 @@ impl Manifest {
         }
         Ok(())
     }
+}
+
+/// Reads a manifest or a configuration file.
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    let text = io::read_to_string(fs::File::open(path)?.take(FILE_BYTES_MAX + 1))?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it exceeds the limit of {FILE_BYTES_MAX} bytes")));
+    }
+    Ok(text)
 }
 
 fn validate_backup(backup: &Backup) -> Result<(), String> {

@@ -15,19 +15,19 @@ use tripod::{
             Assessment, Health, LinkState, MemberAssessment, MemberState, Observation,
             Observations, assess,
         },
-        recovery::{Build, MemberReport, MembershipEntry, Phase, RaftReport, RequestError},
+        planning::deploy,
+        recovery::{
+            Build, MemberReport, MembershipEntry, Phase, REPORT_TIMEOUT, RaftReport, RequestError,
+        },
     },
     config::CenterMember,
+    deployment::{Coordinator, HttpMembers, Members as _},
     etcd::proto::etcdserverpb::{Member, OverviewResponse, StatusResponse},
 };
 use tripod_raft::{ReplicationLag, SiteLoss};
-use tripod_storage::version::{FORMAT_VERSION_MAX, FormatVersion};
+use tripod_storage::version::FormatVersion;
 
-use super::{
-    DEFAULT_DIR,
-    deployment::{Deployment, REPORT_TIMEOUT},
-    expiry, render, restart,
-};
+use super::{DEFAULT_DIR, expiry, render, restart};
 use crate::{
     output,
     remote::{RemoteClient, environment},
@@ -62,7 +62,7 @@ pub(crate) struct StatusArgs {
 pub(super) async fn show(args: &StatusArgs) -> anyhow::Result<()> {
     let assessment = assess(&match &args.endpoints {
         Some(endpoints) => Box::pin(observe_endpoints(endpoints)).await?,
-        None => Box::pin(observe(&Deployment::load(&args.dir)?)).await?,
+        None => Box::pin(observe(&args.dir)).await?,
     });
     if let Some(name) = &args.safe_to_restart {
         return restart::check(&assessment.upgrade, name);
@@ -81,14 +81,14 @@ pub(super) async fn show(args: &StatusArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
-    let Deployment { manifest, members, dir, .. } = deployment;
+async fn observe(dir: &Path) -> anyhow::Result<Observations> {
     let client = RemoteClient::new(&render::read_client_env(dir)?)?;
+    let manifest = render::load_manifest(dir)?;
+    let (members, http) =
+        (deploy::center_members(&manifest), HttpMembers::rendered(&manifest, dir)?);
     let observe = async |member: &CenterMember| {
-        let report = fetch_report(deployment, &client, member).await;
-        let error = report.as_ref().err().map(|error| format!("{error:#}"));
-        let CenterMember { name, center, site, .. } = member.clone();
-        Observation { name, center, site, report: report.ok(), error, lag_entries: None }
+        let report = fetch_report(&http, &client, member).await;
+        Observation::new(member.clone(), report.map_err(|error| format!("{error:#}")))
     };
     // Reports arrive at once, whereas unreachable members take until the timeout.
     let time = jiff::Timestamp::now();
@@ -105,17 +105,11 @@ async fn observe(deployment: &Deployment) -> anyhow::Result<Observations> {
         Some((member, _)) => fetch_status(&client, member).await.ok(),
         None => None,
     };
-    let version_max = manifest.cluster_version_max.as_ref().map(|max| max.value);
     Ok(Observations {
-        cluster: manifest.cluster.value.clone(),
-        build: Some(Build::current()),
-        format_version: Some(version_max.unwrap_or(FORMAT_VERSION_MAX)),
-        primary_site: deployment.sites().primary.to_owned(),
         local_certificates: expiry::local_certificates(dir, &observed),
-        members: observed,
         site_losses: status.map(site_losses).unwrap_or_default(),
         dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
-        time,
+        ..Coordinator::new(&manifest, http).observations(observed, time)
     })
 }
 
@@ -180,11 +174,11 @@ fn add_versions(report: &mut MemberReport, overview: OverviewResponse) {
 }
 
 async fn fetch_report(
-    deployment: &Deployment,
+    http: &HttpMembers,
     client: &RemoteClient,
     member: &CenterMember,
 ) -> anyhow::Result<MemberReport> {
-    match deployment.client(&member.name)?.report(REPORT_TIMEOUT).await {
+    match http.report(member, REPORT_TIMEOUT).await {
         // A member that was restored by hand has no recovery API.
         Err(RequestError::Rejected { status: 404, .. }) => {
             Box::pin(derive_report(client, &member.client_url.to_string())).await

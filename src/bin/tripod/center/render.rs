@@ -16,7 +16,7 @@ use tripod::{
     admin::ClientRole,
     centers::planning::{
         deploy,
-        deploy::{CA_FILE, CERT_FILE, KEY_FILE},
+        deploy::{CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
     },
     fs::replace_file,
@@ -25,8 +25,6 @@ use tripod::{
 
 use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
 
-/// Copy of the manifest from which the directory was rendered.
-const MANIFEST_FILE: &str = "manifest.yaml";
 /// Exists while `backup restore` has replaced the data of only some members.
 pub(crate) const INCOMPLETE_FILE: &str = "restore.incomplete";
 /// Environment variables for clients, one per line.
@@ -175,7 +173,7 @@ pub(super) fn read_client_env(dir: &Path) -> anyhow::Result<Vec<(String, String)
 
 /// Loads the manifest from which `dir` was rendered.
 pub(super) fn load_manifest(dir: &Path) -> anyhow::Result<Manifest> {
-    Ok(super::read_manifest(&dir.join(MANIFEST_FILE))?.0)
+    Ok(Manifest::read(dir.join(MANIFEST_FILE))?)
 }
 
 fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> {

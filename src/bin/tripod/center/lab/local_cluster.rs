@@ -30,7 +30,7 @@ use super::{
     wan::{self, Wan},
 };
 use crate::{
-    center::{kubernetes, read_manifest, render, status},
+    center::{kubernetes, render, status},
     output,
     signals::StopSignals,
 };
@@ -67,7 +67,7 @@ pub(in crate::center) async fn run(
     dir: &Path,
     images: &[PathBuf],
 ) -> anyhow::Result<()> {
-    let (manifest, text) = read_manifest(file)?;
+    let (manifest, text) = Manifest::read_with_text(file)?;
     let is_root = rustix::process::geteuid().is_root();
     ensure!(is_root, "'tripod center up' creates network namespaces and must be run as root");
     ensure!(

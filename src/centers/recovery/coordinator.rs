@@ -1,0 +1,326 @@
+//! Drives promotion and failback through the members' recovery API.
+//!
+//! The coordinator keeps no state of its own. It derives each step from the members' reports, so an
+//! interrupted operation resumes when it is planned and run again, from any machine. The safety
+//! rules are in [`crate::centers::planning::promotion`].
+//!
+//! It does not print or prompt, and reaches members only through [`Members`].
+
+mod cluster;
+mod divergence;
+mod error;
+mod failback;
+mod members;
+mod progress;
+mod promote;
+#[cfg(test)]
+mod tests;
+
+use std::{fmt, path::Path, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+pub use self::{
+    divergence::Values,
+    error::{Cause, OpenError, Operation, RecoveryError},
+    failback::FailbackPlan,
+    members::{DivergenceLines, HttpMembers, Members},
+    progress::{Goal, Progress},
+    promote::{DataLoss, MemberPlan, Promoted, PromotionPlan, Unusable},
+};
+use super::{Action, Build, MemberReport, RequestError};
+use crate::{
+    centers::{
+        assessment::{Assessment, Observation, Observations, assess},
+        planning::{deploy, manifest::Manifest, promotion::Sites},
+    },
+    config::CenterMember,
+};
+
+/// Timeout for a member's report.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member may be unresponsive. Its port closes briefly whenever its phase changes.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member may take to load or fetch its data.
+const DATA_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// Interval between polls and retries.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between progress reports during a wait.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Promotes the remote site of a deployment, and fails back to the primary site.
+///
+/// It works alike on embedded members and on `tripod serve`, and need not run on a member's
+/// machine. Dropping one of its futures is safe: plan and run the operation again to resume it.
+///
+/// # Examples
+/// `examples/three_centers.rs` runs this against members in one process.
+/// ```no_run
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use tripod::deployment::{Coordinator, DataLoss, Values};
+///
+/// // The output of `tripod center render`, with the operator's certificate.
+/// let coordinator = Coordinator::open("deploy")?.on_progress(|step| println!("{step}"));
+///
+/// // The primary site is lost.
+/// let plan = coordinator.plan_promotion("remote", DataLoss::Refuse).await?;
+/// println!("promoted in epoch {}", plan.run().await?.epoch);
+///
+/// // It is back.
+/// let plan = coordinator.plan_failback(&[]).await?;
+/// plan.lost_writes(Values::Omit, |write| Ok(println!("lost {}", write.key))).await?;
+/// plan.run().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Coordinator {
+    manifest: Manifest,
+    expected: Vec<CenterMember>,
+    members: Arc<dyn Members>,
+    on_progress: Arc<dyn Fn(&Progress) + Send + Sync>,
+}
+
+impl fmt::Debug for Coordinator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Coordinator").field("members", &self.expected).finish_non_exhaustive()
+    }
+}
+
+/// The responses of the members that were queried.
+#[derive(Clone, Debug, Default)]
+struct Survey {
+    reports: Vec<MemberReport>,
+    /// The name of each member that did not respond, and the error.
+    unreachable: Vec<(String, RequestError)>,
+}
+
+impl Survey {
+    /// Returns the leader of the newest epoch and term. If accepted data loss has led to two
+    /// clusters in one epoch, it is that of the larger one.
+    fn leader(&self) -> Option<&MemberReport> {
+        let leaders = self.reports.iter().filter(|member| member.is_leader());
+        leaders.max_by_key(|leader| {
+            let size = self.reports.iter().filter(|member| member.cluster_id == leader.cluster_id);
+            (leader.epoch, size.count(), leader.raft.as_ref().map(|raft| raft.term))
+        })
+    }
+
+    fn report(&self, name: &str) -> Option<&MemberReport> {
+        self.reports.iter().find(|member| member.name == name)
+    }
+}
+
+/// Returns whether `member` runs in a cluster that was promoted and has not failed back.
+fn is_promoted(member: &MemberReport) -> bool {
+    member.raft.as_ref().is_some_and(|raft| raft.promoted_site().is_some())
+}
+
+impl Coordinator {
+    /// Creates a coordinator that reaches the members of `manifest` through `members`.
+    ///
+    /// # Examples
+    /// ```
+    /// use tripod::deployment::{Coordinator, HttpMembers, Manifest};
+    ///
+    /// # let text = include_str!("../../../examples/three-center/city.yaml");
+    /// let manifest = Manifest::parse(text)?;
+    /// let coordinator = Coordinator::new(&manifest, HttpMembers::plaintext());
+    /// assert_eq!(coordinator.primary_site(), "shanghai");
+    /// # Ok::<_, Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn new(manifest: &Manifest, members: impl Members + 'static) -> Self {
+        Self {
+            manifest: manifest.clone(),
+            expected: deploy::center_members(manifest),
+            members: Arc::new(members),
+            on_progress: Arc::new(|progress| tracing::info!("{progress}")),
+        }
+    }
+
+    /// Opens the output of `tripod center render`, or a copy of its `manifest.yaml` and `client`.
+    ///
+    /// # Errors
+    /// Fails if the manifest or the operator's certificate cannot be read.
+    pub fn open(dir: impl AsRef<Path>) -> Result<Self, OpenError> {
+        let manifest = Manifest::read(dir.as_ref().join(deploy::MANIFEST_FILE))?;
+        Ok(Self::new(&manifest, HttpMembers::rendered(&manifest, dir.as_ref())?))
+    }
+
+    /// Passes each step to `report`, which must not block. By default, steps are logged.
+    #[must_use]
+    pub fn on_progress(self, report: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+        Self { on_progress: Arc::new(report), ..self }
+    }
+
+    /// Returns the manifest.
+    #[must_use]
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// Returns the site of the production center.
+    #[must_use]
+    pub fn primary_site(&self) -> &str {
+        let production = self.manifest.centers().min_by_key(|center| center.role);
+        production.map_or("", |center| &center.site)
+    }
+
+    /// Asks every member for its state, and returns the cluster's health, its problems and what to
+    /// do next. Takes up to three seconds if a member is unreachable.
+    ///
+    /// This is `tripod center status`, except for the current RPO, which is in the leader's
+    /// [`Client::status`](crate::Client::status).
+    pub async fn status(&self) -> Assessment {
+        let observe = |member: &CenterMember| {
+            let (member, members) = (member.clone(), Arc::clone(&self.members));
+            async move {
+                let report = members.report(&member, REPORT_TIMEOUT).await;
+                Observation::new(member, report.map_err(|error| error.to_string()))
+            }
+        };
+        let time = jiff::Timestamp::now();
+        let observing: Vec<_> = self.expected.iter().map(observe).collect();
+        assess(&self.observations(join_all(observing).await, time))
+    }
+
+    /// Combines the observations of `members` at `time` with what the manifest expects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn observations(&self, members: Vec<Observation>, time: jiff::Timestamp) -> Observations {
+        let version_max = self.manifest.cluster_version_max.as_ref().map(|max| max.value);
+        Observations {
+            cluster: self.manifest.cluster.value.clone(),
+            build: Some(Build::current()),
+            format_version: version_max.or(Some(tripod_storage::version::FORMAT_VERSION_MAX)),
+            primary_site: self.primary_site().to_owned(),
+            members,
+            time,
+            ..Observations::default()
+        }
+    }
+
+    fn sites(&self) -> Sites<'_> {
+        let primary = self.primary_site();
+        let remote = self.expected.iter().filter(|member| member.site != primary);
+        Sites { primary, remote_members: remote.count() }
+    }
+
+    /// Returns whether the manifest makes member `name` a voter.
+    fn is_voter(&self, name: &str) -> bool {
+        self.manifest.members().any(|(_, member)| member.name == name && !member.learner)
+    }
+
+    fn member(&self, name: &str) -> Result<&CenterMember, Cause> {
+        let member = self.expected.iter().find(|member| member.name == name);
+        member.ok_or_else(|| Cause::UnknownMember(name.to_owned()))
+    }
+
+    fn progress(&self, progress: &Progress) {
+        (self.on_progress)(progress);
+    }
+
+    /// Queries each member for which `timeout` returns one. Fails if an address answers as another
+    /// member or cluster.
+    async fn survey(
+        &self,
+        timeout: &(dyn Fn(&CenterMember) -> Option<Duration> + Sync),
+    ) -> Result<Survey, Cause> {
+        let (mut queried, mut queries) = (Vec::new(), Vec::new());
+        for member in &self.expected {
+            if let Some(timeout) = timeout(member) {
+                queried.push(member);
+                queries.push(self.query(member, timeout));
+            }
+        }
+        let (results, mut survey) = (join_all(queries).await, Survey::default());
+        for (member, result) in queried.into_iter().zip(results) {
+            match result {
+                Ok(report) => {
+                    self.check_identity(member, &report)?;
+                    survey.reports.push(report);
+                }
+                Err(error) => survey.unreachable.push((member.name.clone(), error)),
+            }
+        }
+        Ok(survey)
+    }
+
+    async fn query(
+        &self,
+        member: &CenterMember,
+        timeout: Duration,
+    ) -> Result<MemberReport, RequestError> {
+        let started = Instant::now();
+        let mut report = self.members.report(member, timeout).await;
+        // Do not mistake a change of phase for an outage.
+        while report.is_err() && started.elapsed() < timeout / 6 {
+            sleep(POLL_INTERVAL).await;
+            report = self.members.report(member, timeout.saturating_sub(started.elapsed())).await;
+        }
+        report
+    }
+
+    fn check_identity(&self, member: &CenterMember, report: &MemberReport) -> Result<(), Cause> {
+        let describe = |name: &str, cluster: &str, site: &str| {
+            format!("member {name} of cluster {cluster} in site {site}")
+        };
+        let expected = describe(&member.name, &self.manifest.cluster.value, &member.site);
+        let found = describe(&report.name, &report.cluster, &report.site);
+        if found == expected {
+            return Ok(());
+        }
+        Err(Cause::WrongMember { url: member.client_url.to_string(), found, expected })
+    }
+
+    /// Performs `action` on `member`, retrying while it is unavailable.
+    async fn act(&self, member: &CenterMember, action: &Action) -> Result<(), RequestError> {
+        let deadline = Instant::now() + MEMBER_TIMEOUT;
+        loop {
+            match self.members.act(member, action, MEMBER_TIMEOUT).await {
+                Err(error) if error.is_transient() && Instant::now() < deadline => {}
+                result => return result.map(drop),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Polls member `name` until its report satisfies `is_done`, and returns that report. Fails if
+    /// the member stops responding or takes too long.
+    async fn wait_for(
+        &self,
+        name: &str,
+        goal: Goal,
+        is_done: &mut (dyn FnMut(&MemberReport) -> Result<bool, Cause> + Send),
+    ) -> Result<MemberReport, Cause> {
+        let (member, started) = (self.member(name)?, Instant::now());
+        let (mut responded, mut reported, mut cause) = (started, started, None);
+        while started.elapsed() < DATA_TIMEOUT {
+            match self.members.report(member, REPORT_TIMEOUT).await {
+                Ok(report) if is_done(&report)? => return Ok(report),
+                Ok(report) => (responded, cause) = (Instant::now(), report.error),
+                Err(error) if responded.elapsed() > MEMBER_TIMEOUT => {
+                    return Err(Cause::StoppedResponding { member: name.to_owned(), goal, error });
+                }
+                Err(_) => {}
+            }
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                let (member, cause) = (name.to_owned(), cause.clone());
+                self.progress(&Progress::Waiting { member, goal, cause });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(Cause::TimedOut { member: name.to_owned(), goal })
+    }
+
+    /// Waits until a fenced member has stopped and read its log, if it has one.
+    async fn wait_until_stopped(&self, name: &str) -> Result<MemberReport, Cause> {
+        let mut is_stopped = |member: &MemberReport| {
+            Ok(member.log.is_some() || member.error.is_some() || member.member_id == 0)
+        };
+        self.wait_for(name, Goal::Stop, &mut is_stopped).await
+    }
+}

@@ -1,0 +1,41 @@
+//! Two-site three-center deployments: the manifest, status, promotion and failback.
+//!
+//! A [`Manifest`] lists the centers and their members. Each application starts its own member with
+//! [`Builder::manifest`](crate::Builder::manifest), or from the output of `tripod center render`
+//! with [`Builder::config_file`](crate::Builder::config_file). Members of `tripod serve` and
+//! embedded members can share a deployment, and `tripod center` works on both.
+//!
+//! The loss of one center needs no action. If the whole primary site is lost, a [`Coordinator`]
+//! promotes the remote site, and fails back when the primary site returns.
+//!
+//! The application's handles stay valid throughout. While its member is fenced or resynchronizes,
+//! calls fail with [`Unavailable`](crate::Unavailable), watchers are told to list again, and
+//! [`Tripod::state`](crate::Tripod::state) says what the member is waiting for.
+//!
+//! `examples/three_centers.rs` shows all of this in one process.
+
+pub use crate::centers::{
+    assessment::{
+        Assessment, Health, MemberAssessment, MemberState, NextStep, Problem, ProblemKind,
+    },
+    planning::{
+        manifest::{Center, Manifest, ManifestError, Member, ReadManifestError, Role},
+        promotion::Shortfall,
+    },
+    recovery::{
+        DivergenceSummary, LostWrite, Phase,
+        coordinator::{
+            Cause, Coordinator, DataLoss, FailbackPlan, Goal, HttpMembers, MemberPlan, Members,
+            OpenError, Operation, Progress, Promoted, PromotionPlan, RecoveryError, Unusable,
+            Values,
+        },
+    },
+};
+
+/// The messages of the recovery API, for implementations of [`Members`].
+pub mod protocol {
+    pub use crate::centers::recovery::{
+        Action, ActionResult, DivergenceLine, DivergenceRequest, MemberReport, RequestError,
+        coordinator::DivergenceLines,
+    };
+}
