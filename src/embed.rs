@@ -278,6 +278,7 @@ impl Builder {
             temp_dir = Some(dir);
         }
         self.config.complete();
+        self.config.validate_embedded()?;
         let engine = if self.in_memory { EngineKind::Memory } else { EngineKind::Disk };
         let dependencies = Dependencies {
             engine,

@@ -98,7 +98,7 @@ pub use embed::{Builder, Tripod};
 #[doc(inline)]
 pub use etcd::proto;
 #[doc(inline)]
-pub use server::StartError;
+pub use server::{StartError, State};
 /// An atomic if/then/else over keys, run with [`Client::txn`].
 ///
 /// ```

@@ -16,6 +16,7 @@ mod dirs;
 mod discovery;
 #[cfg(feature = "kubernetes")]
 mod encryption;
+mod enroll;
 mod error;
 mod guard;
 mod health;
@@ -24,6 +25,7 @@ mod identity;
 mod initial_cluster;
 mod join;
 mod leadership;
+pub mod lifecycle;
 mod observe;
 #[cfg(feature = "kubernetes")]
 mod orchestrator;
@@ -35,18 +37,19 @@ mod startup;
 mod store;
 mod supervisor;
 
-use std::{net::SocketAddr, rc::Rc, sync::Arc};
+use std::{net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use clients::bind_clients;
 pub use corruption::Mismatch;
 pub use error::StartError;
 use guard::RaftGuard;
-pub use join::JoinError;
+pub use join::{Join, JoinError};
+pub use lifecycle::State;
 #[cfg(feature = "kubernetes")]
 pub use orchestrator::kubeconfig_path;
 use publish::publish;
 use startup::StartingMember;
-pub use supervisor::Supervisor;
+use supervisor::Supervisor;
 use tokio::sync::watch;
 #[cfg(feature = "kubernetes")]
 use tripod_control_plane::{registry::Registry, runtime::controller::ControllerFactory};
@@ -74,6 +77,9 @@ const MEMBER_DIR: &str = "member";
 /// Headroom for gRPC framing above the request size limit, as in etcd.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
+/// How long the previous user of the data directory may take to stop before that is reported.
+const LOCK_GRACE: Duration = Duration::from_secs(5);
+
 /// The storage engine behind the state machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
@@ -85,6 +91,7 @@ pub enum EngineKind {
 }
 
 /// The injectable dependencies of a member.
+#[derive(Clone)]
 pub struct Dependencies {
     /// The storage engine.
     pub engine: EngineKind,
@@ -92,6 +99,10 @@ pub struct Dependencies {
     /// identity. The data directory lock and the [`EngineKind::Disk`] store always use the real
     /// file system.
     pub platform: Arc<dyn Platform>,
+    /// How the member finds its cluster on its first start.
+    pub join: Join,
+    /// Receives what the member is waiting for.
+    pub state: watch::Sender<State>,
     /// Custom controllers that run alongside the built-in ones.
     #[cfg(feature = "kubernetes")]
     pub controllers: Vec<ControllerFactory>,
@@ -102,6 +113,8 @@ impl Default for Dependencies {
         Self {
             engine: EngineKind::Disk,
             platform: Arc::new(SystemPlatform),
+            join: Join::Configured,
+            state: watch::Sender::default(),
             #[cfg(feature = "kubernetes")]
             controllers: Vec::new(),
         }
@@ -143,7 +156,7 @@ impl Member {
     }
 
     /// Like [`Member::start`], with custom dependencies. Without client URLs, the member serves
-    /// only in-process clients.
+    /// only in-process clients. A member with `center_members` needs [`lifecycle::run`] instead.
     ///
     /// # Errors
     /// See [`Member::start`].
@@ -151,11 +164,7 @@ impl Member {
         config: Config,
         dependencies: Dependencies,
     ) -> Result<Self, StartError> {
-        if !config.center_members.is_empty() {
-            return Err(StartError::Unsupported(
-                "center-members requires 'tripod serve', which restarts the member on promotion",
-            ));
-        }
+        assert!(config.center_members.is_empty(), "a center member must be supervised");
         supervisor::check_not_fenced(&config)?;
         Box::pin(Self::launch(config, dependencies, None)).await
     }
@@ -167,7 +176,8 @@ impl Member {
         dependencies: Dependencies,
         supervisor: Option<&mut Supervisor>,
     ) -> Result<Self, StartError> {
-        let Dependencies { engine, platform, .. } = dependencies;
+        let Dependencies { engine, platform, state, .. } = dependencies.clone();
+        state.send_replace(State::Loading);
         let recovery = supervisor.as_ref().map(|supervisor| Arc::clone(&supervisor.recovery));
         let fenced = async || match &recovery {
             Some(recovery) => recovery.interrupted().await,
@@ -213,14 +223,14 @@ impl Member {
         } else {
             dirs::reject_etcd_data(&config, &member_dir)?;
             tokio::select! {
-                joined = join::first_start(&config, &*transport) => joined?,
+                joined = join::first_start(&config, &*transport, &dependencies) => joined?,
                 error = fenced() => return Err(error),
             }
         };
         let metrics_frontend = observe::bind(&config, inventory)?;
         let io =
             |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
-        let dir_lock = dirs::lock(&member_dir).await.map_err(io)?;
+        let dir_lock = lock_data_dir(&member_dir, &state).await.map_err(io)?;
         let task_config = config.clone();
         let opened = tokio::task::spawn_blocking(move || {
             StartingMember::open(
@@ -255,6 +265,9 @@ impl Member {
                     return Err(error);
                 }
             }
+        }
+        if !member.is_sole_voter(&config, &dependencies.join) {
+            state.send_replace(State::WaitingForQuorum);
         }
         let ready = tokio::select! {
             ready = member.wait_ready(&config) => ready,
@@ -378,6 +391,17 @@ impl Member {
         self.node.shutdown().await;
     }
 
+    /// Returns whether this member can elect itself, and so waits for nothing outside this process.
+    fn is_sole_voter(&self, config: &Config, join: &Join) -> bool {
+        let status = self.node.status();
+        if status.members.is_empty() {
+            // It has not bootstrapped or received its first membership yet.
+            return config.initial_cluster.len() == 1 && !matches!(join, Join::Through(_));
+        }
+        let voters = status.members.iter().filter(|(_, member)| !member.is_learner);
+        voters.map(|(id, _)| *id).eq([status.node_id])
+    }
+
     /// Runs the steps between starting Raft and serving clients.
     async fn wait_ready(&self, config: &Config) -> Result<(), StartError> {
         if config.initial_corrupt_check {
@@ -451,6 +475,23 @@ impl Member {
         self.frontends.push(handle);
         Ok(self)
     }
+}
+
+/// Locks the member directory, and reports in `state` if that takes long.
+async fn lock_data_dir(
+    member_dir: &std::path::Path,
+    state: &watch::Sender<State>,
+) -> std::io::Result<std::fs::File> {
+    let mut lock = pin!(dirs::lock(member_dir));
+    let locked = match tokio::time::timeout(LOCK_GRACE, &mut lock).await {
+        Ok(locked) => locked,
+        Err(_) => {
+            state.send_replace(State::WaitingForDataDir);
+            lock.await
+        }
+    };
+    state.send_replace(State::Loading);
+    locked
 }
 
 /// Returns an executor that runs client connections on the consensus thread, which saves a single

@@ -134,6 +134,19 @@ impl Config {
     /// # Errors
     /// Returns the first error found.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        self.validate_with(Self::validate_urls)
+    }
+
+    /// Like [`Config::validate`], but a member outside a multi-center deployment needs no ports.
+    pub(crate) fn validate_embedded(&self) -> Result<(), ConfigError> {
+        if self.center_members.is_empty() {
+            self.validate_with(|_| Ok(()))
+        } else {
+            self.validate()
+        }
+    }
+
+    fn validate_with(&self, urls: fn(&Self) -> Result<(), ConfigError>) -> Result<(), ConfigError> {
         if self.name.is_empty() {
             return Err(ConfigError::NoName);
         }
@@ -150,7 +163,7 @@ impl Config {
         }
         self.orchestrator.validate().map_err(ConfigError::Orchestrator)?;
         self.backup.validate().map_err(ConfigError::Backup)?;
-        self.validate_urls()?;
+        urls(self)?;
         self.validate_timing()?;
         self.auto_compaction()?;
         self.validate_auth()?;

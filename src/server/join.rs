@@ -15,11 +15,12 @@ use std::{
 
 use tokio::{
     net::lookup_host,
+    sync::watch,
     time::{Instant, sleep, timeout},
 };
 use tripod_raft::{ClusterInfo, PeerTransport};
 
-use super::{StartError, identity};
+use super::{Dependencies, StartError, State, enroll::enroll, identity};
 use crate::config::{ClusterState, Config, InitialCluster, Url, Urls};
 
 /// How long to retry, since a newly added member may not be known to all peers yet.
@@ -34,6 +35,19 @@ const LEARNER_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of host names resolved.
 const HOSTS_MAX: usize = 64;
+
+/// How a member without data finds its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Join {
+    /// As `initial-cluster-state` says.
+    #[default]
+    Configured,
+    /// Like [`Join::Configured`], but joins instead of bootstrapping if a running cluster in
+    /// `initial-cluster` has added it.
+    IfAdded,
+    /// It adds itself through one of these client URLs.
+    Through(Urls),
+}
 
 /// The IDs assigned to a joining member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +118,17 @@ pub enum JoinError {
         /// The member ID.
         id: u64,
     },
+    /// A member refused to add this one.
+    #[error(
+        "{endpoint} refused to add this member: {reason}; check this member's certificate, or add \
+         it with 'member add' before it starts"
+    )]
+    Refused {
+        /// The client URL that was asked.
+        endpoint: String,
+        /// Its response.
+        reason: String,
+    },
     /// This member was removed.
     #[error(
         "member {id:x} was removed from the cluster: add it again, and start it with \
@@ -122,21 +147,31 @@ pub enum JoinError {
 pub(super) async fn first_start(
     config: &Config,
     transport: &dyn PeerTransport,
+    dependencies: &Dependencies,
 ) -> Result<Option<Joined>, StartError> {
+    if let Join::Through(endpoints) = &dependencies.join {
+        return Ok(Some(enroll(config, endpoints, &dependencies.state).await?));
+    }
     config.validate_bootstrap()?;
-    match config.initial_cluster_state {
-        ClusterState::Existing => Ok(Some(join(config, transport).await?)),
-        ClusterState::New => {
-            let (_, member_id) = identity::initial_ids(config);
-            for info in query_peers(config, transport).await.infos {
-                check_not_bootstrapped(member_id, &info)?;
-            }
-            Ok(None)
+    if config.initial_cluster_state == ClusterState::Existing {
+        return Ok(Some(join(config, transport, &dependencies.state).await?));
+    }
+    let (cluster_id, member_id) = identity::initial_ids(config);
+    for info in query_peers(config, transport).await.infos {
+        check_not_bootstrapped(member_id, &info)?;
+        if dependencies.join == Join::IfAdded && info.cluster_id != cluster_id {
+            let (name, addresses) = (&config.name, Addresses::default());
+            return Ok(Some(match_member(name, &config.initial_cluster, &info, &addresses)?));
         }
     }
+    Ok(None)
 }
 
-async fn join(config: &Config, transport: &dyn PeerTransport) -> Result<Joined, JoinError> {
+async fn join(
+    config: &Config,
+    transport: &dyn PeerTransport,
+    state: &watch::Sender<State>,
+) -> Result<Joined, JoinError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
         let responses = query_peers(config, transport).await;
@@ -154,6 +189,7 @@ async fn join(config: &Config, transport: &dyn PeerTransport) -> Result<Joined, 
             // A configured learner often starts before the leader has added it.
             Err(error) if config.is_initial_learner() => {
                 tracing::info!(%error, "waiting to be added by the leader");
+                state.send_replace(State::WaitingToJoin { reason: error.to_string() });
                 sleep(LEARNER_RETRY_BACKOFF).await;
             }
             _ => return result,

@@ -45,6 +45,19 @@ pub(super) fn client_connector(
     Ok(connector.map(|connector| inventory.track(Arc::new(connector))))
 }
 
+/// Returns a connector for `endpoints`, or `None` if none uses TLS. A member without a client
+/// certificate presents its peer certificate.
+pub(super) fn enrollment_connector(
+    config: &Config,
+    endpoints: &Urls,
+) -> Result<Option<Arc<Connector>>, StartError> {
+    let (client, peer) = (&config.client_transport_security, &config.peer_transport_security);
+    let (endpoint, files) =
+        if client.has_certificate() { (Endpoint::Client, client) } else { (Endpoint::Peer, peer) };
+    let settings = settings(config, endpoint, files, &[endpoints])?;
+    Ok(settings.map(Connector::for_peers).transpose()?.map(Arc::new))
+}
+
 /// Returns the TLS settings of the metrics listeners, or `None` if no metrics URL uses TLS. As in
 /// etcd, they use the client TLS configuration even if the client port is cleartext.
 pub(super) fn metrics_tls(

@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};
 
-use super::{Dependencies, Member, StartError};
+use super::{Dependencies, Member, StartError, State};
 use crate::{
     centers::{
         planning::promotion::may_start,
@@ -53,18 +53,13 @@ const JOIN_BACKOFF: Duration = Duration::from_secs(2);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The supervisor of one member. Dropping it closes the standby front end.
-pub struct Supervisor {
+pub(super) struct Supervisor {
+    dependencies: Dependencies,
     pub(super) recovery: Arc<Recovery>,
     standby: Option<FrontendHandle>,
     /// `--force-new-cluster`, which applies only to the first start.
     force_new_cluster: bool,
     _polling: JoinSet<()>,
-}
-
-impl std::fmt::Debug for Supervisor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Supervisor").finish_non_exhaustive()
-    }
 }
 
 impl Supervisor {
@@ -73,19 +68,19 @@ impl Supervisor {
     ///
     /// # Errors
     /// Fails if the data directory or the certificates cannot be used.
-    pub fn new(config: Config) -> Result<Self, StartError> {
+    pub(super) fn new(config: Config, dependencies: Dependencies) -> Result<Self, StartError> {
         super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
         let recovery = Arc::new(Recovery::load(config)?);
         let polling = peers::poll(&recovery)?;
-        Ok(Self { recovery, standby: None, force_new_cluster, _polling: polling })
+        Ok(Self { dependencies, recovery, standby: None, force_new_cluster, _polling: polling })
     }
 
     /// Returns a serving member. Waits for as long as the member is fenced or has no quorum.
     ///
     /// # Errors
     /// See [`Member::start`].
-    pub async fn start(&mut self) -> Result<Member, StartError> {
+    pub(super) async fn start(&mut self) -> Result<Member, StartError> {
         loop {
             if self.standby.is_none() {
                 self.standby = Some(api::serve_standby(&self.recovery)?);
@@ -95,7 +90,7 @@ impl Supervisor {
             self.recovery.blocking(Recovery::begin_start).await?;
             let force_new_cluster = std::mem::take(&mut self.force_new_cluster);
             let config = Config { force_new_cluster, ..self.recovery.config.clone() };
-            match Box::pin(Member::launch(config, Dependencies::default(), Some(self))).await {
+            match Box::pin(Member::launch(config, self.dependencies.clone(), Some(self))).await {
                 Ok(member) => {
                     self.recovery.blocking(Recovery::finish_start).await?;
                     return Ok(member);
@@ -108,6 +103,7 @@ impl Supervisor {
                         "failed to join the cluster; retrying. To replace a member that has lost \
                          its data, run 'tripod center failback'"
                     );
+                    self.report(State::WaitingToJoin { reason: error.to_string() });
                     let _ = tokio::time::timeout(JOIN_BACKOFF, self.fenced()).await;
                 }
                 Err(error) => return Err(error),
@@ -115,9 +111,15 @@ impl Supervisor {
         }
     }
 
-    /// Resolves once the member must be [aborted](Member::abort) and started again.
-    pub async fn fenced(&self) {
+    /// Resolves with the fencing epoch once the member must be [aborted](Member::abort) and started
+    /// again.
+    pub(super) async fn fenced(&self) -> u64 {
         self.recovery.interrupted().await;
+        self.recovery.state().stored.promise.fenced_epoch
+    }
+
+    fn report(&self, state: State) {
+        self.dependencies.state.send_if_modified(|old| std::mem::replace(old, state) != *old);
     }
 
     /// Frees the client port for the member.
@@ -168,6 +170,7 @@ impl Supervisor {
             // Before `must_rejoin`, which must see every poll that this has seen.
             let may_start = !state.stored.promise.is_fenced() && self.may_start();
             if state.stored.promise.is_fenced() {
+                self.report(State::Fenced { epoch: state.stored.promise.fenced_epoch });
                 if !std::mem::replace(&mut has_logged_fence, true) {
                     tracing::warn!(
                         epoch = state.stored.promise.epoch,
@@ -180,20 +183,23 @@ impl Supervisor {
                     recovery.blocking(data::load_summary).await?;
                 }
             } else if self.must_rejoin() {
+                let reason = "this member has no data, and its cluster was restored from a backup; \
+                              run 'tripod center failback' to add it again";
+                self.report(State::WaitingToJoin { reason: reason.to_owned() });
                 if !std::mem::replace(&mut has_logged_rejoin, true) {
-                    tracing::warn!(
-                        "this member has no data, and its cluster was restored from a backup; run \
-                         'tripod center failback' to add it again"
-                    );
+                    tracing::warn!("{reason}");
                 }
             } else if may_start {
                 return Ok(());
-            } else if reminded.elapsed() >= REMINDER_INTERVAL {
-                reminded = tokio::time::Instant::now();
-                tracing::warn!(
-                    "waiting for the remote site to confirm that it has not been promoted; if it \
-                     is down and was not promoted, run 'tripod center start --without-remote'"
-                );
+            } else {
+                self.report(State::WaitingForRemoteSite);
+                if reminded.elapsed() >= REMINDER_INTERVAL {
+                    reminded = tokio::time::Instant::now();
+                    tracing::warn!(
+                        "waiting for the remote site to confirm that it has not been promoted; if it \
+                         is down and was not promoted, run 'tripod center start --without-remote'"
+                    );
+                }
             }
             recovery.changed(&state).await;
         }

@@ -4,14 +4,17 @@
 use std::{
     io::Write as _,
     net::{IpAddr, UdpSocket},
+    pin::pin,
     process::ExitCode,
 };
 
-use futures::future::OptionFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tripod::{
     config::Config,
-    server::{Member, StartError, Supervisor},
+    server::{
+        Dependencies, Member, StartError, State,
+        lifecycle::{self, Host},
+    },
 };
 
 use super::{
@@ -118,56 +121,47 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         .filter(|url| !url.scheme().is_unix())
         .map(|url| url.scheme().is_secure())
         .collect();
-    let is_supervised = !config.center_members.is_empty();
-    let mut supervisor = is_supervised.then(|| Supervisor::new(config.clone())).transpose()?;
-    let member = loop {
-        let start = async {
-            match &mut supervisor {
-                Some(supervisor) => Box::pin(supervisor.start()).await,
-                None => Box::pin(Member::start(config.clone())).await,
-            }
-        };
-        let member = tokio::select! {
-            member = start => member?,
-            signal = signals.wait() => {
-                tracing::info!(signal, "stopped before serving");
-                return Ok(());
-            }
-        };
-        announce_ready(&member, &name, &secure);
-        let fenced = OptionFuture::from(supervisor.as_ref().map(Supervisor::fenced));
-        tokio::select! {
-            signal = signals.wait() => {
-                tracing::info!(signal, "stopping");
-                break member;
-            }
-            error = member.failed() => anyhow::bail!(StartError::Failed(error)),
-            Some(()) = fenced => member.abort().await,
-        }
-    };
-    let stop = async {
-        member.transfer_leadership().await;
-        member.shutdown().await;
-    };
-    signals.abortable(stop).await;
+    let mut host = Announcer { name: name.clone(), secure };
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let stopped = async { drop(stopped.await) };
+    let mut run = pin!(lifecycle::run(config, Dependencies::default(), &mut host, stopped));
+    tokio::select! {
+        result = &mut run => return Ok(result?),
+        signal = signals.wait() => tracing::info!(signal, "stopping"),
+    }
+    drop(stop);
+    let mut result = Ok(());
+    signals.abortable(async { result = run.await }).await;
+    result?;
     tracing::info!(name, "stopped");
     Ok(())
 }
 
-/// Reports readiness to the log and to systemd. `secure` tells which client listeners use TLS.
-fn announce_ready(member: &Member, name: &str, secure: &[bool]) {
-    // Scripts wait for these two etcd log lines; those written for 3.4 wait for the first.
-    tracing::info!(cluster_version = version::ETCD_VERSION, "enabled capabilities for version");
-    tracing::info!(name, "ready to serve client requests");
-    systemd::notify_ready();
-    for (address, &secure) in member.client_addrs().iter().zip(secure) {
-        if secure {
-            tracing::info!(%address, "serving client traffic securely");
-        } else {
-            tracing::info!(
-                %address,
-                "serving client traffic insecurely; this is strongly discouraged!"
-            );
+/// Reports readiness to the log and to systemd.
+struct Announcer {
+    name: String,
+    /// Whether each client listener uses TLS.
+    secure: Vec<bool>,
+}
+
+impl Host for Announcer {
+    async fn started(&mut self, member: &Member) -> Result<(), StartError> {
+        // Scripts wait for these two etcd log lines; those written for 3.4 wait for the first.
+        tracing::info!(cluster_version = version::ETCD_VERSION, "enabled capabilities for version");
+        tracing::info!(name = self.name, "ready to serve client requests");
+        systemd::notify_ready();
+        for (address, &secure) in member.client_addrs().iter().zip(&self.secure) {
+            if secure {
+                tracing::info!(%address, "serving client traffic securely");
+            } else {
+                tracing::info!(
+                    %address,
+                    "serving client traffic insecurely; this is strongly discouraged!"
+                );
+            }
         }
+        Ok(())
     }
+
+    async fn stopping(&mut self, _: &State) {}
 }

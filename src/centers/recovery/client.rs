@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use hyper::{Method, Request, body::Incoming};
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
 use super::{
@@ -96,8 +96,18 @@ impl RecoveryClient {
         action: &Action,
         limit: Duration,
     ) -> Result<ActionResult, RequestError> {
-        let body = serde_json::to_vec(action).map_err(unreachable)?;
-        self.call(Method::POST, ACTION_PATH, body, limit).await
+        self.post(ACTION_PATH, action, limit).await
+    }
+
+    /// Sends a JSON document to `path`, and returns the one in the response.
+    pub(crate) async fn post<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        body: &(impl Serialize + Sync),
+        limit: Duration,
+    ) -> Result<T, RequestError> {
+        let body = serde_json::to_vec(body).map_err(unreachable)?;
+        self.call(Method::POST, path, body, limit).await
     }
 
     /// Starts a divergence report. The body is readable while this client exists.

@@ -1,0 +1,158 @@
+//! Runs a member from its first start to its shutdown. `tripod serve` and embedding applications
+//! both call [`run`].
+
+use std::{fmt, pin::pin, time::Duration};
+
+use futures::future::OptionFuture;
+
+use super::{Dependencies, MEMBER_DIR, Member, StartError, dirs, supervisor::Supervisor};
+use crate::config::Config;
+
+/// How long to wait for a member that was stopped during its start to close its files.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a member is doing, or waiting for. It displays as a sentence that says what to do.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use tripod::{State, Tripod};
+///
+/// // The other two members are not running.
+/// let members = "a=http://127.0.0.1:0,b=http://127.0.0.1:1,c=http://127.0.0.1:2";
+/// let builder = Tripod::builder().in_memory().name("a");
+/// let tripod = builder.cluster("http://127.0.0.1:0".parse()?, members.parse()?).start().await?;
+/// assert_eq!(tripod.state(), State::WaitingForQuorum);
+/// # Ok(tripod.shutdown().await?) }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum State {
+    /// It is opening its data and replaying its log.
+    #[default]
+    Loading,
+    /// Another process holds the lock of its data directory.
+    WaitingForDataDir,
+    /// It has no data, and no cluster has accepted it yet.
+    WaitingToJoin {
+        /// Why the last attempt failed.
+        reason: String,
+    },
+    /// It is waiting for a leader, which needs a majority of the voters, and for its entries.
+    WaitingForQuorum,
+    /// It is waiting for the other site to confirm that there has been no promotion.
+    WaitingForRemoteSite,
+    /// It serves requests. They still fail whenever the cluster has no leader.
+    Serving,
+    /// A promotion has stopped it. It keeps its data until the promotion or a failback includes it.
+    Fenced {
+        /// The epoch of that promotion.
+        epoch: u64,
+    },
+    /// It was shut down or has failed, and will not start again.
+    Stopped,
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Loading => f.write_str("loading its data"),
+            Self::WaitingForDataDir => {
+                f.write_str("waiting for its data directory; stop the other process that uses it")
+            }
+            Self::WaitingToJoin { reason } => write!(f, "waiting to join its cluster: {reason}"),
+            Self::WaitingForQuorum => f.write_str(
+                "waiting for a quorum; start a majority of the voters, and check that their peer \
+                 URLs and certificates match",
+            ),
+            Self::WaitingForRemoteSite => f.write_str(
+                "waiting for the other site to confirm that there was no promotion; start its \
+                 members or, if it is lost, run 'tripod center start --without-remote'",
+            ),
+            Self::Serving => f.write_str("serving"),
+            Self::Fenced { epoch } => write!(
+                f,
+                "fenced by the promotion to epoch {epoch}; it serves again once that promotion or \
+                 a failback includes it"
+            ),
+            Self::Stopped => f.write_str("stopped"),
+        }
+    }
+}
+
+/// The program that runs a member.
+pub trait Host {
+    /// Called each time the member has started, just before its state becomes [`State::Serving`].
+    /// An error stops the member.
+    fn started(&mut self, member: &Member) -> impl Future<Output = Result<(), StartError>>;
+
+    /// Called before a started member stops, to enter the state `next`. The host must release
+    /// everything that it took from the member.
+    fn stopping(&mut self, next: &State) -> impl Future<Output = ()>;
+}
+
+/// Runs a member until `stop` resolves. With `center_members`, the member is stopped whenever it is
+/// fenced, and started again in the next epoch. `config` must be completed and validated.
+///
+/// # Errors
+/// Fails if the member cannot start or stops itself. It may then still be closing its files,
+/// because the cause may be a hung disk.
+pub async fn run(
+    config: Config,
+    dependencies: Dependencies,
+    host: &mut impl Host,
+    stop: impl Future<Output = ()>,
+) -> Result<(), StartError> {
+    let is_supervised = !config.center_members.is_empty();
+    let supervisor = is_supervised.then(|| Supervisor::new(config.clone(), dependencies.clone()));
+    let mut supervisor = supervisor.transpose()?;
+    let (mut stop, state) = (pin!(stop), &dependencies.state);
+    loop {
+        let start = async {
+            match &mut supervisor {
+                Some(supervisor) => Box::pin(supervisor.start()).await,
+                None => Box::pin(Member::start_with(config.clone(), dependencies.clone())).await,
+            }
+        };
+        let member = tokio::select! {
+            member = start => member.map(Some),
+            () = &mut stop => Ok(None),
+        };
+        let Ok(Some(member)) = member else {
+            if let Some(supervisor) = &mut supervisor {
+                supervisor.close_standby().await;
+            }
+            member?;
+            break;
+        };
+        let serve = async {
+            host.started(&member).await?;
+            state.send_replace(State::Serving);
+            std::future::pending().await
+        };
+        let fenced = OptionFuture::from(supervisor.as_ref().map(Supervisor::fenced));
+        let next = tokio::select! {
+            error = serve => error,
+            failure = member.failed() => Err(StartError::Failed(failure)),
+            Some(epoch) = fenced => Ok(State::Fenced { epoch }),
+            () = &mut stop => Ok(State::Stopped),
+        };
+        if let Ok(fenced @ State::Fenced { .. }) = next {
+            state.send_replace(fenced.clone());
+            host.stopping(&fenced).await;
+            member.abort().await;
+            continue;
+        }
+        host.stopping(&State::Stopped).await;
+        next?;
+        member.transfer_leadership().await;
+        member.shutdown().await;
+        return Ok(());
+    }
+    // The start was dropped, so its parts stop in the background. They hold the lock until then.
+    let member_dir = config.data_dir.join(MEMBER_DIR);
+    if member_dir.is_dir() && *state.borrow() != State::WaitingForDataDir {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, dirs::lock(&member_dir)).await;
+    }
+    Ok(())
+}
