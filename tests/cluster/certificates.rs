@@ -9,7 +9,7 @@ use std::{fs, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::net::tls::{CertKeyPair, read_cert_info};
-use tripod_test_support::{tls::now, wait::eventually_blocking};
+use tripod_test_support::{recovery::is_promotable, tls::now, wait::eventually_blocking};
 
 use self::{
     deployment::{Deployment, MEMBERS},
@@ -131,8 +131,13 @@ fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()>
     deployment.stop("m1");
     deployment.stop("m2");
     let book = &deployment.book;
-    let promote = "tripod center promote b --confirm west --dir deploy";
-    eventually_blocking("the promotion", TIMEOUT, || book.sh(promote))?;
+    let operator = connector(&deployment.path("deploy/client"), "member")?;
+    eventually_blocking("m3 can be promoted", TIMEOUT, || {
+        let report = Https::connect(deployment.address("m3"), &operator)?.get("/tripod/member")?;
+        ensure!(is_promotable(&serde_json::from_str(&report)?), "{report}");
+        Ok(())
+    })?;
+    book.sh("tripod center promote b --confirm west --dir deploy")?;
     book.run("tripod certs rotate-ca trust-new")?;
     deployment.install(&["m3"])?;
     let issue = book.find("tripod certs rotate-ca issue-new")? + " --without m1,m2";

@@ -20,7 +20,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tripod::centers::planning::deploy;
-use tripod_test_support::{http::Http, kube::Kube, port::Port, process, wait::eventually};
+use tripod_test_support::{
+    http::Http, kube::Kube, port::Port, process, recovery::is_promotable, wait::eventually,
+};
 
 /// Timeout for a condition, long enough for a node to time out on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -87,6 +89,16 @@ impl Deployment {
                 leader if leader.is_string() && *leader == status["header"]["member_id"] => Ok(()),
                 _ => anyhow::bail!("{status}"),
             }
+        })
+        .await
+    }
+
+    /// Waits until the remote member meets the preconditions of `center promote`.
+    async fn wait_promotable(&self) -> Result<()> {
+        eventually("remote can be promoted", TIMEOUT, || async {
+            let report = self.http("remote").get("/tripod/member")?.text();
+            ensure!(is_promotable(&serde_json::from_str(&report)?), "{report}");
+            Ok(())
         })
         .await
     }

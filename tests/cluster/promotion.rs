@@ -14,7 +14,7 @@ use tripod::{
     centers::recovery::{Action, Decision, Phase, RecoveryClient, RequestError, Voter},
     net::tls::{Connector, Settings, Trust},
 };
-use tripod_test_support::wait::eventually_blocking;
+use tripod_test_support::{recovery::is_settled, wait::eventually_blocking};
 
 fn keys(writes: &[Value]) -> Vec<&str> {
     writes.iter().filter_map(|write| write["key"].as_str()).collect()
@@ -133,10 +133,13 @@ fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
     sites.start(&WEST)?;
     sites.wait_leaderless(&["d1", "r1", "r2", "r3"])?;
     sites.wait(&WEST, "contact with the survivor", |report| report.reaches("d1"))?;
+    // The command gives the survivor only a second to respond. A refusal ends the wait.
     eventually_blocking("the survivor responds in time", TIMEOUT, || {
-        ensure!(sites.run("center promote remote --dry-run")?.contains("serving"));
-        Ok(())
-    })?;
+        match sites.run("center promote remote --dry-run") {
+            Ok(preview) if !preview.contains("serving") => anyhow::bail!("{preview}"),
+            result => Ok(result),
+        }
+    })??;
     ensure!(sites.run(PROMOTE)?.contains("chose the log of d1"));
     ensure!(sites.get("r3", "only-in-east")? == "kept");
 
@@ -223,19 +226,24 @@ fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> 
     sites.wait_healthy()
 }
 
-/// Kills the command after each of its progress lines in turn, until one run gets through.
-fn run_with_kills(sites: &Sites, args: &str) -> Result<()> {
+/// Kills the command after each of its progress lines in turn, until one run gets through. Returns
+/// the number of runs that failed without being killed.
+fn run_with_kills(sites: &Sites, args: &str) -> Result<usize> {
     use std::io::BufRead as _;
+    let mut failures = 0;
     for steps in 1..40 {
+        sites.wait(&WEST, "the last action is complete", is_settled)?;
         let mut command = sites.command(args).stdout(Stdio::piped()).spawn()?;
         let lines = std::io::BufReader::new(command.stdout.take().context("piped")?).lines();
         let mut progress = lines.map_while(Result::ok).filter(|line| line.starts_with('['));
-        if progress.nth(steps - 1).is_some() {
+        let is_killed = progress.nth(steps - 1).is_some();
+        if is_killed {
             command.kill()?;
         }
         if command.wait()?.success() {
-            return Ok(());
+            return Ok(failures);
         }
+        failures += usize::from(!is_killed);
     }
     anyhow::bail!("tripod {args} never completed")
 }
@@ -251,7 +259,7 @@ fn killed_commands_resume_and_report_compaction() -> Result<()> {
     sites.kill(&EAST)?;
     sites.start(&WEST)?;
     sites.wait_leaderless(&WEST)?;
-    run_with_kills(&sites, PROMOTE)?;
+    ensure!(run_with_kills(&sites, PROMOTE)? == 0, "a resumed promotion failed");
     sites.start(&EAST)?;
     sites.wait_phase(&EAST, Phase::Fenced)?;
     run_with_kills(&sites, "center failback")?;

@@ -170,13 +170,18 @@ fn check_responders(pods: &[Pod], calls: impl Fn() -> Result<String>) -> Result<
 }
 
 fn drill(guide: &Guide) -> Result<()> {
-    // A drill is rejected, without any effect, if a member is too slow to report its status.
-    let table = eventually_blocking("a drill starts", TIMEOUT, || {
-        match guide.run("tripod center drill production") {
-            Err(error) if error.to_string().contains("drill rejected") => Err(error),
-            result => Ok(result),
-        }
-    })??;
+    // A drill counts a member as down unless it responds and has a leader.
+    eventually_blocking("every member has a leader", TIMEOUT, || {
+        let status: Value =
+            serde_json::from_str(&guide.sh("tripod center status --json || true")?)?;
+        let has_leader = |member: &Value| {
+            matches!(member["state"].as_str(), Some("leader" | "follower" | "learner"))
+        };
+        let members = status["members"].as_array().context("no members")?;
+        ensure!(members.iter().all(has_leader), "{status:#}");
+        Ok(())
+    })?;
+    let table = guide.run("tripod center drill production")?;
     for row in ["store RTO", "store RPO", "application RTO (default/shop)", "application RPO"] {
         ensure!(table.contains(row), "{table}");
     }

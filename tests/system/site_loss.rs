@@ -14,12 +14,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::centers::recovery::Phase;
+use tripod::centers::recovery::{MemberReport, Phase};
 use tripod_test_support::{
     consistency::sleep_between,
     namespaces,
     process::run,
     random::{Random, env_number, seed},
+    recovery::{is_promotable, is_settled},
     wait::eventually,
 };
 
@@ -33,7 +34,7 @@ use self::{
 const ROUNDS: u64 = 2;
 /// Timeout for each condition that a round waits for.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// Runs of a command that may fail, because a member on a busy machine can miss its timeout.
+/// Runs of `failback` that may fail, because a member on a busy machine can miss its timeout.
 const ATTEMPTS_MAX: usize = 3;
 const PROMOTE: &str = "promote remote --confirm beijing";
 
@@ -140,16 +141,16 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Waits for what an operator would: the remote members are up and have lost their leader.
-    async fn wait_until_leaderless(&self) -> Result<()> {
+    /// Waits until every remote member that is up with its data satisfies `condition`.
+    async fn wait_for_remote_site(&self, condition: fn(&MemberReport) -> bool) -> Result<()> {
         let Faults { remote, victim, .. } = self.faults;
         let is_up = |index: &usize| {
             *index != victim || matches!(remote, RemoteFault::None | RemoteFault::Restart)
         };
         for index in REMOTE_SITE.filter(is_up) {
-            eventually("a remote member without a leader", TIMEOUT, || async {
+            eventually("a remote member that is ready for a promotion", TIMEOUT, || async {
                 let report = self.deployment.machines[index].report().await?;
-                ensure!(report.raft.is_some() && report.leader().is_none(), "{report:?}");
+                ensure!(condition(&report), "{report:?}");
                 Ok(())
             })
             .await?;
@@ -157,24 +158,41 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Runs `tripod center ARGS` to completion, after an attempt that is killed after `kill`.
-    async fn run_command(&self, args: &str, kill: Option<Duration>) -> Result<()> {
-        if let Some(delay) = kill {
-            let mut command = self.deployment.center(args);
-            let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-            tokio::time::sleep(delay).await;
-            child.kill()?;
-            child.wait()?;
+    /// Starts `tripod center ARGS` and kills it after `delay`.
+    async fn interrupt_command(&self, args: &str, delay: Duration) -> Result<()> {
+        let mut command = self.deployment.center(args);
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+        tokio::time::sleep(delay).await;
+        child.kill()?;
+        child.wait()?;
+        Ok(())
+    }
+
+    /// Runs `tripod center ARGS` to completion.
+    async fn run_command(&self, args: &str) -> Result<()> {
+        let mut command = self.deployment.center(args);
+        self.deployment.record(&tokio::task::spawn_blocking(move || run(&mut command)).await??)
+    }
+
+    async fn promote(&self) -> Result<()> {
+        if let Some(delay) = self.faults.kill_promote {
+            self.interrupt_command(PROMOTE, delay).await?;
+            self.wait_for_remote_site(is_settled).await?;
         }
-        let mut attempt = 1;
-        loop {
-            let mut command = self.deployment.center(args);
-            match tokio::task::spawn_blocking(move || run(&mut command)).await? {
-                Err(error) if attempt < ATTEMPTS_MAX => eprintln!("retrying after: {error:#}"),
-                output => return self.deployment.record(&output?),
+        self.run_command(PROMOTE).await
+    }
+
+    async fn fail_back(&self) -> Result<()> {
+        if let Some(delay) = self.faults.kill_failback {
+            self.interrupt_command("failback", delay).await?;
+        }
+        for _ in 1..ATTEMPTS_MAX {
+            match self.run_command("failback").await {
+                Ok(()) => return Ok(()),
+                Err(error) => eprintln!("retrying after: {error:#}"),
             }
-            attempt += 1;
         }
+        self.run_command("failback").await
     }
 
     /// Brings every member back, and waits until the first site has fenced itself.
@@ -220,16 +238,16 @@ impl Round<'_> {
         sleep_between(200, 800, &mut self.random).await;
         self.lose_first_site().await?;
         let lost = Instant::now();
-        self.wait_until_leaderless().await?;
+        self.wait_for_remote_site(is_promotable).await?;
 
         let promoting = Instant::now();
-        self.run_command(PROMOTE, self.faults.kill_promote).await?;
+        self.promote().await?;
         let is_promoted = |write: &Write| write.cluster_id != old_cluster_id;
         let first_write = self.load.wait_for("a write in the new epoch", is_promoted).await?;
         self.restore_first_site().await?;
 
         let failing_back = Instant::now();
-        self.run_command("failback", self.faults.kill_failback).await?;
+        self.fail_back().await?;
         let failback = failing_back..Instant::now();
         self.wait_until_healthy().await?;
         let timeline = Timeline {

@@ -74,9 +74,8 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     let config = deployment.member_dir("remote").join("tripod.yaml");
     fs::write(&config, fs::read_to_string(&config)? + "allow-anonymous-admin: true\n")?;
     deployment.spawn("remote")?;
-    eventually_blocking("the promotion", TIMEOUT, || {
-        deployment.tripod("center promote remote --confirm west")
-    })?;
+    deployment.wait_promotable().await?;
+    deployment.tripod("center promote remote --confirm west")?;
     let api = deployment.api("remote");
     check_secret(&kube, api, "last").await?;
     kube.call_at(api, "POST", SECRETS, &secret("promoted")).await?;

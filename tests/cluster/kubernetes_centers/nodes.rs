@@ -119,8 +119,8 @@ async fn promotion_moves_all_pods_and_nodes_return_to_service() -> Result<()> {
     .await?;
     deployment.kill("production")?;
     deployment.kill("recovery")?;
-    let promote = || async { deployment.tripod("center promote remote --confirm west") };
-    eventually("a promotion", TIMEOUT, promote).await?;
+    deployment.wait_promotable().await?;
+    deployment.tripod("center promote remote --confirm west")?;
 
     // Nothing but the promotion fences these nodes, or makes a StatefulSet pod move.
     let promoted_at = std::time::Instant::now();

@@ -13,7 +13,9 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::centers::recovery::{Action, MemberReport, Phase};
-use tripod_test_support::{http::Http, port::Port, wait::eventually_blocking};
+use tripod_test_support::{
+    http::Http, port::Port, recovery::is_leaderless, wait::eventually_blocking,
+};
 
 pub(super) const EAST: [&str; 4] = ["p1", "p2", "d1", "d2"];
 pub(super) const WEST: [&str; 3] = ["r1", "r2", "r3"];
@@ -184,7 +186,7 @@ impl Sites {
 
     /// Waits until `names` have loaded their logs and have no leader.
     pub(super) fn wait_leaderless(&self, names: &[&str]) -> Result<()> {
-        self.wait(names, "no leader", |report| report.raft.is_some() && report.leader().is_none())
+        self.wait(names, "no leader", is_leaderless)
     }
 
     /// Waits for the manifest's layout, with no alarm and the full ack set on every disk.

@@ -26,6 +26,7 @@ pub mod power;
 pub mod process;
 pub mod purged_log;
 pub mod random;
+pub mod recovery;
 pub mod runbook;
 pub mod server;
 pub mod slow_disk;
