@@ -1,48 +1,39 @@
 //! The audit log of a rendered member, and its runbook.
 
-use std::{fs, net::Ipv4Addr, path::PathBuf};
+use std::{fs, path::PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod_test_support::{
-    cluster::START_TIMEOUT, port::Port, runbook::Runbook, wait::eventually_blocking,
+    cluster::START_TIMEOUT,
+    deployment::{Deployment, center},
+    runbook::Runbook,
+    wait::eventually_blocking,
 };
-
-use super::rendered_config::{Server, run, tripod};
 
 const PASSWORD: &str = "correct-horse";
 
 /// One member with TLS and the Kubernetes API, and the operator's shell.
-struct Deployment {
-    _server: Server,
+struct Audited {
+    _deployment: Deployment,
     runbook: Runbook,
     logs: PathBuf,
-    _claim: Port,
-    _dir: tempfile::TempDir,
 }
 
-impl Deployment {
+impl Audited {
     fn start() -> Result<Self> {
-        // A claimed port number is unique among concurrent tests, so it also serves as a subnet ID.
-        let claim = Port::claim()?;
-        let [high, low] = claim.number.to_be_bytes();
-        let address = Ipv4Addr::new(127, high, low, 1);
-        let members = [json!({ "name": "m1", "address": address })];
         let manifest = json!({
             "cluster": "audit",
             "kubernetes": true,
-            "centers": [{ "name": "a", "site": "a", "role": "production", "members": members }],
-            "round-trip-ms": { "within-center": 0.2, "within-site": 1, "between-sites": 30 },
+            "centers": [center("a", "a", "production", &["m1"])],
             "audit-log": { "maxsize": 1, "maxbackup": 1 },
         });
-        let dir = tempfile::tempdir()?;
-        fs::write(dir.path().join("manifest.yaml"), manifest.to_string())?;
-        run(&mut tripod(dir.path(), "center render manifest.yaml --out deploy"))?;
-        let member = dir.path().join("deploy/m1");
-        let server = Server::start(&member)?;
-        let mut runbook = Runbook::open("audit", env!("CARGO_BIN_EXE_tripod"), dir.path())?;
-        for line in fs::read_to_string(dir.path().join("deploy/client/env"))?.lines() {
-            line.split_once('=').map(|(name, value)| runbook.set(name, value));
+        let mut deployment = Deployment::render_to("deploy", manifest)?;
+        deployment.start(&["m1"])?;
+        let (member, address) = (deployment.path("m1"), deployment.address("m1"));
+        let mut runbook = deployment.runbook("audit")?;
+        for (name, value) in deployment.client_env()? {
+            runbook.set(&name, value);
         }
         runbook.replace("/var/lib/tripod", member.display());
         runbook.set("KUBECONFIG", "admin.kubeconfig").set("URL", format!("https://{address}:2379"));
@@ -50,7 +41,7 @@ impl Deployment {
             runbook.sh("tripod kubeconfig --data-dir deploy/m1/data > admin.kubeconfig")?;
             runbook.sh("kubectl get namespace default")
         })?;
-        Ok(Self { _server: server, runbook, logs: member.join("audit"), _claim: claim, _dir: dir })
+        Ok(Self { _deployment: deployment, runbook, logs: member.join("audit") })
     }
 
     /// Sends a request to the client port with the certificate in the directory `holder`.
@@ -76,7 +67,7 @@ impl Deployment {
 
 #[test]
 fn runbook_finds_deletes_denials_and_administrative_calls() -> Result<()> {
-    let deployment = Deployment::start()?;
+    let deployment = Audited::start()?;
     let runbook = &deployment.runbook;
     runbook.sh(&format!(
         "set -e; kubectl create secret generic one --from-literal=password={PASSWORD}
@@ -120,7 +111,7 @@ fn runbook_finds_deletes_denials_and_administrative_calls() -> Result<()> {
 
 #[test]
 fn log_is_rotated_and_survives_a_failing_disk() -> Result<()> {
-    let deployment = Deployment::start()?;
+    let deployment = Audited::start()?;
     let flood = format!("-X POST \"$URL/tripod/{}[1-1500]\"", "x".repeat(1000));
     deployment.curl("application", &flood)?;
     deployment.runbook.sh("tripod ctl defrag")?;

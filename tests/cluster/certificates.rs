@@ -9,10 +9,10 @@ use std::{fs, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::net::tls::{CertKeyPair, read_cert_info};
-use tripod_test_support::{recovery::is_promotable, tls::now, wait::eventually_blocking};
+use tripod_test_support::{tls::now, wait::eventually_blocking};
 
 use self::{
-    deployment::{Deployment, MEMBERS},
+    deployment::{MEMBERS, addresses, install, peer_connections, start},
     https::{Https, Load, connector},
 };
 
@@ -27,20 +27,21 @@ fn refused<T>(result: Result<T>, reasons: &[&str]) -> Result<()> {
 
 #[test]
 fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
-    let deployment = Deployment::start()?;
-    let (book, path) = (&deployment.book, |path: &str| deployment.path(path));
+    let (deployment, book) = start(0)?;
+    let path = |path: &str| deployment.root().join(path);
+    let addresses = addresses(&deployment);
     let step = |name: &str| book.run(&format!("tripod certs rotate-ca {name}"));
     book.sh("cp -r deploy before")?;
-    let load = Load::start(&deployment.addresses(), &connector(&path("application"), "member")?);
+    let load = Load::start(&addresses, &connector(&path("application"), "member")?);
     let old_client = connector(&path("before/application"), "member")?;
-    let mut old_connection = Https::connect(deployment.address("m1"), &old_client)?;
+    let mut old_connection = Https::connect(addresses[0], &old_client)?;
     load.wait_for_progress()?;
-    let old_peer_connections = deployment.peer_connections()?;
+    let old_peer_connections = peer_connections(&deployment)?;
     ensure!(old_peer_connections.len() >= 4, "{old_peer_connections:?}");
 
     refused(step("issue-new"), &["No rotation is in progress"])?;
     step("trust-new")?;
-    deployment.install(&["m1", "m2", "application"])?;
+    install(&book, &["m1", "m2", "application"])?;
     refused(step("issue-new"), &["m3 does not trust the new CA"])?;
     refused(step("drop-old"), &["is at step trust-new"])?;
     let status = book.run("tripod center status")?;
@@ -49,7 +50,7 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     step("trust-new")?;
     book.run("tripod center render")?;
     book.sh("cmp deploy/m1/ca.pem m1/ca.pem")?;
-    deployment.install(&["m3"])?;
+    install(&book, &["m3"])?;
 
     // The command dies between the key and the certificate of m2.
     fs::create_dir(path("deploy/m2/member.pem.part"))?;
@@ -59,7 +60,7 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     fs::remove_dir(path("deploy/m2/member.pem.part"))?;
     ensure!(step("--dir")?.contains("is at step issue-new"));
     step("issue-new")?;
-    deployment.install(&["m1", "application"])?;
+    install(&book, &["m1", "application"])?;
     // m3 gets a certificate without its key, and m2 a truncated file, then that of another member.
     book.sh(
         "cp deploy/m3/member.pem m3/ && cp -r deploy/m2 cut && truncate -s 300 cut/member.pem",
@@ -69,25 +70,25 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     refused(step("drop-old"), &["m2 still uses a", "m3 cannot load its files"])?;
     let status = book.run("tripod center status")?;
     ensure!(status.contains("m3 still uses its previous certificates"), "{status}");
-    deployment.install(&["m2", "m3"])?;
+    install(&book, &["m2", "m3"])?;
     load.wait_for_progress()?;
 
     step("drop-old")?;
     old_connection.put("old")?;
-    deployment.install(&["m1", "m2", "application"])?;
+    install(&book, &["m1", "m2", "application"])?;
     refused(step("finish"), &["m3 still trusts the old CA"])?;
-    deployment.install(&["m3"])?;
+    install(&book, &["m3"])?;
     step("finish")?;
 
     eventually_blocking("the old connections close", TIMEOUT, || {
         refused(old_connection.put("old"), &[])?;
-        let open = deployment.peer_connections()?;
+        let open = peer_connections(&deployment)?;
         ensure!(open.is_disjoint(&old_peer_connections), "{open:?} {old_peer_connections:?}");
         Ok(())
     })?;
     book.sh("cp deploy/m1/ca.pem before/m1/")?;
     let old_member = connector(&path("before/m1"), "member")?;
-    for mut address in deployment.addresses() {
+    for mut address in addresses {
         for port in [2379, 2380] {
             address.set_port(port);
             refused(https::handshake(address, &old_member), &["UnknownCA"])?;
@@ -95,7 +96,7 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     }
     load.wait_for_progress()?;
     load.stop()?;
-    let status = deployment.status()?;
+    let status = deployment.healthy_status()?;
     ensure!(status["trustedCas"].as_array().is_some_and(|cas| cas.len() == 1), "{status}");
     ensure!(status["trustedCas"][0]["members"] == json!(MEMBERS), "{status}");
     let old_key = fs::read_to_string(path("before/authority/ca-key.pem"))?;
@@ -107,39 +108,32 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
 
 #[test]
 fn rotation_goes_on_without_a_member_that_is_down() -> Result<()> {
-    let mut deployment = Deployment::start()?;
-    deployment.stop("m3");
+    let (mut deployment, book) = start(0)?;
+    deployment.kill(&["m3"])?;
     for step in ["trust-new", "issue-new", "drop-old", "finish"] {
-        let command = deployment.book.find(&format!("tripod certs rotate-ca {step}"))?;
+        let command = book.find(&format!("tripod certs rotate-ca {step}"))?;
         if step == "issue-new" {
-            refused(deployment.book.sh(&command), &["add --without m3"])?;
+            refused(book.sh(&command), &["add --without m3"])?;
         }
-        deployment.book.sh(&format!("{command} --without m3"))?;
-        deployment.install(&["m1", "m2"])?;
+        book.sh(&format!("{command} --without m3"))?;
+        install(&book, &["m1", "m2"])?;
     }
     // Its last installation is interrupted just before the old key is removed.
-    deployment.book.sh("cp m3/member-key.pem old-key.pem")?;
-    deployment.install(&["m3"])?;
-    deployment.book.sh("cat old-key.pem deploy/m3/member-key.pem > m3/member-key.pem")?;
-    deployment.run("m3")?;
-    deployment.wait_healthy()
+    book.sh("cp m3/member-key.pem old-key.pem")?;
+    install(&book, &["m3"])?;
+    book.sh("cat old-key.pem deploy/m3/member-key.pem > m3/member-key.pem")?;
+    deployment.start(&["m3"])?;
+    deployment.wait_for_healthy_status()
 }
 
 #[test]
 fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()> {
-    let mut deployment = Deployment::with_remote(1)?;
-    deployment.stop("m1");
-    deployment.stop("m2");
-    let book = &deployment.book;
-    let operator = connector(&deployment.path("deploy/client"), "member")?;
-    eventually_blocking("m3 can be promoted", TIMEOUT, || {
-        let report = Https::connect(deployment.address("m3"), &operator)?.get("/tripod/member")?;
-        ensure!(is_promotable(&serde_json::from_str(&report)?), "{report}");
-        Ok(())
-    })?;
+    let (mut deployment, book) = start(1)?;
+    deployment.kill(&["m1", "m2"])?;
+    deployment.wait_promotable(&["m3"])?;
     book.sh("tripod center promote b --confirm west --dir deploy")?;
     book.run("tripod certs rotate-ca trust-new")?;
-    deployment.install(&["m3"])?;
+    install(&book, &["m3"])?;
     let issue = book.find("tripod certs rotate-ca issue-new")? + " --without m1,m2";
     refused(book.sh(&issue), &["site west is promoted"])?;
     book.sh("cmp deploy/m3/member.pem m3/member.pem")?;
@@ -148,12 +142,13 @@ fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()>
 
 #[test]
 fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
-    let deployment = Deployment::start()?;
-    let (book, path) = (&deployment.book, |path: &str| deployment.path(path));
+    let (deployment, book) = start(0)?;
+    let path = |path: &str| deployment.root().join(path);
+    let addresses = addresses(&deployment);
     let warnings = |status: &Value| status["certificateWarnings"].as_array().map_or(0, Vec::len);
     let expect_warnings = |count: usize| {
         eventually_blocking("the warnings", TIMEOUT, || {
-            let status = deployment.status()?;
+            let status = deployment.healthy_status()?;
             ensure!(warnings(&status) == count, "{status}");
             Ok(())
         })
@@ -161,10 +156,10 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
     let render = |lifetime: &str| {
         let command = book.find("tripod center render")?;
         book.sh(&format!("{command} --certificate-lifetime {lifetime}"))?;
-        deployment.install(&["m1", "m2", "m3", "application"])
+        install(&book, &["m1", "m2", "m3", "application"])
     };
     let client = connector(&path("application"), "member")?;
-    let load = Load::start(&deployment.addresses(), &client);
+    let load = Load::start(&addresses, &client);
     // The manifest's lifetime is 31 days.
     expect_warnings(0)?;
     render("29d")?;
@@ -184,7 +179,7 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
         Ok(())
     })?;
     let operator = connector(&path("deploy/client"), "member")?;
-    let mut https = Https::connect(deployment.address("m1"), &operator)?;
+    let mut https = Https::connect(addresses[0], &operator)?;
     let page: Value = serde_json::from_str(&https.get("/ui/data")?)?;
     ensure!(warnings(&page["assessment"]) > 0, "{page}");
     let not_after = |name: &str| anyhow::Ok(read_cert_info(&path(name))?[0].not_after);
@@ -198,7 +193,7 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
         Ok(())
     })?;
     book.run("tripod center render")?;
-    deployment.install(&["m1", "m2", "m3", "application"])?;
+    install(&book, &["m1", "m2", "m3", "application"])?;
     expect_warnings(0)?;
 
     book.sh("tripod certs renew --dir deploy --lifetime 5s client")?;
@@ -212,7 +207,7 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
         ensure!(now() > short_expiry + 1);
         Ok(())
     })?;
-    for address in deployment.addresses() {
+    for address in addresses {
         Https::connect(address, &client)?.put("after")?;
     }
     load.stop()

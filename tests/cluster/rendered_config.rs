@@ -1,54 +1,14 @@
 //! Starts the real binary from the output of `tripod center render`, for every manifest option.
-//!
-//! Rendered members use fixed ports, so each one gets its own loopback address.
 
-use std::{
-    fs,
-    fs::File,
-    net::{Ipv4Addr, TcpStream},
-    path::{Path, PathBuf},
-    process::{Child, Command},
-};
+use std::net::{Ipv4Addr, TcpStream};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::centers::planning::{deploy, manifest::Manifest};
-use tripod_test_support::{cluster::START_TIMEOUT, port::Port, wait::eventually_blocking};
-
-/// A running member. Dropping it kills the process and adds its log to the test output.
-pub(super) struct Server {
-    process: Child,
-    log: PathBuf,
-}
-
-impl Server {
-    pub(super) fn start(dir: &Path) -> Result<Self> {
-        let log = dir.join("server.log");
-        let process =
-            tripod(dir, "serve --config-file tripod.yaml").stderr(File::create(&log)?).spawn()?;
-        Ok(Self { process, log })
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
-        eprintln!("{}", fs::read_to_string(&self.log).unwrap_or_default());
-    }
-}
-
-pub(super) fn tripod(dir: &Path, args: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
-    command.current_dir(dir).args(args.split(' '));
-    command
-}
-
-pub(super) fn run(command: &mut Command) -> Result<String> {
-    let output = command.output()?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
-}
+use tripod_test_support::{
+    cluster::START_TIMEOUT, deployment::Deployment, port::Port, process::run,
+    wait::eventually_blocking,
+};
 
 /// Returns manifests that together use every option, with addresses in the given loopback /24.
 fn manifests(subnet: u16) -> [Value; 5] {
@@ -90,20 +50,14 @@ fn manifests(subnet: u16) -> [Value; 5] {
     })
 }
 
-fn render_and_start(text: &str) -> Result<()> {
-    let manifest = Manifest::parse(text)?;
-    let dir = tempfile::tempdir()?;
-    fs::write(dir.path().join("manifest.yaml"), text)?;
-    run(&mut tripod(dir.path(), "center render manifest.yaml --out deploy"))?;
-    let out = dir.path().join("deploy");
-    let _servers = manifest
-        .members()
-        .map(|(_, member)| Server::start(&out.join(&member.name)))
-        .collect::<Result<Vec<_>>>()?;
-    let env = fs::read_to_string(out.join("client/env"))?;
+fn render_and_start(document: &Value) -> Result<()> {
+    let manifest = Manifest::parse(&document.to_string())?;
+    let mut deployment = Deployment::render(document.clone())?;
+    deployment.members.iter_mut().try_for_each(|member| member.start(None))?;
+    let env = deployment.client_env()?;
     let ctl = |args: &str| {
-        let mut command = tripod(&out, args);
-        command.envs(env.lines().filter_map(|line| line.split_once('=')));
+        let mut command = deployment.command(args);
+        command.envs(env.clone());
         command
     };
     eventually_blocking("a put", START_TIMEOUT, || run(&mut ctl("ctl put key value")))?;
@@ -115,7 +69,8 @@ fn render_and_start(text: &str) -> Result<()> {
             ensure!(output == "key\nvalue\n", "unexpected output {output:?}");
             if manifest.kubernetes {
                 TcpStream::connect((member.address, deploy::KUBERNETES_PORT))?;
-                let kubeconfig = out.join(&member.name).join("data/kubernetes/admin.kubeconfig");
+                let kubeconfig =
+                    deployment.path(&member.name).join("data/kubernetes/admin.kubeconfig");
                 ensure!(kubeconfig.is_file(), "the node agent's kubeconfig is missing");
             }
             Ok(())
@@ -129,7 +84,7 @@ fn members_start_from_rendered_files() -> Result<()> {
     // A claimed port number is unique among concurrent tests, so it also serves as a subnet ID.
     let claim = Port::claim()?;
     for manifest in manifests(claim.number) {
-        render_and_start(&manifest.to_string()).with_context(|| manifest.to_string())?;
+        render_and_start(&manifest).with_context(|| manifest.to_string())?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! What each certificate from `tripod center render` may do, on every protocol.
 
-use std::{fs, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
+use std::{fs, net::Ipv4Addr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{SinkExt as _, StreamExt as _};
@@ -12,9 +12,7 @@ use tokio::{
 };
 use tokio_tungstenite::{client_async, tungstenite::Message};
 use tripod::{
-    centers::planning::deploy::{
-        CA_FILE, CERT_FILE, CLIENT_PORT, CONFIG_FILE, KEY_FILE, PEER_PORT,
-    },
+    centers::planning::deploy::{CA_FILE, CERT_FILE, CLIENT_PORT, KEY_FILE, PEER_PORT},
     net::{
         peer::{PeerTimeouts, PeerTls, TcpTransport},
         tls::{CertificateAuthority, Connector, Settings, Subject},
@@ -23,13 +21,12 @@ use tripod::{
 use tripod_raft::ClusterInfo;
 use tripod_test_support::{
     cluster::START_TIMEOUT,
-    port::Port,
+    deployment::{Deployment, center},
+    process::run,
     tls::now,
     wait::{eventually, eventually_blocking},
     websocket::base64,
 };
-
-use super::rendered_config::{Server, run, tripod};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CA_KEY: &str = "/registry/tripod.io/authority";
@@ -44,37 +41,24 @@ const OPERATOR: &str = "client";
 const HOLDERS: [&str; 5] = [LEGACY, MEMBER, VIEWER, APPLICATION, OPERATOR];
 
 /// One member with the Kubernetes API, started from rendered files.
-struct Deployment {
-    _server: Server,
-    out: PathBuf,
+struct Server {
+    deployment: Deployment,
     address: Ipv4Addr,
-    _claim: Port,
-    _dir: tempfile::TempDir,
 }
 
-impl Deployment {
+impl Server {
     fn start() -> Result<Self> {
-        // A claimed port number is unique among concurrent tests, so it also serves as a subnet ID.
-        let claim = Port::claim()?;
-        let [high, low] = claim.number.to_be_bytes();
-        let address = Ipv4Addr::new(127, high, low, 1);
-        let members = [json!({ "name": MEMBER, "address": address })];
-        let center = json!({ "name": "a", "site": "a", "role": "production", "members": members });
-        let mut manifest = json!({ "cluster": "roles", "kubernetes": true, "centers": [center] });
-        manifest["round-trip-ms"] =
-            json!({ "within-center": 0.2, "within-site": 1, "between-sites": 30 });
-        let dir = tempfile::tempdir()?;
-        fs::write(dir.path().join("manifest.yaml"), manifest.to_string())?;
-        run(&mut tripod(dir.path(), "center render manifest.yaml --out deploy"))?;
-        let out = dir.path().join("deploy");
+        let centers = [center("a", "a", "production", &[MEMBER])];
+        let manifest = json!({ "cluster": "roles", "kubernetes": true, "centers": centers });
+        let mut deployment = Deployment::render(manifest)?;
         // Without the check of peer host names, only the role keeps clients off the peer port.
-        let config = out.join(MEMBER).join(CONFIG_FILE);
         let section = "peer-transport-security:\n";
         let skip = format!("{section}  skip-client-san-verification: true\n");
-        let text = fs::read_to_string(&config)?.replace(section, &skip);
-        fs::write(&config, text + "enable-pprof: true\nbcrypt-cost: 4\n")?;
-        let server = Server::start(&out.join(MEMBER))?;
-        let this = Self { _server: server, out, address, _claim: claim, _dir: dir };
+        deployment.edit_config(&[MEMBER], |config| {
+            config.replace(section, &skip) + "enable-pprof: true\nbcrypt-cost: 4\n"
+        })?;
+        deployment.start(&[MEMBER])?;
+        let this = Self { address: deployment.address(MEMBER), deployment };
         this.issue_without_role(LEGACY, false)?;
         eventually_blocking("the Kubernetes CA", START_TIMEOUT, || {
             ensure!(this.ctl(OPERATOR, &format!("get --keys-only {CA_KEY}"))?.contains(CA_KEY));
@@ -84,7 +68,7 @@ impl Deployment {
     }
 
     fn issue_without_role(&self, holder: &str, server_auth: bool) -> Result<()> {
-        let (authority, dir) = (self.out.join("authority"), self.out.join(holder));
+        let (authority, dir) = (self.deployment.path("authority"), self.deployment.path(holder));
         let ca =
             CertificateAuthority::read(&authority.join(CA_FILE), &authority.join("ca-key.pem"))?;
         let (not_before, not_after) = (now() - 3600, now() + 3600);
@@ -100,11 +84,11 @@ impl Deployment {
         let endpoint = format!("https://{}:{CLIENT_PORT}", self.address);
         let flags = format!("--cacert {CA_FILE} --cert {CERT_FILE} --key {KEY_FILE}");
         let args = format!("ctl --endpoints {endpoint} --command-timeout 30s {flags} {args}");
-        run(&mut tripod(&self.out.join(holder), &args))
+        run(self.deployment.command(&args).current_dir(self.deployment.path(holder)))
     }
 
     fn settings(&self, holder: &str) -> Settings {
-        let dir = self.out.join(holder);
+        let dir = self.deployment.path(holder);
         Settings {
             cert_file: dir.join(CERT_FILE),
             key_file: dir.join(KEY_FILE),
@@ -244,7 +228,7 @@ const HTTP_REQUESTS: [(&str, &str); 21] = [
 
 #[tokio::test]
 async fn roles_limit_every_http_protocol() -> Result<()> {
-    let deployment = Deployment::start()?;
+    let deployment = Server::start()?;
     deployment.http(OPERATOR, "POST /v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await?;
     deployment.ctl(OPERATOR, "put --lease 7 /registry/leased 1")?;
     let watch = |key: &str| json!({ "create_request": { "key": base64(key) } });
@@ -271,7 +255,7 @@ async fn roles_limit_every_http_protocol() -> Result<()> {
 
 #[test]
 fn roles_limit_grpc_with_and_without_authentication() -> Result<()> {
-    let deployment = Deployment::start()?;
+    let deployment = Server::start()?;
     let commands = [
         ("member list".to_owned(), MEMBER),
         ("get a".to_owned(), VIEWER),
@@ -303,7 +287,7 @@ fn roles_limit_grpc_with_and_without_authentication() -> Result<()> {
 
 #[tokio::test]
 async fn peer_port_accepts_only_member_certificates() -> Result<()> {
-    let deployment = Deployment::start()?;
+    let deployment = Server::start()?;
     let urls = [format!("https://{}:{PEER_PORT}", deployment.address)];
     let connect = async |holder| -> Result<ClusterInfo> {
         let tls = Arc::new(PeerTls::new(deployment.settings(holder), false)?);

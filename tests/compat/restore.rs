@@ -3,17 +3,14 @@
 //! There is one member, because peer certificates are checked against the source address, which on
 //! loopback is always 127.0.0.1. `tests/cluster/promotion/restore.rs` restores seven.
 
-use std::{
-    fs::{self, File},
-    net::Ipv4Addr,
-    process::{Child, Command},
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod_test_support::{
-    binary::tripod, port::Port, runbook::Runbook, wait::eventually_blocking,
+    deployment::{Deployment, center},
+    runbook::Runbook,
+    wait::eventually_blocking,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,53 +27,34 @@ const IDENTITY: &str = "kubectl -n shop get namespace/shop sa/default secret/db 
     {.spec.ports[0].nodePort} {.spec.template.spec.containers[0].image};{end}'";
 
 /// A directory `deploy` from `render`, and a member that runs in `machine`, as if installed.
-struct Deployment {
+struct Shop {
     book: Runbook,
-    dir: tempfile::TempDir,
-    member: Option<Child>,
-    _subnet: Port,
+    deployment: Deployment,
 }
 
-impl Deployment {
+impl Shop {
     fn start(runbook: &str) -> Result<Self> {
-        let (dir, subnet) = (tempfile::tempdir()?, Port::claim()?);
-        let [high, low] = subnet.number.to_be_bytes();
-        let members = [json!({ "name": "m", "address": Ipv4Addr::new(127, high, low, 1) })];
         let manifest = json!({
             "cluster": "city", "tls": true, "kubernetes": true,
-            "centers": [{ "name": "a", "site": "a", "role": "production", "members": members }],
-            "round-trip-ms": { "within-center": 0.2, "within-site": 1, "between-sites": 30 },
+            "centers": [center("a", "a", "production", &["m"])],
         });
-        fs::write(dir.path().join("city.yaml"), manifest.to_string())?;
-        let mut book = Runbook::open(runbook, tripod(), dir.path())?;
-        book.sh("tripod center render city.yaml --out deploy && cp -R deploy/m machine &&
-                 sed -i 's/^orchestrator:/&\\n  sim-nodes: 1/' machine/tripod.yaml")?;
-        let env = fs::read_to_string(dir.path().join("deploy/client/env"))?;
-        for (name, value) in env.lines().filter_map(|line| line.split_once('=')) {
-            book.set(name, value);
+        let mut deployment = Deployment::render_to("deploy", manifest)?;
+        deployment.install("m", "machine")?;
+        deployment.edit_config(&["m"], |config| {
+            config.replace("\norchestrator:", "\norchestrator:\n  sim-nodes: 1")
+        })?;
+        let mut book = deployment.runbook(runbook)?;
+        for (name, value) in deployment.client_env()? {
+            book.set(&name, value);
         }
-        book.set("KUBECONFIG", dir.path().join("kubeconfig").display());
+        book.set("KUBECONFIG", deployment.root().join("kubeconfig").display());
         book.set("ETCDCTL_COMMAND_TIMEOUT", "60s");
-        let mut deployment = Self { book, dir, member: None, _subnet: subnet };
-        deployment.serve()?;
-        deployment.wait("cp machine/data/kubernetes/admin.kubeconfig kubeconfig")?;
-        deployment.wait("kubectl get serviceaccount default")?;
-        deployment.book.sh(SHOP)?;
-        Ok(deployment)
-    }
-
-    fn serve(&mut self) -> Result<()> {
-        let log = File::options().create(true).append(true).open(self.dir.path().join("log"))?;
-        let mut serve = Command::new(tripod());
-        serve.args(["serve", "--config-file", "tripod.yaml"]).stderr(log);
-        self.member = Some(serve.current_dir(self.dir.path().join("machine")).spawn()?);
-        Ok(())
-    }
-
-    fn stop(&mut self) {
-        if let Some(mut member) = self.member.take() {
-            drop((member.kill(), member.wait()));
-        }
+        deployment.start(&["m"])?;
+        let shop = Self { book, deployment };
+        shop.wait("cp machine/data/kubernetes/admin.kubeconfig kubeconfig")?;
+        shop.wait("kubectl get serviceaccount default")?;
+        shop.book.sh(SHOP)?;
+        Ok(shop)
     }
 
     fn wait(&self, script: &str) -> Result<String> {
@@ -104,18 +82,11 @@ impl Deployment {
     }
 }
 
-impl Drop for Deployment {
-    fn drop(&mut self) {
-        self.stop();
-        eprintln!("{}", fs::read_to_string(self.dir.path().join("log")).unwrap_or_default());
-    }
-}
-
 /// Runs the printed commands up to `install.sh`, with the directory `machine` as the remote host.
-fn carry_to_machine(deployment: &Deployment, instructions: &str) -> Result<String> {
+fn carry_to_machine(shop: &Shop, instructions: &str) -> Result<String> {
     let line =
         instructions.lines().find(|line| line.contains("restore.sh")).context("no script")?;
-    deployment.book.sh(&format!(
+    shop.book.sh(&format!(
         r#"mkdir -p stubs home; ln -sf /bin/true stubs/systemctl
            export PATH=$PWD/stubs:$PATH TRIPOD_STATE_DIR=$PWD/machine
            ssh() {{ shift; (cd home && "$@"); }}
@@ -129,72 +100,71 @@ fn carry_to_machine(deployment: &Deployment, instructions: &str) -> Result<Strin
 fn restore_runbook() -> Result<()> {
     const V2: &str = "curl -sf --cacert $ETCDCTL_CACERT --cert $ETCDCTL_CERT --key $ETCDCTL_KEY \
                       $ETCDCTL_ENDPOINTS/v2/keys/dir/old";
-    let mut deployment = Deployment::start("restore")?;
-    let book = &deployment.book;
+    let mut shop = Shop::start("restore")?;
+    let book = &shop.book;
     let v2: Value = serde_json::from_str(&book.sh(&format!("{V2} -XPUT -d value=1 -d ttl=3600"))?)?;
     let identity = book.sh(IDENTITY)?;
     book.sh("tripod ctl put kept yes && tripod snapshot save backup.db")?;
     book.sh("tripod ctl put lost yes && kubectl -n shop delete secret db")?;
-    let (old_id, old_revision) = deployment.header()?;
+    let (old_id, old_revision) = shop.header()?;
 
     book.sh("cp backup.db bad.db && printf corrupt | dd of=bad.db bs=1 seek=9000 conv=notrunc")?;
     let files = book.sh("find deploy | sort")?;
-    deployment.refuse("tripod backup restore --dir deploy --backup bad.db", "bad.db")?;
+    shop.refuse("tripod backup restore --dir deploy --backup bad.db", "bad.db")?;
     ensure!(book.sh("find deploy | sort")? == files, "a corrupt backup changed the directory");
     book.sh("tripod encryption generate-key other.keys && mv deploy/m/encryption.keys right.keys")?;
     book.sh("mv other.keys deploy/m/encryption.keys")?;
-    deployment.refuse("tripod backup restore --dir deploy --backup backup.db", "keys.retired")?;
+    shop.refuse("tripod backup restore --dir deploy --backup backup.db", "keys.retired")?;
     book.sh("mv right.keys deploy/m/encryption.keys")?;
     ensure!(book.sh("find deploy | sort")? == files, "a missing key changed the directory");
 
     let instructions = book.run("tripod backup restore")?;
-    deployment.refuse("tripod backup restore --dir deploy --backup backup.db", "--move-aside")?;
-    deployment.stop();
-    let error = carry_to_machine(&deployment, &instructions.replace(" --move-aside", ""));
+    shop.refuse("tripod backup restore --dir deploy --backup backup.db", "--move-aside")?;
+    shop.deployment.kill(&["m"])?;
+    let error = carry_to_machine(&shop, &instructions.replace(" --move-aside", ""));
     ensure!(error.is_err_and(|error| error.to_string().contains("data exists")));
-    ensure!(carry_to_machine(&deployment, &instructions)?.contains("before-restore"));
-    deployment.serve()?;
-    let book = &deployment.book;
-    let (id, revision) = deployment.header()?;
+    ensure!(carry_to_machine(&shop, &instructions)?.contains("before-restore"));
+    shop.deployment.start(&["m"])?;
+    let book = &shop.book;
+    let (id, revision) = shop.header()?;
     ensure!(id != old_id && revision > old_revision + 1_000_000_000);
     ensure!(book.sh("tripod ctl get kept; tripod ctl get lost")? == "kept\nyes\n");
     let restored: Value = serde_json::from_str(&book.sh(V2)?)?;
     for field in ["value", "createdIndex", "modifiedIndex", "expiration"] {
         ensure!(restored["node"][field] == v2["node"][field], "{restored} is not {v2}");
     }
-    deployment
-        .refuse(&format!("timeout 60 tripod ctl watch kept --rev {old_revision}"), "compacted")?;
+    shop.refuse(&format!("timeout 60 tripod ctl watch kept --rev {old_revision}"), "compacted")?;
     // The kubeconfig from before the restore still works, and its informers must list again.
-    ensure!(deployment.wait(IDENTITY)? == identity);
+    ensure!(shop.wait(IDENTITY)? == identity);
     let watch = format!("/api/v1/pods?watch=1&timeoutSeconds=30&resourceVersion={old_revision}");
     let expired = book.sh(&format!("kubectl get --raw '{watch}' 2>&1 || true"))?;
     ensure!(expired.contains("Expired"), "{expired}");
     eventually_blocking("status", TIMEOUT, || book.run("tripod center status"))?;
-    ensure!(carry_to_machine(&deployment, &instructions)?.contains("already from this restore"));
+    ensure!(carry_to_machine(&shop, &instructions)?.contains("already from this restore"));
 
     let unchanged = "--move-aside --keep-cluster-id --bump-revision 0";
     let instructions =
         book.sh(&format!("tripod backup restore --dir deploy --backup backup.db {unchanged}"))?;
-    deployment.stop();
-    carry_to_machine(&deployment, &instructions)?;
-    deployment.serve()?;
-    let (id, revision) = deployment.header()?;
+    shop.deployment.kill(&["m"])?;
+    carry_to_machine(&shop, &instructions)?;
+    shop.deployment.start(&["m"])?;
+    let (id, revision) = shop.header()?;
     ensure!(id == old_id && revision < 1_000_000);
     Ok(())
 }
 
 #[test]
 fn undo_runbook() -> Result<()> {
-    let mut deployment = Deployment::start("undo")?;
-    deployment.book.sh("tripod ctl put config/a 1 && tripod snapshot save backup.db")?;
-    let (_, revision) = deployment.header()?;
-    deployment.book.replace("1234", revision);
-    let book = &deployment.book;
+    let mut shop = Shop::start("undo")?;
+    shop.book.sh("tripod ctl put config/a 1 && tripod snapshot save backup.db")?;
+    let (_, revision) = shop.header()?;
+    shop.book.replace("1234", revision);
+    let book = &shop.book;
     let identity = book.sh(IDENTITY)?;
 
     book.sh("tripod ctl del config/a && tripod ctl put config/b 2")?;
     ensure!(book.run("tripod diff config/")?.contains("deleted  config/a\n  then:  1\n"));
-    deployment.undo("tripod undo config/ --revision")?;
+    shop.undo("tripod undo config/ --revision")?;
     ensure!(book.sh("tripod ctl get --prefix config/")? == "config/a\n1\n");
 
     book.sh("kubectl delete namespace shop --wait=false")?;
@@ -203,33 +173,33 @@ fn undo_runbook() -> Result<()> {
     ensure!(diff.contains("/registry/secrets/shop/db\n  then:  (hidden)"), "{diff}");
     let preview = book.run("tripod undo --namespace")?;
     let apply = preview.lines().find(|line| line.contains("--apply")).context("no command")?;
-    deployment.refuse(&format!("{apply} --skip-conflicts"), "cannot be used for Kubernetes")?;
+    shop.refuse(&format!("{apply} --skip-conflicts"), "cannot be used for Kubernetes")?;
     // Small transactions let the controllers run in between.
     book.sh(&format!("{apply} --max-txn-ops 1"))?;
     book.run("kubectl --namespace shop rollout")?;
-    deployment.wait("kubectl -n shop get pods | grep -c Running | grep -x 2")?;
+    shop.wait("kubectl -n shop get pods | grep -c Running | grep -x 2")?;
     ensure!(book.sh(&format!("{apply} --json"))?.contains(r#""written":0"#));
     ensure!(book.sh(IDENTITY)? == identity);
-    deployment.wait("kubectl -n shop get endpoints web | grep :80,")?;
-    deployment.wait("kubectl -n shop get quota limits | grep 'services: 1/5'")?;
+    shop.wait("kubectl -n shop get endpoints web | grep :80,")?;
+    shop.wait("kubectl -n shop get quota limits | grep 'services: 1/5'")?;
     let ip = "$(kubectl -n shop get service web -o jsonpath='{.spec.clusterIP}')";
     let steal = format!("kubectl create service clusterip thief --tcp=80 --clusterip={ip}");
-    deployment.refuse(&steal, "already allocated")?;
+    shop.refuse(&steal, "already allocated")?;
 
     for mistake in ["set image deployment/web web=web:2", "delete deployment web"] {
         book.sh(&format!("kubectl -n shop {mistake}"))?;
         // A status update between the preview and its command is a conflict.
-        eventually_blocking(mistake, TIMEOUT, || deployment.undo("tripod undo /registry/"))?;
+        eventually_blocking(mistake, TIMEOUT, || shop.undo("tripod undo /registry/"))?;
         book.run("kubectl --namespace shop rollout")?;
         let images = "kubectl -n shop get pods -o jsonpath='{.items[*].spec.containers[0].image}'";
-        deployment.wait(&format!("{images} | grep -x 'web:1 web:1'"))?;
+        shop.wait(&format!("{images} | grep -x 'web:1 web:1'"))?;
         ensure!(book.sh(IDENTITY)? == identity);
     }
 
     book.sh("tripod ctl del config/a && tripod ctl put config/b 2")?;
-    book.sh(&format!("tripod ctl compact {}", deployment.header()?.1))?;
-    deployment.refuse(&book.find("tripod undo config/ --revision")?, "use --backup")?;
-    deployment.undo("tripod undo config/ --backup")?;
+    book.sh(&format!("tripod ctl compact {}", shop.header()?.1))?;
+    shop.refuse(&book.find("tripod undo config/ --revision")?, "use --backup")?;
+    shop.undo("tripod undo config/ --backup")?;
     ensure!(book.sh("tripod ctl get --prefix config/")? == "config/a\n1\nconfig/b\n2\n");
     Ok(())
 }

@@ -7,9 +7,11 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod_test_support::{http::HttpResponse, kube::Kube, wait::eventually};
+use tripod_test_support::{
+    deployment::Deployment, http::HttpResponse, kube::Kube, wait::eventually,
+};
 
-use super::{CENTERS, Deployment, TIMEOUT};
+use super::{CENTERS, TIMEOUT, api_address, restart_all, start_with, wait_for_preferred_leader};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const GROUP_LABEL: &str = "scheduling.x-k8s.io/pod-group";
@@ -44,7 +46,7 @@ impl Cluster {
         body: &Value,
     ) -> Result<HttpResponse> {
         eventually(&format!("{method} {path} on {member}"), TIMEOUT, || async {
-            let api = self.deployment.api(member);
+            let api = api_address(&self.deployment, member);
             let response = self.kube.request(api, method, path, &[], body).await?;
             ensure!(response.status < 500, "{}", response.text());
             Ok(response)
@@ -104,7 +106,7 @@ impl Cluster {
         let mut privileged = pod("privileged");
         privileged["spec"]["hostPID"] = true.into();
         let too_long = widget("too-long", "v1", "size", webhooks::LENGTH_MAX + 1);
-        for writer in self.deployment.members.keys() {
+        for writer in self.deployment.started() {
             for (path, object, reason) in [
                 (widgets("v1"), &too_long, "denied the request: too long"),
                 (PODS.to_owned(), &privileged, "baseline:latest"),
@@ -118,7 +120,7 @@ impl Cluster {
             }
             let name = format!("{phase}-{writer}");
             self.create(writer, &widgets("v2"), &widget(&name, "v2", "length", 7)).await?;
-            for reader in self.deployment.members.keys().filter(|reader| *reader != writer) {
+            for reader in self.deployment.started().into_iter().filter(|reader| *reader != writer) {
                 let stored = self.get(reader, &format!("{}/{name}", widgets("v1"))).await?;
                 ensure!(stored["size"] == 7 && stored["length"].is_null(), "{stored}");
             }
@@ -187,7 +189,7 @@ impl Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn features_work_together_across_leader_change_restart_and_safe_mode() -> Result<()> {
     let (_webhooks, client_config) = webhooks::start().await?;
-    let (deployment, kube) = Deployment::start_with("quorum", "sim-nodes: 3\n").await?;
+    let (deployment, kube) = start_with("quorum", "sim-nodes: 3\n").await?;
     let mut cluster = Cluster { deployment, kube };
     cluster.install_widgets(&client_config).await?;
     cluster.check_extensions("new").await?;
@@ -196,18 +198,18 @@ async fn features_work_together_across_leader_change_restart_and_safe_mode() -> 
     for group in ["before", "after"] {
         cluster.add_to_group("production", group, &[0, 1]).await?;
     }
-    cluster.deployment.wait_for_preferred_leader().await?;
+    wait_for_preferred_leader(&cluster.deployment).await?;
     cluster.check_unbound("remote", "before").await?;
     let since = cluster.check_unbound("remote", "after").await?;
     cluster.add_to_group("production", "before", &[2]).await?;
-    cluster.deployment.kill("production")?;
+    cluster.deployment.kill(&["production"])?;
     cluster.add_to_group("recovery", "after", &[2]).await?;
     for group in ["before", "after"] {
         cluster.check_bound_together("remote", group, &since).await?;
     }
     cluster.check_extensions("failover").await?;
 
-    cluster.deployment.restart_all(|config| config + SAFE_MODE)?;
+    restart_all(&mut cluster.deployment, |config| config + SAFE_MODE)?;
     cluster.add_to_group("remote", "held", &[0, 1, 2]).await?;
     cluster.check_extensions("safe").await?;
     for (member, ..) in CENTERS {
@@ -216,7 +218,7 @@ async fn features_work_together_across_leader_change_restart_and_safe_mode() -> 
     }
     cluster.check_unbound("remote", "held").await?;
 
-    cluster.deployment.restart_all(|config| config.replace(SAFE_MODE, ""))?;
+    restart_all(&mut cluster.deployment, |config| config.replace(SAFE_MODE, ""))?;
     cluster.check_extensions("restarted").await?;
     cluster.add_to_group("production", "last", &[0, 1]).await?;
     let since = cluster.check_unbound("recovery", "last").await?;

@@ -8,9 +8,11 @@ use tripod::{
     Durability, Error, Put, Tripod,
     orchestrator::resources::{config_maps, leases},
 };
-use tripod_test_support::{http::HttpResponse, kube::Kube, port::Port, wait::eventually};
+use tripod_test_support::{
+    deployment::Deployment, http::HttpResponse, kube::Kube, port::Port, wait::eventually,
+};
 
-use super::{Deployment, TIMEOUT, placement, workload};
+use super::{TIMEOUT, api_address, http_client, placement, workload};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -34,7 +36,7 @@ struct Writer {
 impl Writer {
     /// Starts a cluster and waits until the remote site confirms writes.
     async fn start(durability: &str) -> Result<Self> {
-        let (deployment, kube) = Deployment::start(durability).await?;
+        let (deployment, kube) = super::start(durability).await?;
         let writer = Self { deployment, kube };
         writer.wait_confirmed(Api::Kv, SITE).await?;
         Ok(writer)
@@ -47,7 +49,7 @@ impl Writer {
         headers: &'static [(&str, &str)],
         body: &'static str,
     ) -> Result<HttpResponse> {
-        let (mut http, path) = (self.deployment.http("recovery"), path.to_owned());
+        let (mut http, path) = (http_client(&self.deployment, "recovery"), path.to_owned());
         tokio::task::spawn_blocking(move || http.request(method, &path, headers, body.as_bytes()))
             .await?
     }
@@ -59,7 +61,9 @@ impl Writer {
         headers: &[(&str, &str)],
         body: &Value,
     ) -> Result<HttpResponse> {
-        self.kube.request(self.deployment.api("recovery"), method, path, headers, body).await
+        self.kube
+            .request(api_address(&self.deployment, "recovery"), method, path, headers, body)
+            .await
     }
 
     async fn create(
@@ -147,7 +151,7 @@ impl Writer {
 
     /// Checks the writes that must work without the remote site.
     async fn check_cluster_heals(&self) -> Result<()> {
-        let api = self.deployment.api("recovery");
+        let api = api_address(&self.deployment, "recovery");
         self.kube.register_node(api, "recovery", "east").await?;
         let event = json!({
             "apiVersion": "v1", "kind": "Event", "metadata": { "name": "e" },
@@ -219,13 +223,14 @@ async fn default_site_durability_exempts_healing_writes() -> Result<()> {
         writer.wait_confirmed(api, &[]).await?;
     }
     eventually("the primary site has the leader", TIMEOUT, || async {
-        let status = writer.deployment.http("remote").post("/v3/maintenance/status", &json!({}))?;
+        let status =
+            http_client(&writer.deployment, "remote").post("/v3/maintenance/status", &json!({}))?;
         let status = status.json()?;
         ensure!(status["leader"] != status["header"]["member_id"]);
         Ok(())
     })
     .await?;
-    writer.deployment.signal("remote", Signal::STOP)?;
+    writer.deployment.member("remote").signal(Signal::STOP)?;
     try_join_all(APIS.map(|api| writer.check_quorum(api, QUORUM))).await?;
     // These normally arrive before the alarm is raised, and are applied but not confirmed.
     let unconfirmed = try_join_all(APIS.map(|api| writer.check_unacknowledged(api, "early")));
@@ -238,7 +243,7 @@ async fn default_site_durability_exempts_healing_writes() -> Result<()> {
         ensure!(writer.check_unacknowledged(api, "late").await? == 503, "{api:?}");
     }
     writer.check_cluster_heals().await?;
-    writer.deployment.signal("remote", Signal::CONT)?;
+    writer.deployment.member("remote").signal(Signal::CONT)?;
     for api in APIS {
         writer.wait_confirmed(api, &[]).await?;
     }

@@ -4,9 +4,9 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod_test_support::{kube::Kube, wait::eventually};
+use tripod_test_support::{deployment::Deployment, kube::Kube, wait::eventually};
 
-use super::{CENTERS, Deployment, TIMEOUT, placement, workload};
+use super::{CENTERS, TIMEOUT, api_address, placement, start, workload};
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Interval between the heartbeats that the test sends while it waits.
@@ -36,8 +36,8 @@ async fn wait_for_placement(
 
 /// Starts a cluster with the StatefulSet `db` in production and `web` in every center.
 async fn start_with_workloads() -> Result<(Deployment, Kube)> {
-    let (deployment, kube) = Deployment::start("quorum").await?;
-    let (api, apps) = (deployment.api("remote"), "/apis/apps/v1/namespaces/default");
+    let (deployment, kube) = start("quorum").await?;
+    let (api, apps) = (api_address(&deployment, "remote"), "/apis/apps/v1/namespaces/default");
     kube.register_node(api, "production", "east").await?;
     let db = workload("StatefulSet", "db", 1);
     kube.call_at(api, "POST", &format!("{apps}/statefulsets"), &db).await?;
@@ -62,16 +62,16 @@ async fn start_with_workloads() -> Result<(Deployment, Kube)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stateful_pod_leaves_a_lost_center_once_it_is_fenced() -> Result<()> {
     let (mut deployment, kube) = start_with_workloads().await?;
-    let api = deployment.api("remote");
+    let api = api_address(&deployment, "remote");
     let refusal = |deployment: &Deployment| {
-        let error = deployment.tripod("center fence production").err();
+        let error = deployment.stdout("center fence production").err();
         error.map(|error| format!("{error:#}")).context("a live center was fenced")
     };
     ensure!(refusal(&deployment)?.contains("member production accepts connections"));
-    let kubeconfig = deployment.tripod("kubeconfig --data-dir tripod-centers/remote/data")?;
-    std::fs::write(deployment.dir.path().join("tripod-centers/client/kubeconfig"), kubeconfig)?;
+    let kubeconfig = deployment.stdout("kubeconfig --data-dir tripod-centers/remote/data")?;
+    std::fs::write(deployment.path("client/kubeconfig"), kubeconfig)?;
     kube.heartbeat(api, "production").await?;
-    deployment.kill("production")?;
+    deployment.kill(&["production"])?;
     eventually("the node counts as alive", TIMEOUT, || async {
         let reason = refusal(&deployment)?;
         ensure!(reason.contains("node production has sent a heartbeat"), "{reason}");
@@ -84,7 +84,7 @@ async fn stateful_pod_leaves_a_lost_center_once_it_is_fenced() -> Result<()> {
     wait_for_placement(&kube, api, &alive, "db", &["production!"]).await?;
     let cordon = json!({ "spec": { "unschedulable": true } });
     kube.call_at(api, "PATCH", "/api/v1/nodes/remote", &cordon).await?;
-    deployment.tripod("center fence production")?;
+    deployment.stdout("center fence production")?;
     wait_for_placement(&kube, api, &alive, "db", &["recovery"]).await?;
 
     kube.heartbeat(api, "production").await?;
@@ -97,19 +97,19 @@ async fn stateful_pod_leaves_a_lost_center_once_it_is_fenced() -> Result<()> {
         .await
     };
     wait_for_taints(&[OUT_OF_SERVICE]).await?;
-    deployment.tripod("center fence production --undo")?;
+    deployment.stdout("center fence production --undo")?;
     wait_for_taints(&[]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promotion_moves_all_pods_and_nodes_return_to_service() -> Result<()> {
     let (mut deployment, kube) = start_with_workloads().await?;
-    let api = deployment.api("remote");
+    let api = api_address(&deployment, "remote");
     let secrets = "/api/v1/namespaces/default/secrets";
     let create_secret = async |member: &str, name: &str, deployment: &Deployment| {
         let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } });
         let site = [("Tripod-Durability", "site")];
-        kube.request(deployment.api(member), "POST", secrets, &site, &secret).await
+        kube.request(api_address(deployment, member), "POST", secrets, &site, &secret).await
     };
     eventually("a site-durable Secret", TIMEOUT, || async {
         let response = create_secret("production", "confirmed", &deployment).await?;
@@ -117,10 +117,10 @@ async fn promotion_moves_all_pods_and_nodes_return_to_service() -> Result<()> {
         Ok(())
     })
     .await?;
-    deployment.kill("production")?;
-    deployment.kill("recovery")?;
-    deployment.wait_promotable().await?;
-    deployment.tripod("center promote remote --confirm west")?;
+    deployment.kill(&["production"])?;
+    deployment.kill(&["recovery"])?;
+    deployment.wait_promotable(&["remote"])?;
+    deployment.stdout("center promote remote --confirm west")?;
 
     // Nothing but the promotion fences these nodes, or makes a StatefulSet pod move.
     let promoted_at = std::time::Instant::now();

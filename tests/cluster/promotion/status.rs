@@ -1,7 +1,5 @@
 //! `tripod center status` in each phase of an incident.
 
-use std::fs;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod_test_support::wait::eventually_blocking;
@@ -12,8 +10,7 @@ use super::sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
 /// one of theirs. Checks the exit code and returns the status.
 fn wait_for(sites: &Sites, health: &str, east: &[&str], west: &[&str]) -> Result<Value> {
     let (status, is_success) = eventually_blocking(health, TIMEOUT, || {
-        let output = sites.command("center status --json").output()?;
-        let status: Value = serde_json::from_slice(&output.stdout)?;
+        let (status, is_success) = sites.status()?;
         ensure!(status["health"] == health, "{status:#}");
         let members = status["members"].as_array().context("no members")?;
         for (site, expected) in [("east", east), ("west", west)] {
@@ -23,7 +20,7 @@ fn wait_for(sites: &Sites, health: &str, east: &[&str], west: &[&str]) -> Result
             states.dedup();
             ensure!(states == expected, "expected {expected:?} at {site}: {status:#}");
         }
-        Ok((status, output.status.success()))
+        Ok((status, is_success))
     })?;
     ensure!(is_success == (health == "healthy"), "wrong exit code for {status:#}");
     Ok(status)
@@ -38,16 +35,9 @@ fn wait_for_text(sites: &Sites, expected: &[&str]) -> Result<()> {
     })
 }
 
-fn edit_config(sites: &Sites, names: &[&str], edit: impl Fn(String) -> String) -> Result<()> {
-    names.iter().try_for_each(|name| {
-        let path = sites.path(name).join("tripod.yaml");
-        Ok(fs::write(&path, edit(fs::read_to_string(&path)?))?)
-    })
-}
-
 /// Replaces the port at which the primary site polls the remote members.
 fn redirect_polls(sites: &Sites, from: u16, to: u16) -> Result<()> {
-    edit_config(sites, &EAST, |config| {
+    sites.edit_config(&EAST, |config| {
         let addresses = WEST.map(|name| sites.address(name));
         addresses.iter().fold(config, |config, address| {
             config.replace(&format!("{address}:{from}"), &format!("{address}:{to}"))
@@ -127,11 +117,11 @@ fn status_shows_waiting_and_foreign_members() -> Result<()> {
 
     // One member is forced into a cluster of its own, with the recovery API and without it.
     let serving = ["follower", "leader"];
-    edit_config(&sites, &["r1"], |config| config + "force-new-cluster: true\n")?;
+    sites.edit_config(&["r1"], |config| config + "force-new-cluster: true\n")?;
     sites.start(&WEST)?;
     wait_for(&sites, "split-brain", &serving, &["foreign", "learner"])?;
     sites.kill(&["r1"])?;
-    edit_config(&sites, &["r1"], |config| {
+    sites.edit_config(&["r1"], |config| {
         let lines = config
             .lines()
             .filter(|line| !line.starts_with("center-members") && !line.contains('@'));

@@ -12,6 +12,7 @@ pub mod client;
 pub mod cluster;
 pub mod concurrency;
 pub mod consistency;
+pub mod deployment;
 pub mod dev;
 pub mod frames;
 pub mod fuzz;

@@ -7,14 +7,19 @@ use std::{
     io::Write as _,
     ops::Range,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
 };
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use tripod::centers::recovery::MemberReport;
-use tripod_test_support::{client::Client, namespaces::NetNs, power::LoopDisk, process::run};
+use tripod_test_support::{
+    client::Client,
+    deployment::{self, Member},
+    namespaces::NetNs,
+    power::LoopDisk,
+    process::run,
+};
 
 use super::client::Dialer;
 
@@ -37,10 +42,10 @@ pub(super) struct Machine {
     pub(super) name: &'static str,
     pub(super) client: Client,
     http: Dialer,
-    process: Option<Child>,
+    // Dropped before the disk that it runs on.
+    member: Member,
     /// The rendered files.
     rendered: PathBuf,
-    log: PathBuf,
     disk: LoopDisk,
     netns: NetNs,
 }
@@ -54,21 +59,11 @@ impl Machine {
 
     /// Starts the member unless it was started before and not stopped by the test.
     pub(super) fn start(&mut self) -> Result<()> {
-        if self.process.is_none() {
-            let log = File::options().create(true).append(true).open(&self.log)?;
-            let mut command = self.netns.wrap(&tripod("serve --config-file tripod.yaml"));
-            command.current_dir(self.disk.path()).stdin(Stdio::null());
-            self.process = Some(command.stdout(log.try_clone()?).stderr(log).spawn()?);
-        }
-        Ok(())
+        self.member.start(Some(&self.netns))
     }
 
     pub(super) fn kill(&mut self) -> Result<()> {
-        if let Some(mut process) = self.process.take() {
-            process.kill()?;
-            process.wait()?;
-        }
-        Ok(())
+        self.member.kill()
     }
 
     /// Replaces the disk of a stopped member with one that has only the rendered files.
@@ -102,39 +97,31 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
-    fn drop(&mut self) {
-        // An error means that the process has already exited.
-        drop(self.kill());
-    }
-}
-
 /// All machines, and the operator's directory.
 pub(super) struct Deployment {
     pub(super) machines: Vec<Machine>,
     // Dropped last, because the disks are mounted under it.
-    root: TempDir,
+    rendered: deployment::Deployment,
 }
 
 impl Deployment {
     /// Renders, installs and starts all members.
     pub(super) fn start() -> Result<Self> {
-        let root = tempfile::Builder::new().prefix("tripod-site-loss-").tempdir()?;
         let namespaces = MEMBERS.iter().map(|(_, number)| NetNs::create(*number));
         let namespaces = namespaces.collect::<Result<Vec<_>>>()?;
-        fs::write(root.path().join("manifest.yaml"), manifest(&namespaces).to_string())?;
-        run(tripod("center render manifest.yaml --out deploy").current_dir(root.path()))?;
-        let mut deployment = Self { machines: Vec::new(), root };
+        let mut rendered = deployment::Deployment::render_to("deploy", manifest(&namespaces))?;
+        let members = std::mem::take(&mut rendered.members);
+        let mut deployment = Self { machines: Vec::new(), rendered };
         let env = fs::read_to_string(deployment.dir().join("client/env"))?;
-        for ((name, _), netns) in MEMBERS.into_iter().zip(namespaces) {
+        for (((name, _), netns), mut member) in MEMBERS.into_iter().zip(namespaces).zip(members) {
+            let disk = LoopDisk::create("xfs", &deployment.rendered.root().join(name))?;
             let machine = Machine {
                 name,
                 client: Dialer::new(netns.address(), &env, &[b"h2"])?.into_client()?,
                 http: Dialer::new(netns.address(), &env, &[])?,
-                process: None,
-                rendered: deployment.dir().join(name),
-                log: deployment.root.path().join(format!("{name}.log")),
-                disk: LoopDisk::create("xfs", &deployment.root.path().join(name))?,
+                rendered: std::mem::replace(&mut member.dir, disk.path().to_owned()),
+                member,
+                disk,
                 netns,
             };
             machine.install()?;
@@ -146,7 +133,7 @@ impl Deployment {
 
     /// Returns the output directory of `render`.
     pub(super) fn dir(&self) -> PathBuf {
-        self.root.path().join("deploy")
+        self.rendered.root().join("deploy")
     }
 
     /// Cuts the power of `members` together. They lose their unsynced data and stay down.
@@ -159,13 +146,13 @@ impl Deployment {
 
     /// Builds `tripod center ARGS` for an operator at the remote site.
     pub(super) fn center(&self, args: &str) -> Command {
-        let mut command = tripod(&format!("center {args} --dir"));
+        let mut command = self.rendered.command(&format!("center {args} --dir"));
         self.machines[REMOTE_SITE.start].netns.wrap(command.arg(self.dir()))
     }
 
     /// Appends a command's output to the operator's log.
     pub(super) fn record(&self, output: &str) -> Result<()> {
-        let path = self.root.path().join("operator.log");
+        let path = self.rendered.root().join("operator.log");
         Ok(File::options().create(true).append(true).open(path)?.write_all(output.as_bytes())?)
     }
 
@@ -187,7 +174,7 @@ impl Deployment {
         fs::create_dir_all(dir)?;
         for name in self.machines.iter().map(|machine| machine.name).chain(["operator"]) {
             // The operator may have run no command yet.
-            let text = fs::read_to_string(self.root.path().join(format!("{name}.log")));
+            let text = fs::read_to_string(self.rendered.root().join(format!("{name}.log")));
             let text = text.unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();
             let tail = lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n");
@@ -197,12 +184,6 @@ impl Deployment {
         eprintln!("the complete logs are in {}", dir.display());
         Ok(())
     }
-}
-
-fn tripod(args: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
-    command.args(args.split(' '));
-    command
 }
 
 fn manifest(namespaces: &[NetNs]) -> Value {
@@ -221,6 +202,5 @@ fn manifest(namespaces: &[NetNs]) -> Value {
             center("recovery", "shanghai", "local-recovery", 2..4),
             center("remote", "beijing", "remote-recovery", REMOTE_SITE),
         ],
-        "round-trip-ms": { "within-center": 0.2, "within-site": 1, "between-sites": 30 },
     })
 }
