@@ -55,7 +55,7 @@ done
 if [ "${CONFORMANCE_SMOKE:-}" = 1 ]; then
   echo "conformance: etcdctl sessions"
   ETCDCTL="$(dirname "$reference")/etcdctl" "$suite/pair.sh" "$reference" "$candidate" \
-    bash -c '"$0"/grpc_smoke.sh "$A" "$B"' "$suite" || failed+=("etcdctl sessions")
+    bash -c '"$0"/../differential/etcdctl-smoke.sh "$A" "$B"' "$suite" || failed+=("etcdctl sessions")
 fi
 if [ ${#failed[@]} -gt 0 ]; then
   printf 'conformance: FAILED: %s\n' "${failed[@]}"
