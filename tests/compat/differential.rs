@@ -1,25 +1,31 @@
-//! Sends the same seeded random requests to etcd and to the server under test, over JSON and gRPC.
-//! All responses must match, including revisions and error messages.
+//! Sends the same requests to etcd and to the server under test: seeded random ones over JSON and
+//! gRPC, and handwritten cases over raw HTTP. All responses must match, including revisions and
+//! error messages. See `differential/README.md`.
 //!
-//! Both servers start empty, so revisions are directly comparable. A failing trace is shrunk and
-//! printed as requests that can be replayed by hand.
+//! Both servers start empty, so revisions are directly comparable. A failing random trace is shrunk
+//! and printed as requests that can be replayed by hand.
 
+mod cases;
+mod gateway;
 mod generate;
+mod mutants;
 mod normalize;
 mod runner;
 mod shrink;
 mod step;
 
-use std::time::Instant;
+use std::{process::Command, time::Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use tripod_test_support::{
+    binary::{repository, tool},
     cluster::Options,
     random::{Random, env_number, seed},
 };
 
 use self::{
+    gateway::Pair,
     generate::Generator,
     normalize::{difference, normalize_response},
     runner::{Revisions, Runner},
@@ -30,6 +36,49 @@ use self::{
 const SEEDS: u64 = 4;
 /// Default for `TRIPOD_DIFFERENTIAL_STEPS`, the number of steps per seed.
 const STEPS: u64 = 1500;
+/// Prefixes of the cases whose responses later etcd releases changed intentionally.
+const CHANGED_SINCE: [&str; 2] = ["gw1/", "v35/"];
+
+#[test]
+fn v3_cases_match_etcd() -> Result<()> {
+    run_cases(cases::V3)
+}
+
+#[test]
+fn v2_cases_match_etcd() -> Result<()> {
+    run_cases(cases::V2)
+}
+
+/// Runs the cases of a file, or those whose names start with `TRIPOD_DIFFERENTIAL_CASES`.
+fn run_cases(file: &'static str) -> Result<()> {
+    let selected = std::env::var("TRIPOD_DIFFERENTIAL_CASES").ok();
+    let mut cases = cases::parse(file)?;
+    cases.retain(|case| match &selected {
+        Some(prefix) => case.name.starts_with(prefix.as_str()),
+        None => !CHANGED_SINCE.into_iter().any(|prefix| case.name.starts_with(prefix)),
+    });
+    ensure!(!cases.is_empty(), "no case of this file starts with {selected:?}");
+    let (mut pair, mut failed) = (Pair::start(Options::candidate(1)?)?, Vec::new());
+    for case in &cases {
+        if let Some(difference) = pair.run(case, None)? {
+            eprintln!("{difference}");
+            failed.push(case.name);
+        }
+    }
+    ensure!(failed.is_empty(), "the servers differ in these cases, as printed above: {failed:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits for fixed times, so it needs an idle machine"]
+fn etcdctl_sessions_match_etcd() -> Result<()> {
+    let mut pair = Pair::start(Options::candidate(1)?)?;
+    pair.reset()?;
+    let mut script = Command::new(repository().join("tests/compat/differential/etcdctl-smoke.sh"));
+    let status = script.args(pair.urls()).env("ETCDCTL", tool("etcdctl")?).status()?;
+    ensure!(status.success(), "the sessions differ, as printed above");
+    Ok(())
+}
 
 #[test]
 fn random_requests_match_etcd() -> Result<()> {

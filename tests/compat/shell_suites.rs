@@ -16,11 +16,6 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 #[test]
-fn http_api_conforms_to_etcd() -> Result<()> {
-    run(script("tests/compat/conformance.sh").arg(tripod()))
-}
-
-#[test]
 fn ctl_output_matches_etcdctl() -> Result<()> {
     let etcd = tool("etcd")?;
     run(script("tests/compat/ctl-diff.sh")

@@ -312,7 +312,18 @@ impl Generator {
 
     fn watch(&mut self, transport: Transport) -> Step {
         let creates = (0..=self.random.below(2)).map(|_| self.watch_create()).collect();
-        Step::Watch { transport, creates }
+        let writes = if self.random.chance(30) { 1 + self.random.below(5) } else { 0 };
+        let during = (0..writes).map(|_| self.write(transport)).collect();
+        Step::Watch { transport, creates, during }
+    }
+
+    fn write(&mut self, transport: Transport) -> Step {
+        let (method, body) = match self.random.weighted(&[1, 2, 1]) {
+            0 => (Method::Txn, self.txn()),
+            1 => (Method::Put, self.put()),
+            _ => (Method::DeleteRange, self.delete()),
+        };
+        Step::Call { transport, method, body }
     }
 
     fn watch_create(&mut self) -> Value {

@@ -21,7 +21,10 @@ use tripod_test_support::{
     http::{Http, Lines},
 };
 
-use super::step::{Method, Step, Transport, integer};
+use super::{
+    normalize::media_type,
+    step::{Method, Step, Transport, integer},
+};
 
 /// Timeout for one response or one complete watch.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,6 +105,11 @@ impl Runner {
         Ok(Self { runtime, cluster, http, client })
     }
 
+    /// Returns the server's client port.
+    pub(crate) fn port(&self) -> u16 {
+        self.cluster.members[0].client_port()
+    }
+
     /// Executes a resolved step. Returns `{"ok": body}`, `{"code": N, "message": T}`, or the
     /// messages of each watch.
     pub(crate) fn execute(&mut self, step: &Step, revisions: Revisions) -> Result<Value> {
@@ -109,21 +117,22 @@ impl Runner {
             Step::Call { transport: Transport::Json, method, body } => self.json(*method, body),
             Step::Call { transport: Transport::Grpc, method, body } => self.grpc(*method, body),
             Step::KeepAlive { transport, ids } => self.keep_alive(*transport, ids),
-            Step::Watch { transport, creates } => self.watch(*transport, creates, revisions),
+            Step::Watch { transport, creates, during } => {
+                self.watch(*transport, creates, during, revisions)
+            }
         }
     }
 
     fn json(&mut self, method: Method, body: &Value) -> Result<Value> {
         let response = self.http.post(method.json_path(), body)?;
-        let body = response.json()?;
+        let mut result = response.json()?;
+        ensure!(result.is_object(), "the response is not an object: {result}");
         if response.status == 200 {
-            return Ok(json!({ "ok": body }));
+            result = json!({ "ok": result });
         }
-        Ok(json!({
-            "http": response.status,
-            "code": body.get("code"),
-            "message": body.get("message"),
-        }))
+        result["http"] = json!(response.status);
+        result["content_type"] = json!(media_type(response.header("content-type")));
+        Ok(result)
     }
 
     fn grpc(&mut self, method: Method, body: &Value) -> Result<Value> {
@@ -153,6 +162,7 @@ impl Runner {
         &mut self,
         transport: Transport,
         creates: &[Value],
+        during: &[Step],
         revisions: Revisions,
     ) -> Result<Value> {
         let requests: Vec<Value> =
@@ -167,6 +177,8 @@ impl Runner {
             }
             watches.record(&message);
         }
+        let during = during.iter().map(|step| self.execute(step, revisions));
+        let during = during.collect::<Result<Vec<Value>>>()?;
         let sentinels = self.write_sentinels(creates)?;
         let ends: Vec<WatchEnd> = creates
             .iter()
@@ -182,7 +194,7 @@ impl Runner {
             };
             watches.record(&message);
         }
-        Ok(json!({ "ok": watches.into_value(&ends), "sentinels": sentinels }))
+        Ok(json!({ "ok": watches.into_value(&ends), "during": during, "sentinels": sentinels }))
     }
 
     /// Puts and deletes the start key of each watched range, and returns both revisions.
@@ -203,6 +215,18 @@ impl Runner {
 fn header_revision(response: &Value) -> Result<i64> {
     let revision = response.pointer("/ok/header/revision").and_then(integer);
     revision.with_context(|| format!("no revision in {response}"))
+}
+
+/// Groups the messages of a JSON watch stream by watch, however their events are batched.
+pub(crate) fn group_by_watch(messages: &[Value]) -> Value {
+    let (mut watches, mut errors) = (WatchLog::default(), Vec::new());
+    for message in messages {
+        match message.get("result") {
+            Some(result) => watches.record(result),
+            None => errors.push(message.clone()),
+        }
+    }
+    json!({ "ok": watches.into_value(&[]), "errors": errors })
 }
 
 /// The messages received by each watch of a stream.
@@ -359,7 +383,7 @@ impl Stream {
     ) -> Result<Self> {
         if transport == Transport::Json {
             let body: Vec<String> = requests.iter().map(Value::to_string).collect();
-            let port = runner.cluster.members[0].client_port();
+            let port = runner.port();
             return Ok(Self::Json(Lines::post(
                 port,
                 method.json_path,

@@ -76,9 +76,9 @@ pub(crate) enum Step {
     Call { transport: Transport, method: Method, body: Value },
     /// Renews leases on one stream.
     KeepAlive { transport: Transport, ids: Vec<i64> },
-    /// Opens these watches on one stream, puts and deletes the start key of each range, and reads
-    /// until those events arrive.
-    Watch { transport: Transport, creates: Vec<Value> },
+    /// Opens these watches on one stream and makes the calls in `during`. Then puts and deletes the
+    /// start key of each range, and reads until those events arrive.
+    Watch { transport: Transport, creates: Vec<Value>, during: Vec<Step> },
 }
 
 impl Step {
@@ -89,12 +89,13 @@ impl Step {
                 resolve_placeholders(&mut body, revisions);
                 Self::Call { transport, method, body }
             }
-            Self::Watch { transport, mut creates } => {
+            Self::Watch { transport, mut creates, during } => {
                 for create in &mut creates {
                     resolve_placeholders(create, revisions);
                     adjust_start_revision(create, revisions);
                 }
-                Self::Watch { transport, creates }
+                let during = during.iter().map(|step| step.resolve(revisions)).collect();
+                Self::Watch { transport, creates, during }
             }
             other @ Self::KeepAlive { .. } => other,
         }
@@ -110,8 +111,9 @@ impl fmt::Display for Step {
             Self::KeepAlive { transport, ids } => {
                 write!(formatter, "{transport:?} /v3/lease/keepalive {}", json!(ids))
             }
-            Self::Watch { transport, creates } => {
-                write!(formatter, "{transport:?} /v3/watch {}", json!(creates))
+            Self::Watch { transport, creates, during } => {
+                write!(formatter, "{transport:?} /v3/watch {}", json!(creates))?;
+                during.iter().try_for_each(|step| write!(formatter, "\n    during {step}"))
             }
         }
     }

@@ -285,6 +285,8 @@ pub struct Lines {
     connection: Connection,
     /// HTTP status, once the headers have arrived. A watch sends them with its first message.
     pub status: Option<u16>,
+    /// The `Content-Type` header, once the headers have arrived.
+    pub content_type: Option<String>,
     chunked: bool,
     text: Vec<u8>,
     ended: bool,
@@ -293,20 +295,32 @@ pub struct Lines {
 impl Lines {
     /// Sends a POST request. Read the response with [`Lines::next`].
     pub fn post(port: u16, path: &str, body: &[u8]) -> Result<Self> {
-        let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
-        connection.send("POST", path, JSON, body)?;
-        Ok(Self::new(connection))
+        Self::request(port, "POST", path, JSON, body)
     }
 
     /// Sends a GET request. Read the response with [`Lines::next`] or [`Lines::next_line`].
     pub fn get(port: u16, path: &str, headers: &[(&str, &str)]) -> Result<Self> {
-        let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
-        connection.send("GET", path, headers, b"")?;
-        Ok(Self::new(connection))
+        Self::request(port, "GET", path, headers, b"")
     }
 
-    fn new(connection: Connection) -> Self {
-        Self { connection, status: None, chunked: false, text: Vec::new(), ended: false }
+    /// Sends any request.
+    pub fn request(
+        port: u16,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Self> {
+        let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
+        connection.send(method, path, headers, body)?;
+        Ok(Self {
+            connection,
+            status: None,
+            content_type: None,
+            chunked: false,
+            text: Vec::new(),
+            ended: false,
+        })
     }
 
     /// Waits for the response headers and returns the status.
@@ -317,6 +331,8 @@ impl Lines {
         let (status, headers) = self.connection.read_head(deadline)?;
         self.status = Some(status);
         self.chunked = is_chunked(&headers);
+        self.content_type =
+            headers.into_iter().find(|(name, _)| name == "content-type").map(|(_, value)| value);
         Ok(status)
     }
 
