@@ -14,6 +14,7 @@ mod ctl;
 mod defragment;
 mod dev;
 mod discovery;
+mod diverged;
 mod encryption;
 mod extreme_values;
 mod failover;
