@@ -8,15 +8,17 @@ use tripod_storage::{
 };
 
 use crate::{
-    info::ClusterInfo,
-    snapshot,
-    transport::Lane,
+    apply::snapshot,
+    peer::{
+        info::ClusterInfo,
+        transport::Lane,
+        wire::{
+            self, AppendRequest, CallReply, ForwardReply, HELLO_BYTES, Hello, ReadIndexReply,
+            Status, WELCOME_BYTES, Welcome, encode_append, encode_frame, kind,
+        },
+    },
     types::{Batch, Entry, Payload, SnapshotMeta, TypeConfig, Vote, log_id},
     versions::VersionRange,
-    wire::{
-        self, AppendRequest, CallReply, ForwardReply, HELLO_BYTES, Hello, ReadIndexReply, Status,
-        WELCOME_BYTES, Welcome, encode_append, encode_frame, kind,
-    },
 };
 
 /// Returns valid handshakes, bodies and frames of every kind. Bodies are also included unframed,

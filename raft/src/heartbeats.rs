@@ -7,7 +7,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
     lifecycle::Raft,
-    route::{Route, Routes},
+    request::route::{Route, Routes},
 };
 
 /// Runs until the member stops.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::future::LocalBoxFuture;
 
 use crate::{
-    state_machine::StateStore,
+    apply::state_machine::StateStore,
     types::{NodeId, Peer, TypeConfig},
 };
 

@@ -37,9 +37,11 @@ use crate::{
     config::LEARNER_LAG_MAX,
     error::MemberError,
     lifecycle::Raft,
-    route::{Route, Routes},
-    shared_state::SharedState,
-    sole_voter::SoleVoter,
+    request::{
+        route::{Route, Routes},
+        shared_state::SharedState,
+        sole_voter::SoleVoter,
+    },
     types::{Membership, NodeId, Peer, StoredMembership, TypeConfig, voters},
 };
 

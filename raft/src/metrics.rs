@@ -22,7 +22,7 @@ use tokio::{
 };
 use tripod_storage::version::FormatVersion;
 
-use crate::{transport::PeerStream, types::NodeId, versions::VersionRange};
+use crate::{peer::transport::PeerStream, types::NodeId, versions::VersionRange};
 
 /// Maximum number of buckets, excluding the overflow bucket.
 const BUCKETS_MAX: usize = 20;

@@ -26,21 +26,25 @@ pub use topology::SiteLoss;
 
 use crate::{
     Config, Error,
+    apply::flusher::Flusher,
     consensus::{self, Started},
     error::{MemberError, ProposeError, ReadError},
     fatal::{Fatal, FatalHook},
-    flusher::Flusher,
     lifecycle::{Bootstrap, Job, Raft, StopMode},
-    log_store::LogStore,
+    log::log_store::LogStore,
     members::{Change, Members},
-    network::Network,
-    responses::ProposeResponse,
-    route::{Route, Routes},
-    server::{CallHandler, PeerServer},
-    shared_state::SharedState,
+    peer::{
+        network::Network,
+        server::{CallHandler, PeerServer},
+        transport::{PeerIdentity, PeerStream, PeerTransport},
+    },
+    request::{
+        responses::ProposeResponse,
+        route::{Route, Routes},
+        shared_state::SharedState,
+        submitter::Submitter,
+    },
     status::{MemberStatus, Metrics, Status},
-    submitter::Submitter,
-    transport::{PeerIdentity, PeerStream, PeerTransport},
     types::{NodeId, Peer, voters},
 };
 

@@ -17,14 +17,15 @@ use tripod_storage::{
 };
 
 use crate::{
+    apply::{
+        flusher::{FlushSettings, Flusher},
+        snapshot::SnapshotDir,
+        state_machine::StateStore,
+    },
     config::Config,
     fatal::Fatal,
-    flusher::{FlushSettings, Flusher},
-    log_store::{DurableIndex, LogStore},
-    queue::Queues,
-    shared_state::SharedState,
-    snapshot::SnapshotDir,
-    state_machine::StateStore,
+    log::log_store::{DurableIndex, LogStore},
+    request::{queue::Queues, shared_state::SharedState},
     types::{Entry, Membership, Payload, Peer, TypeConfig, Vote, log_id},
 };
 

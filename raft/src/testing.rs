@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::{
     node::RaftNode,
-    transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport},
+    peer::transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport},
     types::{NodeId, Peer},
 };
 

@@ -2,7 +2,9 @@
 
 use tripod_storage::apply::LastApplied;
 
-use crate::{Config, Error, applied::AppliedState, lifecycle::Bootstrap, log_store::LogStore};
+use crate::{
+    Config, Error, apply::applied::AppliedState, lifecycle::Bootstrap, log::log_store::LogStore,
+};
 
 /// Checks that the log, the applied state and the bootstrap mode are consistent. For
 /// [`Bootstrap::ForceNewCluster`], also removes all other members.

@@ -6,8 +6,8 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::{
     Config,
-    addresses::same_urls,
     lifecycle::{Bootstrap, Raft},
+    peer::addresses::same_urls,
     types::{NodeId, Peer},
 };
 

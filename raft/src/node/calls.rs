@@ -10,13 +10,15 @@ use tripod_storage::codec;
 use super::RaftNode;
 use crate::{
     error::{CallError, MemberError},
-    link::LinkError,
     members::Change,
-    route::{Route, until_leader_changes},
-    server::CALL_BYTES_MAX,
-    transport::Lane,
+    peer::{
+        link::LinkError,
+        server::CALL_BYTES_MAX,
+        transport::Lane,
+        wire::{self, CallReply, kind},
+    },
+    request::route::{Route, until_leader_changes},
     types::NodeId,
-    wire::{self, CallReply, kind},
 };
 
 /// Delay before a leader call is retried.

@@ -1,0 +1,12 @@
+//! The peer protocol: framing, connections, admission, and both sides of each RPC.
+
+pub(crate) mod addresses;
+pub(crate) mod append_stream;
+pub(crate) mod identity;
+pub(crate) mod info;
+pub(crate) mod link;
+pub(crate) mod network;
+pub(crate) mod probe;
+pub(crate) mod server;
+pub(crate) mod transport;
+pub(crate) mod wire;

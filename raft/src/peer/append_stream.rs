@@ -1,0 +1,201 @@
+//! Streams AppendEntries requests to a peer, pipelining them on high-latency links.
+//!
+//! On a low-latency link, one request at a time is best: entries that arrive in the meantime share
+//! the next request and its fsync. On a high-latency link that would delay each write by up to two
+//! round trips, so the next request is sent shortly after the previous one without waiting for a
+//! response. The RTT is measured continuously. The peer processes requests and responds in order.
+//!
+//! A timeout closes the connection, and openraft restarts replication from the peer's log position.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{Stream, StreamExt as _, stream::BoxStream};
+use openraft::{
+    errors::RPCError,
+    raft::{AppendEntriesResponse, StreamAppendResult},
+};
+use tokio::time::{Instant, sleep_until};
+use tripod_storage::codec;
+
+use crate::{
+    metrics::PeerMetrics,
+    peer::{
+        link::{LinkError, Pipeline, malformed},
+        wire::{self, AppendRequest},
+    },
+    types::{LogId, Payload, TypeConfig},
+};
+
+/// Minimum round-trip time at which requests are pipelined.
+const PIPELINE_RTT_MIN: Duration = Duration::from_millis(5);
+/// Entries that arrive within this time share a request.
+const BATCH_DELAY: Duration = Duration::from_millis(2);
+/// Maximum number of requests in flight. Multiplied by [`BATCH_DELAY`], it covers an
+/// intercontinental RTT.
+const IN_FLIGHT_MAX: usize = 128;
+
+/// Bytes for which a request gets another timeout, so that a large entry can cross a slow link.
+const TIMEOUT_UNIT_BYTES: usize = 4 << 20;
+
+/// Responses in request order. The last one may be an error.
+pub(crate) type AppendResponses<'s> =
+    BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
+/// A request that awaits its response.
+struct InFlight {
+    /// The entry that precedes the request's first entry.
+    prev: Option<LogId>,
+    /// The request's last entry, or `prev` if it is empty.
+    last: Option<LogId>,
+    sent_at: Instant,
+    deadline: Instant,
+}
+
+/// A replication stream to one peer.
+pub(crate) struct AppendStream<'s, S> {
+    pipeline: Pipeline<'s>,
+    metrics: Arc<PeerMetrics>,
+    input: S,
+    input_closed: bool,
+    in_flight: VecDeque<InFlight>,
+    timeout: Duration,
+    /// Index of the last entry in the local log.
+    last_log_index: Arc<AtomicU64>,
+}
+
+impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<'s, S> {
+    pub(crate) fn new(
+        pipeline: Pipeline<'s>,
+        metrics: Arc<PeerMetrics>,
+        input: S,
+        timeout: Duration,
+        last_log_index: Arc<AtomicU64>,
+    ) -> Self {
+        let (input_closed, in_flight) = (false, VecDeque::new());
+        Self { pipeline, metrics, input, input_closed, in_flight, timeout, last_log_index }
+    }
+
+    /// Returns the response stream. Requests are sent only while it is polled.
+    pub(crate) fn into_responses(self) -> AppendResponses<'s> {
+        let next = |stream: Option<Self>| async move {
+            let mut stream = stream?;
+            let (response, should_continue) = stream.next().await?;
+            Some((response, should_continue.then_some(stream)))
+        };
+        Box::pin(futures_util::stream::unfold(Some(self), next))
+    }
+
+    /// Returns the next response and whether the stream continues.
+    async fn next(
+        &mut self,
+    ) -> Option<(Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool)> {
+        loop {
+            let Some(first) = self.in_flight.front() else {
+                if self.input_closed {
+                    return None;
+                }
+                let request = self.input.next().await?;
+                if let Err(error) = self.send(request).await {
+                    return Some((Err(error), false));
+                }
+                continue;
+            };
+            let deadline = first.deadline;
+            let last = self.in_flight.back().map_or(first.sent_at, |last| last.sent_at);
+            let round_trip = self.metrics.last_round_trip();
+            // A commit-only request suppresses the response before it (see `is_ambiguous`), so do
+            // not send one when that response is about to arrive.
+            let sent =
+                self.in_flight.back().and_then(|last| last.last).map_or(0, |last| last.index);
+            let (has_more, due) = (
+                self.last_log_index.load(Ordering::Relaxed) > sent,
+                first.sent_at + round_trip / 2,
+            );
+            let is_due = due <= Instant::now();
+            let can_pipeline = !self.input_closed
+                && self.in_flight.len() < IN_FLIGHT_MAX
+                && round_trip >= PIPELINE_RTT_MIN;
+            let may_send = can_pipeline && (has_more || !is_due);
+            let recheck_at = if is_due { Instant::now() + BATCH_DELAY } else { due };
+            let is_batching = may_send && last.elapsed() < BATCH_DELAY;
+            tokio::select! {
+                biased;
+                response = self.pipeline.recv() => {
+                    let (result, should_continue) = self.handle_response(response);
+                    let is_suppressed = matches!(&result, Ok(Ok(matched)) if self.is_ambiguous(matched.as_ref()));
+                    if !(should_continue && is_suppressed) {
+                        return Some((result, should_continue));
+                    }
+                }
+                () = sleep_until(deadline) => {
+                    let error = self.pipeline.abort("request timed out");
+                    return Some((Err(error.into()), false));
+                }
+                () = sleep_until(last + BATCH_DELAY), if is_batching => {}
+                () = sleep_until(recheck_at), if can_pipeline && !has_more && !is_batching => {}
+                request = self.input.next(), if may_send && !is_batching => match request {
+                    None => self.input_closed = true,
+                    Some(request) => {
+                        if let Err(error) = self.send(request).await {
+                            return Some((Err(error), false));
+                        }
+                    }
+                },
+            }
+        }
+    }
+
+    /// Returns whether the next in-flight request is commit-only, and so ends at the same entry.
+    ///
+    /// openraft identifies requests by their last entry. It would credit this response to the later
+    /// request too, and a read could then trust a deposed leader. The later response supersedes
+    /// this one.
+    fn is_ambiguous(&self, matched: Option<&LogId>) -> bool {
+        self.in_flight.front().is_some_and(|next| next.last.as_ref() <= matched)
+    }
+
+    async fn send(&mut self, request: AppendRequest) -> Result<(), RPCError<TypeConfig>> {
+        let (prev, sent_at) = (request.prev_log_id, Instant::now());
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        let bytes = request.entries.iter().map(|entry| match &entry.payload {
+            Payload::Normal(batch) => batch.bytes().len(),
+            _ => 0,
+        });
+        let extra = u32::try_from(bytes.sum::<usize>() / TIMEOUT_UNIT_BYTES).unwrap_or_default();
+        let deadline = sent_at + self.timeout * (1 + extra);
+        // A request cannot be answered before a large one that is ahead of it.
+        let deadline = self.in_flight.back().map_or(deadline, |ahead| deadline.max(ahead.deadline));
+        self.pipeline.send(|id| wire::encode_append(id, &request), deadline).await?;
+        self.in_flight.push_back(InFlight { prev, last, sent_at, deadline });
+        Ok(())
+    }
+
+    /// Matches a response to the oldest in-flight request.
+    fn handle_response(
+        &mut self,
+        response: Result<bytes::Bytes, LinkError>,
+    ) -> (Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool) {
+        let Some(InFlight { prev, last, .. }) = self.in_flight.pop_front() else {
+            return (Err(self.pipeline.abort("unsolicited response").into()), false);
+        };
+        let response = response.map_err(RPCError::from);
+        let response =
+            response.and_then(|body| codec::decode(&body).map_err(|error| malformed(&error)));
+        let response: AppendEntriesResponse<TypeConfig> = match response {
+            Ok(response) => response,
+            Err(error) => return (Err(error), false),
+        };
+        // After a partial success, the requests that follow no longer match the peer's log.
+        let is_complete = !matches!(&response, AppendEntriesResponse::PartialSuccess(matched) if *matched != last);
+        let result = response.into_stream_result(prev, last);
+        let should_continue = result.is_ok() && is_complete;
+        (Ok(result), should_continue)
+    }
+}

@@ -1,0 +1,326 @@
+//! openraft's network traits. Assigns each RPC a lane and a deadline.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{Stream, future::BoxFuture};
+use openraft::{
+    RaftNetworkFactory, RaftNetworkV2, StorageError,
+    alias::SnapshotOf,
+    errors::{ErrorSource, NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{RPCOption, stream_append_sequential},
+    raft::{
+        AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest, VoteResponse,
+    },
+};
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::Instant;
+use tripod_storage::codec;
+
+use crate::{
+    apply::{
+        snapshot::{ExportError, Outgoing, Reply, SnapshotBegin},
+        state_machine::SnapshotData,
+    },
+    peer::{
+        addresses::Addresses,
+        append_stream::{AppendResponses, AppendStream},
+        info::ClusterInfo,
+        link::{Dialer, ExclusiveLink, SharedLink, malformed},
+        transport::Lane,
+        wire::{self, AppendRequest, kind},
+    },
+    types::{NodeId, Peer, TypeConfig, Vote},
+};
+
+/// Creates peer clients. Clones share the multiplexed connections.
+#[derive(Clone)]
+pub(crate) struct Network {
+    dialer: Dialer,
+    shared: Arc<Mutex<BTreeMap<(NodeId, Lane), SharedLink>>>,
+    /// Timeout for a non-empty AppendEntries request, which includes the follower's fsync.
+    append_timeout: Duration,
+    /// Index of the last entry in the local log.
+    last_log_index: Arc<AtomicU64>,
+}
+
+/// Timeouts for sending one snapshot chunk and for installing the snapshot.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Network {
+    pub(crate) fn new(
+        dialer: Dialer,
+        append_timeout: Duration,
+        last_log_index: Arc<AtomicU64>,
+    ) -> Self {
+        Self { dialer, shared: Arc::default(), append_timeout, last_log_index }
+    }
+
+    pub(crate) fn dialer(&self) -> &Dialer {
+        &self.dialer
+    }
+
+    pub(crate) fn addresses(&self) -> &Arc<Addresses> {
+        &self.dialer.addresses
+    }
+
+    /// Fetches the cluster information from member `id`.
+    pub(crate) async fn fetch_info(&self, id: NodeId) -> io::Result<ClusterInfo> {
+        let address = self.dialer.addresses.get(id).ok_or(io::ErrorKind::NotFound)?;
+        ClusterInfo::fetch(&*self.dialer.transport, &address.urls).await
+    }
+
+    /// Returns the shared connection to `target` on `lane`.
+    pub(crate) fn shared(&self, target: NodeId, lane: Lane) -> SharedLink {
+        let mut shared = self.shared.lock();
+        shared
+            .entry((target, lane))
+            .or_insert_with(|| SharedLink::new(self.dialer.clone(), target, lane))
+            .clone()
+    }
+
+    fn client(&self, target: NodeId, peer: &Peer, purpose: Purpose) -> Client {
+        let lane = match purpose {
+            Purpose::Snapshot => Lane::Snapshot,
+            Purpose::Replicate | Purpose::Heartbeat => Lane::Append,
+        };
+        // Used only until the membership is published.
+        self.dialer.addresses.insert_if_absent(target, peer);
+        let exclusive = ExclusiveLink::new(self.dialer.clone(), target, lane);
+        Client { network: self.clone(), target, purpose, exclusive, pending_heartbeat: None }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Replicate,
+    Heartbeat,
+    Snapshot,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Client;
+
+    async fn new_client(&mut self, target: NodeId, node: &Peer) -> Client {
+        self.client(target, node, Purpose::Replicate)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Peer) -> Client {
+        self.client(target, node, Purpose::Heartbeat)
+    }
+
+    async fn new_snapshot_client(&mut self, target: NodeId, node: &Peer) -> Client {
+        self.client(target, node, Purpose::Snapshot)
+    }
+}
+
+/// An openraft client for one peer and purpose.
+pub(crate) struct Client {
+    network: Network,
+    target: NodeId,
+    purpose: Purpose,
+    exclusive: ExclusiveLink,
+    /// The last heartbeat, until its response arrives.
+    pending_heartbeat: Option<PendingHeartbeat>,
+}
+
+/// A heartbeat in flight.
+#[derive(Clone, Copy)]
+struct PendingHeartbeat {
+    sent: Instant,
+    /// Responses received on the connection before it was sent.
+    response_count: u64,
+}
+
+impl Client {
+    /// Sends a small request on the control lane.
+    async fn call<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        kind: u8,
+        request: &Q,
+        timeout: Duration,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        let body = codec::encode(request);
+        let reply = self
+            .network
+            .shared(self.target, Lane::Control)
+            .request(|id| wire::encode_frame(kind, id, &[&body]), Instant::now() + timeout)
+            .await?;
+        codec::decode(&reply).map_err(|error| malformed(&error))
+    }
+}
+
+impl Client {
+    /// Sends a snapshot, waiting for each chunk to be acknowledged.
+    async fn send_snapshot(
+        &mut self,
+        begin: SnapshotBegin,
+        mut outgoing: Box<Outgoing>,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let header = codec::encode(&begin);
+        // The receiver may fetch the snapshot from a closer peer instead.
+        let response =
+            self.send_snapshot_message(kind::SNAPSHOT_BEGIN, &header, INSTALL_TIMEOUT).await?;
+        if let Some(done) = response {
+            return Ok(done);
+        }
+        tracing::info!(target = self.target, log_id = ?begin.meta.last_log_id, "sending snapshot");
+        let transfer = outgoing.start_transfer();
+        loop {
+            let (remaining, chunk) = outgoing.next().await.map_err(export_error)?;
+            outgoing = remaining;
+            let Some(chunk) = chunk else { break };
+            for (kind, body) in wire::chunk_frames(&chunk) {
+                if let Some(done) = self.send_snapshot_message(kind, body, CHUNK_TIMEOUT).await? {
+                    return Ok(done);
+                }
+            }
+        }
+        drop(outgoing);
+        let end = self.send_snapshot_message(kind::SNAPSHOT_END, &[], INSTALL_TIMEOUT).await?;
+        let done = end.ok_or_else(|| network_error("unexpected response to end of snapshot"))?;
+        transfer.complete(Instant::now());
+        let counters = &self.network.dialer.counters;
+        counters.snapshots_sent.fetch_add(1, Ordering::Relaxed);
+        tracing::info!(target = self.target, "sent database snapshot");
+        Ok(done)
+    }
+
+    /// Sends one snapshot message. Returns `Some` once the transfer has finished.
+    async fn send_snapshot_message(
+        &mut self,
+        kind: u8,
+        body: &[u8],
+        timeout: Duration,
+    ) -> Result<Option<SnapshotResponse<TypeConfig>>, StreamingError<TypeConfig>> {
+        let encode = |id| wire::encode_frame(kind, id, &[body]);
+        let reply = self.exclusive.request(encode, Instant::now() + timeout).await;
+        let reply = reply.map_err(RPCError::<TypeConfig>::from)?;
+        match codec::decode(&reply) {
+            Ok(Reply::Continue) => Ok(None),
+            Ok(Reply::Done(vote) | Reply::HigherVote(vote)) => {
+                Ok(Some(SnapshotResponse::new(vote)))
+            }
+            Ok(Reply::Rejected(reason)) => {
+                // `Unreachable` makes openraft back off before it retries.
+                Err(StreamingError::Unreachable(Unreachable::from_string(reason)))
+            }
+            Err(error) => Err(network_error(&error.to_string())),
+        }
+    }
+}
+
+fn network_error(message: &str) -> StreamingError<TypeConfig> {
+    StreamingError::Network(NetworkError::from_string(message))
+}
+
+fn export_error(error: ExportError) -> StreamingError<TypeConfig> {
+    if matches!(error, ExportError::Replaced) {
+        return network_error(&error.to_string());
+    }
+    // Failed to read the local state. openraft stops the member.
+    let source = openraft::impls::BoxedErrorSource::from_error(&error);
+    StreamingError::StorageError(StorageError::read_snapshot(None, source))
+}
+
+impl RaftNetworkV2<TypeConfig> for Client {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // Entries use `stream_append`, so this is a heartbeat.
+        let control = self.network.shared(self.target, Lane::Control);
+        // A heartbeat cannot overtake the previous one on the same connection. In a one-way
+        // partition, sending more would only keep the followers from electing a reachable leader.
+        if let Some(last) = self.pending_heartbeat
+            && last.sent.elapsed() < self.network.append_timeout
+            && control.response_count() == Some(last.response_count)
+        {
+            let reason = "previous heartbeat is still in flight";
+            return Err(RPCError::Network(NetworkError::from_string(reason)));
+        }
+        let sent = Instant::now();
+        // Set before awaiting, because the caller may drop this future before the deadline.
+        self.pending_heartbeat = control
+            .response_count()
+            .map(|response_count| PendingHeartbeat { sent, response_count });
+        let encode = |id| wire::encode_append(id, &request);
+        let reply = control.request(encode, sent + option.hard_ttl()).await?;
+        self.pending_heartbeat = None;
+        codec::decode(&reply).map_err(|error| malformed(&error))
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
+    {
+        if self.purpose == Purpose::Heartbeat {
+            return stream_append_sequential(self, input, option);
+        }
+        let metrics = self.network.dialer.counters.peers.get(self.target);
+        let (pipeline, timeout) = (self.exclusive.pipeline(), self.network.append_timeout);
+        let last_log_index = self.network.last_log_index.clone();
+        let responses =
+            AppendStream::new(pipeline, metrics, input, timeout, last_log_index).into_responses();
+        Box::pin(std::future::ready(Ok(responses)))
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(kind::VOTE, &request, option.hard_ttl()).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(kind::TRANSFER, &request, option.hard_ttl()).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: SnapshotOf<TypeConfig, SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let SnapshotData::Export(export) = snapshot.snapshot else {
+            let error = Unreachable::from_string("this snapshot cannot be sent");
+            return Err(StreamingError::Unreachable(error));
+        };
+        let begin = SnapshotBegin { vote, meta: snapshot.meta };
+        tokio::select! {
+            sent = self.send_snapshot(begin, export) => sent,
+            closed = cancel => Err(StreamingError::Closed(closed)),
+        }
+    }
+}

@@ -1,0 +1,586 @@
+//! Server side of peer connections: a handshake, then one request loop per connection.
+//!
+//! The number of connections is bounded, and each has handshake, frame and idle timeouts. Malformed
+//! input closes only its own connection.
+
+mod admission;
+mod history;
+pub(crate) mod snapshots;
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use openraft::{async_runtime::WatchReceiver, raft::AppendEntriesResponse};
+use parking_lot::{Mutex, RwLock};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf},
+    sync::{Semaphore, mpsc, oneshot},
+    time::{Instant, timeout},
+};
+use tripod_storage::{apply::StateMachine, codec};
+
+use crate::{
+    Config,
+    apply::snapshot::SnapshotDir,
+    error::ReadError,
+    fatal::Fatal,
+    lifecycle::Raft,
+    log::log_store::LogStore,
+    members::Members,
+    metrics::MeteredStream,
+    peer::{
+        info::{ClusterInfo, ClusterMember},
+        network::Network,
+        transport::{Lane, PeerIdentity, PeerStream},
+        wire::{
+            self, CallReply, ForwardReply, Frame, FrameReader, HELLO_BYTES, Hello, ReadIndexReply,
+            Status, Welcome, kind,
+        },
+    },
+    request::{
+        responses::Dest,
+        route::{Route, Routes},
+        shared_state::SharedState,
+    },
+    types::{Batch, LogId, NodeId, Peer, Vote, voters},
+};
+
+/// Maximum number of inbound peer connections. Each member of a seven-member cluster needs about
+/// 30.
+const CONNECTIONS_MAX: usize = 256;
+
+/// Maximum number of snapshot fetches served at once. Each pins compacted history until it
+/// finishes.
+const SNAPSHOT_FETCHES_MAX: usize = 2;
+
+/// Maximum number of URLs that a peer may advertise.
+const ADVERTISED_URLS_MAX: usize = 16;
+
+/// Handshake timeout.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for the remainder of a partially received frame.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Idle time after which a connection is closed. Clients reconnect well before that.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Maximum number of concurrent requests per connection.
+const REQUESTS_PER_CONNECTION_MAX: usize = 256;
+
+/// Maximum number of concurrent AppendEntries requests per connection.
+const APPENDS_MAX: usize = 64;
+
+/// Maximum request or response size of a generic call.
+pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
+
+/// Minimum interval between log messages about rejected peers.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Handles calls of one kind.
+pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
+
+/// Serves inbound peer connections.
+pub(crate) struct PeerServer {
+    pub(crate) cluster_id: u64,
+    pub(crate) node_id: NodeId,
+    pub(crate) raft: Raft,
+    pub(crate) shared: Arc<SharedState>,
+    pub(crate) routes: Routes,
+    pub(crate) handlers: RwLock<HashMap<u8, CallHandler>>,
+    /// Handlers for calls that any member serves, leader or not.
+    pub(crate) member_handlers: RwLock<HashMap<u8, CallHandler>>,
+    members: Members,
+    paused: Arc<AtomicBool>,
+    network: Network,
+    /// Set while this member is bootstrapping and has not yet verified that it never ran before.
+    is_new: AtomicBool,
+    fatal: Fatal,
+    /// Peer URLs of the initial cluster.
+    initial_peer_urls: Vec<String>,
+    /// See [`Config::expected_urls`].
+    expected_urls: Vec<String>,
+    /// Limits the handshakes that ask other members about an unknown peer.
+    lookups: Semaphore,
+    log: LogStore,
+    /// The last leader whose log was compared with this one. Locked during the comparison.
+    compared_leader: tokio::sync::Mutex<Option<Vote>>,
+    /// The members that were dropped when this member forced a new cluster. They may still have a
+    /// quorum, so they are treated as another cluster instead of being told to stop.
+    abandoned: BTreeSet<NodeId>,
+    snapshots: SnapshotDir,
+    /// Limits incoming snapshots to one at a time.
+    incoming: Semaphore,
+    state: Arc<RwLock<StateMachine>>,
+    connections: Arc<Semaphore>,
+    /// Limits concurrent snapshot fetches by peers.
+    fetches: Semaphore,
+    rejections: RejectionLog,
+}
+
+/// Rate-limited logging of rejected connections.
+#[derive(Default)]
+struct RejectionLog {
+    since_log: AtomicU64,
+    last_log: Mutex<Option<Instant>>,
+}
+
+impl RejectionLog {
+    fn record(&self, address: &str, reason: &dyn std::fmt::Display) {
+        let count = self.since_log.fetch_add(1, Ordering::Relaxed) + 1;
+        let now = Instant::now();
+        let mut last = self.last_log.lock();
+        if last.is_none_or(|last| now.duration_since(last) >= REJECTION_LOG_INTERVAL) {
+            *last = Some(now);
+            self.since_log.store(0, Ordering::Relaxed);
+            tracing::warn!(address, %reason, count, "rejected peer connection");
+        }
+    }
+}
+
+type Reader = FrameReader<ReadHalf<Box<dyn PeerStream>>>;
+type Writer = WriteHalf<Box<dyn PeerStream>>;
+
+impl PeerServer {
+    #[expect(clippy::too_many_arguments, reason = "called once, during startup")]
+    pub(crate) fn new(
+        config: &Config,
+        raft: Raft,
+        shared: Arc<SharedState>,
+        routes: Routes,
+        members: Members,
+        paused: Arc<AtomicBool>,
+        network: Network,
+        is_new: bool,
+        fatal: Fatal,
+        initial_peer_urls: Vec<String>,
+        log: LogStore,
+        snapshots: SnapshotDir,
+        state: Arc<RwLock<StateMachine>>,
+    ) -> Self {
+        let handlers = [(history::CALL_ENTRY_AT, history::handler(log.clone()))];
+        Self {
+            cluster_id: config.cluster_id,
+            node_id: config.node_id,
+            raft,
+            shared,
+            routes,
+            handlers: RwLock::new(handlers.into()),
+            member_handlers: RwLock::default(),
+            members,
+            paused,
+            network,
+            is_new: AtomicBool::new(is_new),
+            fatal,
+            initial_peer_urls,
+            expected_urls: config.expected_urls.clone(),
+            lookups: Semaphore::new(admission::LOOKUPS_MAX),
+            abandoned: log.abandoned(),
+            log,
+            compared_leader: tokio::sync::Mutex::default(),
+            snapshots,
+            incoming: Semaphore::new(1),
+            state,
+            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            fetches: Semaphore::new(SNAPSHOT_FETCHES_MAX),
+            rejections: RejectionLog::default(),
+        }
+    }
+
+    /// Serves one connection until it closes.
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        stream: Box<dyn PeerStream>,
+        identity: PeerIdentity,
+    ) {
+        let Ok(_permit) = self.connections.clone().try_acquire_owned() else {
+            self.reject(&identity, &"too many peer connections");
+            return;
+        };
+        if let Err(error) = self.serve_admitted(stream, &identity).await {
+            self.reject(&identity, &error);
+        }
+    }
+
+    fn reject(&self, identity: &PeerIdentity, reason: &dyn std::fmt::Display) {
+        self.shared.counters.peers_rejected.fetch_add(1, Ordering::Relaxed);
+        self.rejections.record(&identity.address, reason);
+    }
+
+    async fn serve_admitted(
+        self: &Arc<Self>,
+        mut stream: Box<dyn PeerStream>,
+        identity: &PeerIdentity,
+    ) -> io::Result<()> {
+        let hello = timeout(HELLO_TIMEOUT, self.handshake(&mut stream, identity))
+            .await
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "handshake timed out"))??;
+        tracing::debug!(from = hello.from, lane = ?hello.lane, address = identity.address, "peer connected");
+        if hello.lane == Lane::Control {
+            // The peer is up, so stop backing off from it.
+            self.network.addresses().reset_backoff(hello.from);
+            let _ = self.raft.trigger().reset_backoff([hello.from]).await;
+        }
+        let peer = self.shared.counters.peers.get(hello.from);
+        peer.record_versions(hello.versions);
+        let stream = MeteredStream::wrap(stream, peer);
+        let (reader, writer) = tokio::io::split(stream);
+        let reader = FrameReader::new(reader);
+        match hello.lane {
+            Lane::Append => self.serve_append(hello.from, reader, writer).await,
+            Lane::Control | Lane::Forward => self.serve_requests(hello.from, reader, writer).await,
+            Lane::Snapshot => self.serve_snapshots(reader, writer).await,
+            Lane::Info => self.serve_info(writer).await,
+            Lane::FetchSnapshot => self.serve_fetch(hello.from, writer).await,
+        }
+    }
+
+    /// Performs the server side of the handshake. Fails if the peer is rejected.
+    async fn handshake(
+        &self,
+        stream: &mut Box<dyn PeerStream>,
+        identity: &PeerIdentity,
+    ) -> io::Result<Hello> {
+        let mut bytes = [0; HELLO_BYTES];
+        stream.read_exact(&mut bytes).await?;
+        let hello = Hello::decode(&bytes)?;
+        let is_for_us = hello.cluster_id == self.cluster_id && hello.to == self.node_id;
+        // A removed member has no URLs to check against, but must still learn of its removal.
+        let was_removed =
+            is_for_us && hello.lane != Lane::Info && self.shared.is_removed(hello.from);
+        if let Some(certificate) = &identity.certificate
+            && !was_removed
+            && !self.is_member(certificate.as_ref(), &hello).await
+        {
+            // Send no response, so that an untrusted peer learns nothing about the cluster.
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                format!("certificate does not match any peer URL host of member {:x}", hello.from),
+            ));
+        }
+        let versions = self.shared.queues.versions.range();
+        let status = if versions.negotiate(hello.versions).is_none() {
+            Status::WrongVersion
+        } else if hello.lane == Lane::Info {
+            // A joining member has no IDs yet.
+            Status::Accepted
+        } else if hello.cluster_id != self.cluster_id || self.abandoned.contains(&hello.from) {
+            Status::WrongCluster
+        } else if hello.to != self.node_id {
+            Status::WrongMember
+        } else if was_removed {
+            Status::Removed
+        } else {
+            Status::Accepted
+        };
+        stream.write_all(&Welcome { versions, status, id: self.node_id }.encode()).await?;
+        stream.flush().await?;
+        if status == Status::Accepted {
+            return Ok(hello);
+        }
+        Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("member {:x} of cluster {:x}: {status:?}", hello.from, hello.cluster_id),
+        ))
+    }
+
+    /// Sends the cluster information, which is the only message on this lane.
+    async fn serve_info(&self, mut writer: Writer) -> io::Result<()> {
+        let info = self.info();
+        send(&mut writer, &reply_frame(0, &info)?).await
+    }
+
+    fn info(&self) -> ClusterInfo {
+        let metrics = self.raft.metrics();
+        let membership = metrics.borrow_watched().membership_config.clone();
+        let membership = membership.membership();
+        let voters = voters(membership);
+        let state = self.state.read();
+        let member = |(id, peer): (&NodeId, &Peer)| {
+            let name = state.member_attributes(*id).map(|attributes| attributes.name.clone());
+            let member = ClusterMember {
+                name: name.unwrap_or_default(),
+                peer_urls: peer.peer_urls.clone(),
+                is_learner: !voters.contains(id),
+            };
+            (*id, member)
+        };
+        ClusterInfo {
+            cluster_id: self.cluster_id,
+            members: membership.nodes().map(member).collect(),
+            removed: self.shared.removed(),
+        }
+    }
+
+    /// Serves AppendEntries requests in order. Pipelined requests that arrive during a write share
+    /// its fsync.
+    async fn serve_append(
+        self: &Arc<Self>,
+        from: NodeId,
+        mut reader: Reader,
+        mut writer: Writer,
+    ) -> io::Result<()> {
+        let mut in_flight = FuturesOrdered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(reply) = in_flight.next() => {
+                    let reply: Option<BytesMut> = reply?;
+                    let Some(bytes) = reply else { return Ok(()) };
+                    send(&mut writer, &bytes).await?;
+                }
+                frame = next_frame(&mut reader), if in_flight.len() < APPENDS_MAX => {
+                    let Some(frame) = frame? else { return Ok(()) };
+                    if frame.kind != kind::APPEND {
+                        return Err(unexpected(frame.kind));
+                    }
+                    in_flight.push_back(self.append(from, frame));
+                }
+            }
+        }
+    }
+
+    /// Handles an AppendEntries request or heartbeat. Returns `None` if Raft has stopped.
+    async fn append(self: &Arc<Self>, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
+        let request = wire::decode_append(frame.body)?;
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let log_ids = [request.prev_log_id, last, request.leader_commit];
+        if !self.check_history(request.vote, log_ids).await {
+            return Ok(None);
+        }
+        let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
+        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+            self.shared.counters.peers.get(from).record_leader_contact();
+        }
+        reply_frame(frame.id, &reply).map(Some)
+    }
+
+    /// Serves small requests concurrently and responds in any order.
+    async fn serve_requests(
+        self: &Arc<Self>,
+        from: NodeId,
+        mut reader: Reader,
+        mut writer: Writer,
+    ) -> io::Result<()> {
+        let (replies, mut queue) = mpsc::channel::<BytesMut>(REQUESTS_PER_CONNECTION_MAX);
+        let writing = async move {
+            while let Some(bytes) = queue.recv().await {
+                send(&mut writer, &bytes).await?;
+            }
+            Ok(())
+        };
+        let (error_tx, mut error_rx) = mpsc::channel(1);
+        let reading = async {
+            let slots = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
+            while let Some(frame) = next_frame(&mut reader).await? {
+                if self.shared.is_removed(from) {
+                    // The peer learns of its removal when it reconnects.
+                    return Ok(());
+                }
+                let slot = slots.clone().acquire_owned().await.expect("never closed");
+                let (server, replies, error_tx) = (self.clone(), replies.clone(), error_tx.clone());
+                tokio::spawn(async move {
+                    match server.handle(from, frame).await {
+                        Ok(Some(bytes)) => {
+                            // The connection may have closed.
+                            let _ = replies.send(bytes).await;
+                        }
+                        Ok(None) => {}
+                        Err(error) => {
+                            // The first error closes the connection.
+                            let _ = error_tx.try_send(error);
+                        }
+                    }
+                    drop(slot);
+                });
+            }
+            Ok(())
+        };
+        tokio::select! {
+            result = writing => result,
+            result = reading => result,
+            Some(error) = error_rx.recv() => Err(error),
+        }
+    }
+
+    /// Records the URLs that member `id` advertises.
+    fn record_advertised_urls(&self, id: NodeId, urls: Vec<String>) {
+        if urls.is_empty() || urls.len() > ADVERTISED_URLS_MAX {
+            return;
+        }
+        let advertised = urls.join(",");
+        if self.network.addresses().set_advertised(id, urls) {
+            tracing::warn!(
+                member_id = format!("{id:x}"),
+                urls = advertised,
+                "a member has moved: using its advertised URLs for now; update the \
+                 membership with 'member update'"
+            );
+        }
+    }
+
+    /// Handles one small request. Returns `None` if Raft has stopped.
+    async fn handle(self: &Arc<Self>, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
+        if frame.kind == kind::APPEND {
+            return self.append(from, frame).await;
+        }
+        let (id, body) = (frame.id, frame.body);
+        let reply = match frame.kind {
+            kind::VOTE | kind::PRE_VOTE => {
+                let request = wire::decode_vote(&body)?;
+                self.check_candidate(from, request.last_log_id).await?;
+                let response = match frame.kind {
+                    kind::VOTE => self.raft.vote(request).await,
+                    _ => self.raft.pre_vote(request).await,
+                };
+                let Ok(reply) = response else { return Ok(None) };
+                reply_frame(id, &reply)?
+            }
+            kind::TRANSFER => {
+                match self.raft.handle_transfer_leader(wire::decode_transfer(&body)?).await {
+                    Ok(reply) => reply_frame(id, &reply)?,
+                    Err(_) => return Ok(None),
+                }
+            }
+            kind::FORWARD => reply_frame(id, &self.handle_forward(body).await)?,
+            kind::READ_INDEX => reply_frame(id, &self.read_index().await)?,
+            kind::CALL => reply_frame(id, &self.handle_leader_call(body).await)?,
+            kind::CALL_MEMBER => {
+                reply_frame(id, &dispatch_call(&self.member_handlers, body).await)?
+            }
+            kind::MEMBER => reply_frame(id, &self.members.change_locally(decode(&body)?).await)?,
+            kind::PROBE => {
+                // Older builds send an empty body.
+                if !body.is_empty() {
+                    self.record_advertised_urls(from, decode(&body)?);
+                }
+                wire::encode_frame(kind::REPLY, id, &[])?
+            }
+            other => return Err(unexpected(other)),
+        };
+        Ok(Some(reply))
+    }
+
+    /// Prevents a member that has lost its data from voting.
+    ///
+    /// With an empty log it would grant any vote, and could elect a leader that lacks acknowledged
+    /// writes. It therefore first checks whether the candidate's cluster has seen it run.
+    async fn check_candidate(&self, candidate: NodeId, last: Option<LogId>) -> io::Result<()> {
+        // Entry 0 is the initial membership.
+        if !self.is_new.load(Ordering::SeqCst) || last.is_none_or(|last| last.index == 0) {
+            return Ok(());
+        }
+        if self.raft.metrics().borrow_watched().last_log_index.is_some_and(|index| index > 0) {
+            // This member has already received entries from the cluster.
+            self.is_new.store(false, Ordering::SeqCst);
+            return Ok(());
+        }
+        let info = self.network.fetch_info(candidate).await?;
+        if info.members.get(&self.node_id).is_some_and(|member| !member.name.is_empty()) {
+            let message = format!(
+                "member {id:x} has already been bootstrapped but its data is missing: \
+                 restore the data directory, or remove the member with 'member remove \
+                 {id:x}' and add it again",
+                id = self.node_id
+            );
+            self.fatal.report_message(&message);
+            return Err(io::Error::other(message));
+        }
+        self.is_new.store(false, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Proposes a forwarded batch if this member is the leader.
+    async fn handle_forward(&self, body: Bytes) -> ForwardReply {
+        if *self.routes.borrow() != Route::Local || self.paused.load(Ordering::SeqCst) {
+            return ForwardReply::NotLeader;
+        }
+        // Decode first, so that an invalid batch never enters the log.
+        let Ok(commands) = Batch::from_bytes(body.clone()).take_commands() else {
+            return ForwardReply::Invalid;
+        };
+        match self.shared.queues.forward(Batch::decoded(body, commands)) {
+            Some(reply) => reply.await.unwrap_or(ForwardReply::Stopped),
+            None => ForwardReply::Stopped,
+        }
+    }
+
+    /// Serves a peer's ReadIndex request, batched with local reads.
+    async fn read_index(&self) -> ReadIndexReply {
+        if *self.routes.borrow() != Route::Local {
+            return ReadIndexReply::NotLeader;
+        }
+        let (sender, receiver) = oneshot::channel();
+        if let Err(error) = self.shared.queues.read(Dest::Remote(sender)) {
+            return Err(error).into();
+        }
+        receiver.await.unwrap_or(Err(ReadError::Stopped)).into()
+    }
+
+    /// Handles a generic call if this member is the leader.
+    pub(crate) async fn handle_leader_call(&self, body: Bytes) -> CallReply {
+        if *self.routes.borrow() != Route::Local {
+            return CallReply::NotLeader;
+        }
+        dispatch_call(&self.handlers, body).await
+    }
+}
+
+/// Dispatches a call to the handler for its kind.
+async fn dispatch_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes) -> CallReply {
+    let Some(&kind) = body.first() else { return CallReply::UnknownKind };
+    if body.len() > CALL_BYTES_MAX {
+        return CallReply::TooLarge;
+    }
+    let Some(handler) = handlers.read().get(&kind).cloned() else {
+        return CallReply::UnknownKind;
+    };
+    let response = handler(body.slice(1..)).await;
+    if response.len() > CALL_BYTES_MAX {
+        return CallReply::TooLarge;
+    }
+    CallReply::Response(response)
+}
+
+/// Reads the next frame, enforcing the idle and frame timeouts.
+async fn next_frame(reader: &mut Reader) -> io::Result<Option<Frame>> {
+    let limit = if reader.has_partial_frame() { FRAME_TIMEOUT } else { IDLE_TIMEOUT };
+    match timeout(limit, reader.next()).await {
+        Ok(frame) => frame,
+        Err(_) if reader.has_partial_frame() => {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "timed out reading a partial frame"))
+        }
+        Err(_) => Ok(None),
+    }
+}
+
+/// Writes a frame, with a deadline for peers that do not read.
+async fn send(writer: &mut Writer, bytes: &[u8]) -> io::Result<()> {
+    let write = async {
+        writer.write_all(bytes).await?;
+        writer.flush().await
+    };
+    timeout(FRAME_TIMEOUT, write).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+}
+
+fn decode<T: DeserializeOwned>(body: &Bytes) -> io::Result<T> {
+    codec::decode(body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+fn reply_frame<T: Serialize>(id: u64, reply: &T) -> io::Result<BytesMut> {
+    Ok(wire::encode_frame(kind::REPLY, id, &[&codec::encode(reply)])?)
+}
+
+fn unexpected(kind: u8) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("unexpected message kind {kind}"))
+}

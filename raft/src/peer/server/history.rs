@@ -1,0 +1,195 @@
+//! Stops a follower whose committed entries are not in its leader's log.
+//!
+//! Raft rules this out (Leader Completeness, section 5.4), so openraft never compares committed
+//! entries. It happens when a data directory goes back in time: that member forgets the entries and
+//! votes that it acknowledged, and can help elect a leader that lacks them.
+//!
+//! Two checks run before openraft sees a request:
+//! - the log IDs in the request must fit into one log with the last committed entry;
+//! - a new leader is asked for its entry at that index. A forgotten vote can give two leaders the
+//!   same term, and their entries then have equal IDs but different contents.
+//!
+//! Not detected: a leader that has purged that index. Its snapshot replaces this member's history,
+//! so the members still converge.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+use tripod_storage::codec;
+
+use super::{CallHandler, PeerServer};
+use crate::{
+    fatal::{Divergence, Failure},
+    log::log_store::LogStore,
+    peer::{
+        transport::Lane,
+        wire::{self, CallReply, kind},
+    },
+    types::{LogId, NodeId, Payload, Vote},
+};
+
+/// The kind of the leader call that returns an [`EntryAt`]. Applications use lower numbers.
+pub(super) const CALL_ENTRY_AT: u8 = u8::MAX;
+/// How long a new leader's requests wait for the comparison, which then continues without them. A
+/// follower that cannot dial its leader must still replicate.
+const HOLD_MAX: Duration = Duration::from_millis(250);
+/// How long the comparison is retried.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between its attempts.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// What a log has at one index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum EntryAt {
+    /// The entry is purged or unreadable.
+    Unknown,
+    /// The log ends earlier.
+    Missing,
+    /// The entry's term, and the ID of its batch if it has one.
+    Found { term: u64, batch: Option<(NodeId, u64, u64)> },
+}
+
+fn entry_at(log: &LogStore, index: u64) -> EntryAt {
+    if log.last_log_id().is_none_or(|last| last.index < index) {
+        return EntryAt::Missing;
+    }
+    let Ok(Some(entry)) = log.entry(index) else { return EntryAt::Unknown };
+    let batch = match &entry.payload {
+        Payload::Normal(batch) => batch.id().map(|id| (id.node, id.incarnation, id.sequence)),
+        _ => None,
+    };
+    EntryAt::Found { term: entry.log_id.leader_id.term, batch }
+}
+
+/// Returns the leader's side of the comparison.
+pub(super) fn handler(log: LogStore) -> CallHandler {
+    Arc::new(move |request| {
+        let entry = codec::decode(&request).map_or(EntryAt::Unknown, |index| entry_at(&log, index));
+        Box::pin(std::future::ready(Bytes::from(codec::encode(&entry))))
+    })
+}
+
+/// Returns whether no log can contain both entries. Terms never decrease along a log.
+fn are_incompatible(a: LogId, b: LogId) -> bool {
+    let terms = a.leader_id.term.cmp(&b.leader_id.term);
+    terms.is_ne() && terms != a.index.cmp(&b.index)
+}
+
+/// Returns whether the leader's entry at the index of `committed` differs from it. `local` is the
+/// content of that entry.
+fn differs(committed: LogId, local: EntryAt, leader: EntryAt) -> bool {
+    let has_term =
+        |entry| matches!(entry, EntryAt::Found { term, .. } if term == committed.leader_id.term);
+    match leader {
+        EntryAt::Unknown => false,
+        _ => !has_term(leader) || has_term(local) && local != leader,
+    }
+}
+
+impl PeerServer {
+    /// Returns whether a request may go to openraft. `log_ids` are from the log of the leader that
+    /// `vote` names. If they may not, the member has been stopped.
+    pub(super) async fn check_history(
+        self: &Arc<Self>,
+        vote: Vote,
+        log_ids: [Option<LogId>; 3],
+    ) -> bool {
+        let (local_vote, committed) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.vote, metrics.local_committed)
+        };
+        // A deposed leader may lack entries, and openraft rejects its requests.
+        let is_current = |committed: &LogId| {
+            vote >= local_vote && vote.leader_id.term >= committed.leader_id.term
+        };
+        let Some(committed) = committed.filter(is_current) else { return true };
+        if log_ids.into_iter().flatten().any(|log_id| are_incompatible(log_id, committed)) {
+            self.stop_diverged(vote, committed);
+            return false;
+        }
+        let mut compared = self.compared_leader.lock().await;
+        if compared.replace(vote) != Some(vote) {
+            let comparison = tokio::spawn(Arc::clone(self).compare_with_leader(vote, committed));
+            let _ = timeout(HOLD_MAX, comparison).await;
+        }
+        !self.fatal.has_failed()
+    }
+
+    async fn compare_with_leader(self: Arc<Self>, vote: Vote, committed: LogId) {
+        let (leader, deadline) = (vote.leader_id.voted_for, Instant::now() + COMPARISON_TIMEOUT);
+        let local = entry_at(&self.log, committed.index);
+        let index = codec::encode(&committed.index);
+        let request = |id| wire::encode_frame(kind::CALL, id, &[&[CALL_ENTRY_AT], &index]);
+        while Instant::now() < deadline {
+            let reply = self.network.shared(leader, Lane::Control).request(request, deadline).await;
+            match reply.ok().and_then(|reply| codec::decode(&reply).ok()) {
+                Some(CallReply::Response(entry)) => {
+                    if differs(committed, local, codec::decode(&entry).unwrap_or(EntryAt::Unknown))
+                    {
+                        self.stop_diverged(vote, committed);
+                    }
+                    return;
+                }
+                // A new leader sends entries just before it accepts calls.
+                None | Some(CallReply::NotLeader) => sleep(RETRY_BACKOFF).await,
+                // The leader is stopping, or its build does not have this call.
+                Some(_) => return,
+            }
+        }
+    }
+
+    fn stop_diverged(&self, vote: Vote, committed: LogId) {
+        let divergence = Divergence {
+            member_id: self.node_id,
+            committed: committed.into(),
+            leader_id: vote.leader_id.voted_for,
+            leader_term: vote.leader_id.term,
+        };
+        // After a restart, the leader might replace the data with a snapshot before any comparison.
+        if let Err(error) = self.log.set_divergence(Some(divergence)) {
+            tracing::error!(%error, "failed to record the diverged history in the log");
+        }
+        self.fatal.report_failure(&Failure::Diverged(divergence));
+        self.shared.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::log_id;
+
+    #[test]
+    fn entries_are_incompatible_exactly_if_no_log_has_both() {
+        // Every log of three entries with terms from 1 to 3.
+        let logs = (0..27).map(|code| [code / 9 + 1, code / 3 % 3 + 1, code % 3 + 1]);
+        let logs: Vec<[u64; 3]> = logs.filter(|terms| terms.is_sorted()).collect();
+        let entries = || (0..3u8).flat_map(|index| (1..=3).map(move |term| (term, index)));
+        for (a, b) in entries().flat_map(|a| entries().map(move |b| (a, b))) {
+            let has = |log: &[u64; 3], (term, index): (u64, u8)| log[usize::from(index)] == term;
+            let expected = !logs.iter().any(|log| has(log, a) && has(log, b));
+            let found = are_incompatible(log_id(a.0, a.1.into()), log_id(b.0, b.1.into()));
+            assert_eq!(found, expected, "{a:?} and {b:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_known_difference_counts() {
+        let entry = |term, sequence| EntryAt::Found { term, batch: Some((1, 1, sequence)) };
+        for (name, local, leader, expected) in [
+            ("the same entry", entry(2, 1), entry(2, 1), false),
+            ("another batch", entry(2, 1), entry(2, 2), true),
+            ("another term", EntryAt::Unknown, entry(3, 1), true),
+            ("a shorter log", entry(2, 1), EntryAt::Missing, true),
+            ("purged on the leader", entry(2, 1), EntryAt::Unknown, false),
+            ("purged here", EntryAt::Unknown, entry(2, 1), false),
+            ("not yet overwritten here", entry(1, 1), entry(2, 2), false),
+        ] {
+            assert_eq!(differs(log_id(2, 9), local, leader), expected, "{name}");
+        }
+    }
+}

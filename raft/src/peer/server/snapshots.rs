@@ -1,0 +1,223 @@
+//! Serves snapshots to peers, and receives them from the leader or from a member in the same
+//! center.
+
+use std::{io, sync::Arc};
+
+use openraft::async_runtime::WatchReceiver;
+use tokio::{
+    io::AsyncRead,
+    time::{Instant, timeout},
+};
+use tripod_storage::snapshot::Header;
+
+use super::{
+    FRAME_TIMEOUT, PeerServer, Reader, Writer, decode, next_frame, reply_frame, send, unexpected,
+};
+use crate::{
+    apply::{
+        applied::AppliedState,
+        snapshot::{self, Incoming, Outgoing, Received, Reply, SnapshotBegin, SnapshotDir},
+        state_machine::SnapshotData,
+    },
+    peer::{
+        transport::Lane,
+        wire::{self, Frame, FrameReader, kind},
+    },
+    types::{NodeId, SnapshotMeta},
+};
+
+/// Verifies and writes a snapshot chunk, or a part of one, off the consensus thread.
+async fn write_chunk(
+    snapshots: &SnapshotDir,
+    mut incoming: Incoming,
+    frame: Frame,
+) -> io::Result<Incoming> {
+    let written = snapshots.run_blocking(move || {
+        match frame.kind {
+            kind::SNAPSHOT_PART => incoming.write_part(&frame.body),
+            _ => incoming.write_chunk(&frame.body),
+        }
+        .map(|()| incoming)
+    });
+    written.await?.map_err(io::Error::other)
+}
+
+/// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection.
+pub(crate) async fn download_snapshot(
+    snapshots: &SnapshotDir,
+    frames: &mut FrameReader<impl AsyncRead + Unpin>,
+) -> io::Result<(Received, Header)> {
+    let dir = snapshots.clone();
+    let incoming = snapshots.run_blocking(move || dir.receive()).await?;
+    let mut incoming = incoming.map_err(io::Error::other)?;
+    loop {
+        let frame = timeout(FRAME_TIMEOUT, frames.next()).await??;
+        let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+        match frame.kind {
+            kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
+                incoming = write_chunk(snapshots, incoming, frame).await?;
+            }
+            kind::SNAPSHOT_END => break,
+            other => return Err(unexpected(other)),
+        }
+    }
+    let completed = snapshots.run_blocking(move || incoming.complete()).await?;
+    completed.map_err(io::Error::other)
+}
+
+impl PeerServer {
+    /// Sends a snapshot of the applied state. Only cluster members may fetch it.
+    pub(super) async fn serve_fetch(&self, to: NodeId, mut writer: Writer) -> io::Result<()> {
+        let is_member = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.membership().get_node(&to).is_some()
+        };
+        if !is_member {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "not a cluster member"));
+        }
+        let Ok(_permit) = self.fetches.try_acquire() else {
+            return Err(io::Error::other("too many concurrent snapshot fetches"));
+        };
+        tracing::info!(to, "serving snapshot to peer");
+        let dir = self.snapshots.clone();
+        let mut outgoing = Box::new(Outgoing::new(dir, self.state.clone()));
+        let transfer = outgoing.start_transfer();
+        for id in 0.. {
+            let (remaining, chunk) = outgoing.next().await.map_err(io::Error::other)?;
+            outgoing = remaining;
+            let Some(chunk) = chunk else { break };
+            for (kind, body) in wire::chunk_frames(&chunk) {
+                send(&mut writer, &wire::encode_frame(kind, id, &[body])?).await?;
+            }
+        }
+        send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_END, 0, &[])?).await?;
+        transfer.complete(Instant::now());
+        Ok(())
+    }
+
+    /// Receives snapshots from the leader, one at a time.
+    pub(super) async fn serve_snapshots(
+        self: &Arc<Self>,
+        mut reader: Reader,
+        mut writer: Writer,
+    ) -> io::Result<()> {
+        while let Some(frame) = next_frame(&mut reader).await? {
+            if frame.kind != kind::SNAPSHOT_BEGIN {
+                return Err(unexpected(frame.kind));
+            }
+            let begin: SnapshotBegin = decode(&frame.body)?;
+            wire::check_bounds(Some(&begin.vote), [begin.meta.last_log_id])?;
+            if !self.check_history(begin.vote, [begin.meta.last_log_id, None, None]).await {
+                return Ok(());
+            }
+            let Ok(_permit) = self.incoming.try_acquire() else {
+                let busy = Reply::Rejected("another snapshot is being received".into());
+                send(&mut writer, &reply_frame(frame.id, &busy)?).await?;
+                continue;
+            };
+            self.receive_snapshot(begin, frame.id, &mut reader, &mut writer).await?;
+        }
+        Ok(())
+    }
+
+    /// If the leader is in another center, fetches the snapshot from a member in this center
+    /// instead. Returns `None` if none of them is as recent as the leader's snapshot.
+    async fn fetch_nearby(&self, begin: &SnapshotBegin) -> Option<(Received, SnapshotMeta)> {
+        let members = begin.meta.last_membership.membership();
+        let center = &members.get_node(&self.node_id)?.center;
+        let leader = members.get_node(&begin.vote.leader_id.voted_for)?;
+        if center.is_empty() || leader.center == *center {
+            return None;
+        }
+        let nearby = members
+            .nodes()
+            .filter(|(id, peer)| **id != self.node_id && peer.center == *center)
+            .map(|(id, _)| *id);
+        for id in nearby {
+            let download = async {
+                let mut frames = self.network.dialer().open_stream(id, Lane::FetchSnapshot).await?;
+                let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
+                let applied = AppliedState::from_last_applied(header.last_applied.as_ref());
+                let meta = applied.map_err(io::Error::other)?.meta();
+                if meta.last_log_id < begin.meta.last_log_id {
+                    return Err(io::Error::other("peer is behind the leader's snapshot"));
+                }
+                // Entries from a later term cannot be installed under this leader's vote.
+                if meta
+                    .last_log_id
+                    .is_some_and(|last| last.leader_id.term > begin.vote.leader_id.term)
+                {
+                    return Err(io::Error::other("peer already follows a newer leader"));
+                }
+                Ok((received, meta))
+            };
+            match download.await {
+                Ok(fetched) => {
+                    tracing::info!(member = id, "fetched snapshot from a member in this center");
+                    return Some(fetched);
+                }
+                Err(error) => {
+                    tracing::info!(member = id, %error, "failed to fetch snapshot from same-center peer");
+                }
+            }
+        }
+        None
+    }
+
+    /// Receives and installs one snapshot. A disk error or invalid data fails the transfer and
+    /// closes the connection.
+    async fn receive_snapshot(
+        &self,
+        begin: SnapshotBegin,
+        first_id: u64,
+        reader: &mut Reader,
+        writer: &mut Writer,
+    ) -> io::Result<()> {
+        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
+        let Ok(local_vote) = vote else { return Ok(()) };
+        if begin.vote < local_vote {
+            return send(writer, &reply_frame(first_id, &Reply::HigherVote(local_vote))?).await;
+        }
+        if let Some((received, meta)) = self.fetch_nearby(&begin).await {
+            let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(received) };
+            let done = self.raft.install_full_snapshot(begin.vote, snapshot).await;
+            let Ok(done) = done else { return Ok(()) };
+            return send(writer, &reply_frame(first_id, &Reply::Done(done.vote))?).await;
+        }
+        tracing::info!(log_id = ?begin.meta.last_log_id, "receiving snapshot");
+        let dir = self.snapshots.clone();
+        let incoming = self.snapshots.run_blocking(move || dir.receive()).await?;
+        let mut incoming = incoming.map_err(io::Error::other)?;
+        send(writer, &reply_frame(first_id, &Reply::Continue)?).await?;
+        loop {
+            let frame = timeout(FRAME_TIMEOUT, next_frame(reader)).await.map_err(|_| {
+                io::Error::new(io::ErrorKind::TimedOut, "timed out receiving snapshot")
+            })??;
+            let Some(frame) = frame else { return Ok(()) };
+            match frame.kind {
+                kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
+                    let reply = reply_frame(frame.id, &Reply::Continue)?;
+                    incoming = write_chunk(&self.snapshots, incoming, frame).await?;
+                    send(writer, &reply).await?;
+                }
+                kind::SNAPSHOT_END => {
+                    let completed =
+                        self.snapshots.run_blocking(move || incoming.complete()).await?;
+                    let (received, header) = completed.map_err(io::Error::other)?;
+                    if !snapshot::matches_meta(&header, &begin.meta) {
+                        return Err(io::Error::other(
+                            "snapshot does not match the announced log position",
+                        ));
+                    }
+                    let data = SnapshotData::Received(received);
+                    let snapshot = openraft::Snapshot { meta: begin.meta, snapshot: data };
+                    let done = self.raft.install_full_snapshot(begin.vote, snapshot).await;
+                    let Ok(done) = done else { return Ok(()) };
+                    return send(writer, &reply_frame(frame.id, &Reply::Done(done.vote))?).await;
+                }
+                other => return Err(unexpected(other)),
+            }
+        }
+    }
+}
