@@ -183,7 +183,7 @@ impl Client {
                 Err(WatchError::Stopped) => return Err(Error::Stopped),
                 Err(WatchError::Rejected(reason)) => {
                     tracing::warn!(
-                        reason,
+                        ?reason,
                         "failed to watch predecessor key in lock or election queue"
                     );
                     return Err(Error::TooManyRequests);

@@ -127,7 +127,7 @@ async fn next(
             Err(WatchError::Compacted { .. }) => *watcher = None,
             Err(WatchError::Stopped) => return Err(Error::Stopped),
             Err(WatchError::Rejected(reason)) => {
-                tracing::warn!(reason, "watch was rejected; relisting");
+                tracing::warn!(?reason, "watch was rejected; relisting");
                 // The list either returns the actual error, or succeeds if permissions have
                 // changed.
                 *watcher = None;

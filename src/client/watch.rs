@@ -3,6 +3,7 @@
 
 pub mod dispatcher;
 pub mod mailbox;
+mod rejection;
 pub mod session;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use tripod_storage::{Revision, command::Event};
 use super::{Client, prefix_end};
 use session::{Message, Session};
 
+pub use rejection::WatchRejection;
 pub use session::WatchRequest;
 
 /// Interval between progress notifications for idle [`Watcher`]s that request them.
@@ -34,8 +36,8 @@ pub enum WatchError {
         compact_revision: Revision,
     },
     /// The watch request was rejected.
-    #[error("{0}")]
-    Rejected(String),
+    #[error("{}", .0.encode())]
+    Rejected(WatchRejection),
     /// The member stopped.
     #[error("the member has stopped")]
     Stopped,
@@ -110,7 +112,7 @@ impl Watcher {
             match message {
                 Message::Created { .. } => {}
                 Message::Rejected { reason, .. } => {
-                    return Err(WatchError::Rejected(reason.into()));
+                    return Err(WatchError::Rejected(reason));
                 }
                 Message::Canceled { compact_revision, .. } => {
                     return Err(WatchError::Compacted { compact_revision });

@@ -28,6 +28,7 @@ use tripod_storage::{
 
 use super::{
     super::{AccessPolicy, Error},
+    WatchRejection,
     dispatcher::{Dispatcher, Filters, WatchOptions, WatcherKey},
     mailbox::{Delivery, DirectSender, Mailbox, MailboxItem, SharedEvent, SharedEvents},
 };
@@ -76,8 +77,8 @@ pub enum Message {
     Rejected {
         /// Current revision.
         revision: Revision,
-        /// The cancel reason, as etcd words it.
-        reason: &'static str,
+        /// The cancel reason.
+        reason: WatchRejection,
     },
     /// The watcher was canceled by the client or by a compaction.
     Canceled {
@@ -229,11 +230,15 @@ impl Session {
             (state.revision(), state.compact_revision(), permitted)
         };
         if let Err(rejected) = permitted {
-            let reason = denial_reason(&rejected);
+            let reason = WatchRejection::denied(&rejected);
             return self.enqueue(Message::Rejected { revision, reason });
         }
         if let Err(error) = self.policy.check(&self.caller, &access, &|_, _| false) {
-            let reason = if error == Error::Reserved { RESERVED_REASON } else { ROLE_REASON };
+            let reason = if error == Error::Reserved {
+                WatchRejection::Reserved
+            } else {
+                WatchRejection::Role
+            };
             return self.enqueue(Message::Rejected { revision, reason });
         }
         let range = match watch_range(&request) {
@@ -241,18 +246,18 @@ impl Session {
             Err(reason) => return self.enqueue(Message::Rejected { revision, reason }),
         };
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
-            let reason = "mvcc: duplicate watch ID provided on the WatchStream";
+            let reason = WatchRejection::DuplicateId;
             return self.enqueue(Message::Rejected { revision, reason });
         }
         if self.watchers.len() >= WATCHERS_PER_STREAM_MAX {
-            let reason = "etcdserver: too many requests";
+            let reason = WatchRejection::TooManyWatchers;
             return self.enqueue(Message::Rejected { revision, reason });
         }
         let bytes = request.key.len() + request.range_end.len();
         let total = &self.dispatcher.counts().key_bytes;
         if total.fetch_add(bytes, Ordering::Relaxed) + bytes > KEYS_BYTES_MAX {
             total.fetch_sub(bytes, Ordering::Relaxed);
-            let reason = "etcdserver: too many requests";
+            let reason = WatchRejection::TooManyWatchers;
             return self.enqueue(Message::Rejected { revision, reason });
         }
         let watch_id = self.choose_id(request.watch_id);
@@ -531,38 +536,15 @@ impl Drop for Session {
 }
 
 /// Returns the request's key range, or etcd's reason for rejecting it.
-fn watch_range(request: &WatchRequest) -> Result<KeyRange, &'static str> {
+fn watch_range(request: &WatchRequest) -> Result<KeyRange, WatchRejection> {
     if request.start_revision < 0 {
-        return Err("mvcc: required revision has been compacted");
+        return Err(WatchRejection::NegativeRevision);
     }
     let open = request.range_end.as_ref() == b"\0";
     if !open && !request.range_end.is_empty() && request.range_end <= request.key {
-        return Err("mvcc: watcher range is empty");
+        return Err(WatchRejection::EmptyRange);
     }
     Ok(KeyRange { key: request.key.clone(), end: request.range_end.clone() })
-}
-
-/// The cancel reason for [`Error::Reserved`], formatted like a grpc-go error.
-const RESERVED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: the range \
- contains Kubernetes secrets; use kubectl, or authenticate with a client certificate or as \
- a user";
-/// The cancel reason for [`Error::Role`].
-const ROLE_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: a watch \
- requires a client certificate with the viewer role, or with the operator role if the range overlaps /registry/";
-
-fn denial_reason(rejected: &Rejected) -> &'static str {
-    match rejected {
-        Rejected::UserEmpty => {
-            "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
-        }
-        Rejected::InvalidAuthToken => {
-            "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
-        }
-        Rejected::AuthOldRevision => {
-            "rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old"
-        }
-        _ => "rpc error: code = PermissionDenied desc = etcdserver: permission denied",
-    }
 }
 
 /// Returns the previous pair of each event, or `None` if the key is new or the pair was compacted.

@@ -146,7 +146,7 @@ fn encode_message(rpc: &Shared, message: Message, encoded_responses: &mut Vec<By
             watch_id: NO_WATCHER,
             created: true,
             canceled: true,
-            cancel_reason: reason.to_owned(),
+            cancel_reason: reason.encode().to_owned(),
             ..Default::default()
         },
         Message::Canceled { watch_id, revision, compact_revision } => pb::WatchResponse {

@@ -29,6 +29,7 @@ use tokio::{
 
 use super::{Call, Gateway, KvError, KvResult, kv_json, response, set_header};
 use crate::{
+    client::watch::WatchRejection,
     etcd::{
         json::put_string,
         proto::{
@@ -130,9 +131,10 @@ async fn run(
 
 /// Maps a watch's cancel reason to an HTTP error.
 fn cancel_error(reason: &str) -> KvError {
-    let status = match reason {
-        _ if reason.contains("permission denied") => StatusCode::FORBIDDEN,
-        _ if reason.contains("auth") => StatusCode::UNAUTHORIZED,
+    use WatchRejection as R;
+    let status = match WatchRejection::decode(reason) {
+        Some(R::PermissionDenied | R::Reserved | R::Role) => StatusCode::FORBIDDEN,
+        Some(R::InvalidToken | R::StaleToken) => StatusCode::UNAUTHORIZED,
         _ => StatusCode::BAD_REQUEST,
     };
     KvError(status, reason.to_owned())
