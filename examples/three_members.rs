@@ -25,7 +25,7 @@ async fn main() -> anyhow::Result<()> {
     println!("written through a at revision {revision}");
     for (name, member) in names.iter().zip(&members) {
         let kv = member.client().get("hello").await?.expect("reads are linearizable");
-        println!("{name} reads {}", String::from_utf8_lossy(&kv.value));
+        println!("{name} reads {}", kv.value_str()?);
     }
     for member in members {
         member.shutdown().await?;

@@ -1,8 +1,9 @@
-//! The in-process client: the etcd v3 API as typed async calls.
+//! The internal client of one running member: the etcd v3 API as async calls, shaped like its wire
+//! format.
 //!
-//! The gRPC services are a thin layer on top of [`Client`], so the semantics are the same.
-//! Embedding applications and the orchestrator use it directly. Each front-end thread has a client
-//! with its own submitter, so one wakeup delivers many responses.
+//! The gRPC services, the orchestrator and the public [`crate::Client`] are thin layers on top of
+//! [`Client`], so the semantics are the same. Each front-end thread has a client with its own
+//! submitter, so one wakeup delivers many responses.
 
 mod auth;
 mod budget;
@@ -34,18 +35,19 @@ pub use auth::AuthStatus;
 pub(crate) use budget::Budgeted;
 use budget::ResponseBudget;
 use bytes::Bytes;
+pub(crate) use concurrency::{Contender, Patience};
 pub use concurrency::{ElectionObserver, LeaderKey};
 pub use convenience::{CasOutcome, Listing};
 use durability::may_acknowledge_retry;
 pub use error::{DowngradeError, Error, MembershipError};
 pub use lease::{LeaseService, LeaseTimeToLive};
-pub use list_watch::{ListWatcher, WatchEvent};
 pub(crate) use maintenance::compute_kv_hash;
 pub use maintenance::{KvHash, MemberInfo, Status};
 pub use metrics::{ClientStats, MaintenanceMetrics};
 pub(crate) use policy::AccessPolicy;
 pub(crate) use reserved::is_secret_key;
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
+pub(crate) use thread::ClientThread;
 pub use tripod_raft::{LeaderState, Leadership};
 use tripod_raft::{ProposeResponse, RaftNode, Submitter};
 use tripod_storage::{
@@ -127,24 +129,8 @@ pub type ClientResult<T> = Result<(Header, T), Error>;
 /// An in-process client for the KV, watch, lease, lock, election, auth, cluster and maintenance
 /// APIs.
 ///
-/// Get one from [`Tripod::client`](crate::Tripod::client). It is cheap to clone. See [`Error`] for
-/// how calls fail when the cluster is unavailable.
-///
-/// # Examples
-/// ```
-/// # #[tokio::main]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
-/// # let client = tripod.client();
-/// client.set("users/alice", "admin").await?;
-/// client.set("users/bob", "viewer").await?;
-/// assert_eq!(client.list("users/").await?.kvs.len(), 2);
-/// assert!(client.delete("users/bob").await?);
-/// assert_eq!(client.get("users/bob").await?, None);
-/// # tripod.shutdown().await?;
-/// # Ok(())
-/// # }
-/// ```
+/// It is cheap to clone, and keeps the member's state alive. See [`Error`] for how calls fail when
+/// the cluster is unavailable.
 #[derive(Clone, Debug)]
 pub struct Client {
     node: RaftNode,
@@ -274,6 +260,11 @@ impl Client {
 
     pub(crate) fn node(&self) -> &RaftNode {
         &self.node
+    }
+
+    #[cfg(test)]
+    pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
     }
 
     /// Returns the request limits.

@@ -105,11 +105,11 @@ pub struct SocketOptions {
 ///     .in_memory()
 ///     .configure(|config: &mut tripod::Config| {
 ///         config.auto_compaction_retention = Some("1h".to_owned());
-///         config.max_txn_ops = 256;
+///         config.quota_backend_bytes = 8 << 30;
 ///     })
 ///     .start()
 ///     .await?;
-/// assert_eq!(tripod.client().limits().max_txn_ops, 256);
+/// assert_eq!(tripod.client().status()?.quota_bytes, Some(8 << 30));
 /// # tripod.shutdown().await?;
 /// # Ok(())
 /// # }

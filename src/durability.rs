@@ -15,6 +15,7 @@ pub enum Durability {
     /// An unrecognized level. The request is rejected instead of silently getting a weaker
     /// guarantee.
     #[serde(skip)]
+    #[doc(hidden)]
     Unknown,
 }
 
@@ -35,6 +36,7 @@ pub enum WhenSiteLost {
 impl Durability {
     /// Parses the `tripod-durability` header or gRPC metadata value.
     #[must_use]
+    #[doc(hidden)]
     pub fn parse(value: &[u8]) -> Self {
         if value.eq_ignore_ascii_case(b"quorum") {
             Self::Quorum

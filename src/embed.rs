@@ -1,6 +1,6 @@
 //! Runs a Tripod member inside an application.
 
-use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, thread::JoinHandle};
+use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf};
 
 #[cfg(feature = "kubernetes")]
 use tripod_control_plane::{
@@ -9,7 +9,7 @@ use tripod_control_plane::{
 };
 
 use crate::{
-    client::Client,
+    api::{Client, Unavailable, connection::Connector},
     config::{Config, TlsFiles, Urls},
     server::{Dependencies, EngineKind, Member, StartError},
 };
@@ -70,12 +70,11 @@ impl std::fmt::Debug for Builder {
 /// ```
 #[derive(Debug)]
 pub struct Tripod {
+    connector: Connector,
     member: Member,
     client: Client,
     #[cfg(feature = "kubernetes")]
     registry: Option<Registry>,
-    /// Delivers the client's responses and watch events.
-    client_thread: JoinHandle<()>,
     /// Holds the log of an in-memory store.
     temp_dir: Option<TempDir>,
 }
@@ -140,10 +139,7 @@ impl Tripod {
     pub async fn shutdown(self) -> Result<(), StartError> {
         self.member.transfer_leadership().await;
         self.member.shutdown().await;
-        let client_thread = self.client_thread;
-        if let Ok(Err(_)) = tokio::task::spawn_blocking(move || client_thread.join()).await {
-            tracing::error!("in-process client thread panicked");
-        }
+        self.connector.detach(Unavailable::Stopped).await;
         let Some(temp_dir) = self.temp_dir else { return Ok(()) };
         fs::remove_dir_all(&temp_dir.0).map_err(|source| StartError::Io {
             action: format!("remove {}", temp_dir.0.display()),
@@ -295,10 +291,14 @@ impl Builder {
             );
             return Err(StartError::fault(reason));
         }
-        match member.client().with_default_durability().spawn_thread() {
-            Ok((client, client_thread)) => {
+        let connector = Connector::new(Unavailable::Starting);
+        match connector.attach(member.client()) {
+            Ok(()) => {
+                let client = connector.client();
                 #[cfg(feature = "kubernetes")]
-                let registry = member.registry(&client);
+                let registry = (client.connection().attachment())
+                    .and_then(|attachment| attachment.with(|client| member.registry(&client)))
+                    .unwrap_or_default();
                 #[cfg(feature = "kubernetes")]
                 if let Some(registry) = registry.as_ref().filter(|it| !it.settings.safe_mode) {
                     registry.wait_for_bootstrap().await;
@@ -308,7 +308,7 @@ impl Builder {
                     client,
                     #[cfg(feature = "kubernetes")]
                     registry,
-                    client_thread,
+                    connector,
                     temp_dir,
                 })
             }
@@ -362,10 +362,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::client::{
-        Error,
-        watch::{WatchError, WatchRequest},
-    };
+    use crate::{ErrorKind, Lost, Watch};
 
     #[tokio::test]
     async fn persists_data_across_restarts() {
@@ -387,21 +384,23 @@ mod tests {
         let tripod = start().await.unwrap();
         let client = tripod.client().clone();
         client.set("k", "v").await.unwrap();
-        let mut watcher = client.watch(WatchRequest { key: "k".into(), ..WatchRequest::default() });
-        let lease = client.lease_grant(0, 60).await.unwrap().1.0;
-        client.lock(b"lock", lease).await.unwrap();
-        let waiter = client.clone();
-        let waiter = tokio::spawn(async move { waiter.lock(b"lock", 0).await });
-        while client.list("lock/").await.unwrap().kvs.len() < 2 {
+        let mut watcher = client.watch(Watch::key("k"));
+        let session = client.session(Duration::from_secs(60)).await.unwrap();
+        let _lock = session.lock("lock").await.unwrap();
+        let waiter = tokio::spawn(async move { session.lock("lock").await });
+        while client.list("lock/").await.unwrap().count() < 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(tripod);
-        assert_eq!(watcher.next().await, Err(WatchError::Stopped));
-        assert_eq!(waiter.await.unwrap().unwrap_err(), Error::Stopped);
+        let stopped = Unavailable::Stopped;
+        let error = watcher.next().await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::WatchInterrupted(stopped));
+        let error = waiter.await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Lost(Lost::Unavailable(stopped)));
         let restarted = start().await.unwrap();
         assert!(restarted.client().get("k").await.unwrap().is_some());
         restarted.shutdown().await.unwrap();
-        assert_eq!(client.get("k").await, Err(Error::Stopped));
+        assert_eq!(client.get("k").await.unwrap_err().kind(), ErrorKind::Unavailable(stopped));
     }
 
     #[tokio::test]

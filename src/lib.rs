@@ -20,12 +20,19 @@
 //! | Task | Start at |
 //! |---|---|
 //! | Configure storage, ports, TLS and clustering | [`Builder`], [`Config`] |
-//! | Read and write keys | [`Client`] |
-//! | Run transactions | [`Txn`] |
-//! | Watch for changes | [`Watcher`], [`ListWatcher`] |
-//! | Expire keys | [`Client::lease_grant`] |
-//! | Use locks and leader election | [`Client::lock`], [`Client::campaign`] |
-//! | Manage members, users and snapshots | [`admin`] |
+//! | Read and write keys | [`Client`], [`Range`], [`Put`], [`Delete`] |
+//! | Change several keys atomically, or compare and swap | [`Txn`], [`Compare`], [`Client::put_if`] |
+//! | Watch for changes | [`Client::watch`], [`Watch`] |
+//! | Keep a copy of a prefix up to date | [`ListWatcher`] |
+//! | Expire keys | [`Client::lease_grant`], [`Session`] |
+//! | Take a lock | [`Session::lock`], [`LockGuard`] |
+//! | Elect a leader | [`Session::campaign`], [`LeaderGuard`], [`Client::observe`] |
+//! | Decide whether to retry | [`Error`], [`Retry`] |
+//! | Survive the loss of a site | [`Durability`], [`Client::with_durability`] |
+//! | Manage members, users, alarms and snapshots | [`admin`] |
+//!
+//! [`Client`] talks only to the member in its own process. To reach a cluster from elsewhere, serve
+//! [`Builder::client_urls`] and use the [`etcd-client`](https://docs.rs/etcd-client) crate.
 //!
 //! # Cargo features
 //!
@@ -41,6 +48,7 @@
 //! | `s3` | scheduled backups to S3-compatible storage |
 //! | `cli` (default) | all of the above, and the `tripod` binary |
 
+mod api;
 pub mod config;
 #[cfg(feature = "centers")]
 pub mod deployment;
@@ -83,13 +91,14 @@ pub mod undo;
 #[doc(hidden)]
 pub mod version;
 
-pub use bytes::Bytes;
-#[doc(inline)]
-pub use client::{
-    CasOutcome, Client, ClientResult, ElectionObserver, Error, Header, LeaderKey, LeaseTimeToLive,
-    ListWatcher, Listing, WatchEvent, prefix_end,
-    watch::{WatchError, WatchRequest, WatchUpdate, Watcher},
+pub use api::{
+    CasOutcome, Client, Compare, CompareOp, Delete, DeleteResponse, ElectionObserver, Error,
+    ErrorKind, Event, EventKind, Header, KeyValue, LeaderGuard, Lease, LeaseId, LeaseStatus,
+    ListUpdate, ListWatcher, LockGuard, Lost, MemberId, Put, PutResponse, Range, RangeResponse,
+    Retry, Revision, Session, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    Unavailable, Watch, WatchResponse, Watcher,
 };
+pub use bytes::Bytes;
 #[doc(inline)]
 pub use config::Config;
 pub use durability::{Durability, WhenSiteLost};
@@ -99,53 +108,16 @@ pub use embed::{Builder, Tripod};
 pub use etcd::proto;
 #[doc(inline)]
 pub use server::{StartError, State};
-/// An atomic if/then/else over keys, run with [`Client::txn`].
-///
-/// ```
-/// # #[tokio::main]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
-/// # let client = tripod.client();
-/// use tripod::{Compare, CompareResult, CompareTarget, Put, Txn};
-///
-/// // Create the key only if it does not exist.
-/// let create = Txn::default()
-///     .when(Compare::new("owner", CompareResult::Equal, CompareTarget::Version(0)))
-///     .and_then(Put::new("owner", "alice"));
-/// assert!(client.txn(create.clone()).await?.1.succeeded);
-/// assert!(!client.txn(create).await?.1.succeeded);
-/// # tripod.shutdown().await?;
-/// # Ok(())
-/// # }
-/// ```
-pub use tripod_storage::command::Txn;
-pub use tripod_storage::{
-    KeyValue, LeaseId, Rejected, Revision,
-    command::{
-        Compare, CompareResult, CompareTarget, DeleteRange, DeleteRangeResponse, Event, EventKind,
-        Put, PutResponse, Range, RangeResponse, TxnOp, TxnOpResponse, TxnResponse,
-    },
-    mvcc::validate::ValidationError,
-    watch::Filters as WatchFilters,
-};
 
 /// Types used by the membership, authentication and maintenance methods of [`Client`].
 pub mod admin {
-    pub use tripod_raft::{Error as RaftError, LeaderState, Leadership, ReplicationLag, SiteLoss};
-    pub use tripod_storage::{
-        Error as StorageError,
-        auth::{Caller, PasswordHash, Permission},
-        command::{AlarmAction, AlarmKind},
-    };
-
-    #[doc(inline)]
     pub use crate::{
-        auth::TokenError,
-        client::{
-            AuthStatus, DowngradeError, Identity, KvHash, Limits, MemberInfo, MembershipError,
-            Snapshot, Status,
+        api::{
+            auth::{Access, Login, Permission},
+            cluster::{LeaderState, Leadership, Member, MemberRole},
+            maintenance::{Alarm, AlarmKind, SiteLoss, Snapshot, Status},
         },
-        role::{ClientRole, RoleDenied},
+        role::ClientRole,
     };
 }
 

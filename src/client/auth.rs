@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tripod_raft::ProposeResponse;
 use tripod_storage::{
     Rejected,
@@ -158,13 +159,15 @@ impl Client {
         Ok(Command::As { caller: self.caller.clone(), command: Box::new(command) })
     }
 
-    /// Proposes a command as the system, regardless of this client's caller.
-    pub(super) async fn propose_as_system(
+    /// Proposes a command as the system, regardless of this client's caller. It is queued before
+    /// this returns, and dropping the future does not cancel it.
+    pub(crate) fn propose_as_system(
         &self,
         command: Command,
-    ) -> Result<ProposeResponse, Error> {
+    ) -> BoxFuture<'static, Result<ProposeResponse, Error>> {
         let command = Command::As { caller: Caller::System, command: Box::new(command) };
-        Ok(self.submitter.propose(command).await?)
+        let response = self.submitter.propose(command);
+        Box::pin(async move { Ok(response.await?) })
     }
 
     async fn change_auth(&self, change: AuthChange) -> ClientResult<()> {

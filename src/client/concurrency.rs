@@ -20,12 +20,14 @@
 //!
 //! Source: etcd `v3lock` and `v3election`, observed on 3.5.1.
 
+mod contender;
 mod election;
 mod lock;
 
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use contender::{Contender, Patience};
 pub use election::{ElectionObserver, LeaderKey};
 use tripod_storage::{
     KeyValue, LeaseId, Revision,
@@ -137,6 +139,16 @@ impl Client {
     async fn enqueue(&self, name: &[u8], lease: LeaseId, value: Bytes) -> Result<Enqueued, Error> {
         let prefix = queue_prefix(name);
         let key = queue_key(&prefix, lease);
+        self.enqueue_key(prefix, key, lease, value).await
+    }
+
+    async fn enqueue_key(
+        &self,
+        prefix: Bytes,
+        key: Bytes,
+        lease: LeaseId,
+        value: Bytes,
+    ) -> Result<Enqueued, Error> {
         let put = Put { key: key.clone(), value, lease, ..Put::default() };
         let first = TxnOp::Range(queue_head(&prefix));
         let txn = Txn {

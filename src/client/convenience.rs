@@ -1,4 +1,4 @@
-//! Convenience methods for embedding applications, schedulers and controllers.
+//! Shorthands for the member's own components.
 
 use bytes::Bytes;
 use tripod_raft::Leadership;
@@ -100,71 +100,4 @@ pub(super) fn prefix_range(prefix: Bytes) -> Range {
     // An empty key is invalid, so use the smallest valid one.
     let key = if prefix.is_empty() { Bytes::from_static(b"\0") } else { prefix };
     Range { key, range_end, ..Range::default() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Tripod, TxnOp, client::LeaderState};
-
-    #[tokio::test]
-    async fn put_if_checks_mod_revision() {
-        let tripod = Tripod::builder().in_memory().start().await.unwrap();
-        let client = tripod.client();
-        let put =
-            |value: &'static str| Put { key: "k".into(), value: value.into(), ..Put::default() };
-        let CasOutcome::Written(first) = client.put_if(put("a"), 0).await.unwrap() else {
-            panic!("expected the put to succeed")
-        };
-        let CasOutcome::Conflict(Some(current)) = client.put_if(put("b"), 0).await.unwrap() else {
-            panic!("expected a conflict")
-        };
-        assert_eq!((&current.value[..], current.mod_revision), (&b"a"[..], first));
-        let second = client.put_if(put("c"), first).await.unwrap();
-        assert_eq!(second, CasOutcome::Written(first + 1));
-        client.delete("k").await.unwrap();
-        assert_eq!(client.put_if(put("d"), first + 1).await.unwrap(), CasOutcome::Conflict(None));
-        tripod.shutdown().await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn list_returns_its_revision() {
-        let tripod = Tripod::builder().in_memory().start().await.unwrap();
-        let client = tripod.client();
-        for key in ["a/2", "a/1", "b"] {
-            client.set(key, "v").await.unwrap();
-        }
-        let listing = client.list("a/").await.unwrap();
-        let keys: Vec<_> = listing.kvs.iter().map(|kv| &kv.key[..]).collect();
-        assert_eq!((listing.revision, keys), (4, vec![&b"a/1"[..], b"a/2"]));
-        assert_eq!(client.list("").await.unwrap().kvs.len(), 3, "an empty prefix matches all keys");
-        tripod.shutdown().await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn rejects_oversized_transaction() {
-        let tripod = Tripod::builder().in_memory().start().await.unwrap();
-        let client = tripod.client();
-        let half = vec![0; client.limits().max_request_bytes / 2];
-        let put = |key: &'static str| {
-            TxnOp::Put(Put { key: key.into(), value: half.clone().into(), ..Put::default() })
-        };
-        let txn = |success| Txn { success, ..Txn::default() };
-        client.txn(txn(vec![put("a")])).await.unwrap();
-        let result = client.txn(txn(vec![put("a"), put("b")])).await;
-        assert_eq!(result.map(drop), Err(Error::TooLarge));
-        tripod.shutdown().await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn leadership_reports_term_and_ends_on_shutdown() {
-        let tripod = Tripod::builder().in_memory().start().await.unwrap();
-        let mut leadership = tripod.client().leadership();
-        let Some(LeaderState::Leader { term }) = leadership.next().await else {
-            panic!("a single member must be the leader")
-        };
-        assert_eq!(term, tripod.client().current_header().raft_term);
-        tripod.shutdown().await.unwrap();
-        while leadership.next().await.is_some() {}
-    }
 }

@@ -11,21 +11,6 @@ use crate::{auth::TokenError, role::RoleDenied};
 /// [`Timeout`](Self::Timeout), [`LeaderLost`](Self::LeaderLost),
 /// [`TooManyRequests`](Self::TooManyRequests) or [`Stopped`](Self::Stopped). A write that fails
 /// with `Timeout` or `LeaderLost` may still have been applied.
-///
-/// # Examples
-/// ```
-/// # #[tokio::main]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
-/// # let client = tripod.client();
-/// use tripod::{Error, Put, Rejected};
-///
-/// let result = client.put(Put { lease: 42, ..Put::new("key", "value") }).await;
-/// assert_eq!(result, Err(Error::Rejected(Rejected::LeaseNotFound)));
-/// # tripod.shutdown().await?;
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -160,6 +145,18 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether an idempotent call may succeed once there is a leader or the load drops.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::NoLeader
+                | Self::LeaderLost
+                | Self::Timeout
+                | Self::TooManyRequests
+                | Self::Learner
+        )
+    }
+
     /// Returns whether a write was refused, and had no effect, because the cluster cannot provide
     /// site durability.
     pub(crate) fn is_site_refusal(&self) -> bool {

@@ -316,26 +316,6 @@ impl Client {
     /// unavailable.
     ///
     /// Source: etcd `LeaseGrantRequest`.
-    ///
-    /// # Examples
-    /// ```
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
-    /// # let client = tripod.client();
-    /// use tripod::Put;
-    ///
-    /// let (_header, (lease, _ttl_s)) = client.lease_grant(0, 60).await?;
-    /// client.put(Put { lease, ..Put::new("workers/a", "alive") }).await?;
-    /// assert_eq!(client.lease_keep_alive(lease).await?, Some(60));
-    ///
-    /// // The key is deleted when its lease expires or is revoked.
-    /// client.lease_revoke(lease).await?;
-    /// assert_eq!(client.get("workers/a").await?, None);
-    /// # tripod.shutdown().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn lease_grant(&self, id: LeaseId, ttl_s: i64) -> ClientResult<(LeaseId, i64)> {
         if ttl_s > TTL_S_MAX {
             // Authentication errors and alarms take precedence.

@@ -5,14 +5,40 @@
 
 use std::{io, thread};
 
+use tokio::{runtime::Handle, sync::oneshot};
+
 use super::Client;
 
+/// A running client thread. It exits when the member stops or this is dropped, and drops its tasks.
+#[derive(Debug)]
+pub(crate) struct ClientThread {
+    runtime: Handle,
+    stop: oneshot::Sender<()>,
+    thread: thread::JoinHandle<()>,
+}
+
+impl ClientThread {
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Stops the thread and waits until it has exited.
+    pub(crate) async fn stop(self) {
+        let Self { stop, thread, .. } = self;
+        drop(stop);
+        if let Ok(Err(_)) = tokio::task::spawn_blocking(move || thread.join()).await {
+            tracing::error!("in-process client thread panicked");
+        }
+    }
+}
+
 impl Client {
-    /// Returns a client served by a new thread, which exits when the member stops.
-    pub(crate) fn spawn_thread(&self) -> io::Result<(Self, thread::JoinHandle<()>)> {
+    /// Returns a client served by a new thread. Its calls complete only while that thread runs.
+    pub(crate) fn spawn_thread(&self) -> io::Result<(Self, ClientThread)> {
         let client = self.fork();
         let (driver, dispatcher) = (client.submitter().drive(), client.dispatcher().clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
         let run = move || {
             runtime.block_on(async {
                 let dispatching = async {
@@ -23,11 +49,12 @@ impl Client {
                 tokio::select! {
                     () = driver => {}
                     () = dispatching => {}
+                    _ = stopped => {}
                 }
             });
         };
         let thread = self.node.config().platform.spawn("tripod-clients", Box::new(run))?;
-        Ok((client, thread))
+        Ok((client, ClientThread { runtime: handle, stop, thread }))
     }
 }
 

@@ -1,5 +1,5 @@
 //! Watches. The [`dispatcher`] fans applied events out to each stream's [`mailbox`], a [`session`]
-//! multiplexes the watchers of one stream, and [`Watcher`] is the API for applications.
+//! multiplexes the watchers of one stream, and a [`Watcher`] is a stream with only one.
 
 pub mod dispatcher;
 pub mod mailbox;
@@ -8,13 +8,18 @@ pub mod session;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
-use bytes::Bytes;
 use tripod_raft::Leadership;
 use tripod_storage::{Revision, command::Event};
 
-use super::{Client, prefix_end};
+use super::Client;
 use session::{Message, Session};
 
 pub use rejection::WatchRejection;
@@ -53,43 +58,11 @@ pub enum WatchUpdate {
 }
 
 /// A watch on a key or range. Dropping it cancels the watch.
-///
-/// # Examples
-/// ```
-/// # #[tokio::main]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
-/// # let client = tripod.client();
-/// use tripod::{WatchRequest, WatchUpdate};
-///
-/// let mut watcher = client.watch(WatchRequest::prefix("jobs/"));
-/// client.set("jobs/1", "pending").await?;
-/// let WatchUpdate::Events(events) = watcher.next().await? else { panic!("expected events") };
-/// assert_eq!(events[0].kv.key, "jobs/1");
-/// # tripod.shutdown().await?;
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Debug)]
 pub struct Watcher {
     session: Session,
     /// Used to detect member shutdown.
     leadership: Leadership,
-}
-
-impl WatchRequest {
-    /// Returns a request for future changes to one key.
-    #[must_use]
-    pub fn key(key: impl Into<Bytes>) -> Self {
-        Self { key: key.into(), ..Self::default() }
-    }
-
-    /// Returns a request for future changes to all keys that start with `prefix`.
-    #[must_use]
-    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        let key = prefix.into();
-        Self { range_end: prefix_end(&key), key, ..Self::default() }
-    }
 }
 
 impl Watcher {
@@ -103,34 +76,44 @@ impl Watcher {
     /// # Errors
     /// Returns a [`WatchError`] when the watch terminates. No further events follow.
     pub async fn next(&mut self) -> Result<WatchUpdate, WatchError> {
-        loop {
-            let message = tokio::select! {
-                biased;
-                message = self.session.next() => message,
-                () = wait_stopped(&mut self.leadership) => return Err(WatchError::Stopped),
-            };
-            match message {
-                Message::Created { .. } => {}
-                Message::Rejected { reason, .. } => {
-                    return Err(WatchError::Rejected(reason));
-                }
-                Message::Canceled { compact_revision, .. } => {
-                    return Err(WatchError::Compacted { compact_revision });
-                }
-                Message::Progress { revision, .. } => return Ok(WatchUpdate::Progress(revision)),
-                Message::Events { events, prev_kvs, .. } => {
-                    let mut prev_kvs = VecDeque::from(prev_kvs);
-                    let events = events
-                        .iter()
-                        .map(|shared| Event {
-                            prev_kv: prev_kvs.pop_front().flatten(),
-                            ..Event::clone(&shared.event)
-                        })
-                        .collect();
-                    return Ok(WatchUpdate::Events(events));
-                }
-            }
+        let Self { session, leadership } = self;
+        tokio::select! {
+            biased;
+            update = poll_fn(|context| poll_update(session, context)) => update,
+            () = wait_stopped(leadership) => Err(WatchError::Stopped),
         }
+    }
+
+    /// Polls like [`Watcher::next`], but stays pending if the member stops.
+    pub(crate) fn poll_update(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<WatchUpdate, WatchError>> {
+        poll_update(&mut self.session, context)
+    }
+}
+
+fn poll_update(
+    session: &mut Session,
+    context: &mut Context<'_>,
+) -> Poll<Result<WatchUpdate, WatchError>> {
+    loop {
+        return Poll::Ready(match ready!(session.poll_next(context)) {
+            Message::Created { .. } => continue,
+            Message::Rejected { reason, .. } => Err(WatchError::Rejected(reason)),
+            Message::Canceled { compact_revision, .. } => {
+                Err(WatchError::Compacted { compact_revision })
+            }
+            Message::Progress { revision, .. } => Ok(WatchUpdate::Progress(revision)),
+            Message::Events { events, prev_kvs, .. } => {
+                let mut prev_kvs = VecDeque::from(prev_kvs);
+                let events = events.iter().map(|shared| Event {
+                    prev_kv: prev_kvs.pop_front().flatten(),
+                    ..Event::clone(&shared.event)
+                });
+                Ok(WatchUpdate::Events(events.collect()))
+            }
+        });
     }
 }
 
@@ -140,6 +123,12 @@ pub(super) async fn wait_stopped(leadership: &mut Leadership) {
 }
 
 impl Client {
+    /// Resolves when the member stops.
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut leadership = self.leadership();
+        async move { wait_stopped(&mut leadership).await }
+    }
+
     /// Watches a key or range. A rejected request is reported by [`Watcher::next`].
     #[must_use]
     pub fn watch(&self, request: WatchRequest) -> Watcher {

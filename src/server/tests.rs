@@ -58,7 +58,7 @@ async fn member_uses_injected_platform() {
     assert_eq!(client.lease_keep_alive(RANDOM.into()).await.unwrap(), Some(60));
     assert_eq!(member.node.unix_time(), NOW);
     member.shutdown().await;
-    thread.join().unwrap();
+    thread.stop().await;
     assert_eq!(
         *platform.threads.lock(),
         ["tripod-flush", "tripod-consensus", "tripod-clients", "tripod-join"]

@@ -48,6 +48,15 @@ fn controller_example_runs() -> Result<()> {
 }
 
 #[test]
+fn election_example_runs() -> Result<()> {
+    let stdout = run("election", &[])?;
+    for line in ["a leads", "b leads", "c leads", "3 jobs are done"] {
+        assert!(stdout.contains(line), "{line:?} is missing in:\n{stdout}");
+    }
+    Ok(())
+}
+
+#[test]
 fn three_members_example_runs() -> Result<()> {
     let stdout = run("three_members", &[])?;
     for member in ["a", "b", "c"] {

@@ -196,7 +196,7 @@ async fn list_from_the_cache_is_current_and_continues_in_the_store() -> Result<(
     // This write produces no event for the cache, which must catch up all the same.
     let revision = member.tripod.client().set("application/key", "value").await?;
     let cache = &member.tripod.registry().context("no registry")?.cache;
-    let caught_up = cache.wait_for_revision(revision);
+    let caught_up = cache.wait_for_revision(revision.get());
     tokio::time::timeout(TIMEOUT, caught_up).await?;
 
     let mut page = member.get(&format!("{LIST}&limit=3")).await?;

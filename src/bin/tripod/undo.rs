@@ -13,7 +13,6 @@ use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use clap::{Args, CommandFactory as _, Parser};
 use tripod::{
-    LeaseId, Revision,
     etcd::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest},
     orchestrator::registry::allocation_keys,
     undo::{
@@ -21,6 +20,7 @@ use tripod::{
         kubernetes::{self, Planner},
     },
 };
+use tripod_storage::{LeaseId, Revision};
 
 use self::{
     cursor::{Cursor, Merge},

@@ -23,21 +23,6 @@ impl Client {
     /// retry or revoke the lease.
     ///
     /// Source: etcd `LockRequest`.
-    ///
-    /// # Examples
-    /// ```
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
-    /// # let client = tripod.client();
-    /// let (_, (lease, _)) = client.lease_grant(0, 60).await?;
-    /// let (_, key) = client.lock(b"migration", lease).await?;
-    /// // The lock is held until it is released or the lease expires.
-    /// client.unlock(key).await?;
-    /// # tripod.shutdown().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn lock(&self, name: &[u8], lease: LeaseId) -> ClientResult<Bytes> {
         let requested = self.queue_durability()?;
         let lease = self.lease_or_new(lease).await?;

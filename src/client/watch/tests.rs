@@ -10,14 +10,15 @@ fn watch(key: &'static str, start_revision: Revision) -> WatchRequest {
 #[tokio::test]
 async fn registered_watcher_survives_compaction_before_dispatch() {
     let store = Tripod::builder().in_memory().start().await.unwrap();
+    let running = store.client().member_client();
     // A forked client's dispatcher does not run until it is spawned below.
-    let client = store.client().fork();
+    let client = running.fork();
     let (mut live, mut earlier) = (client.watch(watch("k", 0)), client.watch(watch("k", 2)));
     let mut last = 0;
     for value in ["1", "2", "3"] {
-        last = store.client().set("k", value).await.unwrap();
+        last = running.set("k", value).await.unwrap();
     }
-    store.client().compact(last, true).await.unwrap();
+    running.compact(last, true).await.unwrap();
     let mut late = client.watch(watch("k", last - 1));
     let dispatcher = tokio::spawn(Arc::clone(&client.dispatcher).run());
     for (name, watcher) in [("from now on", &mut live), ("from a later revision", &mut earlier)] {

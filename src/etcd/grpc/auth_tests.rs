@@ -366,7 +366,7 @@ async fn start_store() -> Tripod {
         .start()
         .await
         .unwrap();
-    let system = store.client();
+    let system = store.client().member_client();
     for name in ["root", "norole", "reader", "writer"] {
         system.user_add(name, Some("pw")).await.unwrap();
     }
@@ -387,7 +387,7 @@ fn new_rpc(store: &Tripod) -> Rpc {
         watch_progress_interval: Duration::from_secs(600),
         watch_fragment_bytes: 1 << 20,
     };
-    Rpc::new(store.client().clone(), options)
+    Rpc::new(store.client().member_client(), options)
 }
 
 /// Returns fresh credentials for every identity.
@@ -396,7 +396,7 @@ async fn call_contexts(store: &Tripod) -> Vec<(Identity, CallContext)> {
     let context = CallContext::default;
     for identity in IDENTITIES {
         let token = |name: &'static str| async move {
-            let token = store.client().authenticate(name, "pw").await.unwrap().1;
+            let token = store.client().member_client().authenticate(name, "pw").await.unwrap().1;
             CallContext { token: Some(token), ..CallContext::default() }
         };
         let certificate = |name: &str| CallContext {
@@ -486,7 +486,7 @@ async fn authorizes_every_rpc_for_every_identity() {
     let covered: BTreeSet<String> = cases.iter().map(|case| case.0.to_owned()).collect();
     let missing: Vec<_> = all_rpc_paths().difference(&covered).cloned().collect();
     assert_eq!(missing, [""; 0], "add authorization test cases for these RPCs");
-    let system = store.client();
+    let system = store.client().member_client();
     let mut failures = Vec::new();
     for (path, requires, request) in cases {
         system.auth_enable().await.unwrap();
@@ -534,7 +534,7 @@ async fn authorizes_every_rpc_for_every_identity() {
 async fn ignores_tokens_when_auth_is_disabled() {
     let store = start_store().await;
     let rpc = new_rpc(&store);
-    store.client().auth_disable().await.unwrap();
+    store.client().member_client().auth_disable().await.unwrap();
     let range = pb::RangeRequest { key: key(), ..Default::default() }.encode_to_vec();
     for token in [None, Some("bad.1".to_owned()), Some(String::new())] {
         let context = CallContext { token, ..CallContext::default() };
@@ -548,7 +548,7 @@ async fn ignores_tokens_when_auth_is_disabled() {
 async fn authorizes_each_new_watcher_and_keeps_existing_ones() {
     let store = start_store().await;
     let rpc = new_rpc(&store);
-    let system = store.client();
+    let system = store.client().member_client();
     let create = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(
             pb::WatchCreateRequest { key: key(), ..Default::default() },

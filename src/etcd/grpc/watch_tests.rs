@@ -177,7 +177,8 @@ async fn fast_path_delivers_same_responses() {
 async fn check(store: &Tripod) {
     let seed = RandomState::new().hash_one(0);
     let mut rng = Lcg(seed);
-    let client = store.client().fork();
+    let writer = store.client().member_client();
+    let client = writer.fork();
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());
     let options = Options {
@@ -198,7 +199,7 @@ async fn check(store: &Tripod) {
                 .await;
         }
         for _ in 0..rng.below(40) {
-            random_write(store.client(), &mut rng).await;
+            random_write(&writer, &mut rng).await;
             // Poll only sometimes, so that the stream alternates between keeping up and lagging.
             if rng.below(2) == 0 {
                 streams[0].run_until(|_| true).await;
@@ -208,7 +209,7 @@ async fn check(store: &Tripod) {
             stream.catch_up().await;
         }
         for _ in 0..rng.below(10) {
-            random_write(store.client(), &mut rng).await;
+            random_write(&writer, &mut rng).await;
         }
         for stream in &mut streams {
             stream.catch_up().await;

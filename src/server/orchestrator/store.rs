@@ -11,7 +11,10 @@ use tripod_storage::{
 };
 
 use crate::{
-    client::{self, Client, Error, ListWatcher, list_watch::Update},
+    client::{
+        Client, Error,
+        list_watch::{ListWatcher, Update},
+    },
     durability::Durability,
     server::encryption::{self, Decryptor, Failure},
 };
@@ -125,16 +128,16 @@ impl Source for WatchSource {
         Box::pin(async {
             let update = loop {
                 tokio::select! {
-                    update = self.watcher.next_update() => break update.ok()?,
+                    update = self.watcher.next() => break update.ok()?,
                     () = self.decryptor.relist_needed() => {}
                 }
                 self.watcher = self.client.list_watch(ROOT);
             };
             let mut event = match update {
-                Update::Event(client::WatchEvent::Listing(listing)) => {
+                Update::Listing(listing) => {
                     WatchEvent::List { revision: listing.revision, kvs: listing.kvs }
                 }
-                Update::Event(client::WatchEvent::Events(events)) => WatchEvent::Events(events),
+                Update::Events(events) => WatchEvent::Events(events),
                 Update::Progress(revision) => WatchEvent::Progress(revision),
             };
             self.decryptor.decrypt(&mut event);

@@ -5,7 +5,7 @@ use futures::future::{try_join, try_join_all};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tripod::{
-    Durability, Error, Put, Tripod,
+    Durability, ErrorKind, Put, Retry, Tripod,
     orchestrator::resources::{config_maps, leases},
 };
 use tripod_test_support::{
@@ -269,13 +269,15 @@ async fn embedded_client_and_registry_follow_the_default() -> Result<()> {
     let remote = tripods.pop().context("no member")?;
     let (client, registry) = (tripods[0].client(), tripods[0].registry().context("no registry")?);
     let object = |name: &str| json!({ "metadata": { "name": name } });
-    let put = || async { anyhow::Ok(client.put(Put::new("k", "v")).await?.0) };
+    let put = || async { anyhow::Ok(*client.put(Put::new("k", "v")).await?.header()) };
     ensure!(eventually("a write", TIMEOUT, put).await?.durability == Durability::Site);
     registry.create(config_maps(), "default", object("before"), false).await?;
 
     remote.shutdown().await?;
     eventually("writes are refused", TIMEOUT, || async {
-        ensure!(client.set("k", "v").await == Err(Error::RemoteSiteLost));
+        let error = client.set("k", "v").await.err().context("the write succeeded")?;
+        ensure!((error.kind(), error.retry()) == (ErrorKind::RemoteSiteUnavailable, Retry::Safe));
+        ensure!(error.to_string().contains("alarm REMOTE"), "{error}");
         Ok(())
     })
     .await?;

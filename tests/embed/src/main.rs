@@ -1,9 +1,8 @@
 //! Uses the library as an outside application would, through its public API only.
 
-use tripod::{
-    Builder, Compare, CompareResult, CompareTarget, DeleteRange, EventKind, Put, StartError,
-    Tripod, Txn, WatchRequest, WatchUpdate,
-};
+use std::time::Duration;
+
+use tripod::{Builder, Compare, CompareOp, Delete, EventKind, Put, StartError, Tripod, Txn, Watch};
 
 /// Fails to compile if the library also sets a global allocator.
 #[global_allocator]
@@ -17,27 +16,27 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     client.set("count", "5").await?;
     for (operator, expected) in [
-        (CompareResult::Equal, [false, true, false]),
-        (CompareResult::Greater, [true, false, false]),
-        (CompareResult::Less, [false, false, true]),
-        (CompareResult::NotEqual, [true, false, true]),
+        (CompareOp::Equal, [false, true, false]),
+        (CompareOp::Greater, [true, false, false]),
+        (CompareOp::Less, [false, false, true]),
+        (CompareOp::NotEqual, [true, false, true]),
     ] {
         for (operand, holds) in ["4", "5", "6"].into_iter().zip(expected) {
-            let txn = Txn::default()
-                .when(Compare::new("count", operator, CompareTarget::Value(operand.into())))
+            let txn = Txn::new()
+                .when(Compare::value("count", operator, operand))
                 .and_then(Put::new("holds", ""))
-                .or_else(DeleteRange::key("holds"));
+                .or_else(Delete::key("holds"));
             client.txn(txn).await?;
             assert_eq!(client.get("holds").await?.is_some(), holds, "5 {operator:?} {operand}");
         }
     }
 
-    let (_, (lease, _)) = client.lease_grant(0, 600).await?;
-    client.put(Put { lease, ..Put::new("workers/a", "alive") }).await?;
-    let mut watcher = client.watch(WatchRequest::prefix("workers/"));
+    let lease = client.lease_grant(Duration::from_secs(600)).await?.id();
+    client.put(Put::new("workers/a", "alive").lease(lease)).await?;
+    let mut watcher = client.watch(Watch::prefix("workers/"));
     client.lease_revoke(lease).await?;
-    let WatchUpdate::Events(events) = watcher.next().await? else { panic!("expected events") };
-    assert_eq!(events[0].kind, EventKind::Delete);
+    let response = watcher.next().await.ok_or("the watch ended")??;
+    assert_eq!(response.events()[0].kind, EventKind::Delete);
     tripod.shutdown().await?;
 
     let tripod = Tripod::builder().data_dir(&data_dir).start().await?;

@@ -2,7 +2,6 @@
 
 use anyhow::{Context as _, ensure};
 use tripod::{
-    KeyValue, Revision,
     bench::Progress,
     etcd::proto::etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -11,6 +10,7 @@ use tripod::{
     },
     undo::{Batch, Decision, Effect, Options, Step, Verdict, Write},
 };
+use tripod_storage::{KeyValue, Revision};
 
 use super::{
     Context,

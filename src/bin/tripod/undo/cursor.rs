@@ -5,12 +5,11 @@ use std::{collections::VecDeque, fs::File, path::Path};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use tripod::{
-    KeyValue, Revision,
     client::prefix_end,
     etcd::proto::{etcdserverpb::RangeRequest, mvccpb},
     undo::Versions,
 };
-use tripod_storage::{bbolt::Reader, etcd::read_pairs};
+use tripod_storage::{KeyValue, Revision, bbolt::Reader, etcd::read_pairs};
 
 use crate::remote::{
     client::{Client, Retry},

@@ -9,10 +9,8 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use tripod::{
-    Revision,
-    undo::{Change, Decision, Versions},
-};
+use tripod::undo::{Change, Decision, Versions};
+use tripod_storage::Revision;
 
 use crate::ctl::go;
 

@@ -4,7 +4,8 @@ use std::{fmt, fs::File, io, os::unix::fs::FileExt as _, path::Path, str::FromSt
 
 use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
-use tripod::{Revision, undo::Options};
+use tripod::undo::Options;
+use tripod_storage::Revision;
 
 use super::Context;
 
