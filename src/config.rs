@@ -47,7 +47,7 @@ pub use log::{LogFormat, LogLevel, LogOutput, LogOutputs};
 pub use orchestrator::Orchestrator;
 pub use pool_range::PoolRange;
 use serde::{Deserialize, Serialize};
-pub use tls::{TlsFiles, TlsVersion};
+pub use tls::{Tls, TlsFiles, TlsVersion};
 use tripod_storage::version::{FORMAT_VERSION_MAX, FormatVersion};
 pub use url::{Scheme, URLS_MAX, Url, UrlError, Urls};
 pub use validate::ConfigError;

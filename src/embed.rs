@@ -10,7 +10,7 @@ use tripod_control_plane::{
 
 use crate::{
     api::{Client, Unavailable, connection::Connector},
-    config::{Config, TlsFiles, Urls},
+    config::{Config, Tls, Urls},
     server::{Dependencies, EngineKind, Member, StartError},
 };
 
@@ -189,18 +189,17 @@ impl Builder {
         self
     }
 
-    /// Configures TLS for `https` URLs in [`Builder::client_urls`]. If `trusted_ca_file` is set,
-    /// clients must present a certificate signed by one of its CAs.
+    /// Configures TLS for `https` URLs in [`Builder::client_urls`].
     #[must_use]
-    pub fn client_tls(mut self, files: TlsFiles) -> Self {
-        self.config.client_transport_security = files;
+    pub fn client_tls(mut self, tls: Tls) -> Self {
+        self.config.client_transport_security = tls.into();
         self
     }
 
     /// Configures TLS for `https` peer URLs in [`Builder::cluster`].
     #[must_use]
-    pub fn peer_tls(mut self, files: TlsFiles) -> Self {
-        self.config.peer_transport_security = files;
+    pub fn peer_tls(mut self, tls: Tls) -> Self {
+        self.config.peer_transport_security = tls.into();
         self
     }
 
@@ -492,20 +491,20 @@ mod tests {
     #[tokio::test]
     async fn serves_tls_and_rejects_incomplete_tls_config() {
         let urls: Urls = "https://127.0.0.1:0".parse().unwrap();
-        let generated = TlsFiles { auto_tls: true, ..TlsFiles::default() };
         let dir = tempfile::tempdir().unwrap();
-        let builder = |files| {
-            let data = dir.path().join("data");
-            Tripod::builder().in_memory().data_dir(data).client_urls(urls.clone()).client_tls(files)
-        };
-        for (case, files) in [
-            ("no certificate", TlsFiles::default()),
-            ("client auth without a CA", TlsFiles { client_cert_auth: true, ..generated.clone() }),
+        let builder = Tripod::builder().in_memory().data_dir(dir.path().join("data"));
+        let builder = builder.client_urls(urls);
+        let generated = builder.clone().client_tls(Tls::self_signed());
+        let require_certificates =
+            |config: &mut Config| config.client_transport_security.client_cert_auth = true;
+        for (case, builder) in [
+            ("no certificate", builder),
+            ("client auth without a CA", generated.clone().configure(require_certificates)),
         ] {
-            let error = builder(files).start().await.unwrap_err();
+            let error = builder.start().await.unwrap_err();
             assert!(matches!(error, StartError::Config(_)), "{case}: {error}");
         }
-        let tripod = builder(generated).start().await.unwrap();
+        let tripod = generated.start().await.unwrap();
         let address = tripod.client_addrs()[0];
         let connector = crate::net::tls::Connector::new(
             crate::net::tls::Settings::default(),

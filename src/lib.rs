@@ -19,9 +19,9 @@
 //!
 //! | Task | Start at |
 //! |---|---|
-//! | Configure storage, ports, TLS and clustering | [`Builder`], [`Config`] |
+//! | Configure storage, ports, TLS and clustering | [`Builder`], [`Tls`], [`Config`] |
 //! | Read and write keys | [`Client`], [`Range`], [`Put`], [`Delete`] |
-//! | Change several keys atomically, or compare and swap | [`Txn`], [`Compare`], [`Client::put_if`] |
+//! | Write atomically, or compare and swap | [`Txn`], [`Compare`], [`Client::put_if`] |
 //! | Watch for changes | [`Client::watch`], [`Watch`] |
 //! | Keep a copy of a prefix up to date | [`ListWatcher`] |
 //! | Expire keys | [`Client::lease_grant`], [`Session`] |
@@ -100,7 +100,7 @@ pub use api::{
 };
 pub use bytes::Bytes;
 #[doc(inline)]
-pub use config::Config;
+pub use config::{Config, Tls};
 pub use durability::{Durability, WhenSiteLost};
 pub use embed::{Builder, Tripod};
 #[cfg(feature = "grpc-client")]

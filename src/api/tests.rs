@@ -4,6 +4,7 @@ mod cluster;
 mod connection;
 mod keys;
 mod locks;
+mod tls;
 
 use std::{
     future::poll_fn,

@@ -330,8 +330,8 @@ fn validate_tls_files(
     for (cert, key) in
         [(&files.cert_file, &files.key_file), (&files.client_cert_file, &files.client_key_file)]
     {
-        if cert.is_empty() != key.is_empty() {
-            let (key, cert) = (key.clone(), cert.clone());
+        if cert.as_os_str().is_empty() != key.as_os_str().is_empty() {
+            let (key, cert) = (key.display().to_string(), cert.display().to_string());
             return Err(ConfigError::IncompleteKeyPair { port, key, cert });
         }
     }
@@ -349,12 +349,12 @@ fn validate_tls_files(
     }
     let rules = [
         ("client-cert-auth", files.client_cert_auth),
-        ("crl-file", !files.crl_file.is_empty()),
+        ("crl-file", !files.crl_file.as_os_str().is_empty()),
         ("cert-allowed-cn", !cn.is_empty()),
         ("cert-allowed-hostname", !hostname.is_empty()),
     ];
     match rules.into_iter().find(|(_, set)| *set) {
-        Some((setting, _)) if files.trusted_ca_file.is_empty() => {
+        Some((setting, _)) if files.trusted_ca_file.as_os_str().is_empty() => {
             Err(ConfigError::NoTrustedCa { port, prefix, setting })
         }
         _ => Ok(()),

@@ -55,6 +55,7 @@ pub use cert_info::{CertInfo, read_cert_info};
 pub use client::{Connector, Trust};
 pub use crl::revoked_serials;
 pub use distrust::TrustedStream;
+pub use files::Files;
 pub use generate::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject};
 pub use half_open::HANDSHAKES_MAX;
 pub use inventory::{CertificateReport, CertificateSource, CertificateStatus, Inventory};
@@ -78,6 +79,8 @@ pub enum Endpoint {
 pub struct Settings {
     /// The kind of listener.
     pub endpoint: Endpoint,
+    /// Resolves the paths below.
+    pub files: Files,
     /// PEM certificate chain to present.
     pub cert_file: PathBuf,
     /// PEM private key for `cert_file`.

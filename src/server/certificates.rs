@@ -86,7 +86,7 @@ impl Generated {
             hosts: hosts.into_iter().collect(),
             lifetime_s,
             // Peers with a trust file accept only the very certificate that it contains.
-            renews: endpoint == Endpoint::Client || files.trusted_ca_file.is_empty(),
+            renews: endpoint == Endpoint::Client || files.trusted_ca_file.as_os_str().is_empty(),
         })
     }
 

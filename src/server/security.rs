@@ -1,6 +1,6 @@
 //! Builds the TLS settings of the listeners from the configuration.
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use super::{StartError, certificates::Generated};
 use crate::{
@@ -159,12 +159,13 @@ fn from_files(config: &Config, files: &TlsFiles) -> Settings {
     Settings {
         endpoint: Endpoint::default(),
         client_cert_optional: false,
-        cert_file: PathBuf::from(&files.cert_file),
-        key_file: PathBuf::from(&files.key_file),
-        client_cert_file: PathBuf::from(&files.client_cert_file),
-        client_key_file: PathBuf::from(&files.client_key_file),
-        trusted_ca_file: PathBuf::from(&files.trusted_ca_file),
-        crl_file: PathBuf::from(&files.crl_file),
+        files: files.in_memory.clone(),
+        cert_file: files.cert_file.clone(),
+        key_file: files.key_file.clone(),
+        client_cert_file: files.client_cert_file.clone(),
+        client_key_file: files.client_key_file.clone(),
+        trusted_ca_file: files.trusted_ca_file.clone(),
+        crl_file: files.crl_file.clone(),
         allowed_cn: files.allowed_cn.clone(),
         allowed_hostname: files.allowed_hostname.clone(),
         self_signed: false,

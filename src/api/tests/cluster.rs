@@ -7,9 +7,12 @@ use tripod_test_support::port::Port;
 use super::*;
 
 /// Starts three members and returns the leader last.
-async fn start_cluster() -> (Vec<Rig>, [Port; 3]) {
+pub(super) async fn start_cluster(
+    scheme: &str,
+    configure: impl Fn(&mut Config),
+) -> (Vec<Rig>, [Port; 3]) {
     let ports = [(); 3].map(|()| Port::claim().unwrap());
-    let url = |index: usize| format!("http://127.0.0.1:{}", ports[index].number);
+    let url = |index: usize| format!("{scheme}://127.0.0.1:{}", ports[index].number);
     let members = format!("m0={},m1={},m2={}", url(0), url(1), url(2));
     let start = async |index| {
         let configure = |config: &mut Config| {
@@ -17,6 +20,7 @@ async fn start_cluster() -> (Vec<Rig>, [Port; 3]) {
             config.listen_peer_urls = url(index).parse().unwrap();
             config.initial_advertise_peer_urls = url(index).parse().unwrap();
             config.initial_cluster = members.parse().unwrap();
+            configure(config);
         };
         Rig::start_with(configure).await
     };
@@ -33,7 +37,7 @@ fn is_leader(rig: &Rig) -> bool {
 
 #[tokio::test]
 async fn lock_is_held_through_the_failure_of_the_leader() {
-    let (mut rigs, _ports) = start_cluster().await;
+    let (mut rigs, _ports) = start_cluster("http", |_| {}).await;
     let leader = rigs.pop().unwrap();
     let (client, ttl) = (&rigs[0].client, Duration::from_secs(10));
     let lock = client.session(ttl).await.unwrap().lock("l").await.unwrap();
@@ -57,7 +61,7 @@ async fn lock_is_held_through_the_failure_of_the_leader() {
 
 #[tokio::test]
 async fn holder_without_a_quorum_gives_up_before_its_lease_can_expire() {
-    let (mut rigs, _ports) = start_cluster().await;
+    let (mut rigs, _ports) = start_cluster("http", |_| {}).await;
     // The leader is the hard case, because it could renew the lease on its own.
     let holder = rigs.pop().unwrap();
     let ttl = Duration::from_secs(4);

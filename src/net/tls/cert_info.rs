@@ -135,7 +135,7 @@ pub fn read_cert_info(path: &Path) -> Result<Vec<CertInfo>, Error> {
             reason: "malformed certificate".to_owned(),
         })
     };
-    files::certificates(path)?.iter().map(parse).collect()
+    files::Files::DISK.certificates(path)?.iter().map(parse).collect()
 }
 
 #[cfg(test)]

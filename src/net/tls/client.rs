@@ -169,7 +169,9 @@ fn load_config(settings: &Settings, trust: &Trust) -> Result<LoadedConfig, Error
     let policy_for =
         |roots, pinned| ServerPolicy::signed_by(roots, pinned, settings, Arc::clone(&provider));
     let policy = match trust {
-        Trust::File(path) => policy_for(files::root_store(path)?, PinnedCerts::read(path)?)?,
+        Trust::File(path) => {
+            policy_for(settings.files.root_store(path)?, PinnedCerts::read(&settings.files, path)?)?
+        }
         Trust::System => policy_for(files::system_root_store()?, PinnedCerts::default())?,
         Trust::Insecure => ServerPolicy::insecure(Arc::clone(&provider)),
     };
@@ -188,7 +190,7 @@ fn load_config(settings: &Settings, trust: &Trust) -> Result<LoadedConfig, Error
     let mut config = if cert_and_key.0.as_os_str().is_empty() {
         builder.with_no_client_auth()
     } else {
-        let certified = files::certified_key(cert_and_key.0, cert_and_key.1, &provider)?;
+        let certified = settings.files.certified_key(cert_and_key.0, cert_and_key.1, &provider)?;
         chain.clone_from(&certified.cert);
         builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
     };

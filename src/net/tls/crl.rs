@@ -13,7 +13,7 @@ use x509_parser::{
     certificate::X509Certificate, prelude::FromDer as _, revocation_list::CertificateRevocationList,
 };
 
-use super::{Error, files};
+use super::{Error, Files};
 
 /// The serial numbers listed in a CRL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub(super) struct RevokedSerials {
 
 impl RevokedSerials {
     /// Reads a file with any number of PEM CRLs or a single DER CRL.
-    pub(super) fn read(path: &Path) -> Result<Self, Error> {
-        Self::parse(&files::read(path)?).ok_or_else(|| Error::File {
+    pub(super) fn read(files: &Files, path: &Path) -> Result<Self, Error> {
+        Self::parse(&files.read(path)?).ok_or_else(|| Error::File {
             path: path.to_owned(),
             reason: "no valid CRL found".to_owned(),
         })
@@ -76,7 +76,7 @@ impl RevokedSerials {
 /// malformed one.
 pub fn revoked_serials(path: &Path) -> Result<BTreeSet<String>, Error> {
     let hex = |serial: &Vec<u8>| serial.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(RevokedSerials::read(path)?.serials.iter().map(hex).collect())
+    Ok(RevokedSerials::read(&Files::DISK, path)?.serials.iter().map(hex).collect())
 }
 
 /// Strips the leading zero bytes that DER adds to keep a serial number positive.

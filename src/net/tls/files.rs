@@ -1,10 +1,11 @@
-//! Reading PEM files.
+//! Reading PEM files, from disk or from the memory of an embedding application.
 
 use std::{
-    fs,
+    fmt, fs,
     path::{Path, PathBuf},
 };
 
+use bytes::Bytes;
 use rustls::{
     RootCertStore,
     crypto::CryptoProvider,
@@ -31,55 +32,96 @@ fn invalid_file(path: &Path, reason: impl Into<String>) -> Error {
     Error::File { path: path.to_owned(), reason: reason.into() }
 }
 
-/// Reads a file, enforcing the size limit.
-pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    let io = |source| Error::Io { action: "read", path: path.to_owned(), source };
-    if fs::metadata(path).map_err(io)?.len() > FILE_BYTES_MAX {
-        return Err(invalid_file(path, format!("larger than {FILE_BYTES_MAX} bytes")));
+/// The source of PEM files: some held in memory, and the file system for all other paths. Debug
+/// output leaves out the content.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Files(Vec<(PathBuf, Bytes)>);
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.iter().map(|(name, _)| name)).finish()
     }
-    fs::read(path).map_err(io)
 }
 
-/// Reads all certificates from a PEM file, which must contain at least one.
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let bytes = read(path)?;
-    let list = CertificateDer::pem_slice_iter(&bytes)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| invalid_file(path, format!("invalid PEM certificate: {error}")))?;
-    if list.is_empty() {
-        return Err(invalid_file(path, "no certificate found in PEM file"));
-    }
-    Ok(list)
-}
+impl Files {
+    /// Holds nothing in memory.
+    pub(super) const DISK: Self = Self(Vec::new());
 
-/// Loads a certificate chain and its private key. The key file may also hold other keys, as it does
-/// during [`CertKeyPair::replace`](super::CertKeyPair::replace).
-pub(super) fn certified_key(
-    cert_file: &Path,
-    key_file: &Path,
-    provider: &CryptoProvider,
-) -> Result<CertifiedKey, Error> {
-    let chain = certificates(cert_file)?;
-    let bytes = read(key_file)?;
-    let mut reason = "no unencrypted private key found in PEM file".to_owned();
-    // Drop the underlying errors, which could leak key material.
-    for key in PrivateKeyDer::pem_slice_iter(&bytes).map_while(Result::ok) {
-        let Ok(key) = provider.key_provider.load_private_key(key) else {
-            "unsupported private key type; use ECDSA P-256 or P-384, Ed25519 or RSA"
-                .clone_into(&mut reason);
-            continue;
-        };
-        let certified = CertifiedKey::new(chain.clone(), key);
-        // Other errors mean that rustls cannot parse the certificate, which clients may still accept.
-        match certified.keys_match() {
-            Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
-                reason =
-                    format!("not the private key of the certificate in {}", cert_file.display());
-            }
-            _ => return Ok(certified),
+    /// Holds `content`, and returns the path that settings and error messages use for it.
+    pub(crate) fn hold(&mut self, description: &str, content: &[u8]) -> PathBuf {
+        let path = PathBuf::from(format!("<{description} in memory>"));
+        self.0.retain(|(name, _)| *name != path);
+        self.0.push((path.clone(), Bytes::copy_from_slice(content)));
+        path
+    }
+
+    /// Reads a file, enforcing the size limit.
+    pub(super) fn read(&self, path: &Path) -> Result<Vec<u8>, Error> {
+        if let Some((_, content)) = self.0.iter().find(|(name, _)| name == path) {
+            return Ok(content.to_vec());
         }
+        let io = |source| Error::Io { action: "read", path: path.to_owned(), source };
+        if fs::metadata(path).map_err(io)?.len() > FILE_BYTES_MAX {
+            return Err(invalid_file(path, format!("larger than {FILE_BYTES_MAX} bytes")));
+        }
+        fs::read(path).map_err(io)
     }
-    Err(invalid_file(key_file, reason))
+
+    /// Reads all certificates from a PEM file, which must contain at least one.
+    pub(super) fn certificates(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+        let bytes = self.read(path)?;
+        let list = CertificateDer::pem_slice_iter(&bytes)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| invalid_file(path, format!("invalid PEM certificate: {error}")))?;
+        if list.is_empty() {
+            return Err(invalid_file(path, "no certificate found in PEM file"));
+        }
+        Ok(list)
+    }
+
+    /// Loads a certificate chain and its private key. The key file may also hold other keys, as it does
+    /// during [`CertKeyPair::replace`](super::CertKeyPair::replace).
+    pub(super) fn certified_key(
+        &self,
+        cert_file: &Path,
+        key_file: &Path,
+        provider: &CryptoProvider,
+    ) -> Result<CertifiedKey, Error> {
+        let chain = self.certificates(cert_file)?;
+        let bytes = self.read(key_file)?;
+        let mut reason = "no unencrypted private key found in PEM file".to_owned();
+        // Drop the underlying errors, which could leak key material.
+        for key in PrivateKeyDer::pem_slice_iter(&bytes).map_while(Result::ok) {
+            let Ok(key) = provider.key_provider.load_private_key(key) else {
+                "unsupported private key type; use ECDSA P-256 or P-384, Ed25519 or RSA"
+                    .clone_into(&mut reason);
+                continue;
+            };
+            let certified = CertifiedKey::new(chain.clone(), key);
+            // Other errors mean that rustls cannot parse the certificate, which clients may still accept.
+            match certified.keys_match() {
+                Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
+                    reason = format!(
+                        "not the private key of the certificate in {}",
+                        cert_file.display()
+                    );
+                }
+                _ => return Ok(certified),
+            }
+        }
+        Err(invalid_file(key_file, reason))
+    }
+
+    /// Loads the CAs from a PEM file. The store is empty if the file has only leaf certificates.
+    pub(super) fn root_store(&self, path: &Path) -> Result<RootCertStore, Error> {
+        let mut store = RootCertStore::empty();
+        for certificate in self.certificates(path)?.into_iter().filter(is_ca) {
+            store
+                .add(certificate)
+                .map_err(|error| invalid_file(path, format!("invalid CA certificate: {error}")))?;
+        }
+        Ok(store)
+    }
 }
 
 /// Returns whether a certificate may sign others: it is marked as a CA, or is X.509 v1, which has
@@ -91,17 +133,6 @@ pub(super) fn is_ca(certificate: &CertificateDer<'_>) -> bool {
     parsed.version() == X509Version::V1 || parsed.is_ca() && may_sign
 }
 
-/// Loads the CAs from a PEM file. The store is empty if the file has only leaf certificates.
-pub(super) fn root_store(path: &Path) -> Result<RootCertStore, Error> {
-    let mut store = RootCertStore::empty();
-    for certificate in certificates(path)?.into_iter().filter(is_ca) {
-        store
-            .add(certificate)
-            .map_err(|error| invalid_file(path, format!("invalid CA certificate: {error}")))?;
-    }
-    Ok(store)
-}
-
 /// Loads the system's root CAs.
 pub(super) fn system_root_store() -> Result<RootCertStore, Error> {
     let bundle = SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.is_file());
@@ -111,6 +142,6 @@ pub(super) fn system_root_store() -> Result<RootCertStore, Error> {
     };
     let mut store = RootCertStore::empty();
     // Skip unparsable certificates, which are common in system bundles.
-    store.add_parsable_certificates(certificates(&path)?);
+    store.add_parsable_certificates(Files::DISK.certificates(&path)?);
     Ok(store)
 }

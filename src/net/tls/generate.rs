@@ -68,9 +68,10 @@ impl CertKeyPair {
     /// # Errors
     /// Fails if a file is unreadable or invalid, or the key belongs to another certificate.
     pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
-        files::certified_key(cert_file, key_file, &*suites::provider(&[])?)?;
-        let text =
-            |path| files::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        files::Files::DISK.certified_key(cert_file, key_file, &*suites::provider(&[])?)?;
+        let text = |path| {
+            files::Files::DISK.read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        };
         Ok(Self { cert_pem: text(cert_file)?, key_pem: text(key_file)? })
     }
 
@@ -160,7 +161,7 @@ impl CertificateAuthority {
     /// Returns [`Error::Io`] or [`Error::File`] if a file is unreadable or invalid.
     pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
         let text = |path: &Path| {
-            String::from_utf8(files::read(path)?).map_err(|_| Error::File {
+            String::from_utf8(files::Files::DISK.read(path)?).map_err(|_| Error::File {
                 path: path.to_owned(),
                 reason: "not a PEM file".to_owned(),
             })
@@ -286,8 +287,8 @@ mod tests {
         let crl = ca.revoke(std::slice::from_ref(&info.serial), 0, 100).unwrap();
         let revoked = crate::net::tls::crl::RevokedSerials::parse(crl.as_bytes()).unwrap();
         assert_eq!(revoked.next_update, Some(100));
-        let leaf = files::certificates(&file).unwrap().remove(0);
-        let ca = files::certificates(&cert).unwrap().remove(0);
+        let leaf = files::Files::DISK.certificates(&file).unwrap().remove(0);
+        let ca = files::Files::DISK.certificates(&cert).unwrap().remove(0);
         assert!(revoked.contains(&leaf) && !revoked.contains(&ca));
     }
 }

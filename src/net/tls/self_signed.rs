@@ -54,7 +54,7 @@ pub fn renew_self_signed(
     now: i64,
 ) -> Result<(), Error> {
     let (cert_file, key_file) = paths(dir);
-    let current = files::certified_key(&cert_file, &key_file, &*suites::provider(&[])?);
+    let current = files::Files::DISK.certified_key(&cert_file, &key_file, &*suites::provider(&[])?);
     let due_at = current.ok().and_then(|current| renewal_time(current.cert.first()?, lifetime_s));
     if !cert_file.exists() || due_at.is_some_and(|due_at| now < due_at) {
         return Ok(());

@@ -16,7 +16,6 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use super::{
     CertInfo, CertificateReport, CertificateSource, Endpoint, Error, Settings, alert,
     distrust::until_distrusted,
-    files,
     half_open::{HANDSHAKES_MAX, HalfOpen},
     rejections::Rejections,
     reload::{RELOAD_INTERVAL, Reloadable},
@@ -246,11 +245,12 @@ impl CertificateSource for Acceptor {
 impl LoadedConfig {
     fn read(settings: &Settings) -> Result<Self, Error> {
         let provider = suites::provider(&settings.cipher_suites)?;
-        let certified = files::certified_key(&settings.cert_file, &settings.key_file, &provider)?;
+        let certified =
+            settings.files.certified_key(&settings.cert_file, &settings.key_file, &provider)?;
         let policy = if settings.trusted_ca_file.as_os_str().is_empty() {
             None
         } else {
-            let roots = files::root_store(&settings.trusted_ca_file)?;
+            let roots = settings.files.root_store(&settings.trusted_ca_file)?;
             Some(Arc::new(ClientPolicy::new(settings, roots, Arc::clone(&provider))?))
         };
         let trusted = policy.as_ref().map_or(&[][..], |policy| &policy.pinned.0);

@@ -19,14 +19,15 @@ use rustls::{
     },
 };
 
-use super::{CertInfo, Error, Settings, crl::RevokedSerials, files, x509_v1};
+use super::{CertInfo, Error, Files, Settings, crl::RevokedSerials, x509_v1};
 
 /// Loads the CRL, if one is configured. An expired CRL still applies.
-fn load_crl(file: &Path) -> Result<RevokedSerials, Error> {
+fn load_crl(settings: &Settings) -> Result<RevokedSerials, Error> {
+    let file = &settings.crl_file;
     if file.as_os_str().is_empty() {
         return Ok(RevokedSerials::default());
     }
-    let revoked = RevokedSerials::read(file)?;
+    let revoked = RevokedSerials::read(&settings.files, file)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let expired =
         revoked.next_update.is_some_and(|next| u64::try_from(next).unwrap_or(0) < now.as_secs());
@@ -54,8 +55,8 @@ fn check_revoked(
 pub(super) struct PinnedCerts(pub(super) Vec<CertificateDer<'static>>);
 
 impl PinnedCerts {
-    pub(super) fn read(file: &Path) -> Result<Self, Error> {
-        files::certificates(file).map(Self)
+    pub(super) fn read(files: &Files, file: &Path) -> Result<Self, Error> {
+        files.certificates(file).map(Self)
     }
 
     /// Returns the parsed certificate if it is pinned and within its validity period.
@@ -113,9 +114,9 @@ impl ClientPolicy {
         let ca_verifier = has_ca.then(build).transpose().map_err(file_error)?;
         Ok(Self {
             ca_verifier,
-            pinned: PinnedCerts::read(&settings.trusted_ca_file)?,
+            pinned: PinnedCerts::read(&settings.files, &settings.trusted_ca_file)?,
             algorithms,
-            revoked: load_crl(&settings.crl_file)?,
+            revoked: load_crl(settings)?,
             allowed_cn: settings.allowed_cn.clone(),
             allowed_hostname: settings.allowed_hostname.clone(),
             is_optional: settings.client_cert_optional,
@@ -241,7 +242,7 @@ impl ServerPolicy {
             .then(build)
             .transpose()
             .map_err(|error| Error::Settings(format!("failed to load trusted CAs: {error}")))?;
-        let revoked = load_crl(&settings.crl_file)?;
+        let revoked = load_crl(settings)?;
         Ok(Self { skip_verify: false, ca_verifier, pinned, revoked, provider })
     }
 

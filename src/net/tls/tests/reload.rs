@@ -102,8 +102,9 @@ async fn certificates_are_rotated_without_a_dropped_request() {
 fn resuming_connector(pki: &Pki) -> TlsConnector {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
-    roots.add(files::certificates(&pki.path("ca")).unwrap().remove(0)).unwrap();
-    let key = files::certified_key(&pki.path("client"), &pki.path("client-key"), &provider);
+    roots.add(files::Files::DISK.certificates(&pki.path("ca")).unwrap().remove(0)).unwrap();
+    let key =
+        files::Files::DISK.certified_key(&pki.path("client"), &pki.path("client-key"), &provider);
     let resolver = Arc::new(rustls::sign::SingleCertAndKey::from(key.unwrap()));
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
