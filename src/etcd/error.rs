@@ -6,7 +6,7 @@ use tripod_storage::Rejected;
 use super::json::put_string;
 use crate::{
     client,
-    net::transport::service::{ClientVersion, Code, Status},
+    net::transport::service::{Cause, ClientVersion, Code, Status},
 };
 
 /// First minor version (3.N) of etcd's client that retries on another member when a learner returns
@@ -78,7 +78,7 @@ fn grpc_code(rejected: &Rejected) -> Code {
 #[must_use]
 pub fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
     let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
-    if is_newer && status.message == client::Error::Learner.to_string() {
+    if is_newer && status.cause == Some(Cause::Learner) {
         return Status { code: Code::FailedPrecondition, ..status };
     }
     status
@@ -117,6 +117,11 @@ impl From<client::Error> for Status {
     fn from(error: client::Error) -> Self {
         use client::{DowngradeError, Error, MembershipError};
         let message = error.to_string();
+        let cause = match error {
+            Error::TooLarge => Some(Cause::RequestTooLarge),
+            Error::Learner => Some(Cause::Learner),
+            _ => None,
+        };
         let code = match error {
             Error::Rejected(rejected) => {
                 return Self::new(grpc_code(&rejected), rejected.to_string());
@@ -160,7 +165,7 @@ impl From<client::Error> for Status {
                 _ => Code::FailedPrecondition,
             },
         };
-        Self::new(code, message)
+        Self { code, message, cause }
     }
 }
 

@@ -41,7 +41,7 @@ use crate::{
             rpc::{malformed, with_deadline},
         },
     },
-    net::transport::service::{CallContext, Code, HttpBody, Status},
+    net::transport::service::{CallContext, Cause, Code, HttpBody, Status},
 };
 
 /// A request without its body.
@@ -64,8 +64,8 @@ impl KvError {
 
 impl From<Status> for KvError {
     fn from(status: Status) -> Self {
-        let http = match status.message.as_str() {
-            "etcdserver: request is too large" => StatusCode::PAYLOAD_TOO_LARGE,
+        let http = match status.cause {
+            Some(Cause::RequestTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             // Of the calls that `/kv` makes, only a refused site-durable write has this code.
             _ if status.code == Code::FailedPrecondition => StatusCode::SERVICE_UNAVAILABLE,
             _ => http_status(status.code),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use tripod_storage::mvcc::validate::ValidationError;
+use tripod_storage::mvcc::validate::{TXN_DEPTH_MAX, ValidationError};
 
 use super::{super::proto::etcdserverpb::request_op, decode_error, header, pb};
 use crate::{
@@ -42,15 +42,35 @@ pub(super) async fn delete_range(
     Ok(Budgeted { response: convert::delete_range_response(header(head), response), permit })
 }
 
-/// prost's error for messages that exceed its recursion limit (about 50 nested transactions).
-const RECURSION_LIMIT_ERROR: &str = "recursion limit reached";
+/// The branches of a `TxnRequest`, with their operations left encoded.
+#[derive(prost::Message)]
+struct EncodedBranches {
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    success: Vec<Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    failure: Vec<Bytes>,
+}
+
+/// The nested transaction of a `RequestOp`, left encoded.
+#[derive(prost::Message)]
+struct EncodedNested {
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    txn: Option<Bytes>,
+}
+
+/// Returns whether an encoded transaction has more than `levels` levels of nested ones.
+fn nests_deeper_than(txn: Bytes, levels: usize) -> bool {
+    let EncodedBranches { success, failure } = EncodedBranches::decode(txn).unwrap_or_default();
+    let operations = success.into_iter().chain(failure);
+    let mut nested = operations.filter_map(|operation| EncodedNested::decode(operation).ok()?.txn);
+    nested.any(|txn| levels == 0 || nests_deeper_than(txn, levels - 1))
+}
 
 /// Decodes a transaction. Exceeding the decoder's recursion limit implies exceeding the nesting
 /// limit, so it is reported as too many operations. This matches etcd, whose decoder has no limit.
 pub(super) fn decode_txn(request: Bytes) -> Result<pb::TxnRequest, Status> {
-    pb::TxnRequest::decode(request).map_err(|error| {
-        let error = error.to_string();
-        if error.ends_with(RECURSION_LIMIT_ERROR) {
+    pb::TxnRequest::decode(request.clone()).map_err(|error| {
+        if nests_deeper_than(request, TXN_DEPTH_MAX) {
             return client::Error::Invalid(ValidationError::TooManyOps).into();
         }
         decode_error(&error)

@@ -51,12 +51,23 @@ pub struct Status {
     pub code: Code,
     /// Error message.
     pub message: String,
+    /// The cause, where code in this process needs more than `code`. It is not sent.
+    pub cause: Option<Cause>,
+}
+
+/// A cause of a [`Status`] that shares its gRPC code with others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The request exceeds the size limit.
+    RequestTooLarge,
+    /// This member is a learner, which does not serve the call.
+    Learner,
 }
 
 impl Status {
     /// Creates a status.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), cause: None }
     }
 }
 
