@@ -21,6 +21,7 @@ pub mod hpack;
 mod http_call;
 mod inbox;
 mod limits;
+mod receiving;
 mod stream_call;
 #[cfg(test)]
 mod tests;

@@ -27,6 +27,7 @@ use super::{
     grpc::{self, Deframer},
     head::{CallHead, RequestHead},
     http_call::HttpCall,
+    receiving::Receiving,
     stream_call::StreamCall,
     wake::{ReadyQueue, SlotWaker},
 };
@@ -54,14 +55,6 @@ enum Call {
     Unary(LocalBoxFuture<'static, Result<Bytes, Status>>),
     Stream(Box<StreamCall>),
     Http(Box<HttpCall>),
-}
-
-struct Receiving {
-    head: Rc<RequestHead>,
-    deframer: Deframer,
-    message: Option<Bytes>,
-    /// Bytes counted in [`Calls::buffered_bytes`].
-    buffered: usize,
 }
 
 struct Slot {
@@ -566,26 +559,6 @@ impl Slot {
 impl Drop for Calls {
     fn drop(&mut self) {
         self.environment.buffered.update(self.accounted, BufferedBytes::default());
-    }
-}
-
-impl Receiving {
-    fn feed(&mut self, mut bytes: &[u8], end: bool) -> Result<(), Status> {
-        while !bytes.is_empty() {
-            if self.message.is_some() {
-                return Err(grpc::multiple_messages());
-            }
-            self.message = self.deframer.next(&mut bytes)?;
-        }
-        match (end, self.deframer.is_at_boundary(), &self.message) {
-            (true, false, _) => Err(grpc::truncated_message()),
-            (true, true, None) => Err(grpc::no_message()),
-            _ => Ok(()),
-        }
-    }
-
-    fn buffered_bytes(&self) -> usize {
-        self.deframer.buffered_bytes() + self.message.as_ref().map_or(0, Bytes::len)
     }
 }
 
