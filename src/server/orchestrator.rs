@@ -73,7 +73,10 @@ use crate::{
             Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols,
             connections_max_of_two,
         },
-        transport::service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
+        transport::{
+            h2::{Limits, StreamBudget},
+            service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
+        },
     },
 };
 
@@ -81,6 +84,10 @@ use crate::{
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Renewal interval of a member's API server lease. The lease survives two failed renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of HTTP/2 streams of a connection. Kubernetes clients then open another one.
+const STREAMS_MAX: u32 = 1000;
+/// Memory of the HTTP/2 streams of all connections.
+const STREAM_BUDGET_BYTES: usize = 256 << 20;
 /// Name, site and center of the demo's simulated nodes.
 const DEMO_NODES: [(&str, &str, &str); 3] = [
     ("production", "city-a", "production"),
@@ -180,6 +187,11 @@ pub(super) async fn start(
             protocols: Protocols::Http,
         }],
         connections_max: Some(connections_max_of_two()),
+        limits: Limits {
+            streams_max: STREAMS_MAX,
+            stream_budget: StreamBudget::new(STREAM_BUDGET_BYTES),
+            ..Limits::default()
+        },
         ..Frontend::default()
     };
     let bound = match frontend.bind() {

@@ -92,6 +92,10 @@ impl Fixture {
         self.cluster.close()
     }
 
+    pub(super) fn resident_bytes(&self) -> Result<u64> {
+        tripod_test_support::target::resident_bytes(self.cluster.members[0].pid()?)
+    }
+
     /// Kills the member and starts it again.
     pub(super) async fn restart(&mut self) -> Result<()> {
         self.cluster.members[0].kill()?;

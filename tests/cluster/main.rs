@@ -34,6 +34,7 @@ mod roles;
 mod rollout;
 mod security;
 mod snapshots;
+mod stream_floods;
 mod tls;
 mod undo;
 mod v2;

@@ -10,6 +10,7 @@
 //! Not supported: server push, priorities, response compression (gzip requests are accepted), and
 //! upgrade from HTTP/1.1 (`h2c` requires prior knowledge).
 
+mod budget;
 mod calls;
 mod core;
 mod driver;
@@ -27,6 +28,7 @@ mod stream_call;
 mod tests;
 mod wake;
 
+pub use budget::StreamBudget;
 pub(crate) use driver::serve;
 pub(crate) use frame::PREFACE;
 pub use fuzz::fuzz_connection;

@@ -7,7 +7,8 @@
 //!   holds at most the limit plus one response. Small responses have a separate limit, so large
 //!   ones do not block them;
 //! - buffered request bytes stay below the connection's limit. They include all bytes that no
-//!   service has consumed, and a whole plain HTTP request until its response starts.
+//!   service has consumed, and a whole plain HTTP request until its response starts;
+//! - a stream is refused unless the memory that it holds fits the frontend's stream budget.
 
 use std::{
     collections::VecDeque, rc::Rc, sync::Arc, task::Context, task::Poll, task::Waker, time::Instant,
@@ -22,6 +23,7 @@ use super::{
         outbox::Outbox,
         service::{CallContext, MethodKind, Status, Websocket},
     },
+    budget::Reservation,
     core::{Backlog, Core, End, Event, OUTPUT_BYTES_HARD},
     frame::ErrorCode,
     grpc::{self, Deframer},
@@ -37,6 +39,10 @@ const POLL_BUDGET: usize = 512;
 /// Maximum response bytes produced before the output is flushed, so that small responses do not
 /// wait for large ones.
 const POLL_BUDGET_BYTES: usize = 1 << 20;
+/// Memory of a running call without its head: the service's future, and its channels.
+const CALL_BYTES: usize = 6 << 10;
+/// Memory of a slot with its waker and queue entries, whether or not it has a call.
+const SLOT_BYTES: usize = 256;
 /// Number of slots retained when the connection becomes idle.
 const IDLE_SLOTS_MAX: usize = 64;
 /// Above this multiple of the request buffer limit, any call that receives data fails, not only the
@@ -65,6 +71,8 @@ struct Slot {
     call: Call,
     /// Bytes of a streaming or plain call counted in [`Calls::buffered_bytes`].
     buffered: usize,
+    /// The call's part of [`Calls::call_bytes`].
+    call_bytes: usize,
     /// Whether incoming data has already put the slot in the run queue.
     is_queued: bool,
 }
@@ -94,11 +102,16 @@ pub(super) struct Calls {
     buffered_bytes: usize,
     /// This connection's contribution to the thread's buffer usage.
     accounted: BufferedBytes,
+    /// Memory of the running calls, without buffered data.
+    call_bytes: usize,
+    reservation: Reservation,
 }
 
 impl Calls {
     pub(super) fn new(environment: Rc<Environment>, info: ConnectionInfo) -> Self {
         Self {
+            reservation: Reservation::new(environment.limits.stream_budget.clone()),
+            call_bytes: 0,
             environment,
             info,
             slots: Vec::new(),
@@ -124,7 +137,7 @@ impl Calls {
     pub(super) fn clear(&mut self) {
         (self.slots, self.free) = (Vec::new(), Vec::new());
         self.run_queue.clear();
-        (self.next_deadline, self.buffered_bytes) = (None, 0);
+        (self.next_deadline, self.buffered_bytes, self.call_bytes) = (None, 0, 0);
     }
 
     /// Returns the earliest time at which [`Calls::expire`] may have work to do.
@@ -149,9 +162,14 @@ impl Calls {
         core: &mut Core,
         now: Instant,
     ) {
+        let bytes = CALL_BYTES + head.memory_bytes();
+        // However large its head, a connection's only stream is served.
+        if !self.reservation.resize(self.stream_bytes(core) + bytes) && core.stream_count() > 1 {
+            return core.abort(stream, ErrorCode::RefusedStream);
+        }
         let Some(call) = &head.call else {
             let call = HttpCall::new(&head, end, &self.environment, &self.info);
-            let index = self.insert(stream, None, Call::Http(Box::new(call)));
+            let index = self.insert(stream, bytes, None, Call::Http(Box::new(call)));
             core.attach(stream, index, false);
             if let Some(slot) = self.slots.get_mut(index as usize) {
                 slot.update_total(&mut self.buffered_bytes);
@@ -171,7 +189,7 @@ impl Calls {
             if end {
                 return core.finish(stream, End::Trailers(Err(grpc::no_message())));
             }
-            let index = self.insert(stream, deadline, Call::AwaitingData(head));
+            let index = self.insert(stream, bytes, deadline, Call::AwaitingData(head));
             core.attach(stream, index, true);
             return;
         }
@@ -185,7 +203,7 @@ impl Calls {
         let is_long_running = kind == MethodKind::Streaming;
         let request = (deframer, end, is_long_running);
         let streaming = StreamCall::new(path, sink, request, &self.environment, context);
-        let index = self.insert(stream, deadline, Call::Stream(Box::new(streaming)));
+        let index = self.insert(stream, bytes, deadline, Call::Stream(Box::new(streaming)));
         core.attach(stream, index, false);
         self.run_queue.push_back(index);
     }
@@ -330,7 +348,13 @@ impl Calls {
             }
         }
         self.update_usage(core.buffered_bytes());
+        self.reservation.resize(self.stream_bytes(core));
         polled > 0
+    }
+
+    /// Returns the memory that the connection's streams hold, without buffered data.
+    fn stream_bytes(&self, core: &Core) -> usize {
+        self.call_bytes + self.slots.len() * SLOT_BYTES + core.stream_table_bytes()
     }
 
     /// Updates the thread's buffer usage with this connection's.
@@ -501,7 +525,14 @@ impl Calls {
         self.remove(index);
     }
 
-    fn insert(&mut self, stream: u32, deadline: Option<Instant>, call: Call) -> u32 {
+    fn insert(
+        &mut self,
+        stream: u32,
+        call_bytes: usize,
+        deadline: Option<Instant>,
+        call: Call,
+    ) -> u32 {
+        self.call_bytes += call_bytes;
         if let Some(deadline) = deadline
             && self.next_deadline.is_none_or(|next| deadline < next)
         {
@@ -511,6 +542,7 @@ impl Calls {
             && let Some(slot) = self.slots.get_mut(index as usize)
         {
             (slot.stream, slot.deadline, slot.call) = (stream, deadline, call);
+            slot.call_bytes = call_bytes;
             return index;
         }
         // Cannot overflow, because `streams_max` is a `u32`.
@@ -518,7 +550,16 @@ impl Calls {
         let signal = SlotWaker::new(Arc::clone(&self.ready), index);
         let waker = Waker::from(Arc::clone(&signal));
         let (buffered, is_queued) = (0, false);
-        self.slots.push(Slot { waker, signal, stream, deadline, call, buffered, is_queued });
+        self.slots.push(Slot {
+            waker,
+            signal,
+            stream,
+            deadline,
+            call,
+            buffered,
+            call_bytes,
+            is_queued,
+        });
         index
     }
 
@@ -534,11 +575,13 @@ impl Calls {
             Call::Vacant | Call::AwaitingData(_) | Call::Unary(_) => {}
         }
         slot.deadline = None;
+        self.call_bytes -= std::mem::take(&mut slot.call_bytes);
         self.free.push(index);
         if self.free.len() == self.slots.len() {
             self.next_deadline = None;
             if self.slots.len() > IDLE_SLOTS_MAX {
                 (self.slots, self.free) = (Vec::new(), Vec::new());
+                self.run_queue = VecDeque::new();
             }
         }
     }

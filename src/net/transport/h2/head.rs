@@ -59,6 +59,16 @@ fn set_pseudo(
 }
 
 impl RequestHead {
+    /// Estimates the memory of the head while its call runs.
+    pub(super) fn memory_bytes(&self) -> usize {
+        /// Memory of an entry of the handler's header map, beyond the field's table size.
+        const ENTRY_BYTES: usize = 128;
+        let token = self.call.as_ref().and_then(|call| call.token.as_ref());
+        let single = [&self.method, &self.path].into_iter().chain(&self.authority).chain(token);
+        let text: usize = single.chain(&self.fields).map(|field| field.table_bytes()).sum();
+        text + self.fields.len() * ENTRY_BYTES
+    }
+
     pub(super) fn from_fields(fields: &[Rc<Field>]) -> Result<Self, Malformed> {
         let (mut method, mut scheme, mut authority, mut path) = (None, None, None, None);
         let (mut token, mut authorization) = (None, None);

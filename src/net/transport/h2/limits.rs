@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::read_rate::MinReadRate;
+use super::super::{h2::StreamBudget, read_rate::MinReadRate};
 
 /// Default maximum request size: etcd's `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 1_572_864;
@@ -18,9 +18,11 @@ pub const STREAMS_MAX: u32 = 1 << 16;
 pub struct Limits {
     /// Maximum size of a received gRPC message. Larger ones fail with `ResourceExhausted`.
     pub message_bytes_max: usize,
-    /// Maximum number of concurrent streams (unlimited by default in etcd). This bounds the stream
-    /// tables; the byte limits bound buffered data.
+    /// Maximum number of concurrent streams (unlimited by default in etcd).
     pub streams_max: u32,
+    /// Memory of the open streams of all connections, without their data, which the byte limits
+    /// bound. Beyond it, new streams are refused.
+    pub stream_budget: StreamBudget,
     /// Maximum unconsumed request bytes across all streams. A plain HTTP request counts until its
     /// response starts.
     pub request_bytes_max: usize,
@@ -97,6 +99,7 @@ impl Default for Limits {
         Self {
             message_bytes_max: REQUEST_BYTES_MAX_DEFAULT + REQUEST_OVERHEAD_BYTES,
             streams_max: STREAMS_MAX,
+            stream_budget: StreamBudget::new(512 << 20),
             request_bytes_max: 64 << 20,
             small_response_bytes_max: 8 << 20,
             large_response_bytes: 2 << 20,

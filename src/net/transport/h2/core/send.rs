@@ -28,8 +28,22 @@ pub(super) struct OpenDataFrame {
 
 /// Send queue entries of dropped streams tolerated before the queue is cleaned.
 const STALE_QUEUE_ENTRIES: usize = 64;
+/// Memory of a stream's queue of chunks and of its entries in other tables.
+const STREAM_BYTES: usize = 512;
+/// Number of streams for which the table keeps its capacity after they have closed.
+const RETAINED_STREAMS_MAX: usize = 1024;
 
 impl Core {
+    /// Returns the number of open streams, including those with only a response left to send.
+    pub(in super::super) fn stream_count(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// Estimates the memory of the stream table, without queued data.
+    pub(in super::super) fn stream_table_bytes(&self) -> usize {
+        self.streams.capacity() * size_of::<(u32, Stream)>() + self.streams.len() * STREAM_BYTES
+    }
+
     /// Assigns the caller's tag to a new stream.
     pub(in super::super) fn attach(&mut self, stream: u32, tag: u32, unary: bool) {
         if let Some(state) = self.streams.get_mut(&stream) {
@@ -436,6 +450,11 @@ impl Core {
         if state.queued && self.send_queue.len() > 2 * self.streams.len() + STALE_QUEUE_ENTRIES {
             let streams = &self.streams;
             self.send_queue.retain(|stream| streams.contains_key(stream));
+        }
+        if self.streams.capacity() > 4 * self.streams.len().max(RETAINED_STREAMS_MAX) {
+            self.streams.shrink_to_fit();
+            self.send_queue.shrink_to_fit();
+            self.slow_reader.shrink_to_fit();
         }
         Some(state)
     }

@@ -85,6 +85,10 @@ impl SlowReaderDetector {
         }
     }
 
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.streams.shrink_to_fit();
+    }
+
     /// Returns the streams that are below the minimum rate.
     fn slow_streams(&mut self, now: Instant, rate: MinReadRate) -> Vec<u32> {
         if self.next_check.is_none_or(|next_check| next_check > now) {

@@ -251,14 +251,17 @@ impl ApiServer {
     }
 
     fn flow_of(&self, path: &str, info: &RequestInfo, user: &User) -> Option<Arc<Flow>> {
-        // Health checks are cheap, and an agent opens streams only on behalf of other flows.
-        if is_public_path(path) || matches!(info.route, Route::Agent) && node_name(user).is_some() {
+        // An agent opens streams only on behalf of other flows.
+        if matches!(info.route, Route::Agent) && node_name(user).is_some() {
             return None;
         }
         let is_heartbeat = info.target().is_some_and(|target| {
             (target.resource.is(leases()) || target.resource.is(nodes())) && !info.is_bulk_read()
         });
-        flow_name(user, is_heartbeat).map(|name| self.shared.flow_control.flow(name))
+        let name = flow_name(user, is_heartbeat)?;
+        // Health checks must not queue behind the client's other requests.
+        let name = if is_public_path(path) { format!("health {name}") } else { name };
+        Some(self.shared.flow_control.flow(name))
     }
 
     /// Returns the lane of a request. It is empty unless the request depends on another server.

@@ -2,7 +2,8 @@
 //!
 //! A *flow* is a user, a node, or all service accounts of one namespace. Each flow has its own
 //! limits on concurrent requests, CPU time and memory, so reaching them delays only that flow.
-//! Node heartbeats are a flow of their own, and `system:masters` is exempt.
+//! Node heartbeats and each client's health checks are flows of their own, and `system:masters` is
+//! exempt.
 
 use std::{
     collections::HashMap,

@@ -292,3 +292,16 @@ async fn readyz_fails_until_a_failed_controller_has_restarted() {
         recovered = timeout(DEADLINE, probes) => recovered.unwrap(),
     }
 }
+
+#[tokio::test]
+async fn health_checks_are_limited_in_a_flow_of_their_own() {
+    let fixture = Fixture::new(FlowControl::default()).await;
+    fixture.flow("alice").exhaust_cpu_share();
+    assert_eq!(timeout(DEADLINE, fixture.get("alice", "/readyz")).await.unwrap().status(), 200);
+    assert!(fixture.get("alice", "/livez").now_or_never().is_some());
+    fixture.api.shared.flow_control.flow("health user alice".to_owned()).exhaust_cpu_share();
+    for path in ["/readyz", "/livez", "/healthz/ping", "/version"] {
+        assert!(fixture.get("alice", path).now_or_never().is_none(), "{path}");
+    }
+    assert_eq!(timeout(DEADLINE, fixture.get("bob", "/readyz")).await.unwrap().status(), 200);
+}

@@ -1,0 +1,113 @@
+//! Clients without credentials open HTTP/2 streams and accept no response data.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Result, ensure};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tripod::net::tls::{Connector, Settings, Trust};
+use tripod_test_support::{
+    cluster::START_TIMEOUT,
+    frames::{
+        END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, PUT, SETTINGS, WATCH, call, frame, header,
+        on_streams,
+    },
+    target::mib,
+};
+
+use crate::extreme_values::Fixture;
+
+const STREAMS: u32 = 65_000;
+/// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.
+const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
+
+fn request(method: &str, path: &str) -> Vec<u8> {
+    let fields = [(":method", method), (":scheme", "http"), (":path", path), (":authority", "x")];
+    fields.iter().flat_map(|(name, value)| header(name, value)).collect()
+}
+
+/// Opens `count` streams with the header `block`, and waits until the member has seen them all or
+/// has closed the connection.
+async fn flood(
+    connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    count: u32,
+    flags: u8,
+    block: &[u8],
+) -> Result<()> {
+    let streams = on_streams(count, |id| frame(HEADERS, END_HEADERS | flags, id, block));
+    let (settings, ping) = (frame(SETTINGS, 0, 0, &NO_WINDOW), frame(PING, 0, 0, &[0; 8]));
+    let input = [PREFACE, &settings, &streams, &ping].concat();
+    let (reader, mut writer) = tokio::io::split(connection);
+    let send = async {
+        writer.write_all(&input).await?;
+        writer.flush().await
+    };
+    let receive_ping = async {
+        let (mut reader, mut head) = (tokio::io::BufReader::new(reader), [0; 9]);
+        while head[3] != PING {
+            reader.read_exact(&mut head).await?;
+            let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+            reader.read_exact(&mut vec![0; length as usize]).await?;
+        }
+        Ok(())
+    };
+    // An error means that the member has closed the connection.
+    let _ = timeout(START_TIMEOUT * 3, async { tokio::try_join!(send, receive_ping) }).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn streams_on_the_api_port_take_little_memory() -> Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    // Waits until the port is open.
+    fixture.call("GET", "/api", serde_json::Value::Null).await?;
+    let trust = Trust::File(fixture.cluster.members[0].data_dir.join("kubernetes/ca.crt"));
+    let connector = Connector::new(Settings { protocols: &[b"h2"], ..Settings::default() }, trust)?;
+    let (before, mut connections) = (fixture.resident_bytes()?, Vec::new());
+    for (method, path, flags) in [
+        ("GET", "/api", END_STREAM),
+        ("GET", "/readyz", END_STREAM),
+        ("POST", "/api/v1/namespaces", 0),
+    ] {
+        // Far above the limit of a connection, and at the limit.
+        for count in [STREAMS, 1000] {
+            let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, fixture.port.number)).await?;
+            let mut connection = connector.connect(socket, "127.0.0.1").await?;
+            flood(&mut connection, count, flags, &request(method, path)).await?;
+            connections.push(connection);
+            let growth = fixture.resident_bytes()?.saturating_sub(before);
+            ensure!(growth < 100 << 20, "{count} times {path}: grew by {} MiB", mib(growth));
+        }
+    }
+    fixture.assert_others_are_served("a").await?;
+    drop(connections);
+    fixture.cluster.close()
+}
+
+#[tokio::test]
+async fn streams_on_the_client_port_share_a_budget() -> Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    let address = (Ipv4Addr::LOCALHOST, fixture.cluster.members[0].client_port());
+    let (before, mut connections) = (fixture.resident_bytes()?, Vec::new());
+    for (name, block) in [
+        ("gRPC watches", call(WATCH)),
+        ("JSON watches", request("POST", "/v3/watch")),
+        ("JSON puts", request("POST", "/v3/kv/put")),
+        ("gRPC puts", call(PUT)),
+    ] {
+        // The first connections leave a part of the budget to the other kinds.
+        let count = if connections.len() < 2 { STREAMS / 3 } else { STREAMS };
+        let mut connection = TcpStream::connect(address).await?;
+        flood(&mut connection, count, 0, &block).await?;
+        connections.push(connection);
+        let growth = fixture.resident_bytes()?.saturating_sub(before);
+        eprintln!("after {name}: {} MiB", mib(growth));
+        ensure!(growth < 560 << 20, "{name}: grew by {} MiB", mib(growth));
+    }
+    fixture.cluster.members[0].client().put("other", "served").await?;
+    drop(connections);
+    fixture.cluster.close()
+}
