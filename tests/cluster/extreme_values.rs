@@ -3,6 +3,7 @@
 
 mod every_field;
 mod fields;
+mod long_lists;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};

@@ -8,6 +8,7 @@
 //! | `definition`, `custom` | CustomResourceDefinitions; the resources that they define |
 //! | `catalog` | all resources served at one revision |
 //! | `schema` | schemas of built-in types (generated) and of custom resources |
+//! | `footprint` | the memory that an object takes in typed form |
 //! | `structural` | validation of custom resources and of their schemas |
 //! | `cel`, `pattern` | CEL expressions with a cost limit; RE2 regular expressions |
 //! | `decode`, `protobuf` | request decoding: pruning, type errors, zero values; protobuf responses |
@@ -38,6 +39,7 @@ pub mod custom;
 pub mod decode;
 pub mod defaults;
 pub mod definition;
+pub mod footprint;
 pub mod ingress;
 mod json_path;
 pub mod kinds;

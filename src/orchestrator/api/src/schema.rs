@@ -183,6 +183,11 @@ impl Schema {
         TYPES.get(index)
     }
 
+    /// Returns the schemas of all built-in types, by index.
+    pub(crate) fn builtin() -> &'static [Self] {
+        &TYPES
+    }
+
     /// Returns the schema that a [`FieldType::Object`] refers to.
     #[must_use]
     pub fn by_index(index: usize) -> &'static Self {

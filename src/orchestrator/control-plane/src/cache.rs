@@ -39,7 +39,7 @@ pub use self::{history::Scope, watch::Watch};
 use crate::{
     object::{
         Key, Object,
-        typed::{GroupKind, Kind},
+        typed::{GroupKind, Kind, RetentionBudget},
     },
     resources::pods,
     store::{ROOT, WatchEvent},
@@ -120,6 +120,7 @@ pub struct WatchCache {
     revision: tokio::sync::watch::Sender<Revision>,
     progress_request: Notify,
     store_space: Mutex<(u64, u64)>,
+    typed_forms: RetentionBudget,
     /// Used only by the thread that feeds the cache.
     unclaimed: Mutex<Unclaimed>,
 }
@@ -145,16 +146,23 @@ fn parse_key<'a>(catalog: &'a Catalog, key: &[u8]) -> Option<(&'a Resource, Key)
     Some((resource, Key::new(namespace, name)))
 }
 
-fn decode(resource: &Resource, key: &Key, kv: &KeyValue, now: Duration) -> Option<Arc<Object>> {
-    let object = Object::decode(resource.detached(), key, kv, now);
-    if object.is_none() {
-        let kind = &resource.kind;
-        tracing::warn!(kind, name = %key, "ignoring stored value that is not a valid object");
-    }
-    object.map(Arc::new)
-}
-
 impl WatchCache {
+    fn decode(
+        &self,
+        resource: &Resource,
+        key: &Key,
+        kv: &KeyValue,
+        now: Duration,
+    ) -> Option<Arc<Object>> {
+        let Some(mut object) = Object::decode(resource.detached(), key, kv, now) else {
+            let kind = &resource.kind;
+            tracing::warn!(kind, name = %key, "ignoring stored value that is not a valid object");
+            return None;
+        };
+        object.budget = Some(self.typed_forms.clone());
+        Some(Arc::new(object))
+    }
+
     /// Applies a store event. `observed_at` is this member's monotonic time.
     pub fn apply(&self, watch_event: WatchEvent, observed_at: Duration) {
         match watch_event {
@@ -181,7 +189,7 @@ impl WatchCache {
                 unclaimed.record(EventKind::Put, kv);
                 return None;
             };
-            decode(resource, &key, kv, observed_at)
+            self.decode(resource, &key, kv, observed_at)
         };
         let objects: Vec<_> = kvs.iter().filter_map(decode_pair).collect();
         let mut state = self.state.write();
@@ -228,7 +236,7 @@ impl WatchCache {
                 continue;
             };
             let new = match kind {
-                EventKind::Put => decode(resource, &key, kv, observed_at),
+                EventKind::Put => self.decode(resource, &key, kv, observed_at),
                 EventKind::Delete => None,
             };
             updates.push((revision, resource.id, key, new));

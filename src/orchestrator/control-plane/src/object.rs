@@ -6,7 +6,6 @@ pub mod typed;
 pub mod workload;
 
 use std::{
-    any::Any,
     sync::{Arc, LazyLock, OnceLock},
     time::Duration,
 };
@@ -14,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use serde_json::Value;
 use tripod_kube_api::{
+    footprint,
     kinds::Resource,
     meta::{items, text, value_at},
     time,
@@ -21,7 +21,10 @@ use tripod_kube_api::{
 use tripod_storage::{KeyValue, Revision};
 
 pub use self::pod::{HostPort, NamedPort, Phase, PodInfo, ResourceList};
-use self::projection::Projection;
+use self::{
+    projection::Projection,
+    typed::{Retained, RetentionBudget},
+};
 
 /// Finalizer that protects a claim while pods use it. Added on create.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
@@ -127,7 +130,9 @@ pub struct Object {
     /// Offset in `raw` at which `resourceVersion` is inserted.
     splice_offset: Option<usize>,
     /// The typed form, once a controller has asked for it.
-    decoded: OnceLock<Option<Arc<dyn Any + Send + Sync>>>,
+    decoded: OnceLock<Arc<Retained>>,
+    /// What `decoded` counts against. `None` for a short-lived object outside of the watch cache.
+    pub(crate) budget: Option<RetentionBudget>,
 }
 
 fn boxed(text: &str) -> Box<str> {
@@ -233,6 +238,7 @@ impl Object {
             cost: estimate_cost(resource, &kv.value),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
             decoded: OnceLock::new(),
+            budget: None,
         })
     }
 
@@ -305,18 +311,22 @@ impl Object {
     }
 }
 
-/// Estimates the memory of an object in bytes from its JSON. Indexes and typed forms grow with the
-/// number of values, and can be many times the size of the text.
+/// Estimates the memory of an object in bytes from its JSON: the text, the summary and indexes, and
+/// the typed form.
 pub(crate) fn estimate_cost(resource: &Resource, json: &[u8]) -> u64 {
-    const FIXED: usize = 1024;
-    // Pods and Events are numerous, and are never kept in typed form.
-    let (per_object, per_value) =
-        if ["Pod", "Event"].contains(&resource.builtin_kind()) { (0, 16) } else { (256, 48) };
-    // A quote within a string follows a backslash, so these match little but structure.
-    let text = std::str::from_utf8(json).unwrap_or_default();
-    let values = text.matches(",\"").count();
-    let objects = if per_object == 0 { 0 } else { text.matches("{\"").count() };
-    (FIXED + json.len() + objects * per_object + values * per_value) as u64
+    const FIXED_BYTES: usize = 1024;
+    const INDEXED_VALUE_BYTES: usize = 16;
+    /// The part of a typed form that is free for pods and Events. They are numerous, and a member
+    /// never keeps them in typed form.
+    const TRANSIENT_BYTES: usize = 32 << 10;
+    let schema = if resource.is_custom() { None } else { resource.schema() };
+    let mut typed = footprint::structure_bytes(schema, json);
+    if typed::is_numerous(resource) {
+        typed = typed.saturating_sub(TRANSIENT_BYTES);
+    }
+    // A quote within a string follows a backslash, so this matches little but structure.
+    let values = std::str::from_utf8(json).unwrap_or_default().matches(",\"").count();
+    (FIXED_BYTES + json.len() + values * INDEXED_VALUE_BYTES + typed) as u64
 }
 
 /// Returns the offset after the top-level `"metadata":{`, if it appears in exactly that form.

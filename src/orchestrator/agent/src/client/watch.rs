@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - a list is delivered whole or not at all, and only one of its pages is held undecoded;
-//! - an object that cannot be decoded is reported as such and does not affect the others.
+//! - an object that cannot be decoded, or whose typed form exceeds the budget, is reported as such
+//!   and does not affect the others.
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
@@ -20,8 +21,9 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
 };
+use tripod_kube_api::{footprint, kinds::find_by_kind};
 
-use super::{ApiError, Client, RETRY_BACKOFF, transport::Transport};
+use super::{ApiError, Client, RETRY_BACKOFF, budget::Budget, transport::Transport};
 
 /// Maximum number of updates buffered for the consumer.
 const QUEUE_MAX: usize = 64;
@@ -81,7 +83,7 @@ impl Client {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let mut reflector = Reflector::new(api, config);
         tokio::spawn(async move {
-            let mut listed = Vec::new();
+            let (mut listed, mut budget) = (Vec::new(), Budget::default());
             loop {
                 let event = tokio::select! {
                     event = reflector.next() => event,
@@ -89,16 +91,19 @@ impl Client {
                 };
                 let update = match event {
                     Event::Init => {
-                        listed.clear();
+                        (listed, budget) = (Vec::new(), Budget::default());
                         continue;
                     }
                     Event::InitApply(object) => {
-                        listed.push(object.decode());
+                        listed.push(object.decode(&mut budget));
                         continue;
                     }
                     Event::InitDone => Update::Listed(std::mem::take(&mut listed)),
-                    Event::Apply(object) => Update::Changed(object.decode()),
-                    Event::Delete(object) => Update::Deleted(object.metadata),
+                    Event::Apply(object) => Update::Changed(object.decode(&mut budget)),
+                    Event::Delete(object) => {
+                        budget.release(&object.metadata);
+                        Update::Deleted(object.metadata)
+                    }
                 };
                 if sender.send(update).await.is_err() {
                     return;
@@ -166,12 +171,27 @@ struct Encoded {
 }
 
 impl Encoded {
-    fn decode<K: Object>(self) -> Decoded<K> {
-        serde_json::from_str::<K>(&self.json).map(Arc::new).map_err(|error| {
-            let (kind, ObjectMeta { namespace, name, .. }) = (K::KIND, &*self.metadata);
-            tracing::warn!(%error, kind, namespace, name, "failed to decode object; skipping");
-            self.metadata
-        })
+    fn decode<K: Object>(self, budget: &mut Budget) -> Decoded<K> {
+        let (kind, ObjectMeta { namespace, name, .. }) = (K::KIND, &*self.metadata);
+        let schema = find_by_kind(K::API_VERSION, kind).and_then(|resource| resource.schema());
+        let bytes = self.json.len() + footprint::structure_bytes(schema, self.json.as_bytes());
+        if !budget.admit(&self.metadata, bytes) {
+            tracing::warn!(
+                kind,
+                namespace,
+                name,
+                bytes,
+                "object exceeds the memory budget for large objects; skipping it until it changes"
+            );
+            return Err(self.metadata);
+        }
+        match serde_json::from_str::<K>(&self.json) {
+            Ok(object) => Ok(Arc::new(object)),
+            Err(error) => {
+                tracing::warn!(%error, kind, namespace, name, "failed to decode object; skipping");
+                Err(self.metadata)
+            }
+        }
     }
 }
 
@@ -220,5 +240,39 @@ impl Resource for Encoded {
 
     fn meta_mut(&mut self) -> &mut ObjectMeta {
         &mut self.metadata
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Pod;
+    use serde_json::json;
+
+    use super::*;
+
+    fn resident_bytes() -> usize {
+        let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+        statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
+    }
+
+    #[test]
+    fn pods_with_long_lists_of_empty_items_take_bounded_memory() {
+        let pod = |name: usize, sources: usize| {
+            let volume =
+                json!({ "name": "v", "projected": { "sources": vec![json!({}); sources] } });
+            let metadata =
+                json!({ "namespace": format!("n{}", name % 8), "name": name.to_string() });
+            let pod =
+                json!({ "metadata": metadata, "spec": { "containers": [], "volumes": [volume] } });
+            serde_json::from_value::<Encoded>(pod).unwrap()
+        };
+        let (mut budget, before) = (Budget::default(), resident_bytes());
+        // Without a budget, these take about 300 MiB.
+        let pods: Vec<Decoded<Pod>> =
+            (0..40).map(|name| pod(name, 16_000).decode(&mut budget)).collect();
+        let growth = resident_bytes().saturating_sub(before);
+        assert!(growth < 150 << 20, "grew by {} MiB", growth >> 20);
+        assert!(pods[0].is_ok() && pods[39].is_err());
+        assert!(pod(40, 3).decode::<Pod>(&mut budget).is_ok());
     }
 }

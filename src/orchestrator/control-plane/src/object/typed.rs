@@ -1,6 +1,13 @@
 //! Typed views of cached objects.
 
-use std::{any::Any, ops::Deref, sync::Arc};
+use std::{
+    any::Any,
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde::{Serialize, de::DeserializeOwned};
@@ -9,8 +16,42 @@ use tripod_kube_api::kinds::Resource;
 
 use super::Object;
 
-/// JSON size above which the typed form is not retained, because it can be many times larger.
-const RETAINED_BYTES_MAX: usize = 64 << 10;
+/// Cost of an object above which its typed form is not retained.
+const RETAINED_COST_MAX: u64 = 256 << 10;
+/// Total cost of the objects whose typed forms a watch cache retains, including past versions.
+const RETAINED_TOTAL_MAX: u64 = 256 << 20;
+
+/// Returns whether a resource has too many objects to retain any in typed form.
+pub(super) fn is_numerous(resource: &Resource) -> bool {
+    matches!(resource.builtin_kind(), "Pod" | "Event")
+}
+
+/// The total cost of the objects of one watch cache that retain a typed form. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RetentionBudget(Arc<AtomicU64>);
+
+/// A typed form, which counts against a budget until it is dropped.
+#[derive(Debug)]
+pub(super) struct Retained {
+    value: Arc<dyn Any + Send + Sync>,
+    budget: RetentionBudget,
+    cost: u64,
+}
+
+impl RetentionBudget {
+    /// Returns `None` if the budget has no room for `cost`.
+    fn retain(self, value: Arc<dyn Any + Send + Sync>, cost: u64) -> Option<Retained> {
+        let add = |total| Some(total + cost).filter(|total| *total <= RETAINED_TOTAL_MAX);
+        self.0.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Retained { value, budget: self, cost })
+    }
+}
+
+impl Drop for Retained {
+    fn drop(&mut self) {
+        self.budget.0.fetch_sub(self.cost, Relaxed);
+    }
+}
 
 /// A Rust type for the objects of one API kind.
 ///
@@ -103,24 +144,25 @@ impl Object {
     /// Decodes the object as `K`, without its managed fields. Returns `None` if it is of another
     /// kind, or if it does not fit `K`, which is logged.
     ///
-    /// Each version is decoded once. Pods, Events and objects over 64 KiB are decoded on every
-    /// call instead, to bound memory.
+    /// Each version is decoded once. To bound memory, pods, Events and objects that take over
+    /// 256 KiB are decoded on every call instead, as are all others once they total 256 MiB.
     #[must_use]
     pub fn typed<K: Kind>(self: &Arc<Self>) -> Option<Typed<K>> {
         if !GroupKind::of::<K>().matches(&self.resource) {
             return None;
         }
-        let decode = || self.deserialize::<K>().map(Arc::new);
-        let is_numerous = matches!(self.resource.builtin_kind(), "Pod" | "Event");
-        let value = if is_numerous || self.raw.len() > RETAINED_BYTES_MAX {
-            decode()
-        } else {
-            let erase = |value: Arc<K>| value as Arc<dyn Any + Send + Sync>;
-            let retained = self.decoded.get_or_init(|| decode().map(erase)).clone();
-            // Another controller may use a different type for the same kind.
-            retained.and_then(|value| value.downcast().ok()).or_else(decode)
-        };
-        Some(Typed { object: Arc::clone(self), value: value? })
+        // Another controller may use a different type for the same kind.
+        let retained = self.decoded.get().and_then(|it| Arc::clone(&it.value).downcast().ok());
+        let value = retained.or_else(|| self.deserialize::<K>().map(Arc::new))?;
+        if self.decoded.get().is_none()
+            && !is_numerous(&self.resource)
+            && self.cost <= RETAINED_COST_MAX
+            && let Some(retained) =
+                self.budget.clone().unwrap_or_default().retain(Arc::<K>::clone(&value), self.cost)
+        {
+            self.decoded.get_or_init(|| Arc::new(retained));
+        }
+        Some(Typed { object: Arc::clone(self), value })
     }
 
     fn deserialize<K: Kind>(&self) -> Option<K> {
@@ -154,5 +196,38 @@ fn clamp_times(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(clamp_times),
         Value::Object(fields) => fields.values_mut().for_each(clamp_times),
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use tripod_storage::KeyValue;
+
+    use super::*;
+    use crate::{object::Key, resources::config_maps};
+
+    #[test]
+    fn typed_forms_are_retained_only_within_the_budget() {
+        let budget = RetentionBudget::default();
+        let object = || {
+            let kv = KeyValue { value: r#"{"metadata":{}}"#.into(), ..KeyValue::default() };
+            let object = Object::decode(config_maps(), &Key::new("a", "b"), &kv, Duration::ZERO);
+            let budget = Some(budget.clone());
+            Arc::new(Object { budget, cost: RETAINED_COST_MAX, ..object.unwrap() })
+        };
+        let is_retained = |object: &Arc<Object>| {
+            let [first, second] = [(); 2].map(|()| object.typed::<ConfigMap>().unwrap());
+            Arc::ptr_eq(&first.value, &second.value)
+        };
+        let mut all: Vec<_> =
+            (0..RETAINED_TOTAL_MAX / RETAINED_COST_MAX).map(|_| object()).collect();
+        assert!(all.iter().all(is_retained));
+        let excess = object();
+        assert!(!is_retained(&excess));
+        all.pop();
+        assert!(is_retained(&excess));
     }
 }
