@@ -184,6 +184,60 @@ async fn update_churn_is_throttled_before_the_store_is_full() -> Result<()> {
 }
 
 #[tokio::test]
+async fn finalizers_and_node_leases_cannot_fill_the_store() -> Result<()> {
+    let flags = ["--quota-backend-bytes=8000000", "--namespace-storage-bytes=1000000"];
+    let fixture = Fixture::start(&flags).await?;
+    fixture.add_tenant("a", "admin").await?;
+    let finalizers = |count: usize| {
+        let names: Vec<String> = (0..count).map(|number| format!("a.io/{number}")).collect();
+        json!({ "metadata": { "finalizers": names } })
+    };
+    let is_accepted = async |method: &str, name: &str, body: Value| -> Result<bool> {
+        // A list waits for the watch cache, from which usage is counted.
+        fixture.text(PODS).await?;
+        let response =
+            fixture.as_tenant("a", method, &format!("{CONFIG_MAPS}{name}"), &body).await?;
+        ensure!([200, 201, 429].contains(&response.status), "{method} {name}: {}", response.text());
+        Ok(response.status != 429)
+    };
+    let names = ["/one", "/two", "/three", "/four"];
+    for name in names {
+        let mut object = config_map(&name[1..], 0);
+        object["metadata"]["finalizers"] = finalizers(8)["metadata"]["finalizers"].take();
+        ensure!(is_accepted("POST", "", object).await?);
+    }
+    let mut round = 1;
+    while is_accepted("PATCH", "/one", json!({ "data": config_map("", round)["data"] })).await? {
+        round += 1;
+    }
+    let mut accepted = Vec::new();
+    for name in names {
+        accepted.push(is_accepted("DELETE", name, Value::Null).await?);
+        for count in (1..8).rev() {
+            accepted.push(is_accepted("PATCH", name, finalizers(count)).await?);
+        }
+    }
+    ensure!(accepted[..2] == [true; 2] && accepted.contains(&false), "{accepted:?}");
+
+    let node = [("impersonate-user", "system:node:n1"), ("impersonate-group", "system:nodes")];
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let lease = |holder: String| json!({ "metadata": { "name": "n1" }, "spec": { "holderIdentity": holder } });
+    expect(201, fixture.send(&node, "POST", leases, &lease(String::new())).await?)?;
+    let path = format!("{leases}/n1");
+    expect(403, fixture.send(&node, "PATCH", &path, &lease("a".repeat(1_300_000))).await?)?;
+    for round in 0.. {
+        let response =
+            fixture.send(&node, "PATCH", &path, &lease(format!("{round:15000}"))).await?;
+        if response.status != 200 {
+            ensure!(expect(429, response)?.text().contains("node n1 has"));
+            break;
+        }
+    }
+    fixture.assert_others_are_served("b").await?;
+    fixture.cluster.close()
+}
+
+#[tokio::test]
 async fn safe_mode_serves_the_api_without_controllers() -> Result<()> {
     let mut fixture = Fixture::start(&[]).await?;
     fixture.add_tenant("a", "admin").await?;

@@ -16,7 +16,7 @@ pub mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
-mod usage;
+pub(crate) mod usage;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -377,9 +377,9 @@ impl WatchCache {
         self.query(resource, Indexer::len)
     }
 
-    /// Returns how much `namespace` stores and has recently written.
-    pub(crate) fn namespace_usage(&self, namespace: &str) -> usage::NamespaceUsage {
-        self.state.read().usage.get(namespace)
+    /// Returns how much `account` stores and has recently written.
+    pub(crate) fn usage(&self, account: &usage::Account) -> usage::AccountUsage {
+        self.state.read().usage.get(account)
     }
 
     /// Records the size of the store, including history, and its quota. Both are in bytes.

@@ -2,12 +2,12 @@
 //!
 //! Unlike a ResourceQuota, the limits apply by default and count bytes. They also apply to what
 //! controllers create. Usage comes from the watch cache, so concurrent writes can exceed a limit
-//! by their own size. A delete is refused only if it rewrites an object that is already
-//! terminating.
+//! by their own size. Only `system:masters` is exempt from the limit on history, and a write that
+//! removes an object from the store is never refused.
 
 use serde_json::Value;
 use tripod_kube_api::{
-    meta::{is_terminating, items},
+    meta::{is_terminating, items, text},
     status::Status,
 };
 
@@ -15,8 +15,10 @@ use super::{Attributes, Operation};
 use crate::{
     authz::node::{LEASE_NAMESPACE, node_name},
     ca::MASTERS_GROUP,
+    cache::usage::Account,
     object::estimate_cost,
-    resources::{events, nodes},
+    resources::{events, leases, nodes},
+    strategy::should_delete_after_update,
 };
 
 /// The default limit, plus an allowance for the pods that each node can run.
@@ -24,34 +26,101 @@ const BASE_BYTES: u64 = 128 << 20;
 const BYTES_PER_NODE: u64 = 512 << 10;
 /// Events have a separate limit, and existing objects may grow beyond theirs, by this fraction.
 const EXTRA_DIVISOR: u64 = 4;
-/// An object with at most this many finalizers can lose them even while writes are throttled,
-/// provided that it does not grow.
-const FINALIZERS_MAX: usize = 8;
+/// Essential writes go on until their account has written this multiple of the free space.
+const ESSENTIAL_FACTOR: u64 = 3;
+/// JSON size to which a node may grow its Lease, and any other object or status.
+const NODE_LEASE_BYTES_MAX: usize = 16 << 10;
+const NODE_OBJECT_BYTES_MAX: usize = 256 << 10;
 const RETRY_AFTER_S: u64 = 10;
 
-fn is_exempt(attrs: &Attributes<'_>) -> bool {
-    // A node may create any number of Events, in any namespace.
-    let is_node_event = attrs.is(events()) && node_name(attrs.user).is_some();
-    ["", "kube-system", LEASE_NAMESPACE].contains(&attrs.namespace) && !is_node_event
-        || attrs.user.is_in_group(MASTERS_GROUP)
-        || !attrs.resource.is_stored()
+/// How long a write is still allowed while the store fills up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Priority {
+    Ordinary,
+    /// A step toward the removal of an object, a binding, or a write of the system.
+    Essential,
 }
 
-/// Rejects a write that takes a namespace over its limits.
+fn is_exempt(attrs: &Attributes<'_>) -> bool {
+    attrs.user.is_in_group(MASTERS_GROUP) || !attrs.resource.is_stored()
+}
+
+fn is_system_scope(attrs: &Attributes<'_>) -> bool {
+    ["", "kube-system", LEASE_NAMESPACE].contains(&attrs.namespace)
+}
+
+/// Rejects a write that takes a namespace or a node over its limits.
 pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
-    let namespace = attrs.namespace;
-    if !attrs.creates(attrs.resource) && attrs.operation != Operation::Update || is_exempt(attrs) {
+    if is_exempt(attrs) {
         return Ok(());
     }
-    let finalizers = |object| items(object, "metadata.finalizers").count();
+    if attrs.operation == Operation::Create && ["binding", "eviction"].contains(&attrs.subresource)
+    {
+        // Both store the pod again.
+        return check_history(attrs, object, Priority::Essential);
+    }
+    if !attrs.creates(attrs.resource) && attrs.operation != Operation::Update
+        || attrs.old.is_some_and(|old| should_delete_after_update(attrs.resource, old, object))
+    {
+        return Ok(());
+    }
     let cost = |object: &Value| estimate_cost(attrs.resource, object.to_string().as_bytes());
-    if attrs.old.is_some_and(|old| {
-        (finalizers(object) + 1..=FINALIZERS_MAX).contains(&finalizers(old))
-            && cost(object) <= cost(old)
-    }) {
+    let finalizers = |object| items(object, "metadata.finalizers").count();
+    if attrs
+        .old
+        .is_some_and(|old| finalizers(object) < finalizers(old) && cost(object) <= cost(old))
+    {
+        return check_history(attrs, object, Priority::Essential);
+    }
+    let is_node = node_name(attrs.user).is_some();
+    if is_node {
+        check_node_size(attrs, object)?;
+    }
+    // A node may create any number of Events, in any namespace.
+    if !is_system_scope(attrs) || is_node && attrs.is(events()) {
+        check_objects(attrs, object, |old| cost(object) > cost(old))?;
+    }
+    let is_system = is_system_scope(attrs) && !is_node;
+    check_history(attrs, object, if is_system { Priority::Essential } else { Priority::Ordinary })
+}
+
+/// Throttles a delete that stores `new` in place of the object. Changing the propagation policy or
+/// shortening the grace period of a terminating object can be repeated without end, so it is an
+/// ordinary write.
+pub(crate) fn validate_delete(attrs: &Attributes<'_>, new: &Value) -> Result<(), Status> {
+    if is_exempt(attrs) {
         return Ok(());
     }
-    let usage = attrs.cache.namespace_usage(namespace);
+    let has_grace = |object: &Value| object["metadata"]["deletionGracePeriodSeconds"] != 0;
+    let is_repeated =
+        attrs.old.is_some_and(|old| is_terminating(old) && (!has_grace(old) || has_grace(new)));
+    check_history(attrs, new, if is_repeated { Priority::Ordinary } else { Priority::Essential })
+}
+
+/// Limits the size of what a node writes. The rest of a pod is not the node's, and does not count.
+fn check_node_size(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    let is_status = attrs.subresource == "status";
+    let size =
+        |object: &Value| if is_status { &object["status"] } else { object }.to_string().len();
+    let limit = if attrs.is(leases()) { NODE_LEASE_BYTES_MAX } else { NODE_OBJECT_BYTES_MAX };
+    let bytes = size(object);
+    if bytes <= limit || attrs.old.is_some_and(|old| bytes <= size(old)) {
+        return Ok(());
+    }
+    let part = if is_status { "status" } else { "object" };
+    let reason =
+        format!("the {part} has {bytes} bytes, but a node may write at most {limit} bytes");
+    Err(attrs.forbidden(object, &reason))
+}
+
+/// Limits the memory of a namespace's objects. `grows_from` compares with the stored object.
+fn check_objects(
+    attrs: &Attributes<'_>,
+    object: &Value,
+    grows_from: impl Fn(&Value) -> bool,
+) -> Result<(), Status> {
+    let namespace = attrs.namespace;
+    let usage = attrs.cache.usage(&Account::Namespace(namespace.into()));
     let default = || BASE_BYTES + BYTES_PER_NODE * attrs.cache.count(nodes()) as u64;
     let limit = attrs.settings.namespace_storage_bytes.unwrap_or_else(default);
     let (what, used, limit) = match attrs.is(events()) {
@@ -60,44 +129,42 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
     };
     let is_over = match attrs.old {
         None => used >= limit,
-        Some(old) => {
-            used >= limit.saturating_add(limit / EXTRA_DIVISOR) && cost(object) > cost(old)
-        }
+        Some(old) => used >= limit.saturating_add(limit / EXTRA_DIVISOR) && grows_from(old),
     };
-    if is_over {
-        let reason = format!(
-            "exceeded the storage limit of namespace {namespace}: its {what} use {used} of {limit} \
-             bytes; delete some, or raise --namespace-storage-bytes"
-        );
-        return Err(attrs.forbidden(object, &reason));
+    if !is_over {
+        return Ok(());
     }
-    check_history(attrs)
+    let reason = format!(
+        "exceeded the storage limit of namespace {namespace}: its {what} use {used} of {limit} \
+         bytes; delete some, or raise --namespace-storage-bytes"
+    );
+    Err(attrs.forbidden(object, &reason))
 }
 
-/// Throttles a delete that stores `new` in place of a terminating object. Changing the propagation
-/// policy or shortening the grace period can be repeated without end.
-pub(crate) fn validate_delete(attrs: &Attributes<'_>, new: &Value) -> Result<(), Status> {
-    let Some(old) = attrs.old.filter(|old| is_terminating(old)) else { return Ok(()) };
-    let has_grace = |object: &Value| object["metadata"]["deletionGracePeriodSeconds"] != 0;
-    let ends_grace = has_grace(old) && !has_grace(new);
-    if ends_grace || is_exempt(attrs) { Ok(()) } else { check_history(attrs) }
-}
-
-fn check_history(attrs: &Attributes<'_>) -> Result<(), Status> {
-    let namespace = attrs.namespace;
-    let usage = attrs.cache.namespace_usage(namespace);
-    // A namespace may take only as much as it leaves free, so space remains for all others
-    // however many namespaces try.
+/// Lets an account take only as much of the store as it leaves free, or a fixed multiple of that,
+/// so space remains for all others however many accounts try.
+fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> Result<(), Status> {
     let (store_used, free) = attrs.cache.store_space();
-    if free < store_used && usage.written.max(usage.stored) > free {
-        let message = format!(
-            "namespace {namespace} has stored or recently written more than the {free} bytes that \
-             are free in the store; retry after the next compaction, delete objects, or raise \
-             --quota-backend-bytes"
-        );
-        let mut status = Status::too_many_requests(message, "StorageThrottled");
-        status.details["retryAfterSeconds"] = RETRY_AFTER_S.into();
-        return Err(status);
+    if free >= store_used {
+        return Ok(());
     }
-    Ok(())
+    let stored = attrs.old.unwrap_or(object);
+    let label = |key: &str| stored["metadata"]["labels"][key].as_str();
+    let name = text(stored, "metadata.name");
+    let account = Account::of(attrs.resource, &attrs.namespace.into(), name, label);
+    let usage = attrs.cache.usage(&account);
+    let is_over = match priority {
+        Priority::Ordinary => usage.written.max(usage.stored) > free,
+        Priority::Essential => usage.written / ESSENTIAL_FACTOR > free,
+    };
+    if !is_over {
+        return Ok(());
+    }
+    let message = format!(
+        "{account} has stored or recently written more than the {free} bytes that are free in the \
+         store; retry after the next compaction, delete objects, or raise --quota-backend-bytes"
+    );
+    let mut status = Status::too_many_requests(message, "StorageThrottled");
+    status.details["retryAfterSeconds"] = RETRY_AFTER_S.into();
+    Err(status)
 }

@@ -432,22 +432,26 @@ fn full_namespace_can_only_shrink() {
 }
 
 #[test]
-fn removing_a_finalizer_is_exempt_only_without_growth() {
+fn removing_a_finalizer_has_priority_only_without_growth() {
     let mut request = Request::new();
     request.settings.namespace_storage_bytes = Some(10_000);
     let sized = |bytes: usize| json!({ "metadata": {}, "data": { "a": "a".repeat(bytes) } });
     request.store(config_maps(), "ns", "large", sized(20_000));
-    request.cache.set_store_size(99_000, 100_000);
+    request.cache.set_store_size(90_000, 100_000);
     request.old = Some(json!({ "metadata": { "finalizers": ["a/b"] }, "data": { "a": "a" } }));
     assert!(request.validate(config_maps(), &sized(1)).is_ok());
     request.assert_rejects(config_maps(), &sized(1000), "exceeded the storage limit");
+    request.cache.set_store_size(99_000, 100_000);
+    request.assert_rejects(config_maps(), &sized(1), "namespace ns has stored or recently written");
+    let mut last = sized(1);
+    last["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    assert!(request.validate(config_maps(), &last).is_ok(), "this write removes the object");
 }
 
 #[test]
 fn repeated_deletes_are_throttled_like_updates() {
     let mut request = Request::new();
     request.store(config_maps(), "ns", "large", json!({ "data": { "a": "a".repeat(20_000) } }));
-    request.cache.set_store_size(99_000, 100_000);
     let terminating = |grace_s: i64| {
         let at = "2026-01-01T00:00:00Z";
         json!({ "metadata": { "deletionTimestamp": at, "deletionGracePeriodSeconds": grace_s } })
@@ -460,8 +464,64 @@ fn repeated_deletes_are_throttled_like_updates() {
     ] {
         request.old = Some(old);
         let new = terminating(grace_s);
-        let outcome = request.run(pods(), "p", |attrs| storage_limit::validate_delete(attrs, &new));
-        assert_eq!(outcome.is_ok(), is_allowed, "{:?} to {grace_s}", request.old);
+        for (used, is_allowed) in [(90_000, is_allowed), (99_000, false)] {
+            request.cache.set_store_size(used, 100_000);
+            let outcome =
+                request.run(pods(), "p", |attrs| storage_limit::validate_delete(attrs, &new));
+            assert_eq!(outcome.is_ok(), is_allowed, "{:?} to {grace_s} at {used}", request.old);
+        }
+    }
+}
+
+#[test]
+fn system_scopes_and_pod_subresources_have_a_budget_too() {
+    let large = json!({ "data": { "a": "a".repeat(20_000) } });
+    for (namespace, resource, subresource) in [
+        ("kube-system", config_maps(), ""),
+        ("kube-node-lease", config_maps(), ""),
+        ("", runtime_classes(), ""),
+        ("ns", pods(), "binding"),
+        ("ns", pods(), "eviction"),
+    ] {
+        let request = Request { namespace, subresource, ..Request::new() };
+        request.store(resource, namespace, "large", large.clone());
+        for (used, is_allowed) in [(90_000, true), (99_000, false)] {
+            request.cache.set_store_size(used, 100_000);
+            let outcome =
+                request.run(resource, "a", |attrs| storage_limit::validate(attrs, &large));
+            assert_eq!(outcome.is_ok(), is_allowed, "{namespace:?} {subresource:?} at {used}");
+        }
+    }
+}
+
+#[test]
+fn node_is_limited_in_size_and_in_bytes_written() {
+    let sized =
+        |name: &str, bytes| json!({ "metadata": { "name": name }, "status": "a".repeat(bytes) });
+    for (namespace, resource, subresource, bytes_max) in [
+        ("kube-node-lease", leases(), "", 16_384),
+        ("", nodes(), "", 262_144),
+        ("", nodes(), "status", 262_144),
+        ("kube-system", pods(), "status", 262_144),
+    ] {
+        let mut request = Request { namespace, subresource, ..Request::from_node() };
+        let mut is_allowed = |old: Value, new: Value| {
+            request.old = Some(old);
+            request.run(resource, "", |attrs| storage_limit::validate(attrs, &new)).is_ok()
+        };
+        assert!(is_allowed(sized("n1", 1), sized("n1", bytes_max - 100)));
+        assert!(!is_allowed(sized("n1", 1), sized("n1", bytes_max)));
+        assert!(is_allowed(sized("n1", 2 * bytes_max), sized("n1", bytes_max)));
+
+        (0..2).for_each(|_| request.store(resource, namespace, "n1", sized("n1", 8000)));
+        request.cache.set_store_size(90_000, 100_000);
+        // Pods count against their namespace.
+        for (name, is_allowed) in [("n1", false), ("n2", !resource.is(pods()))] {
+            request.old = Some(sized(name, 1));
+            let outcome = request
+                .run(resource, name, |attrs| storage_limit::validate(attrs, &sized(name, 2)));
+            assert_eq!(outcome.is_ok(), is_allowed, "{} {name}", resource.kind);
+        }
     }
 }
 
