@@ -1,12 +1,20 @@
 //! Tests the README's quick start: three members in one process, stopped and restarted.
 
-use std::process::Command;
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
-use anyhow::{Context as _, Result};
-use tripod::etcd::proto::etcdserverpb::{PutRequest, RangeRequest};
+use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::json;
+use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
+use tripod::{
+    etcd::proto::etcdserverpb::{PutRequest, RangeRequest},
+    net::tls::{Connector, Settings, Trust},
+};
 use tripod_test_support::{
     client::Client,
     dev::{Dev, TIMEOUT},
+    http::Http,
+    process::run,
     wait::eventually,
 };
 
@@ -38,6 +46,52 @@ fn run_client_example() -> Result<()> {
     Ok(())
 }
 
+/// Tries each route to the CA key that another local user has.
+async fn check_secrets_need_a_certificate(data_dir: &Path) -> Result<()> {
+    const CA_KEY: &str = "/registry/tripod.io/authority";
+    let (key, mut http) = (STANDARD.encode(CA_KEY), Http::new(BASE_PORT));
+    let peer = json!({ "peerURLs": ["http://127.0.0.1:1"], "isLearner": true });
+    for (path, body) in [
+        ("/v3/kv/range", json!({ "key": key })),
+        ("/v3/kv/txn", json!({ "success": [{ "request_range": { "key": key } }] })),
+        ("/v3/kv/deleterange", json!({ "key": key, "prev_kv": true })),
+        ("/v3/maintenance/snapshot", json!({})),
+        ("/v3/auth/user/add", json!({ "name": "root", "password": "secret" })),
+        ("/v3/auth/enable", json!({})),
+        ("/v3/cluster/member/add", peer.clone()),
+        ("/v3/cluster/member/update", peer.clone()),
+        ("/v2/members", peer),
+    ] {
+        let text = http.post(path, &body)?.text();
+        ensure!(text.contains("permission denied"), "{path}: {text}");
+    }
+    for query in ["", "?watch"] {
+        let response = http.get(&format!("/kv/{CA_KEY}{query}"))?;
+        ensure!([401, 403].contains(&response.status), "{query}: {}", response.text());
+    }
+    let rebound = [("host", "evil.test:2379"), ("user-agent", "x")];
+    ensure!(http.request("GET", "/kv/dev", &rebound, b"")?.status == 421, "Host is not checked");
+
+    let certs = data_dir.join("dev-certs");
+    let connector = Connector::new(Settings::default(), Trust::File(certs.join("ca.crt")))?;
+    let socket = TcpStream::connect(("127.0.0.1", BASE_PORT + 1)).await?;
+    let mut peer = connector.connect(socket, "127.0.0.1").await?;
+    let refusal = timeout(TIMEOUT, peer.read_u8()).await?.err().context("the peer port answers")?;
+    ensure!(refusal.to_string().contains("CertificateRequired"), "{refusal}");
+    for entry in fs::read_dir(data_dir)? {
+        let path = entry?.path();
+        let is_private = fs::metadata(&path)?.permissions().mode() & 0o077 == 0;
+        let has_no_secret = path.ends_with("base-port") || path.ends_with("tripod.log");
+        ensure!(is_private || has_no_secret, "others can read {}", path.display());
+    }
+
+    let mut ctl = Command::new(env!("CARGO_BIN_EXE_tripod"));
+    ctl.current_dir(certs).args(["ctl", &format!("--endpoints=https://127.0.0.1:{BASE_PORT}")]);
+    ctl.args(["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"]);
+    ensure!(run(ctl.args(["get", CA_KEY, "--keys-only"]))?.contains(CA_KEY), "the owner is denied");
+    Ok(())
+}
+
 #[tokio::test]
 async fn default_command_runs_three_members_and_persists_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -53,6 +107,7 @@ async fn default_command_runs_three_members_and_persists_data() -> Result<()> {
         assert_eq!(read(port_offset).await?, b"kept", "member at {port_offset}");
     }
     run_client_example()?;
+    check_secrets_need_a_certificate(&dir.path().join("tripod-data")).await?;
     dev.stop()?;
     assert!(
         dir.path().join("tripod-data/tripod1").is_dir(),

@@ -1,7 +1,9 @@
 //! `tripod dev`: a three-member development cluster on loopback, in one process.
 //!
 //! The ports and directory are fixed, so that a restart finds its data and the example commands
-//! work as printed.
+//! work as printed. Other local users can reach the ports, but cannot read the cluster's secrets.
+
+mod certificates;
 
 use std::{
     io::Write as _,
@@ -12,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use certificates::Certificates;
 use tripod::{
     config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator},
     server::{Member, kubeconfig_path},
@@ -93,6 +96,9 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     std::fs::create_dir_all(&args.data_dir)
         .and_then(|()| std::fs::write(args.data_dir.join(PORT_FILE), args.base_port.to_string()))
         .with_context(|| format!("cannot write to {}", args.data_dir.display()))?;
+    Certificates::new(&args.data_dir)
+        .issue()
+        .with_context(|| format!("cannot write certificates to {}", args.data_dir.display()))?;
     let outputs = if args.verbose {
         LogOutputs::default()
     } else {
@@ -200,7 +206,8 @@ fn client_url(args: &DevArgs, offset: u16) -> String {
 
 /// The members' configurations: `tripod1` to `tripod3`.
 fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
-    let peer_url = |offset: u16| format!("http://127.0.0.1:{}", args.base_port + offset + 1);
+    let tls = Certificates::new(&args.data_dir).member_files();
+    let peer_url = |offset: u16| format!("https://127.0.0.1:{}", args.base_port + offset + 1);
     let members = || (1..).zip(PORT_OFFSETS);
     let cluster: Vec<String> =
         members().map(|(n, offset)| format!("tripod{n}={}", peer_url(offset))).collect();
@@ -208,11 +215,18 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
     members()
         .zip(KUBERNETES_PORTS)
         .map(|((n, offset), api_port)| {
+            let url = client_url(args, offset);
             let mut config = Config {
                 name: format!("tripod{n}"),
                 data_dir: args.data_dir.join(format!("tripod{n}")),
-                listen_client_urls: client_url(args, offset).parse()?,
-                advertise_client_urls: client_url(args, offset).parse()?,
+                // The same port also accepts TLS, for clients with a certificate.
+                listen_client_urls: format!("{url},{}", url.replacen("http", "https", 1))
+                    .parse()?,
+                advertise_client_urls: url.parse()?,
+                client_transport_security: tls.clone(),
+                peer_transport_security: tls.clone(),
+                // A page whose name resolves to loopback must not reach the cluster (DNS rebinding).
+                host_whitelist: ["127.0.0.1", "localhost"].map(str::to_owned).into(),
                 listen_peer_urls: peer_url(offset).parse()?,
                 initial_advertise_peer_urls: peer_url(offset).parse()?,
                 initial_cluster: std::clone::Clone::clone(&cluster),
@@ -220,8 +234,6 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 orchestrator: Orchestrator {
                     listen: format!("127.0.0.1:{}", kubernetes_port(args.base_port, api_port)),
                     is_demo: true,
-                    // The members listen only on loopback, which pods cannot reach.
-                    allow_anonymous_admin: true,
                     ..Orchestrator::default()
                 },
                 ..Config::default()
@@ -270,7 +282,7 @@ mod tests {
     fn builds_valid_three_member_config() {
         let configs = configs(&args(2379)).unwrap();
         let clients: Vec<String> =
-            configs.iter().map(|config| config.listen_client_urls.to_string()).collect();
+            configs.iter().map(|config| config.advertise_client_urls.to_string()).collect();
         assert_eq!(
             clients,
             ["http://127.0.0.1:2379", "http://127.0.0.1:22379", "http://127.0.0.1:32379"]

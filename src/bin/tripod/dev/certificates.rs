@@ -1,0 +1,71 @@
+//! The certificates that keep other local users out of the development cluster.
+//!
+//! Members require them of each other, since the Raft log holds the Kubernetes CA and Secrets. The
+//! client port requires one for those keys, and for changes of members and users. All members run
+//! in one process, so each start issues new certificates and discards the key of their CA.
+
+use std::{
+    fs,
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use tripod::{
+    config::TlsFiles,
+    net::tls::{BACKDATE_S, CertificateAuthority, Subject},
+};
+
+/// Longer than the process runs.
+const LIFETIME_S: i64 = 10 * 365 * 24 * 3600;
+const CA: &str = "ca";
+const MEMBER: &str = "member";
+/// The client certificate. Its name is also its user once authentication is enabled.
+const ROOT: &str = "root";
+
+/// The private directory of the certificates.
+pub(super) struct Certificates(PathBuf);
+
+impl Certificates {
+    pub(super) fn new(data_dir: &Path) -> Self {
+        Self(data_dir.join("dev-certs"))
+    }
+
+    fn path(&self, name: &str, extension: &str) -> PathBuf {
+        self.0.join(name).with_extension(extension)
+    }
+
+    /// Creates or replaces all files.
+    pub(super) fn issue(&self) -> anyhow::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        // Fails if another user has created the directory, and could replace its files.
+        fs::set_permissions(&self.0, fs::Permissions::from_mode(0o700))?;
+        let now = jiff::Timestamp::now().as_second();
+        let subject = |name: &str, hosts: &[&str]| Subject {
+            common_name: name.to_owned(),
+            hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
+            server_auth: !hosts.is_empty(),
+            client_auth: true,
+            not_before: now - BACKDATE_S,
+            not_after: now + LIFETIME_S,
+            ..Subject::default()
+        };
+        let ca = CertificateAuthority::new(&subject("tripod-dev", &[]))?;
+        fs::write(self.path(CA, "crt"), &ca.key_pair().cert_pem)?;
+        for (name, hosts) in [(MEMBER, &["127.0.0.1", "localhost"][..]), (ROOT, &[])] {
+            let issued = ca.issue(&subject(name, hosts))?;
+            issued.replace(&self.path(name, "crt"), &self.path(name, "key"))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the settings of a member's peer port and client port.
+    pub(super) fn member_files(&self) -> TlsFiles {
+        TlsFiles {
+            cert_file: self.path(MEMBER, "crt"),
+            key_file: self.path(MEMBER, "key"),
+            trusted_ca_file: self.path(CA, "crt"),
+            client_cert_auth: true,
+            ..TlsFiles::default()
+        }
+    }
+}
