@@ -17,7 +17,7 @@
 //! | `conversion`, `scale` | custom resource versions; the `scale` subresource |
 //! | `resources`, `settings` | built-in resource types; cluster settings |
 //! | `conditions` | typed access to pod and node conditions |
-//! | `storage` | rules for persistent volumes and claims |
+//! | `volumes` | rules for persistent volumes and claims |
 //! | `unreadable` | placeholders for Secrets that cannot be decrypted |
 //! | `sim` | simulated nodes |
 //! | `aggregation` | availability of aggregated API servers |
@@ -51,7 +51,6 @@ mod scale;
 pub mod scheduler;
 pub mod settings;
 pub mod sim;
-mod storage;
 pub mod store;
 pub mod strategy;
 #[cfg(test)]
@@ -59,6 +58,7 @@ mod testing;
 pub mod tunnels;
 pub mod unreadable;
 pub mod usage;
+mod volumes;
 
 pub use k8s_openapi;
 pub use tripod_kube_api as objects;

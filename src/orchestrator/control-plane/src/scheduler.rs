@@ -58,7 +58,7 @@ use crate::{
     metrics::Metrics,
     object::{Key, Object, Phase},
     runtime::controller::{Controller, Now, Plan, Watches},
-    storage,
+    volumes::{is_free, volume_class},
 };
 
 const SCHEDULER_NAME: &str = "default-scheduler";
@@ -197,8 +197,8 @@ impl Controller for Scheduler {
             keys.extend(waiting.map(|(_, number)| binding_key(&key.namespace, *number)));
         } else if change.is::<PersistentVolume>() {
             let volume = new.and_then(|volume| volume.typed::<PersistentVolume>());
-            if let Some(volume) = volume.filter(storage::is_free) {
-                self.fired.insert(Trigger::ClassChanged(storage::volume_class(&volume)[0].into()));
+            if let Some(volume) = volume.filter(is_free) {
+                self.fired.insert(Trigger::ClassChanged(volume_class(&volume)[0].into()));
             }
         } else if change.is::<StorageClass>() {
             self.fired.insert(Trigger::ClassChanged(Arc::clone(&key.name)));

@@ -36,7 +36,7 @@ use crate::{
     resources::{endpoint_slices, leases, namespaces},
     runtime::controller::{Controller, Kind, Now, Plan, Watches, Write, map_selector},
     settings::Settings,
-    storage,
+    volumes,
 };
 
 const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -146,7 +146,7 @@ fn default_storage_class() -> StorageClass {
         metadata: ObjectMeta { annotations, ..metadata(local_volume::CLASS, &[]) },
         provisioner: local_volume::PROVISIONER.to_owned(),
         reclaim_policy: Some("Delete".to_owned()),
-        volume_binding_mode: Some(storage::WAIT_FOR_FIRST_CONSUMER.to_owned()),
+        volume_binding_mode: Some(volumes::WAIT_FOR_FIRST_CONSUMER.to_owned()),
         ..StorageClass::default()
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{DEFAULT_STORAGE_CLASS, Key, Object},
     runtime::controller::{Controller, Index, Now, Plan, Typed, Watches, Write},
-    storage::{
+    volumes::{
         self, BOUND_BY_CONTROLLER, Claim, Volume, claim_key, claim_phase as phase, claim_uid,
         is_compatible, is_free, is_large_enough, volume_key,
     },
@@ -46,7 +46,7 @@ static CLAIMS_BY_VOLUME: Index = Index::new::<PersistentVolumeClaim>("volume", |
 pub(super) static UNBOUND_CLAIMS_BY_CLASS: Index =
     Index::new::<PersistentVolumeClaim>("unbound", |claim| {
         let claim = claim.typed::<PersistentVolumeClaim>().filter(|_| volume_key(claim).is_none());
-        claim.iter().map(|it| storage::requested_class(it).unwrap_or(DEFAULT).to_owned()).collect()
+        claim.iter().map(|it| volumes::requested_class(it).unwrap_or(DEFAULT).to_owned()).collect()
     });
 static DEFAULT_CLASSES: Index = Index::new::<StorageClass>("default", |class| {
     let class = class.typed::<StorageClass>();
@@ -127,7 +127,7 @@ impl Controller for VolumeBinder {
 fn sync_volume(volume: &Volume, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
     let claim = claim_uid(volume).map(|uid| snapshot.get_by_uid(uid));
     let (policy, is_provisioned) =
-        (storage::reclaim_policy(volume), storage::provisioned_by(volume).is_some());
+        (volumes::reclaim_policy(volume), volumes::provisioned_by(volume).is_some());
     let phase = match claim.map(|claim| claim.map(volume_key)) {
         None => "Available",
         Some(None) if policy == "Recycle" || policy == "Delete" && !is_provisioned => "Failed",
@@ -196,8 +196,8 @@ impl VolumeBinder {
                     || !volume.object().is_terminating && is_large_enough(volume, claim))
         });
         let reserved = reserved.min_by_key(|volume| claim_uid(volume).is_none());
-        let class = storage::class_of(claim, snapshot);
-        let is_delayed = class.as_ref().is_some_and(|class| storage::waits_for_consumer(class));
+        let class = volumes::class_of(claim, snapshot);
+        let is_delayed = class.as_ref().is_some_and(|class| volumes::waits_for_consumer(class));
         let free = || if is_delayed { None } else { self.matcher.take(claim, snapshot) };
         if let Some(volume) = reserved.or_else(free) {
             bind(claim, &volume, plan);
@@ -212,7 +212,7 @@ impl VolumeBinder {
 /// Gives the newest default class to a claim that has none. The built-in class comes last, and only
 /// takes claims that it can serve.
 fn assign_default_class(claim: &Claim, snapshot: &Snapshot) -> Option<Write> {
-    if storage::requested_class(claim).is_some() {
+    if volumes::requested_class(claim).is_some() {
         return None;
     }
     let is_builtin = |class: &Typed<StorageClass>| {
@@ -220,7 +220,7 @@ fn assign_default_class(claim: &Claim, snapshot: &Snapshot) -> Option<Write> {
     };
     let defaults = snapshot.lister::<StorageClass>().indexed(&DEFAULT_CLASSES, DEFAULT);
     let class = defaults
-        .filter(|class| !is_builtin(class) || storage::local_obstacle(claim, class).is_none())
+        .filter(|class| !is_builtin(class) || volumes::local_obstacle(claim, class).is_none())
         .max_by_key(|class| (!is_builtin(class), class.object().created_at))?;
     claim.update(|claim| {
         claim.spec.get_or_insert_default().storage_class_name = class.metadata.name.clone();
@@ -230,15 +230,15 @@ fn assign_default_class(claim: &Claim, snapshot: &Snapshot) -> Option<Write> {
 /// Says what a claim without a volume waits for, and asks an external provisioner for one.
 fn await_volume(claim: &Claim, class: Option<&StorageClass>, plan: &mut Plan) {
     let has_no_consumer = |class: &StorageClass| {
-        storage::waits_for_consumer(class) && storage::selected_node(claim).is_none()
+        volumes::waits_for_consumer(class) && volumes::selected_node(claim).is_none()
     };
-    let (reason, message) = match (storage::claim_class(claim)[0], class) {
+    let (reason, message) = match (volumes::claim_class(claim)[0], class) {
         (_, Some(class)) if has_no_consumer(class) => (
-            storage::WAIT_FOR_FIRST_CONSUMER,
+            volumes::WAIT_FOR_FIRST_CONSUMER,
             "waiting for first consumer to be created before binding".to_owned(),
         ),
         (_, Some(class)) if class.provisioner == PROVISIONER => return,
-        (_, Some(StorageClass { provisioner, .. })) if provisioner != storage::NO_PROVISIONER => {
+        (_, Some(StorageClass { provisioner, .. })) if provisioner != volumes::NO_PROVISIONER => {
             plan.push(claim.update(|claim| {
                 set_annotation(&mut claim.metadata, STORAGE_PROVISIONER, provisioner);
             }));
@@ -297,7 +297,7 @@ fn bind(claim: &Claim, volume: &Volume, plan: &mut Plan) {
     let object = claim.object();
     if claim_uid(volume) != Some(&*object.uid) {
         // The volume comes first, so that two claims cannot both get it.
-        plan.push(storage::assign(volume, object));
+        plan.push(volumes::assign(volume, object));
     } else if volume_key(object).is_none() || annotation(&claim.metadata, BIND_COMPLETED).is_none()
     {
         plan.push(claim.update(|claim| {

@@ -10,7 +10,7 @@ use crate::{
     object::{Key, Object, PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
     resources::claims,
     runtime::controller::{Controller, Index, Now, Plan, Watches, Write, unix_seconds},
-    storage::{claim_key, volume_key},
+    volumes::{claim_key, volume_key},
 };
 
 /// Unfinished pods by the claims that they use.

@@ -30,8 +30,8 @@ use crate::{
     resources::{nodes, volumes},
     runtime::controller::{Controller, Index, Now, Plan, Watches, Write},
     settings::SIMULATED_NODE_PREFIX,
-    storage::{self, Claim, HOSTNAME_LABEL, SELECTED_NODE, Volume},
     strategy::DeleteOptions,
+    volumes::{self, Claim, HOSTNAME_LABEL, SELECTED_NODE, Volume},
 };
 
 /// Where volumes are on a node with the default data directory.
@@ -80,7 +80,7 @@ impl Controller for LocalProvisioner {
         let Some(claim) = snapshot.lister::<PersistentVolumeClaim>().get(key) else {
             return Plan::default();
         };
-        match storage::volume_key(claim.object()) {
+        match volumes::volume_key(claim.object()) {
             Some(volume) => adopt(&claim, &volume, snapshot).into(),
             None => provision(&claim, snapshot),
         }
@@ -93,24 +93,24 @@ fn is_real(node: &str) -> bool {
 
 fn own_volume(key: &Key, snapshot: &Snapshot) -> Option<Volume> {
     let volume = snapshot.lister::<PersistentVolume>().get(key);
-    volume.filter(|volume| storage::provisioned_by(volume) == Some(PROVISIONER))
+    volume.filter(|volume| volumes::provisioned_by(volume) == Some(PROVISIONER))
 }
 
 /// Creates the volume of an unbound claim once the scheduler has selected a node.
 fn provision(claim: &Claim, snapshot: &Snapshot) -> Plan {
     let mut plan = Plan::default();
-    let class = storage::class_of(claim, snapshot).filter(|class| class.provisioner == PROVISIONER);
+    let class = volumes::class_of(claim, snapshot).filter(|class| class.provisioner == PROVISIONER);
     // The UID makes the name, and with it the directory, unique to this very claim.
     let name = format!("pvc-{}", claim.object().uid);
     let exists = || snapshot.get(volumes(), &Key::new("", &name)).is_some();
     let Some(class) = class.filter(|_| !claim.object().is_terminating && !exists()) else {
         return plan;
     };
-    if let Some(obstacle) = storage::local_obstacle(claim, &class) {
+    if let Some(obstacle) = volumes::local_obstacle(claim, &class) {
         plan.event(claim.warning_event(PROVISIONER, "ProvisioningFailed", obstacle));
         return plan;
     }
-    let Some(node) = storage::selected_node(claim) else { return plan };
+    let Some(node) = volumes::selected_node(claim) else { return plan };
     let Some(node) = snapshot.get(nodes(), &Key::new("", node)) else {
         // The scheduler then selects another node.
         plan.push(claim.update(|claim| {
@@ -129,9 +129,9 @@ fn provision(claim: &Claim, snapshot: &Snapshot) -> Plan {
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeSpec {
-            access_modes: Some(storage::claim_modes(claim).to_vec()),
+            access_modes: Some(volumes::claim_modes(claim).to_vec()),
             capacity: size.map(|(key, size)| BTreeMap::from([(key.clone(), size.clone())])),
-            claim_ref: Some(storage::reference_to(claim.object())),
+            claim_ref: Some(volumes::reference_to(claim.object())),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
             storage_class_name: class.metadata.name.clone(),
             ..PersistentVolumeSpec::default()
@@ -172,7 +172,7 @@ fn pin(volume: &mut PersistentVolume, node: &Object) {
 /// Ties a volume that was provisioned for a simulated node to the first real node that uses it.
 fn adopt(claim: &Claim, volume: &Key, snapshot: &Snapshot) -> Option<Write> {
     let volume = own_volume(volume, snapshot).filter(|volume| {
-        storage::is_unpinned(volume) && storage::claim_uid(volume) == Some(&*claim.object().uid)
+        volumes::is_unpinned(volume) && volumes::claim_uid(volume) == Some(&*claim.object().uid)
     })?;
     let pods = snapshot.indexed(&PODS_BY_CLAIM, &claim.object().key.to_string());
     let mut names = pods.map(|pod| &*pod.pod().node).filter(|node| is_real(node));
@@ -185,14 +185,14 @@ fn adopt(claim: &Claim, volume: &Key, snapshot: &Snapshot) -> Option<Write> {
 fn reclaim(volume: &Volume, snapshot: &Snapshot) -> Option<Write> {
     let object = volume.object();
     let is_deleted_with_claim =
-        storage::reclaim_policy(volume) == "Delete" && storage::claim_uid(volume).is_some();
+        volumes::reclaim_policy(volume) == "Delete" && volumes::claim_uid(volume).is_some();
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let is_released = matches!(phase, Some("Released" | "Failed"));
     if !object.is_terminating {
         // The phase lags if an administrator has just assigned the volume to another claim.
-        let claim = storage::claim_uid(volume).and_then(|uid| snapshot.get_by_uid(uid));
+        let claim = volumes::claim_uid(volume).and_then(|uid| snapshot.get_by_uid(uid));
         let is_wanted =
-            claim.is_some_and(|claim| storage::volume_key(claim).is_none_or(|it| it == object.key));
+            claim.is_some_and(|claim| volumes::volume_key(claim).is_none_or(|it| it == object.key));
         let options = DeleteOptions { grace_s: None, propagation: None };
         return (is_deleted_with_claim && is_released && !is_wanted)
             .then(|| Write::delete_if_unchanged(object, options));

@@ -33,7 +33,7 @@ use crate::{
     object::{Key, Object},
     resources::nodes,
     runtime::controller::Write,
-    storage::{self, Claim, HOSTNAME_LABEL, SELECTED_NODE},
+    volumes::{self, Claim, HOSTNAME_LABEL, SELECTED_NODE},
 };
 
 /// Maximum number of claims of a pod.
@@ -43,8 +43,8 @@ const VOLUME_WORK: usize = 16;
 
 /// Free volumes by storage class.
 pub(super) static FREE_VOLUMES: Index = Index::new::<PersistentVolume>("free", |volume| {
-    let volume = volume.typed::<PersistentVolume>().filter(storage::is_free);
-    volume.iter().map(|volume| storage::volume_class(volume)[0].to_owned()).collect()
+    let volume = volume.typed::<PersistentVolume>().filter(volumes::is_free);
+    volume.iter().map(|volume| volumes::volume_class(volume)[0].to_owned()).collect()
 });
 
 /// A free volume that matches a claim.
@@ -180,7 +180,7 @@ impl PodVolumes {
         // Small claims must not take the only volumes that are large enough for the others.
         volumes.unbound.sort_by_cached_key(|unbound| {
             let claim = unbound.claim.typed::<PersistentVolumeClaim>();
-            std::cmp::Reverse(claim.map(|claim| storage::request(&claim)))
+            std::cmp::Reverse(claim.map(|claim| volumes::request(&claim)))
         });
         Ok(volumes)
     }
@@ -188,18 +188,18 @@ impl PodVolumes {
     fn add(&mut self, claim: &Claim, snapshot: &Snapshot, cluster: &Cluster) -> Result<(), String> {
         const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
         let key = &claim.object().key;
-        if storage::claim_modes(claim).iter().any(|mode| mode == "ReadWriteOncePod") {
+        if volumes::claim_modes(claim).iter().any(|mode| mode == "ReadWriteOncePod") {
             self.exclusive.push(key.clone());
         }
-        let Some(volume_key) = storage::volume_key(claim.object()) else {
-            self.triggers.push(Trigger::ClassChanged(storage::claim_class(claim)[0].into()));
-            let class = storage::class_of(claim, snapshot);
-            let class = class.filter(|class| storage::waits_for_consumer(class)).ok_or(UNBOUND)?;
+        let Some(volume_key) = volumes::volume_key(claim.object()) else {
+            self.triggers.push(Trigger::ClassChanged(volumes::claim_class(claim)[0].into()));
+            let class = volumes::class_of(claim, snapshot);
+            let class = class.filter(|class| volumes::waits_for_consumer(class)).ok_or(UNBOUND)?;
             self.add_unbound(claim, &class, snapshot, cluster);
             return Ok(());
         };
         let volume = snapshot.lister::<PersistentVolume>().get(&volume_key);
-        let volume = match (storage::claim_phase(claim), volume) {
+        let volume = match (volumes::claim_phase(claim), volume) {
             (Some("Bound"), Some(volume)) => volume,
             (Some("Bound" | "Lost"), _) => {
                 return Err(format!(
@@ -212,7 +212,7 @@ impl PodVolumes {
         if let Some(node) = volume.object().label(NODE_LABEL) {
             self.note = format!(" The data of claim {:?} is only on node {node:?}.", key.name);
         }
-        if storage::is_unpinned(&volume) {
+        if volumes::is_unpinned(&volume) {
             self.undecided.push(key.clone());
         }
         self.required.push(affinity_of(&volume));
@@ -226,22 +226,22 @@ impl PodVolumes {
         snapshot: &Snapshot,
         cluster: &Cluster,
     ) {
-        let (key, class_name) = (&claim.object().key, storage::claim_class(claim)[0]);
+        let (key, class_name) = (&claim.object().key, volumes::claim_class(claim)[0]);
         let obstacle =
-            storage::local_obstacle(claim, class).filter(|_| class.provisioner == PROVISIONER);
+            volumes::local_obstacle(claim, class).filter(|_| class.provisioner == PROVISIONER);
         if let Some(obstacle) = &obstacle {
             self.note = format!(" Claim {:?} cannot be provisioned: {obstacle}.", key.name);
         }
-        let can_provision = obstacle.is_none() && class.provisioner != storage::NO_PROVISIONER;
+        let can_provision = obstacle.is_none() && class.provisioner != volumes::NO_PROVISIONER;
         let mut candidates: HashMap<Option<String>, Vec<Candidate>> = HashMap::new();
-        if let Some(node) = storage::selected_node(claim).filter(|_| can_provision) {
+        if let Some(node) = volumes::selected_node(claim).filter(|_| can_provision) {
             // Provisioning has begun.
             self.required.push(only_node(node));
         } else {
-            let is_match = storage::matcher(claim);
+            let is_match = volumes::matcher(claim);
             let free = snapshot.lister::<PersistentVolume>().indexed(&FREE_VOLUMES, class_name);
             for volume in free.inspect(|_| cluster.charge(VOLUME_WORK)).filter(is_match) {
-                let (size, affinity) = (storage::capacity(&volume), affinity_of(&volume));
+                let (size, affinity) = (volumes::capacity(&volume), affinity_of(&volume));
                 let list = candidates.entry(only_hostname(&affinity)).or_default();
                 list.push(Candidate { size, key: volume.object().key.clone(), affinity });
             }
@@ -318,10 +318,10 @@ impl Choice {
             return Progress::Failed("was deleted");
         };
         let volumes = snapshot.lister::<PersistentVolume>();
-        if let Some(key) = storage::volume_key(claim.object()) {
+        if let Some(key) = volumes::volume_key(claim.object()) {
             let node = snapshot.get(nodes(), &Key::new("", &self.node));
             let reachable = volumes.get(&key).zip(node);
-            return match storage::claim_phase(&claim) {
+            return match volumes::claim_phase(&claim) {
                 _ if !reachable.is_some_and(|(it, node)| affinity_of(&it).matches(node)) => {
                     Progress::Failed("was bound to a volume that the node cannot reach")
                 }
@@ -331,16 +331,16 @@ impl Choice {
         }
         if let Some(key) = &self.volume {
             return match volumes.get(key) {
-                Some(volume) if storage::is_free(&volume) => {
-                    Progress::Waiting(storage::assign(&volume, claim.object()))
+                Some(volume) if volumes::is_free(&volume) => {
+                    Progress::Waiting(volumes::assign(&volume, claim.object()))
                 }
-                Some(volume) if storage::claim_uid(&volume) == Some(&*self.claim.uid) => {
+                Some(volume) if volumes::claim_uid(&volume) == Some(&*self.claim.uid) => {
                     Progress::Waiting(None)
                 }
                 _ => Progress::Failed("lost the volume that was chosen for it"),
             };
         }
-        match storage::selected_node(&claim) {
+        match volumes::selected_node(&claim) {
             Some(node) if *node == *self.node => {
                 self.is_requested = true;
                 Progress::Waiting(None)

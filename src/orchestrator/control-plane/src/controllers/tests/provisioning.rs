@@ -20,9 +20,9 @@ use crate::{
     runtime::controller::Write,
     scheduler::Scheduler,
     settings::Settings,
-    storage::{NO_PROVISIONER, SELECTED_NODE},
     strategy::DeleteOptions,
     testing::TestCluster,
+    volumes::{NO_PROVISIONER, SELECTED_NODE},
 };
 
 fn cluster_with(settings: Settings, node_names: &[&str]) -> TestCluster {

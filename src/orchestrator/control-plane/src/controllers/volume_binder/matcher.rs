@@ -12,7 +12,7 @@ use tripod_kube_api::quantity::Quantity;
 use crate::{
     cache::snapshot::Snapshot,
     object::Key,
-    storage::{
+    volumes::{
         Claim, Volume, capacity, claim_class, claim_modes, is_free, matcher, request, volume_class,
         volume_modes,
     },
