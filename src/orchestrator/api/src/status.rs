@@ -27,15 +27,27 @@ pub struct FieldError {
     pub field: String,
     reason: &'static str,
     message: String,
+    pub(crate) cause: Option<Cause>,
+}
+
+/// The errors that code treats specially, and that their reason does not tell from others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Cause {
+    /// An endpoint has a loopback address.
+    Loopback,
+    /// A custom resource has a null that its schema does not allow.
+    Null,
+    /// Other errors kept the validation rules from being evaluated.
+    RulesNotChecked,
 }
 
 fn error(field: impl Into<String>, reason: &'static str, message: String) -> FieldError {
-    FieldError { field: field.into(), reason, message }
+    FieldError { field: field.into(), reason, message, cause: None }
 }
 
 impl FieldError {
-    pub(crate) fn has_detail(&self, detail: &str) -> bool {
-        self.message.ends_with(detail)
+    pub(crate) fn caused_by(self, cause: Cause) -> Self {
+        Self { cause: Some(cause), ..self }
     }
 
     /// A required field is missing.

@@ -23,7 +23,7 @@ pub use publish::{publish_v2, publish_v3};
 
 use crate::{
     schema::{ListType, Node, Path, Schema, abbreviate},
-    status::FieldError,
+    status::{Cause, FieldError},
 };
 
 /// Maximum number of errors to report.
@@ -51,9 +51,7 @@ impl Schema {
         let Some(root) = self.custom_root() else { return Vec::new() };
         let mut work = Budget::default().keywords;
         let errors = values::validate(new, Some(old), root, &Path::ROOT, &mut work);
-        let is_null = |error: &FieldError| {
-            error.reason() == "FieldValueTypeInvalid" && error.to_string().ends_with(": \"null\"")
-        };
+        let is_null = |error: &FieldError| error.cause == Some(Cause::Null);
         if errors.iter().any(is_null) { self.validate(new, Some(old)) } else { Vec::new() }
     }
 }
@@ -86,7 +84,8 @@ fn validate(
         !["FieldValueInvalid", "FieldValueDuplicate"].contains(&error.reason())
     };
     if node.has_rules && errors.iter().any(is_blocking) {
-        errors.push(FieldError::invalid(NO_FIELD, Value::Null, RULES_NOT_CHECKED));
+        let error = FieldError::invalid(NO_FIELD, Value::Null, RULES_NOT_CHECKED);
+        errors.push(error.caused_by(Cause::RulesNotChecked));
     } else {
         errors.extend(rules::validate(new, old, node, path, &mut budget.rules));
     }

@@ -388,7 +388,7 @@ impl Worker {
             }
             Err(error) => {
                 let message = format!("Failed to pull image \"{image}\": {}", error.message);
-                if error.message.contains("failed to parse image reference") {
+                if error.is_invalid_image_name() {
                     self.agent.record_event(pod, true, "InspectFailed", &message);
                     return Err(("InvalidImageName", message));
                 }

@@ -4,12 +4,12 @@ use std::collections::HashSet;
 
 use serde_json::{Value, json};
 
-use super::{Budget, ERRORS_MAX, RULES_NOT_CHECKED, quote, rules::resolve_field_path};
+use super::{Budget, ERRORS_MAX, quote, rules::resolve_field_path};
 use crate::{
     cel::{Declaration, Type},
     decode,
     schema::{JsonType, ListType, Node, Path, Rule, abbreviate},
-    status::FieldError,
+    status::{Cause, FieldError},
 };
 
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
@@ -492,7 +492,7 @@ impl<'s> Checker<'s> {
             return self.report(FieldError::invalid(*path, quote(default), &detail));
         }
         let errors = super::validate(default, None, node, path, &mut self.budget);
-        let is_cause = |error: &FieldError| !error.to_string().ends_with(RULES_NOT_CHECKED);
+        let is_cause = |error: &FieldError| error.cause != Some(Cause::RulesNotChecked);
         errors.into_iter().filter(is_cause).for_each(|error| self.report(error));
     }
 

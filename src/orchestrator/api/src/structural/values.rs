@@ -8,7 +8,7 @@ use super::{ERRORS_MAX, NO_FIELD, correlate, field_name, formats, identity, quot
 use crate::{
     names,
     schema::{Additional, Constraints, JsonType, ListType, Node, Path, abbreviate},
-    status::FieldError,
+    status::{Cause, FieldError},
 };
 
 /// The work of reporting an error, relative to visiting a value.
@@ -84,10 +84,11 @@ impl Validator {
         self.report(FieldError::invalid(field_name(path), value, &detail));
     }
 
-    fn wrong_type(&mut self, path: &Path<'_>, expected: &str, found: &str) {
+    fn wrong_type(&mut self, path: &Path<'_>, value: &Value, expected: &str, found: &str) {
         let found = abbreviate(found);
         let detail = format!("{path} in body must be of type {expected}: {found:?}");
-        self.report(FieldError::type_invalid(field_name(path), found, &detail));
+        let error = FieldError::type_invalid(field_name(path), found, &detail);
+        self.report(if value.is_null() { error.caused_by(Cause::Null) } else { error });
     }
 
     fn value(&mut self, value: &Value, old: Option<&Value>, node: &Node, path: &Path<'_>) {
@@ -98,10 +99,10 @@ impl Validator {
         match node.json_type {
             _ if value.is_null() && node.is_nullable => {}
             _ if node.is_int_or_string && ["integer", "string"].contains(&found) => {}
-            _ if node.is_int_or_string => self.wrong_type(path, "integer,string", found),
+            _ if node.is_int_or_string => self.wrong_type(path, value, "integer,string", found),
             Some(JsonType::Number) if value.is_number() => {}
             Some(expected) if expected.name() != found => {
-                self.wrong_type(path, expected.name(), found);
+                self.wrong_type(path, value, expected.name(), found);
             }
             _ => {}
         }
@@ -114,7 +115,7 @@ impl Validator {
                     && self.charge(text.len() / 10)
                     && !formats::is_valid(&node.format, text) =>
             {
-                self.wrong_type(path, &node.format, text);
+                self.wrong_type(path, value, &node.format, text);
             }
             Value::Number(number)
                 if &*node.format == "int32"

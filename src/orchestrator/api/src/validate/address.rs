@@ -7,16 +7,15 @@ use ipnet::IpNet;
 use super::field::Field;
 use crate::{
     names::{validate_port_name, validate_subdomain},
-    status::FieldError,
+    status::{Cause, FieldError},
 };
 
 pub(super) const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
-const LOOPBACK_DETAIL: &str = "may not be in the loopback range (127.0.0.0/8, ::1/128)";
 
 /// Returns whether `error` only rejects an endpoint for having a loopback address.
 #[must_use]
 pub fn is_loopback_error(error: &FieldError) -> bool {
-    error.has_detail(LOOPBACK_DETAIL)
+    error.cause == Some(Cause::Loopback)
 }
 
 /// Parses an IP address, and reports an error if it is malformed.
@@ -49,7 +48,10 @@ pub(super) fn endpoint_ip(field: &Field) -> Option<IpAddr> {
     if address.is_unspecified() {
         field.invalid("may not be unspecified (0.0.0.0 or ::)");
     } else if address.is_loopback() {
-        field.invalid(LOOPBACK_DETAIL);
+        let detail = "may not be in the loopback range (127.0.0.0/8, ::1/128)";
+        field.report(|path| {
+            FieldError::invalid(path, field.str(), detail).caused_by(Cause::Loopback)
+        });
     } else if is_link_local {
         field.invalid("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
     } else if is_link_local_multicast {

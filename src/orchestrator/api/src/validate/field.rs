@@ -245,7 +245,7 @@ impl Field<'_> {
         self.errors.borrow().count
     }
 
-    fn report(&self, error: impl FnOnce(String) -> FieldError) {
+    pub(super) fn report(&self, error: impl FnOnce(String) -> FieldError) {
         if !self.is_full() {
             let path = self.path.as_ref().map(|path| path.render()).unwrap_or_default();
             self.errors.borrow_mut().add(error(path));

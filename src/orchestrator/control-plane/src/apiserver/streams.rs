@@ -181,16 +181,14 @@ fn log_request(target: &Target, query: &Query) -> Result<Value, Status> {
     }))
 }
 
-/// Adds the pod name and waiting reason, which the agent does not have, to an agent's log error.
-fn log_error_message(pod: &Value, container: &str, agent_error: String) -> String {
+/// Returns the kubelet's message for a container without a log, which is the only reason for an
+/// agent to reject a log request.
+fn missing_log_message(pod: &Value, container: &str, is_previous: bool) -> String {
     let name = text(pod, "metadata.name");
-    if agent_error.starts_with("previous ") {
+    if is_previous {
         return format!(
             "previous terminated container \"{container}\" in pod \"{name}\" not found"
         );
-    }
-    if !agent_error.contains("is waiting to start") {
-        return agent_error;
     }
     let lists = [
         "status.containerStatuses",
@@ -295,9 +293,10 @@ impl ApiServer {
         if sim::is_simulated(&pod) {
             return Ok(Reply::text(&sim::placeholder_log(&pod)));
         }
+        let is_previous = request["previous"] == true;
         let tunnel = self.open(&pod, &container, request).await.map_err(|error| match error {
-            Error::Rejected(reason) => {
-                Status::bad_request(log_error_message(&pod, &container, reason))
+            Error::Rejected(_) => {
+                Status::bad_request(missing_log_message(&pod, &container, is_previous))
             }
             unreachable @ Error::Unreachable(_) => Status::internal(unreachable),
         })?;

@@ -305,3 +305,17 @@ async fn health_checks_are_limited_in_a_flow_of_their_own() {
     }
     assert_eq!(timeout(DEADLINE, fixture.get("bob", "/readyz")).await.unwrap().status(), 200);
 }
+
+#[tokio::test]
+async fn missing_log_is_explained_whatever_the_agent_says() {
+    let fixture = Fixture::new(FlowControl::default()).await;
+    fixture.add_pod("{\"error\":\"reworded\"}\n").await;
+    for (query, expected) in [
+        ("", r#"container "c" in pod "p" is waiting to start: ContainerCreating"#),
+        ("?previous=true", r#"previous terminated container "c" in pod "p" not found"#),
+    ] {
+        let response = fixture.get("a", &format!("{POD}/log{query}")).await;
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        assert_eq!(serde_json::from_slice::<Value>(&body).unwrap()["message"], expected);
+    }
+}
