@@ -75,10 +75,11 @@ def foreign_certificate(lab):
     directory = lab.machines["a"].dir / "node"
     lab.stop_agent("a")
     lab.machines["a"].run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-                          "-subj", "/O=system:nodes/CN=system:node:a", "-keyout", directory / "node.key", "-out", directory / "node.crt")
-    foreign = (directory / "node.crt").read_text()
+                          "-subj", "/O=system:nodes/CN=system:node:a", "-keyout", directory / "foreign.key", "-out", directory / "foreign.crt")
+    foreign = (directory / "foreign.crt").read_text() + (directory / "foreign.key").read_text()
+    (directory / "node.key").write_text(foreign)
     lab.start_agent("a")
-    wait_for(lambda: (directory / "node.crt").read_text() != foreign, "a new certificate", 120)
+    wait_for(lambda: (directory / "node.key").read_text() != foreign, "a new certificate", 120)
     with tenant(lab, "rejoined") as t:
         t.run(pod("web", "a", "web"))
 

@@ -234,9 +234,9 @@ def hostile_neighbor(lab):
 @check
 def node_view_of_pods(lab):
     """A node reads only the labels, addresses and named ports of other nodes' pods."""
-    directory = next(lab.machines["a"].dir.rglob("node.crt")).parent
+    directory = next(lab.machines["a"].dir.rglob("node.key")).parent
     def get(path, accept="application/json"):
-        credentials = ["--cert", directory / "node.crt", "--key", directory / "node.key", "--cacert", lab.dir / "m1.etcd/kubernetes/ca.crt"]
+        credentials = ["--cert", directory / "node.key", "--key", directory / "node.key", "--cacert", lab.dir / "m1.etcd/kubernetes/ca.crt"]
         return lab.machines["lan"].run("curl", "-sS", "--noproxy", "*", *credentials, "-H", f"Accept: {accept}", f"https://{MEMBERS['m1']}:6443/api/v1/{path}").stdout
     remote = next(item for item in json.loads(get("pods?view=network"))["items"] if item["spec"].get("nodeName") == "b" and item["metadata"].get("labels", {}).get("app") == "web")
     assert_equal(remote["spec"]["containers"], [{"name": "web", "ports": [{"name": "http", "containerPort": 80, "protocol": "TCP"}]}])

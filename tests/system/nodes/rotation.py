@@ -71,7 +71,7 @@ def without_downtime(lab):
             ca, token = read()
     assert_equal((old_ca in ca, old_token == token), (False, False))
     assert_equal((lab.machines["a"].dir / "node/ca.crt").read_text(), ca)
-    certificate = lab.machines["a"].dir / "node/node.crt"
+    certificate = lab.machines["a"].dir / "node/node.key"
     issued = certificate.read_text()
     wait_for(lambda: certificate.read_text() != issued and time.monotonic() - started > LIFETIME_S, "a renewal")
     wait_for_success(space)
@@ -86,7 +86,7 @@ def agent_misses_steps(lab):
     space = client(lab)
     stale = shutil.copy(lab.kubeconfig, lab.dir / "stale.kubeconfig")
     # Right after a renewal, so that the certificate does not expire while the agent is away.
-    certificate = lab.machines["a"].dir / "node/node.crt"
+    certificate = lab.machines["a"].dir / "node/node.key"
     lab.stop_agent("a")
     lab.start_agent("a", ["--kubeconfig", stale])
     issued = certificate.read_text()

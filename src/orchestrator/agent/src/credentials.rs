@@ -24,7 +24,7 @@ use tripod_kube_api::time;
 use crate::{
     CertificateInfo, Client, ClientConfig, Options, RETRY_INTERVAL, TlsProvider,
     client::now,
-    identity::{node_files, request_certificate, write_credential},
+    identity::{node_file, request_certificate, write_credential},
 };
 
 const PATH: &str = "/tripod.io/credentials/node";
@@ -98,7 +98,7 @@ fn initial_bundle(saved: &str, given: &str, previously_given: &str) -> String {
 /// apart. Returns `None` if it is unreadable, or the node's own certificate stands in for it.
 fn bootstrap_digest(dir: &Path, config: &ClientConfig) -> Option<String> {
     let credential = match &config.certificate {
-        Some((_, key)) if *key == node_files(dir).1 => return None,
+        Some((_, key)) if *key == node_file(dir) => return None,
         Some((certificate, _)) => fs::read(certificate).ok()?,
         None => config.token.clone()?.into_bytes(),
     };
@@ -215,7 +215,7 @@ impl Follower<'_> {
     }
 
     fn certificate(&self) -> Option<CertificateInfo> {
-        self.tls.inspect(&fs::read(node_files(&self.options.dir).0).ok()?)
+        self.tls.inspect(&fs::read(node_file(&self.options.dir)).ok()?)
     }
 
     async fn renew(&self, current: Option<CertificateInfo>) -> Result<CertificateInfo, String> {

@@ -118,9 +118,9 @@ impl ClientConfig {
             match (certificate, file("client-key", user.client_key, user.client_key_data)) {
                 // The disk may be full. A node that has joined can do with its own certificate.
                 (Err(Error::Io { .. }), _) | (_, Err(Error::Io { .. }))
-                    if dir.join("node.crt").exists() =>
+                    if node_file(dir).exists() =>
                 {
-                    Some(node_files(dir))
+                    Some((node_file(dir), node_file(dir)))
                 }
                 (certificate, key) => certificate?.zip(key?),
             };
@@ -180,12 +180,9 @@ const SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const CSR_POLLS_MAX: u32 = 150;
 const CSR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the files of the node's certificate and key. `node.key` holds both, so that they are
-/// replaced together, unless an earlier release wrote it.
-pub(crate) fn node_files(dir: &Path) -> (PathBuf, PathBuf) {
-    let key = dir.join("node.key");
-    let has_both = std::fs::read_to_string(&key).is_ok_and(|pem| pem.contains("BEGIN CERTIFICATE"));
-    (if has_both { key.clone() } else { dir.join("node.crt") }, key)
+/// Returns the file with the node's certificate and key. In one file, they are replaced together.
+pub(crate) fn node_file(dir: &Path) -> PathBuf {
+    dir.join("node.key")
 }
 
 /// Like [`write_file`], for a private file that must survive a power cut.
@@ -206,13 +203,13 @@ pub(crate) async fn ensure_certificate(
     options: &Options,
     tls: &dyn TlsProvider,
 ) -> Result<(), Error> {
-    let (certificate, key) = node_files(&options.dir);
+    let file = node_file(&options.dir);
     let node_config = ClientConfig {
-        certificate: Some((certificate.clone(), key.clone())),
+        certificate: Some((file.clone(), file.clone())),
         token: None,
         ..client.config()
     };
-    if certificate.exists() && key.exists() {
+    if std::fs::read(&file).is_ok_and(|pem| tls.inspect(&pem).is_some()) {
         let bootstrap_config = client.config();
         match try_certificate(client, &options.name, &node_config, &bootstrap_config).await {
             Ok(()) => return Ok(()),
@@ -283,13 +280,10 @@ pub(crate) async fn request_certificate(
         let status = retry_transient(|| api.get(&name)).await?.status.unwrap_or_default();
         if let Some(ByteString(signed)) = status.certificate.filter(|signed| !signed.0.is_empty()) {
             let both = [&signed[..], request.key.as_bytes()].join(&b'\n');
-            // The previous release reads the certificate from `node.crt`.
-            for (name, bytes) in [("node.key", &both), ("node.crt", &signed)] {
-                let path = options.dir.join(name);
-                write_credential(&path, bytes)
-                    .map_err(io_error(format!("write {}", path.display())))?;
-            }
-            let certificate = Some(node_files(&options.dir));
+            let file = node_file(&options.dir);
+            write_credential(&file, &both)
+                .map_err(io_error(format!("write {}", file.display())))?;
+            let certificate = Some((file.clone(), file));
             client.set_config(ClientConfig { certificate, token: None, ..client.config() });
             return Ok(());
         }

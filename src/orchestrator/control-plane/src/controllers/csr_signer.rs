@@ -24,9 +24,7 @@ fn needs_certificate(request: &CertificateSigningRequest) -> bool {
     let Some(status) = &request.status else { return false };
     let has = |type_: &str| {
         let mut conditions = status.conditions.iter().flatten();
-        // Earlier releases stored conditions without a status.
-        conditions
-            .any(|entry| entry.type_ == type_ && ["True", ""].contains(&entry.status.as_str()))
+        conditions.any(|entry| entry.type_ == type_ && entry.status == "True")
     };
     let is_issued = status.certificate.as_ref().is_some_and(|pem| !pem.0.is_empty());
     has("Approved") && !has("Denied") && !has("Failed") && !is_issued

@@ -17,9 +17,7 @@ use tripod_storage::Revision;
 use self::{
     index_set::IndexSet,
     policies::{IndexFailures, match_success_policy},
-    tracking::{
-        EXCESS_LABEL, JobPod, Outcome, PodCounts, has_stopped, is_legacy, is_tracked, untrack,
-    },
+    tracking::{EXCESS_LABEL, JobPod, Outcome, PodCounts, has_stopped, is_tracked, untrack},
 };
 use super::workload::{
     is_active, omit_zero,
@@ -182,20 +180,16 @@ impl Controller for JobController {
         let Some(job) = snapshot.lister::<Job>().get(key) else { return plan };
         let (object, Some(spec)) = (job.object(), &job.spec) else { return plan };
         let is_managed = spec.managed_by.as_deref().is_none_or(|manager| manager == MANAGER);
-        let owned: Vec<_> = if is_legacy(job.status.as_ref()) {
-            snapshot.controlled_by(pods(), &object.uid).collect()
-        } else {
-            snapshot.indexed(&OPEN_PODS, &object.uid).collect()
-        };
+        let owned = snapshot.indexed(&OPEN_PODS, &object.uid);
         if let Some(finished) = finished_condition(&job) {
             if is_managed {
-                plan.extend(owned.into_iter().filter(|pod| is_tracked(pod)).filter_map(untrack));
+                plan.extend(owned.filter(|pod| is_tracked(pod)).filter_map(untrack));
             }
             delete_after_ttl(object, spec, finished, now, &mut plan);
             return plan;
         }
         let Some(selector) = selector(spec).filter(|_| is_managed) else { return plan };
-        let owned = retain_selected::<Pod>(object, &selector, owned.into_iter(), &mut plan);
+        let owned = retain_selected::<Pod>(object, &selector, owned, &mut plan);
         adopt_pods(object, &selector, snapshot, |_| true, &mut plan);
         if !plan.writes.is_empty() {
             // Resolve ownership first, since the pod counts depend on it.

@@ -3,9 +3,6 @@
 //! Each pod has a finalizer until it is counted. A finished pod is first listed in
 //! `uncountedTerminatedPods`, then its finalizer is removed, and then it is added to the status
 //! counters. A new leader can resume at any step.
-//!
-//! Legacy Jobs have neither finalizers nor `uncountedTerminatedPods`. Their existing pods are
-//! counted directly until every running pod has the finalizer.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -74,16 +71,12 @@ pub(super) fn waits_for_termination(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
 
-pub(super) fn is_legacy(status: Option<&JobStatus>) -> bool {
-    status.is_none_or(|status| status.uncounted_terminated_pods.is_none())
-}
-
 impl<'a> JobPod<'a> {
     pub(super) fn new(job: &Job, spec: &JobSpec, object: &'a Arc<Object>) -> Self {
         let is_unwanted =
             || spec.suspend == Some(true) || true_condition(job, SUCCESS_CRITERIA_MET).is_some();
         let outcome = match object.pod().phase {
-            _ if !is_tracked(object) && !is_legacy(job.status.as_ref()) => Outcome::Nothing,
+            _ if !is_tracked(object) => Outcome::Nothing,
             Phase::Succeeded => Outcome::Succeeded,
             _ if object.is_terminating && is_unwanted() => Outcome::Ignored,
             Phase::Failed => failure_outcome(spec, object),
@@ -127,8 +120,6 @@ pub(super) struct PodCounts<'a> {
     counters: [Counter<'a>; 2],
     /// UIDs in the stored `uncountedTerminatedPods`.
     listed: HashSet<&'a str>,
-    /// Whether this is a legacy Job that still has running pods without the finalizer.
-    is_legacy: bool,
 }
 
 impl<'a> PodCounts<'a> {
@@ -136,13 +127,15 @@ impl<'a> PodCounts<'a> {
         let tracked = pods.iter().filter(|pod| is_tracked(pod.object));
         let tracked: HashSet<&str> = tracked.map(|pod| &*pod.object.uid).collect();
         let (mut counters, mut listed) = (<[Counter<'a>; 2]>::default(), HashSet::new());
-        if let Some(status) = status
-            && let Some(lists) = &status.uncounted_terminated_pods
-        {
-            let stored = [(status.succeeded, &lists.succeeded), (status.failed, &lists.failed)];
+        if let Some(status) = status {
+            let lists = status.uncounted_terminated_pods.as_ref();
+            let stored = [
+                (status.succeeded, lists.and_then(|lists| lists.succeeded.as_ref())),
+                (status.failed, lists.and_then(|lists| lists.failed.as_ref())),
+            ];
             for (counter, (count, uids)) in counters.iter_mut().zip(stored) {
                 counter.counted = to_usize(count.unwrap_or(0));
-                for uid in uids.iter().flatten().map(String::as_str) {
+                for uid in uids.into_iter().flatten().map(String::as_str) {
                     listed.insert(uid);
                     if tracked.contains(uid) {
                         counter.listed.push(uid);
@@ -153,21 +146,11 @@ impl<'a> PodCounts<'a> {
             }
         }
         for pod in pods.iter().filter(|pod| pod.outcome == Outcome::Succeeded || pod.has_failed()) {
-            let counter = &mut counters[usize::from(pod.has_failed())];
-            if !is_tracked(pod.object) {
-                // Only the pods of a legacy Job have an outcome without the finalizer.
-                counter.counted += 1;
-            } else if !listed.contains(&*pod.object.uid) {
-                counter.unlisted.push(pod.object);
+            if !listed.contains(&*pod.object.uid) {
+                counters[usize::from(pod.has_failed())].unlisted.push(pod.object);
             }
         }
-        // The API rejects a lower count, which deleting a legacy Job's pods would cause.
-        let stored = status.map_or([None; 2], |status| [status.succeeded, status.failed]);
-        for (counter, count) in counters.iter_mut().zip(stored) {
-            counter.counted = counter.counted.max(to_usize(count.unwrap_or(0)));
-        }
-        let is_untracked = |pod: &JobPod<'_>| !is_tracked(pod.object) && !has_stopped(pod.object);
-        Self { counters, listed, is_legacy: is_legacy(status) && pods.iter().any(is_untracked) }
+        Self { counters, listed }
     }
 
     pub(super) fn succeeded(&self) -> usize {
@@ -183,9 +166,6 @@ impl<'a> PodCounts<'a> {
     pub(super) fn record(&self, status: &mut JobStatus, is_held: impl Fn(&Object) -> bool) -> bool {
         [status.succeeded, status.failed] =
             self.counters.each_ref().map(|counter| omit_zero(counter.counted));
-        if self.is_legacy {
-            return false;
-        }
         let [succeeded, failed] = self.counters.each_ref().map(|counter| {
             let new = counter.unlisted.iter().filter(|pod| !is_held(pod)).map(|pod| &*pod.uid);
             let new = new.take(UNCOUNTED_MAX.saturating_sub(counter.listed.len()));

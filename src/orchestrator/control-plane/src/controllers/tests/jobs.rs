@@ -232,33 +232,6 @@ fn index_counts_once_when_deleted_pod_also_succeeds() {
     assert_eq!(state(&cluster)["status"]["succeeded"], 2);
 }
 
-#[test]
-fn legacy_job_does_not_rerun_pods() {
-    let mut cluster = TestCluster::new(vec![Box::new(JobController::default())]);
-    let key = create_job(&mut cluster, "NonIndexed");
-    for pod in cluster.pods() {
-        cluster.edit(pods(), &pod.key, |pod| pod["metadata"]["finalizers"] = json!([]));
-    }
-    let mut old = cluster.snapshot.get(jobs(), &key).unwrap().value();
-    old["status"] = json!({ "active": 2, "startTime": old["status"]["startTime"] });
-    cluster
-        .write(Write::Update {
-            resource: jobs().clone(),
-            subresource: Subresource::Status,
-            object: old,
-        })
-        .unwrap();
-    let job_pods = cluster.pods();
-    // The pod finishes before the new leader's first reconcile.
-    cluster.finish_pod(&job_pods[0].key, "Succeeded");
-    cluster.run_until_idle();
-    cluster.finish_pod(&job_pods[1].key, "Succeeded");
-    cluster.run_until_idle();
-    let job = cluster.snapshot.get(jobs(), &key).unwrap().value();
-    assert!(is_condition_true(&job, "Complete") && job["status"]["succeeded"] == 2, "{job}");
-    assert_eq!(cluster.pods().len(), 2, "no pod was recreated");
-}
-
 /// Fails a pod with the given exit code in its only container.
 fn fail_pod(cluster: &mut TestCluster, key: &Key, code: i64) {
     let mut pod = cluster.snapshot.get(pods(), key).unwrap().value();
