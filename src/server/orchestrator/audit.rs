@@ -3,11 +3,7 @@
 use std::net::SocketAddr;
 
 use hyper::{Request, Response, StatusCode, header::HeaderValue};
-use tripod_control_plane::{
-    apiserver::{AuditAttributes, AuditContext},
-    authn,
-    authz::is_public_path,
-};
+use tripod_control_plane::apiserver::{self, AuditAttributes, AuditContext, is_public_path};
 
 use crate::audit::{AuditLog, Event, ObjectRef, Record, Stage, User};
 
@@ -49,7 +45,7 @@ impl AuditedRequest {
 impl Drop for AuditedRequest {
     fn drop(&mut self) {
         let AuditAttributes { user, impersonated_user, target, is_allowed } = self.context.take();
-        let convert = |authn::User { name, groups, uid }| User { username: name, uid, groups };
+        let convert = |apiserver::User { name, groups, uid }| User { username: name, uid, groups };
         let event = &mut self.record.event;
         event.user = user.map(convert).unwrap_or_default();
         event.impersonated_user = impersonated_user.map(convert);

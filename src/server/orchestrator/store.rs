@@ -1,16 +1,25 @@
-//! Adapts the store to the orchestrator's traits, and loads the cluster CA from it.
+//! Adapts the member's store to the control plane's traits.
 
-use futures::future::BoxFuture;
-use tripod_control_plane::{
-    ca::ClusterCa,
-    store::{ROOT, Source, Store, StoreError, WatchEvent, WriteDurability},
+use std::collections::BTreeSet;
+
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, LocalBoxFuture},
+    stream::{self, LocalBoxStream},
 };
+use tokio::sync::watch;
+use tripod_control_plane::store::{
+    MemberStore, Promotion, ROOT, Source, Store, StoreError, WatchEvent, WriteDurability,
+};
+use tripod_raft::LeaderState;
 use tripod_storage::{
     Rejected, Revision,
-    command::{Compare, CompareResult, CompareTarget, Put, Range, RangeResponse, Txn, TxnResponse},
+    command::{Range, RangeResponse, Txn, TxnResponse},
+    version::FormatVersion,
 };
 
 use crate::{
+    centers::lost,
     client::{
         Client, Error,
         list_watch::{ListWatcher, Update},
@@ -21,11 +30,14 @@ use crate::{
 
 /// Implements [`Store`] on an in-process client, with encryption at rest.
 #[derive(Clone, Debug)]
-pub(super) struct StoreClient(Client);
+pub(super) struct StoreClient {
+    client: Client,
+    quota_bytes: Option<u64>,
+}
 
 impl StoreClient {
-    pub(super) fn new(client: &Client) -> Self {
-        Self(client.with_durability(Durability::Quorum))
+    pub(super) fn new(client: &Client, quota_bytes: Option<u64>) -> Self {
+        Self { client: client.with_durability(Durability::Quorum), quota_bytes }
     }
 }
 
@@ -44,6 +56,7 @@ fn to_store_error(error: &Error) -> StoreError {
         Error::Rejected(Rejected::Compacted { .. }) => StoreError::Compacted,
         Error::Rejected(Rejected::FutureRevision) => StoreError::FutureRevision,
         Error::Rejected(Rejected::StaleTerm) => StoreError::StaleTerm,
+        Error::NoLeader => StoreError::NoLeader(error.to_string()),
         Error::TooLarge => StoreError::TooLarge,
         Error::RemoteSiteUnconfirmed { .. } => StoreError::Unconfirmed,
         other => {
@@ -68,7 +81,7 @@ impl Store for StoreClient {
         range: Range,
         linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>> {
-        let client = self.0.clone();
+        let client = self.client.clone();
         Box::pin(async move { Ok(encryption::range(&client, range, linearizable).await?) })
     }
 
@@ -77,7 +90,7 @@ impl Store for StoreClient {
         txn: Txn,
         term: Option<u64>,
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>> {
-        let client = self.0.clone();
+        let client = self.client.clone();
         Box::pin(async move { Ok(encryption::txn(&client, txn, term).await?) })
     }
 
@@ -87,14 +100,14 @@ impl Store for StoreClient {
     ) -> Result<WriteDurability, StoreError> {
         let client = match requested {
             Some(WriteDurability::Quorum) => return Ok(WriteDurability::Quorum),
-            Some(WriteDurability::Site) => self.0.with_durability(Durability::Site),
-            None => self.0.with_default_durability(),
+            Some(WriteDurability::Site) => self.client.with_durability(Durability::Site),
+            None => self.client.with_default_durability(),
         };
         client.operation_durability().map(Into::into).map_err(|error| to_store_error(&error))
     }
 
     fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
-        let client = self.0.clone();
+        let client = self.client.clone();
         Box::pin(async move {
             let reached = client.confirm_applied(Durability::Site).await;
             reached.map(Into::into).map_err(|error| to_store_error(&error))
@@ -102,25 +115,56 @@ impl Store for StoreClient {
     }
 }
 
+impl MemberStore for StoreClient {
+    fn watch(&self) -> Box<dyn Source> {
+        let (client, watcher) = (self.client.clone(), self.client.list_watch(ROOT));
+        Box::new(WatchSource { decryptor: Decryptor::new(&client), client, watcher })
+    }
+
+    fn size_and_quota(&self) -> Option<(u64, u64)> {
+        self.quota_bytes.map(|quota| (self.client.node().state().read().size_in_use_bytes(), quota))
+    }
+
+    fn leader_terms(&self) -> LocalBoxStream<'static, Option<u64>> {
+        let terms = stream::unfold(self.client.leadership(), |mut leadership| async {
+            let term = match leadership.next().await? {
+                LeaderState::Leader { term } => Some(term),
+                _ => None,
+            };
+            Some((term, leadership))
+        });
+        terms.boxed_local()
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.client.node().is_stopped()
+    }
+
+    fn membership(&self) -> (FormatVersion, Vec<String>) {
+        let names = self.client.members().iter().map(|member| member.name.clone()).collect();
+        (self.client.node().cluster_version(), names)
+    }
+
+    fn promotion(&self) -> Option<Promotion> {
+        let state = self.client.node().state().read();
+        let site = state.promoted_site()?.to_owned();
+        Some(Promotion { site, fork_revision: state.promotions().last()?.fork_revision })
+    }
+
+    fn monitor_centers(
+        &self,
+        lost: watch::Sender<BTreeSet<String>>,
+    ) -> LocalBoxFuture<'static, ()> {
+        let node = self.client.node().clone();
+        Box::pin(async move { lost::monitor(&node, &lost).await })
+    }
+}
+
 /// Lists and watches all of the orchestrator's keys.
-pub(super) struct WatchSource {
+struct WatchSource {
     client: Client,
     watcher: ListWatcher,
     decryptor: Decryptor,
-}
-
-impl WatchSource {
-    pub(super) fn new(client: &Client) -> Self {
-        Self {
-            client: client.clone(),
-            watcher: client.list_watch(ROOT),
-            decryptor: Decryptor::new(client),
-        }
-    }
-
-    pub(super) fn is_watching(&self) -> bool {
-        self.watcher.is_watching()
-    }
 }
 
 impl Source for WatchSource {
@@ -145,46 +189,11 @@ impl Source for WatchSource {
         })
     }
 
+    fn is_watching(&self) -> bool {
+        self.watcher.is_watching()
+    }
+
     fn request_progress(&mut self) {
         self.watcher.request_progress();
-    }
-}
-
-/// Loads the CA at `key`, creating it if this member is the first.
-pub(super) async fn load_or_create_ca(
-    store: &StoreClient,
-    key: &'static str,
-    now: i64,
-) -> Result<ClusterCa, String> {
-    let describe = |error: &dyn std::fmt::Display| error.to_string();
-    loop {
-        let found = when_available(|| encryption::range(&store.0, Range::key(key), true)).await;
-        if let Some(stored) = found.map_err(|error| describe(&error))?.1.kvs.first() {
-            return serde_json::from_slice(&stored.value).map_err(|error| describe(&error));
-        }
-        let created = ClusterCa::generate(now).map_err(|error| describe(&error))?;
-        let value = serde_json::to_vec(&created).map_err(|error| describe(&error))?;
-        let is_absent = Compare::new(key, CompareResult::Equal, CompareTarget::Mod(0));
-        let create = Txn::default().when(is_absent).and_then(Put::new(key, value));
-        when_available(|| encryption::txn(&store.0, create.clone(), None))
-            .await
-            .map_err(|error| describe(&error))?;
-    }
-}
-
-/// Repeats an idempotent call until the cluster has a quorum. Like the rest of the startup, this
-/// outlasts an election instead of stopping the member.
-async fn when_available<T, F>(call: impl Fn() -> F) -> Result<T, Failure>
-where
-    F: Future<Output = Result<T, Failure>>,
-{
-    loop {
-        match call().await {
-            Err(Failure::Store(error @ (Error::NoLeader | Error::Timeout | Error::LeaderLost))) => {
-                tracing::warn!(%error, "waiting for a quorum to load the cluster CA");
-                tokio::time::sleep(super::RETRY_BACKOFF).await;
-            }
-            result => return result,
-        }
     }
 }

@@ -81,7 +81,7 @@ impl RemoteApi {
 
 /// Maintains the `Available` condition of all APIServices and the ConfigMap
 /// `extension-apiserver-authentication`, until it is dropped. `registry` must be fenced.
-pub async fn monitor(registry: &Registry) {
+pub(crate) async fn monitor(registry: &Registry) {
     registry.wait_for_bootstrap().await;
     loop {
         let mut changes = registry.cache.watch(api_services(), registry.cache.revision());

@@ -21,7 +21,7 @@
 //! | `aggregated`, `proxy`, `forward` | APIService and `proxy` requests, and their relay |
 //! | `streams` | logs, exec, attach and port-forward over node tunnels |
 //!
-//! Each thread has its own [`ApiServer`], and cross-thread state lives in [`Shared`]. Listeners and
+//! Each thread has its own [`ApiServer`], and cross-thread state lives in `Shared`. Listeners and
 //! TLS are handled by the caller, which passes the connection's identity with each request.
 
 mod aggregated;
@@ -59,15 +59,14 @@ use std::{
     sync::{Arc, Weak},
 };
 
-pub use aggregated::RemoteDiscovery;
+use aggregated::RemoteDiscovery;
 pub use audit::{AuditAttributes, AuditContext, AuditTarget};
 use bytes::Bytes;
-use flow_control::Flow;
-pub use flow_control::FlowControl;
+use flow_control::{Flow, FlowControl};
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Method, Request, Response};
-pub use openapi::OpenApiCache;
+use openapi::OpenApiCache;
 use response::{Accepts, Format, Reply};
 use target::{Query, Target};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -76,7 +75,7 @@ use tripod_kube_api::status::Status;
 use crate::{
     admission::{RequestSeat, Warnings},
     aggregation::RemoteApi,
-    authn::{Authenticator, Certificate, User},
+    authn::Authenticator,
     authz::{Action, Authorizer},
     ca,
     registry::Registry,
@@ -84,6 +83,10 @@ use crate::{
     runtime::health::ControllerHealth,
     store::WriteDurability,
     tunnels::Tunnels,
+};
+pub use crate::{
+    authn::{Certificate, User},
+    authz::is_public_path,
 };
 
 /// A request or response body.
@@ -117,23 +120,35 @@ pub struct ApiResponse {
 
 /// State shared by all API server threads of a member.
 #[derive(Debug)]
-pub struct Shared {
+pub(crate) struct Shared {
     /// Authenticates requests.
-    pub authenticator: Authenticator,
+    pub(crate) authenticator: Authenticator,
     /// Authorizes requests.
-    pub authorizer: Authorizer,
+    pub(crate) authorizer: Authorizer,
     /// Divides the API's capacity among clients.
-    pub flow_control: FlowControl,
+    pub(crate) flow_control: FlowControl,
     /// Whether this member's controllers are working.
-    pub controller_health: ControllerHealth,
+    pub(crate) controller_health: ControllerHealth,
     /// Tunnels to the node agents.
-    pub tunnels: Arc<Tunnels>,
+    pub(crate) tunnels: Arc<Tunnels>,
     /// The OpenAPI documents that were requested.
-    pub openapi: OpenApiCache,
+    pub(crate) openapi: OpenApiCache,
     /// The resources of aggregated API servers.
-    pub remote_discovery: RemoteDiscovery,
-    /// Build version that `/version` appends to the Kubernetes version.
-    pub version: String,
+    pub(crate) remote_discovery: RemoteDiscovery,
+}
+
+impl Shared {
+    pub(crate) fn new(authenticator: Authenticator) -> Self {
+        Self {
+            authenticator,
+            authorizer: Authorizer::default(),
+            flow_control: FlowControl::default(),
+            controller_health: ControllerHealth::default(),
+            tunnels: Arc::default(),
+            openapi: OpenApiCache::default(),
+            remote_discovery: RemoteDiscovery::default(),
+        }
+    }
 }
 
 /// A per-thread Kubernetes API server.
@@ -175,7 +190,7 @@ enum Route {
 impl ApiServer {
     /// Creates a server for the current thread. The registry's store must belong to that thread.
     #[must_use]
-    pub fn new(registry: Registry, shared: Arc<Shared>) -> Rc<Self> {
+    pub(crate) fn new(registry: Registry, shared: Arc<Shared>) -> Rc<Self> {
         // A request may write several objects, and waits for the remote site once, in `route`.
         Rc::new(Self { registry: registry.with_durability(WriteDurability::Quorum), shared })
     }

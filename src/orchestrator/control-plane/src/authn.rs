@@ -38,7 +38,7 @@ pub struct User {
 }
 
 /// The group of node agents.
-pub const NODES_GROUP: &str = "system:nodes";
+pub(crate) const NODES_GROUP: &str = "system:nodes";
 const AUTHENTICATED: &str = "system:authenticated";
 const ANONYMOUS: &str = "system:anonymous";
 /// How long a token outlives the `deletionTimestamp` of its account or bound object, in seconds.
@@ -97,7 +97,7 @@ impl User {
 
 /// Authenticates API requests.
 #[derive(Debug)]
-pub struct Authenticator {
+pub(crate) struct Authenticator {
     key: RwLock<TokenKey>,
     env: Arc<dyn Environment>,
     cache: Arc<WatchCache>,
@@ -106,12 +106,12 @@ pub struct Authenticator {
 impl Authenticator {
     /// Creates an authenticator. `cache` is used to look up the objects that tokens refer to.
     #[must_use]
-    pub fn new(key: TokenKey, env: Arc<dyn Environment>, cache: Arc<WatchCache>) -> Self {
+    pub(crate) fn new(key: TokenKey, env: Arc<dyn Environment>, cache: Arc<WatchCache>) -> Self {
         Self { key: key.into(), env, cache }
     }
 
     /// Replaces the keys that sign and verify tokens.
-    pub fn set_key(&self, key: TokenKey) {
+    pub(crate) fn set_key(&self, key: TokenKey) {
         *self.key.write() = key;
     }
 
@@ -120,7 +120,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Returns `Unauthorized` if the token is invalid or expired.
-    pub fn authenticate(
+    pub(crate) fn authenticate(
         &self,
         headers: &HeaderMap,
         certificate: Option<&Certificate>,
@@ -143,7 +143,7 @@ impl Authenticator {
     /// Returns the token's user and the matching `audiences`, which default to the API server.
     /// Returns `None` if the token is invalid or its service account or bound object was deleted.
     #[must_use]
-    pub fn authenticate_token(
+    pub(crate) fn authenticate_token(
         &self,
         token: &str,
         audiences: &[&str],
@@ -185,12 +185,12 @@ impl Authenticator {
 
     /// Returns the keys that verify service account tokens, as a JSON Web Key Set.
     #[must_use]
-    pub fn key_set(&self) -> Value {
+    pub(crate) fn key_set(&self) -> Value {
         self.key.read().key_set()
     }
 
     /// Issues a service account token. Returns it with its expiration time.
-    pub fn issue(
+    pub(crate) fn issue(
         &self,
         account: &Value,
         bound: &Value,

@@ -3,8 +3,8 @@
 mod escalation;
 mod index;
 pub(crate) mod ingress;
-pub mod node;
-pub mod roles;
+pub(crate) mod node;
+pub(crate) mod roles;
 mod rule;
 #[cfg(test)]
 mod tests;
@@ -20,7 +20,7 @@ use crate::{authn::User, ca::MASTERS_GROUP, cache::WatchCache};
 
 /// The authorization attributes of a resource request.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Action<'a> {
+pub(crate) struct Action<'a> {
     /// `get`, `list`, `create` and so on.
     pub verb: &'a str,
     /// API group. Empty for the core group.
@@ -66,7 +66,7 @@ impl Action<'_> {
 
 /// Authorizes requests against the cluster's roles and bindings. It serves a single cache.
 #[derive(Debug, Default)]
-pub struct Authorizer {
+pub(crate) struct Authorizer {
     index: RwLock<Index>,
 }
 
@@ -97,7 +97,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// Returns the Kubernetes-compatible denial message.
-    pub fn check(
+    pub(crate) fn check(
         &self,
         cache: &Arc<WatchCache>,
         user: &User,
@@ -125,7 +125,7 @@ impl Authorizer {
     }
 
     /// Returns whether `user` may access a non-resource URL.
-    pub fn allows_path(
+    pub(crate) fn allows_path(
         &self,
         cache: &Arc<WatchCache>,
         user: &User,
@@ -139,7 +139,7 @@ impl Authorizer {
     }
 
     /// Returns the user's resource rules and non-resource rules in `namespace`.
-    pub fn rules(
+    pub(crate) fn rules(
         &self,
         cache: &Arc<WatchCache>,
         user: &User,

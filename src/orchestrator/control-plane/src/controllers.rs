@@ -37,29 +37,41 @@ mod volume_protection;
 mod volume_provisioner;
 mod workload;
 
-pub use bootstrap::BootstrapController;
-pub use csr_signer::CsrSigner;
-pub use node_lifecycle::{
-    CENTER_LOST_TAINT, NodeLifecycleController, OUT_OF_SERVICE_TAINT, Outages, Promotion,
+use std::net::SocketAddr;
+
+pub(crate) use node_lifecycle::Outages;
+pub use node_lifecycle::{CENTER_LOST_TAINT, OUT_OF_SERVICE_TAINT};
+
+use crate::{
+    ca::ClusterCa, metrics::Metrics, runtime::controller::Controller, scheduler::Scheduler,
+    settings::Settings, sim::NodeSimulator, usage::UsageStore,
 };
-pub use token_secret::TokenSecretController;
-pub use workload::template::template_hash;
 
-use crate::{runtime::controller::Controller, settings::Settings, usage::UsageStore};
+/// What the controllers of one term know beyond their snapshot.
+pub(crate) struct Dependencies<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) ca: ClusterCa,
+    /// The address of this member's API server, if it has one.
+    pub(crate) api_address: Option<SocketAddr>,
+    pub(crate) metrics: &'a Metrics,
+    pub(crate) usage: &'a UsageStore,
+    /// Returns the current outages.
+    pub(crate) outages: Box<dyn Fn() -> Outages>,
+}
 
-/// Returns all controllers except the scheduler, the simulated nodes, [`NodeLifecycleController`],
-/// [`CsrSigner`] and [`TokenSecretController`], which need additional dependencies. `root_ca` is
-/// the PEM-encoded cluster CA certificate.
-#[must_use]
-pub fn all(
-    bootstrap: BootstrapController,
-    settings: &Settings,
-    root_ca: &str,
-    usage: &UsageStore,
-) -> Vec<Box<dyn Controller>> {
+/// Returns all built-in controllers, including the scheduler and the simulated nodes.
+pub(crate) fn all(dependencies: Dependencies<'_>) -> Vec<Box<dyn Controller>> {
+    let Dependencies { settings, ca, api_address, metrics, usage, outages } = dependencies;
+    let bootstrap = bootstrap::BootstrapController {
+        settings: settings.clone(),
+        local_address: api_address,
+        fork_revision: outages().promotion.map_or(0, |promotion| promotion.fork_revision),
+    };
     vec![
         Box::new(bootstrap),
-        Box::new(service_account::ServiceAccountController { root_ca: root_ca.into() }),
+        Box::new(service_account::ServiceAccountController {
+            root_ca: ca.bundle().as_str().into(),
+        }),
         Box::new(namespace::NamespaceController),
         Box::new(custom_resource_definition::CustomResourceDefinitionController),
         Box::new(garbage_collector::GarbageCollector),
@@ -86,5 +98,10 @@ pub fn all(
         Box::new(cleanup::EventGcController::default()),
         Box::new(csr_cleaner::CsrCleaner),
         Box::new(pod_cidr::PodCidrAllocator::new(settings)),
+        Box::new(csr_signer::CsrSigner(ca.clone())),
+        Box::new(token_secret::TokenSecretController(ca)),
+        Box::new(node_lifecycle::NodeLifecycleController::new(outages)),
+        Box::new(Scheduler::new(metrics)),
+        Box::new(NodeSimulator::from_settings(settings)),
     ]
 }

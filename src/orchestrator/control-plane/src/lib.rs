@@ -8,6 +8,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `control_plane` | assembles all others into the tasks of one member |
 //! | `store` | the storage interface and key layout |
 //! | `cache`, `object` | the watch cache and its decoded objects |
 //! | `registry`, `strategy`, `admission` | object reads and writes; per-verb rules; admission |
@@ -27,38 +28,40 @@
 //! | `metrics` | counters, gauges and histograms |
 //! | `center_stats` | node and pod counts per center |
 //!
-//! This crate does not depend on sockets, TLS or Raft. The host supplies requests, a
-//! [`store::Store`] and the leadership state.
+//! This crate does not depend on sockets, TLS or Raft. The host gives a [`ControlPlane`] a
+//! [`store::MemberStore`], a network and requests, and runs its futures.
 
 mod admission;
-pub mod aggregation;
+mod aggregation;
 pub mod apiserver;
-pub mod authn;
-pub mod authz;
+mod authn;
+mod authz;
 pub mod ca;
 pub mod cache;
 pub mod center_stats;
 mod conditions;
+mod control_plane;
 pub mod controllers;
 mod conversion;
-pub mod metrics;
+mod metrics;
 pub mod object;
 pub mod outbound;
 pub mod registry;
 pub mod resources;
 pub mod runtime;
 mod scale;
-pub mod scheduler;
+mod scheduler;
 pub mod settings;
-pub mod sim;
+mod sim;
 pub mod store;
 pub mod strategy;
 #[cfg(test)]
 mod testing;
-pub mod tunnels;
+mod tunnels;
 pub mod unreadable;
-pub mod usage;
+mod usage;
 mod volumes;
 
+pub use control_plane::{CertificateSink, Certificates, ControlPlane, Renewal, StartError};
 pub use k8s_openapi;
 pub use tripod_kube_api as objects;

@@ -17,14 +17,14 @@ use std::{
 use parking_lot::RwLock;
 
 /// Maximum number of label combinations per family. Further ones are recorded as `other`.
-pub const SERIES_MAX: usize = 2000;
+pub(crate) const SERIES_MAX: usize = 2000;
 /// Upper bounds of the histogram buckets, in seconds.
-pub const LATENCY_BUCKETS: [f64; 14] =
+pub(crate) const LATENCY_BUCKETS: [f64; 14] =
     [0.001, 0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0];
 
 /// The name, description and `N` label names of a metric.
 #[derive(Clone, Copy, Debug)]
-pub struct Family<const N: usize> {
+pub(crate) struct Family<const N: usize> {
     name: &'static str,
     help: &'static str,
     labels: [&'static str; N],
@@ -33,7 +33,11 @@ pub struct Family<const N: usize> {
 impl<const N: usize> Family<N> {
     /// Declares a metric. `help` is a single line.
     #[must_use]
-    pub const fn new(name: &'static str, help: &'static str, labels: [&'static str; N]) -> Self {
+    pub(crate) const fn new(
+        name: &'static str,
+        help: &'static str,
+        labels: [&'static str; N],
+    ) -> Self {
         Self { name, help, labels }
     }
 
@@ -57,51 +61,51 @@ impl<const N: usize> Family<N> {
 
 /// A value that only increases.
 #[derive(Clone, Debug, Default)]
-pub struct Counter(Arc<AtomicU64>);
+pub(crate) struct Counter(Arc<AtomicU64>);
 
 impl Counter {
     /// Adds one.
-    pub fn inc(&self) {
+    pub(crate) fn inc(&self) {
         self.add(1);
     }
 
     /// Adds `amount`.
-    pub fn add(&self, amount: u64) {
+    pub(crate) fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Relaxed);
     }
 
     /// Returns the current value.
     #[must_use]
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }
 
 /// A value that increases and decreases.
 #[derive(Clone, Debug, Default)]
-pub struct Gauge(Arc<AtomicI64>);
+pub(crate) struct Gauge(Arc<AtomicI64>);
 
 impl Gauge {
     /// Replaces the value.
-    pub fn set(&self, value: i64) {
+    pub(crate) fn set(&self, value: i64) {
         self.0.store(value, Relaxed);
     }
 
     /// Adds `amount`, which may be negative.
-    pub fn add(&self, amount: i64) {
+    pub(crate) fn add(&self, amount: i64) {
         self.0.fetch_add(amount, Relaxed);
     }
 
     /// Returns the current value.
     #[must_use]
-    pub fn get(&self) -> i64 {
+    pub(crate) fn get(&self) -> i64 {
         self.0.load(Relaxed)
     }
 }
 
 /// A distribution of durations over [`LATENCY_BUCKETS`].
 #[derive(Clone, Debug, Default)]
-pub struct Histogram(Arc<Buckets>);
+pub(crate) struct Histogram(Arc<Buckets>);
 
 #[derive(Debug, Default)]
 struct Buckets {
@@ -112,7 +116,7 @@ struct Buckets {
 
 impl Histogram {
     /// Records one duration.
-    pub fn observe(&self, duration: Duration) {
+    pub(crate) fn observe(&self, duration: Duration) {
         let bucket = LATENCY_BUCKETS.partition_point(|bound| *bound < duration.as_secs_f64());
         self.0.counts[bucket].fetch_add(1, Relaxed);
         self.0.sum_us.fetch_add(u64::try_from(duration.as_micros()).unwrap_or(0), Relaxed);
@@ -199,7 +203,7 @@ impl<S: Series> Families<S> {
 /// The metrics of one member. A lookup takes a lock and formats the labels; the returned handles
 /// take no lock, so hot paths should keep them.
 #[derive(Debug, Default)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     counters: Families<Counter>,
     gauges: Families<Gauge>,
     histograms: Families<Histogram>,
@@ -208,25 +212,29 @@ pub struct Metrics {
 impl Metrics {
     /// Returns the counter with the given label values, creating it if necessary.
     #[must_use]
-    pub fn counter<const N: usize>(&self, family: &Family<N>, labels: [&str; N]) -> Counter {
+    pub(crate) fn counter<const N: usize>(&self, family: &Family<N>, labels: [&str; N]) -> Counter {
         self.counters.get(family, labels)
     }
 
     /// Returns the gauge with the given label values, creating it if necessary.
     #[must_use]
-    pub fn gauge<const N: usize>(&self, family: &Family<N>, labels: [&str; N]) -> Gauge {
+    pub(crate) fn gauge<const N: usize>(&self, family: &Family<N>, labels: [&str; N]) -> Gauge {
         self.gauges.get(family, labels)
     }
 
     /// Returns the histogram with the given label values, creating it if necessary.
     #[must_use]
-    pub fn histogram<const N: usize>(&self, family: &Family<N>, labels: [&str; N]) -> Histogram {
+    pub(crate) fn histogram<const N: usize>(
+        &self,
+        family: &Family<N>,
+        labels: [&str; N],
+    ) -> Histogram {
         self.histograms.get(family, labels)
     }
 
     /// Returns all series in the Prometheus text format, version 0.0.4.
     #[must_use]
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mut out = String::new();
         self.counters.render(&mut out);
         self.gauges.render(&mut out);

@@ -22,7 +22,7 @@ pub(crate) mod custom;
 mod delete;
 pub(crate) mod durability;
 mod key_locks;
-pub mod members;
+pub(crate) mod members;
 mod quota_ledger;
 mod recorder;
 mod service_allocator;
@@ -73,21 +73,21 @@ pub struct Registry {
     pub cache: Arc<WatchCache>,
     store: Arc<dyn Store>,
     /// The clock and random number source.
-    pub env: Arc<dyn Environment>,
+    pub(crate) env: Arc<dyn Environment>,
     /// The cluster's settings.
     pub settings: Arc<Settings>,
     /// The PEM-encoded certificates of the cluster CA.
-    pub ca_certificate: Bundle,
+    pub(crate) ca_certificate: Bundle,
     /// The PEM-encoded certificate of the CA that aggregated API servers trust to name users.
-    pub front_proxy_ca_certificate: Bundle,
+    pub(crate) front_proxy_ca_certificate: Bundle,
     /// What a rotation of those CAs needs to know about the cluster.
-    pub rotation: Arc<RotationContext>,
+    pub(crate) rotation: Arc<RotationContext>,
     /// The member's metrics.
-    pub metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<Metrics>,
     /// The client for webhooks, aggregated API servers and proxy targets.
-    pub outbound: Arc<outbound::Client>,
+    pub(crate) outbound: Arc<outbound::Client>,
     /// The resource usage that the agents report to this member.
-    pub usage: UsageStore,
+    pub(crate) usage: UsageStore,
     term: Option<u64>,
     /// Durability of writes, or `None` for the default.
     durability: Option<WriteDurability>,
@@ -157,8 +157,7 @@ fn set_revision(mut object: Value, revision: Revision) -> Value {
 impl Registry {
     /// Creates a registry over a store and its cache.
     #[must_use]
-    #[doc(hidden)]
-    pub fn new(
+    pub(crate) fn new(
         cache: Arc<WatchCache>,
         store: Arc<dyn Store>,
         env: Arc<dyn Environment>,
@@ -186,6 +185,11 @@ impl Registry {
             key_locks,
             correlator,
         }
+    }
+
+    /// Returns a registry that can call other servers, and that knows the cluster's members.
+    pub(crate) fn connected(self, outbound: outbound::Client, rotation: RotationContext) -> Self {
+        Self { outbound: Arc::new(outbound), rotation: Arc::new(rotation), ..self }
     }
 
     /// Returns a registry for another thread, which writes through that thread's `store`.

@@ -19,7 +19,7 @@ mod affinity;
 mod cluster;
 mod counts;
 mod cycle;
-pub mod filter;
+pub(crate) mod filter;
 mod gang;
 mod groups;
 mod metrics;
@@ -65,7 +65,7 @@ const SCHEDULER_NAME: &str = "default-scheduler";
 
 /// The controller that binds pending pods to nodes.
 #[derive(Debug, Default)]
-pub struct Scheduler {
+pub(crate) struct Scheduler {
     cluster: Cluster,
     queue: Queue,
     groups: Groups,
@@ -109,7 +109,7 @@ fn has_new_constraints(old: &Arc<Object>, new: &Arc<Object>) -> bool {
 impl Scheduler {
     /// Creates a scheduler that reports to `metrics`.
     #[must_use]
-    pub fn new(metrics: &Metrics) -> Self {
+    pub(crate) fn new(metrics: &Metrics) -> Self {
         let mut scheduler = Self::default();
         scheduler.metrics = SchedulerMetrics::new(metrics);
         scheduler

@@ -185,6 +185,12 @@ pub struct Settings {
     pub enable_metrics_api: bool,
     /// The disjoint address pools of the built-in load balancer, which is off without any.
     pub load_balancer_pools: Vec<Pool>,
+    /// The lifetime of the certificates that members and the CSR signer issue.
+    pub certificate_lifetime: Duration,
+    /// The number of simulated nodes.
+    pub simulated_nodes: u32,
+    /// Whether three nodes are simulated while `simulated_nodes` is zero and no real node is ready.
+    pub is_demo: bool,
 }
 
 impl Default for Settings {
@@ -201,6 +207,9 @@ impl Default for Settings {
             has_default_storage_class: true,
             enable_metrics_api: true,
             load_balancer_pools: Vec::new(),
+            certificate_lifetime: Duration::from_secs(365 * 24 * 3600),
+            simulated_nodes: 0,
+            is_demo: false,
         }
     }
 }

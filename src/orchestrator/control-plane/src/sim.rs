@@ -36,16 +36,23 @@ use crate::{
     object::{Key, Object, REGION_LABEL, ZONE_LABEL},
     resources::{daemon_sets, leases, namespaces, nodes, pods},
     runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
+    settings::Settings,
     strategy::{DeleteOptions, Subresource},
 };
 
 /// Name prefix reserved for simulated nodes.
-pub const PREFIX: &str = "simulated-";
+pub(crate) const PREFIX: &str = "simulated-";
 /// Label that marks a node as simulated.
-pub const LABEL: &str = "tripod.io/simulated";
+pub(crate) const LABEL: &str = "tripod.io/simulated";
 /// Error message for exec, attach and port-forward on a simulated pod.
-pub const NO_CONTAINER: &str = "this pod is on a simulated node: there is no container. Run 'tripod node' on a machine \
+pub(crate) const NO_CONTAINER: &str = "this pod is on a simulated node: there is no container. Run 'tripod node' on a machine \
  with containerd to add a real node";
+/// Name, site and center of the demo's simulated nodes.
+const DEMO_NODES: [(&str, &str, &str); 3] = [
+    ("production", "city-a", "production"),
+    ("local", "city-a", "local-recovery"),
+    ("remote", "city-b", "remote-recovery"),
+];
 /// Minimum startup time of a simulated pod. Each pod adds its own jitter.
 const START_DELAY_MIN: Duration = Duration::from_millis(500);
 const START_JITTER_MS: u64 = 2500;
@@ -54,20 +61,20 @@ const STOP_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns whether a pod is bound to a simulated node.
 #[must_use]
-pub fn is_simulated(pod: &Value) -> bool {
+pub(crate) fn is_simulated(pod: &Value) -> bool {
     text(pod, "spec.nodeName").starts_with(PREFIX)
 }
 
 /// Returns the log of a simulated pod.
 #[must_use]
-pub fn placeholder_log(pod: &Value) -> String {
+pub(crate) fn placeholder_log(pod: &Value) -> String {
     let started = text(pod, "status.startTime");
     format!("{started} simulated by Tripod: no container runs here\n")
 }
 
 /// The name and location of a simulated node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SimulatedNode {
+pub(crate) struct SimulatedNode {
     /// The node name without [`PREFIX`].
     pub name: String,
     /// The site, used as the region label.
@@ -78,7 +85,7 @@ pub struct SimulatedNode {
 
 /// The controller that manages simulated nodes and their pods.
 #[derive(Clone, Debug)]
-pub struct NodeSimulator {
+pub(crate) struct NodeSimulator {
     /// The nodes to simulate, by full name.
     nodes: BTreeMap<String, SimulatedNode>,
     is_explicit: bool,
@@ -153,9 +160,26 @@ fn node_address(spec: &SimulatedNode) -> String {
 }
 
 impl NodeSimulator {
+    /// Creates the simulator that `settings` ask for. Its nodes take turns among three centers.
+    pub(crate) fn from_settings(settings: &Settings) -> Self {
+        let to_node = |(name, site, center): (&str, &str, &str)| SimulatedNode {
+            name: name.to_owned(),
+            site: site.to_owned(),
+            center: center.to_owned(),
+        };
+        if settings.simulated_nodes == 0 {
+            let all = DEMO_NODES.into_iter().filter(|_| settings.is_demo);
+            return Self::new(all.map(to_node), false);
+        }
+        let all = (1..=settings.simulated_nodes).zip(DEMO_NODES.into_iter().cycle());
+        let numbered =
+            all.map(|(number, (_, site, center))| to_node((&format!("{number:04}"), site, center)));
+        Self::new(numbered, true)
+    }
+
     /// Creates a simulator of `nodes`. If `is_explicit` is set, they remain when real nodes join.
     #[must_use]
-    pub fn new(nodes: impl IntoIterator<Item = SimulatedNode>, is_explicit: bool) -> Self {
+    pub(crate) fn new(nodes: impl IntoIterator<Item = SimulatedNode>, is_explicit: bool) -> Self {
         Self {
             nodes: nodes.into_iter().map(|node| (format!("{PREFIX}{}", node.name), node)).collect(),
             is_explicit,

@@ -1,12 +1,17 @@
 //! The storage interface of the orchestrator. The host implements it on top of its store client.
 
-use std::fmt::Debug;
+use std::{collections::BTreeSet, fmt::Debug};
 
-use futures::future::BoxFuture;
+use futures::{
+    future::{BoxFuture, LocalBoxFuture},
+    stream::LocalBoxStream,
+};
+use tokio::sync::watch;
 use tripod_kube_api::{kinds::Resource, status::Status};
 use tripod_storage::{
     KeyValue, Revision,
     command::{Event, Range, RangeResponse, Txn, TxnResponse},
+    version::FormatVersion,
 };
 
 /// An error from the store.
@@ -33,7 +38,10 @@ pub enum StoreError {
     /// A value cannot be encrypted or decrypted. The message names its key and the remedy.
     #[error("{0}")]
     Encryption(String),
-    /// The store has no quorum, is out of space or timed out.
+    /// The cluster has no leader, so nothing was written. Holds the store's error message.
+    #[error("{0}")]
+    NoLeader(String),
+    /// The store is out of space, has stopped or timed out.
     #[error("{reason}")]
     Unavailable {
         /// The store's error message.
@@ -55,7 +63,10 @@ impl From<StoreError> for Status {
             StoreError::Encryption(reason) => Self::internal(reason),
             StoreError::Unconfirmed => Self::timeout(error.to_string()),
             StoreError::Unavailable { reason, outcome_unknown: true } => Self::timeout(reason),
-            StoreError::Unavailable { reason, outcome_unknown: false } => Self::unavailable(reason),
+            StoreError::NoLeader(reason)
+            | StoreError::Unavailable { reason, outcome_unknown: false } => {
+                Self::unavailable(reason)
+            }
         }
     }
 }
@@ -101,6 +112,43 @@ pub trait Store: Debug + Send + Sync {
     fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>>;
 }
 
+/// The promotion of a site after the loss of the primary site.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Promotion {
+    /// The promoted site.
+    pub site: String,
+    /// The last revision written before the promotion.
+    pub fork_revision: Revision,
+}
+
+/// A per-thread handle to the store of the member that hosts the control plane, with what that
+/// member knows about its cluster.
+pub trait MemberStore: Store {
+    /// Starts listing and watching all keys under [`ROOT`].
+    fn watch(&self) -> Box<dyn Source>;
+
+    /// Returns the bytes that the store uses, including history, and its quota, if it has one.
+    fn size_and_quota(&self) -> Option<(u64, u64)>;
+
+    /// Returns this member's term while it leads, and `None` otherwise: first the current state,
+    /// and then each change. Ends when the member stops.
+    fn leader_terms(&self) -> LocalBoxStream<'static, Option<u64>>;
+
+    /// Returns whether the member has stopped.
+    fn is_stopped(&self) -> bool;
+
+    /// Returns the cluster version and the names of all members.
+    fn membership(&self) -> (FormatVersion, Vec<String>);
+
+    /// Returns the promotion that the cluster runs under, from the promotion until failback.
+    fn promotion(&self) -> Option<Promotion>;
+
+    /// Publishes the centers that no member reaches, for as long as the future is polled. Called
+    /// only on the leader.
+    fn monitor_centers(&self, lost: watch::Sender<BTreeSet<String>>)
+    -> LocalBoxFuture<'static, ()>;
+}
+
 /// An update from a watch on a key prefix.
 #[derive(Clone, Debug)]
 pub enum WatchEvent {
@@ -121,6 +169,9 @@ pub enum WatchEvent {
 pub trait Source {
     /// Returns the next update, or `None` once the store has stopped.
     fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>>;
+
+    /// Returns whether the listing is complete, so that progress can be requested.
+    fn is_watching(&self) -> bool;
 
     /// Asks for a [`WatchEvent::Progress`] with the store's current revision.
     fn request_progress(&mut self);

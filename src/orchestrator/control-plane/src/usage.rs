@@ -20,7 +20,7 @@ const REPORT_TTL_S: u64 = 30;
 
 /// The usage reports by node, each with the Unix second of its receipt. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct UsageStore(Arc<RwLock<HashMap<String, Received>>>);
+pub(crate) struct UsageStore(Arc<RwLock<HashMap<String, Received>>>);
 
 #[derive(Debug)]
 struct Received {

@@ -32,7 +32,7 @@ const DISCOVERY_WAIT: Duration = Duration::from_secs(1);
 
 /// The resources of aggregated servers, by group and version. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct RemoteDiscovery(Arc<Mutex<BTreeMap<(String, String), Discovered>>>);
+pub(crate) struct RemoteDiscovery(Arc<Mutex<BTreeMap<(String, String), Discovered>>>);
 
 #[derive(Debug, Default)]
 struct Discovered {

@@ -54,7 +54,7 @@ impl ApiServer {
             ["apis", resource_metrics::GROUP, resource_metrics::VERSION] if self.serves_metrics_api(&catalog) => {
                 resource_metrics::resource_list().into()
             }
-            ["version"] => version_info(&self.shared.version).into(),
+            ["version"] => version_info(concat!("tripod.", env!("CARGO_PKG_VERSION"))).into(),
             ["openapi", rest @ ..] => self.shared.openapi.handle(catalog, rest, accept, &ctx.headers).await?,
             [""] => {
                 let groups = catalog.groups().skip(1).map(|group| format!("/apis/{group}"));

@@ -113,7 +113,7 @@ pub(super) fn flow_name(user: &User, is_heartbeat: bool) -> Option<String> {
 
 /// The flows of a member.
 #[derive(Debug)]
-pub struct FlowControl {
+pub(crate) struct FlowControl {
     /// The flows by name, and their number after the last sweep.
     flows: Mutex<(HashMap<String, Arc<Flow>>, usize)>,
     executing: Arc<AtomicUsize>,

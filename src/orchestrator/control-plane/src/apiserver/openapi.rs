@@ -61,7 +61,7 @@ struct Encoded {
 
 /// The OpenAPI documents that were requested, each with the hash of its resources.
 #[derive(Debug, Default)]
-pub struct OpenApiCache(Arc<Mutex<BTreeMap<Document, (String, Encoded)>>>);
+pub(crate) struct OpenApiCache(Arc<Mutex<BTreeMap<Document, (String, Encoded)>>>);
 
 impl OpenApiCache {
     /// Handles the path segments after `/openapi`.

@@ -45,16 +45,7 @@ mod tests {
         let (store, env) = (Arc::<MemoryStore>::default(), Arc::new(FakeEnvironment::default()));
         let cache = Arc::clone(&store.cache);
         let key = ClusterCa::generate(1_000_000_000).unwrap().token_key().unwrap();
-        let shared = Shared {
-            authenticator: Authenticator::new(key, env.clone(), Arc::clone(&cache)),
-            authorizer: Default::default(),
-            flow_control: Default::default(),
-            controller_health: Default::default(),
-            tunnels: Default::default(),
-            openapi: Default::default(),
-            remote_discovery: Default::default(),
-            version: String::new(),
-        };
+        let shared = Shared::new(Authenticator::new(key, env.clone(), Arc::clone(&cache)));
         let registry = Registry::new(Arc::clone(&cache), store, env, Arc::default(), "ca".into());
         let server = ApiServer::new(registry, Arc::new(shared));
         let get = |path: &str| {

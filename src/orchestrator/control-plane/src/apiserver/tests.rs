@@ -79,16 +79,7 @@ impl Fixture {
             let resource = find_by_kind("rbac.authorization.k8s.io/v1", kind).unwrap();
             registry.create(resource, "", object, false).await.unwrap();
         }
-        let shared = Shared {
-            authenticator,
-            authorizer: Authorizer::default(),
-            flow_control,
-            controller_health: ControllerHealth::default(),
-            tunnels,
-            openapi: OpenApiCache::default(),
-            remote_discovery: RemoteDiscovery::default(),
-            version: String::new(),
-        };
+        let shared = Shared { flow_control, tunnels, ..Shared::new(authenticator) };
         Self { api: ApiServer::new(registry, Arc::new(shared)), store }
     }
 

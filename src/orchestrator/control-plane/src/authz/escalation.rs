@@ -24,7 +24,7 @@ impl Authorizer {
     /// # Errors
     /// Returns `Forbidden`, or `NotFound` for a binding to a missing role, which could later be
     /// created with any permissions.
-    pub fn check_escalation(
+    pub(crate) fn check_escalation(
         &self,
         cache: &Arc<WatchCache>,
         user: &User,

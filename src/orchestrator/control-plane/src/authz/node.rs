@@ -15,14 +15,14 @@ use crate::{
 };
 
 /// Prefix of node user names, followed by the node name.
-pub const USER_PREFIX: &str = "system:node:";
+pub(crate) const USER_PREFIX: &str = "system:node:";
 /// The namespace of node Leases.
-pub const LEASE_NAMESPACE: &str = "kube-node-lease";
+pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
 const CERTIFICATES: &str = "certificates.k8s.io";
 
 /// Returns the node name if `user` is a node agent.
 #[must_use]
-pub fn node_name(user: &User) -> Option<&str> {
+pub(crate) fn node_name(user: &User) -> Option<&str> {
     user.name.strip_prefix(USER_PREFIX).filter(|_| user.is_in_group(NODES_GROUP))
 }
 

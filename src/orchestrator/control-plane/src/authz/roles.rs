@@ -100,7 +100,7 @@ const AGGREGATED_ROLES: [(&str, &str); 3] = [("admin", ""), ("edit", "admin"), (
 
 /// Returns the labels of a default ClusterRole and its `aggregationRule`, which may be null.
 #[must_use]
-pub fn labels_and_aggregation(role: &str) -> (Value, Value) {
+pub(crate) fn labels_and_aggregation(role: &str) -> (Value, Value) {
     let label = |target: &str| format!("rbac.authorization.k8s.io/aggregate-to-{target}");
     let mut labels = json!({ "kubernetes.io/bootstrapping": "rbac-defaults" });
     let aggregated = AGGREGATED_ROLES.iter().find(|(name, _)| *name == role);
@@ -135,7 +135,7 @@ pub(super) fn cluster_admin() -> Vec<Value> {
 
 /// Returns the names and rules of the default ClusterRoles.
 #[must_use]
-pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
+pub(crate) fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
     let all_verbs = [READ.as_slice(), &WRITE].concat();
     let sensitive =
         ["pods/attach", "pods/exec", "pods/portforward", "pods/proxy", "secrets", "services/proxy"];
@@ -203,7 +203,7 @@ fn system_roles() -> Vec<(&'static str, Vec<Value>)> {
 
 /// Returns the name, role and group of each default ClusterRoleBinding.
 #[must_use]
-pub fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 6] {
+pub(crate) fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 6] {
     [
         ("cluster-admin", crate::ca::MASTERS_GROUP),
         ("system:basic-user", "system:authenticated"),

@@ -47,7 +47,7 @@ const SERVICE: &str = "kubernetes";
 
 /// Ensures that the cluster's built-in objects exist.
 #[derive(Clone, Debug)]
-pub struct BootstrapController {
+pub(crate) struct BootstrapController {
     /// The cluster's settings.
     pub settings: Settings,
     /// Address of this member's API server, if any. Other members publish theirs in Leases.

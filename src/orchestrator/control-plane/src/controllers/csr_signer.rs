@@ -17,7 +17,7 @@ use crate::{
 
 /// Signs approved CSRs with the cluster CA.
 #[derive(Debug)]
-pub struct CsrSigner(pub ClusterCa);
+pub(crate) struct CsrSigner(pub ClusterCa);
 
 /// Returns whether a request is approved and has no certificate yet.
 fn needs_certificate(request: &CertificateSigningRequest) -> bool {

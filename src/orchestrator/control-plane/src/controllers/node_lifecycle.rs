@@ -27,7 +27,6 @@ use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{Node, NodeCondition, Pod},
 };
-use tripod_storage::Revision;
 
 pub(super) use self::taints::is_out_of_service;
 pub use self::taints::{CENTER_LOST_TAINT, OUT_OF_SERVICE_TAINT};
@@ -42,6 +41,7 @@ use crate::{
     resources::leases,
     runtime::controller::{Controller, Now, Plan, Typed, Watches, Write, unix_seconds},
     sim,
+    store::Promotion,
 };
 
 const COMPONENT: &str = "node-controller";
@@ -59,24 +59,15 @@ const STALE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the store knows about failed centers and sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outages {
+pub(crate) struct Outages {
     /// The centers that no member reaches.
     pub lost_centers: BTreeSet<String>,
     /// Set from the promotion of a site until failback.
     pub promotion: Option<Promotion>,
 }
 
-/// The promotion of a site after the loss of the primary site.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Promotion {
-    /// The promoted site.
-    pub site: String,
-    /// The last revision written before the promotion.
-    pub fork_revision: Revision,
-}
-
 /// Monitors node health. Create one for each term of leadership.
-pub struct NodeLifecycleController {
+pub(crate) struct NodeLifecycleController {
     outages: Box<dyn Fn() -> Outages>,
     /// Time of the first reconcile.
     started_at: Option<Duration>,
@@ -200,7 +191,7 @@ impl Controller for NodeLifecycleController {
 impl NodeLifecycleController {
     /// Creates a controller that learns about failed centers and sites from `outages`.
     #[must_use]
-    pub fn new(outages: impl Fn() -> Outages + 'static) -> Self {
+    pub(crate) fn new(outages: impl Fn() -> Outages + 'static) -> Self {
         Self {
             outages: Box::new(outages),
             started_at: None,

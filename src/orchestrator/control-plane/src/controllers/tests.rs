@@ -1,7 +1,7 @@
 //! Controller tests against an in-memory cluster. Reconciles run one at a time in arbitrary order,
 //! interleaved with leader changes and user edits.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -12,14 +12,19 @@ use tripod_kube_api::{
 };
 
 use super::{
-    daemon_set::DaemonSetController, deployment::DeploymentController,
-    garbage_collector::GarbageCollector, replica_set::ReplicaSetController,
+    Dependencies, Outages, csr_signer::CsrSigner, daemon_set::DaemonSetController,
+    deployment::DeploymentController, garbage_collector::GarbageCollector,
+    node_lifecycle::NodeLifecycleController, replica_set::ReplicaSetController,
+    service_account::ServiceAccountController, token_secret::TokenSecretController,
 };
 use crate::{
+    ca::ClusterCa,
     object::{Key, Object},
     resources::{daemon_sets, deployments, nodes, pods, replica_sets},
     runtime::controller::{Controller, Plan, Write},
     scheduler::Scheduler,
+    settings::Settings,
+    sim::NodeSimulator,
     strategy::DeleteOptions,
     testing::TestCluster,
 };
@@ -46,6 +51,32 @@ mod write_budget;
 
 /// Upper bound on the rounds needed to converge.
 const ROUNDS_MAX: usize = 100;
+
+/// The CA certificate that [`object_controllers`] publish.
+const ROOT_CA: &str = "the real CA";
+
+/// Returns the built-in controllers without those that act on nodes, place pods or sign.
+fn object_controllers(
+    settings: &Settings,
+    api_address: Option<SocketAddr>,
+) -> Vec<Box<dyn Controller>> {
+    let ca = ClusterCa::generate(0).unwrap();
+    let excluded = [
+        CsrSigner(ca.clone()).name(),
+        TokenSecretController(ca.clone()).name(),
+        NodeLifecycleController::new(Outages::default).name(),
+        Scheduler::default().name(),
+        NodeSimulator::from_settings(settings).name(),
+    ];
+    let (metrics, usage, outages) =
+        (&Default::default(), &Default::default(), Box::new(Outages::default));
+    let mut all = super::all(Dependencies { settings, ca, api_address, metrics, usage, outages });
+    all.retain(|controller| !excluded.contains(&controller.name()));
+    let accounts = ServiceAccountController { root_ca: ROOT_CA.into() };
+    let index = all.iter().position(|controller| controller.name() == accounts.name()).unwrap();
+    all[index] = Box::new(accounts);
+    all
+}
 
 fn template(image: usize) -> Value {
     json!({

@@ -30,7 +30,7 @@ const UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 
 /// Issues a token for each token Secret that has none.
 #[derive(Debug)]
-pub struct TokenSecretController(pub ClusterCa);
+pub(crate) struct TokenSecretController(pub ClusterCa);
 
 /// Secrets that need a token, by service account.
 static WAITING: Index = Index::new::<Secret>("token-account", |secret| {

@@ -32,11 +32,11 @@ const BARRIER_KEY: &str = "/registry/tripod.io/mark";
 /// Delay before retrying a failed store request.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a member is considered alive after renewing its Lease, in seconds.
-pub const LEASE_DURATION_S: u32 = 30;
+pub(crate) const LEASE_DURATION_S: u32 = 30;
 
 /// Returns the address in a member's Lease, or `None` for any other object.
 #[must_use]
-pub fn advertised_address(lease: &Object) -> Option<SocketAddr> {
+pub(crate) fn advertised_address(lease: &Object) -> Option<SocketAddr> {
     let is_member = &*lease.key.namespace == NAMESPACE && lease.key.name.starts_with(PREFIX);
     let value = is_member.then(|| lease.value())?;
     value["metadata"]["annotations"][ADDRESS_ANNOTATION].as_str()?.parse().ok()

@@ -14,14 +14,14 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The failed components of one member. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct ControllerHealth(Arc<Mutex<BTreeMap<&'static str, String>>>);
+pub(crate) struct ControllerHealth(Arc<Mutex<BTreeMap<&'static str, String>>>);
 
 impl ControllerHealth {
     /// Checks that no component has failed since it last started.
     ///
     /// # Errors
     /// Returns the failed components with their panic messages.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         let failures = self.0.lock();
         let describe = |(name, cause): (&&str, &String)| format!("{name} panicked: {cause}");
         let failures: Vec<String> = failures.iter().map(describe).collect();
@@ -37,7 +37,7 @@ impl ControllerHealth {
     }
 
     /// Runs the task that `start` returns until it completes, and starts it again after each panic.
-    pub async fn supervise<F: Future<Output = ()>>(
+    pub(crate) async fn supervise<F: Future<Output = ()>>(
         &self,
         name: &'static str,
         mut start: impl FnMut() -> F,

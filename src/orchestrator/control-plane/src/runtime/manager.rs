@@ -72,7 +72,7 @@ struct Worker {
 }
 
 /// Drives a set of controllers and executes their plans.
-pub struct ControllerManager {
+pub(crate) struct ControllerManager {
     registry: Registry,
     health: ControllerHealth,
     router: Router,
@@ -98,7 +98,7 @@ impl ControllerManager {
     /// Creates a manager that writes through the term-fenced `registry`. `started` is the origin of
     /// this member's monotonic clock.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         registry: Registry,
         controllers: Vec<Box<dyn Controller>>,
         started: Instant,
@@ -132,14 +132,14 @@ impl ControllerManager {
 
     /// Reports failed controllers to `health`.
     #[must_use]
-    pub fn with_health(mut self, health: ControllerHealth) -> Self {
+    pub(crate) fn with_health(mut self, health: ControllerHealth) -> Self {
         self.health = health;
         self
     }
 
     /// Runs until dropped, which cancels the writes in flight. First waits for the cache to reach
     /// `start_revision`, which covers the writes of earlier leaders.
-    pub async fn run(mut self, start_revision: Revision) {
+    pub(crate) async fn run(mut self, start_revision: Revision) {
         let cache = Arc::clone(&self.registry.cache);
         cache.wait_for_revision(start_revision).await;
         let mut sink = JoinSet::new();

@@ -88,7 +88,7 @@ impl NodeAffinity {
 
 /// What a pod requires and prefers of a node's labels and taints.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PodConstraints {
+pub(crate) struct PodConstraints {
     pub(super) affinity: NodeAffinity,
     /// Preferred node affinity terms and their weights.
     pub(super) preferred: Vec<(i64, NodeTerm)>,
@@ -98,7 +98,7 @@ pub struct PodConstraints {
 impl PodConstraints {
     /// Extracts the constraints of a pod or pod template.
     #[must_use]
-    pub fn new(spec: &PodSpec) -> Self {
+    pub(crate) fn new(spec: &PodSpec) -> Self {
         let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
         let terms = affinity
             .and_then(|node| node.required_during_scheduling_ignored_during_execution.as_ref())
@@ -120,13 +120,13 @@ impl PodConstraints {
 
     /// Returns whether the pod tolerates `taint`.
     #[must_use]
-    pub fn tolerates(&self, taint: &Taint) -> bool {
+    pub(crate) fn tolerates(&self, taint: &Taint) -> bool {
         self.tolerations.iter().any(|toleration| tolerates(toleration, taint))
     }
 
     /// Returns whether `node` matches the node selector and required node affinity.
     #[must_use]
-    pub fn matches_node(&self, node: &Object) -> bool {
+    pub(crate) fn matches_node(&self, node: &Object) -> bool {
         self.affinity.matches(node)
     }
 
@@ -139,7 +139,7 @@ impl PodConstraints {
 
 /// Returns whether `toleration` matches `taint`, regardless of `tolerationSeconds`.
 #[must_use]
-pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     fn text(field: &Option<String>) -> &str {
         field.as_deref().unwrap_or_default()
     }

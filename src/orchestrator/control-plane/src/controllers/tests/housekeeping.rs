@@ -11,12 +11,11 @@ use tripod_kube_api::{
 };
 
 use super::{
-    Key, TestCluster, converge, node,
+    Key, ROOT_CA, TestCluster, converge, node, object_controllers,
     services::{backend, service},
     template,
 };
 use crate::{
-    controllers::{self, BootstrapController},
     registry::ROOT_CA_CONFIG_MAP,
     resources::{
         config_maps, cron_jobs, daemon_sets, deployments, disruption_budgets, endpoint_slices,
@@ -28,14 +27,8 @@ use crate::{
     strategy::DeleteOptions,
 };
 
-const ROOT_CA: &str = "the real CA";
-
 fn all_controllers() -> Vec<Box<dyn Controller>> {
-    let settings = Settings::default();
-    let local_address = "10.0.0.1:6443".parse().ok();
-    let bootstrap =
-        BootstrapController { settings: settings.clone(), local_address, fork_revision: 0 };
-    controllers::all(bootstrap, &settings, ROOT_CA, &Default::default())
+    object_controllers(&Settings::default(), "10.0.0.1:6443".parse().ok())
 }
 
 /// Returns a bootstrapped cluster with all controllers, the node `n` and the namespace `team`.

@@ -7,8 +7,8 @@ use tripod_kube_api::meta::{items, text};
 
 use super::{
     super::{
-        CENTER_LOST_TAINT, NodeLifecycleController, OUT_OF_SERVICE_TAINT, Outages, Promotion,
-        cleanup::PodGcController, replica_set::ReplicaSetController,
+        CENTER_LOST_TAINT, OUT_OF_SERVICE_TAINT, Outages, cleanup::PodGcController,
+        node_lifecycle::NodeLifecycleController, replica_set::ReplicaSetController,
         stateful_set::StatefulSetController,
     },
     Key, Scheduler, TestCluster, converge, delete_first,
@@ -18,6 +18,7 @@ use super::{
 use crate::{
     resources::{leases, nodes, pods, replica_sets, stateful_sets},
     runtime::controller::{Controller, Write},
+    store::Promotion,
 };
 
 fn lost(center: &str) -> Outages {

@@ -9,12 +9,11 @@ use tripod_kube_api::{
 
 use super::{
     misc::drain_events,
-    node,
+    node, object_controllers,
     volumes::{claim, volume},
     workloads::get,
 };
 use crate::{
-    controllers::{self, BootstrapController},
     object::{Key, PVC_PROTECTION_FINALIZER},
     resources::{claims, kind, nodes, pods, volumes},
     runtime::controller::Write,
@@ -26,9 +25,7 @@ use crate::{
 };
 
 fn cluster_with(settings: Settings, node_names: &[&str]) -> TestCluster {
-    let bootstrap =
-        BootstrapController { settings: settings.clone(), local_address: None, fork_revision: 0 };
-    let mut all = controllers::all(bootstrap, &settings, "", &Default::default());
+    let mut all = object_controllers(&settings, None);
     all.push(Box::new(Scheduler::default()));
     let mut cluster = TestCluster::new(all);
     for name in node_names {

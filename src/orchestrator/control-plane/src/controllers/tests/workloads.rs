@@ -12,7 +12,8 @@ use tripod_kube_api::{
 use super::{
     super::{
         daemon_set::DaemonSetController, deployment::DeploymentController,
-        replica_set::ReplicaSetController, stateful_set::StatefulSetController, template_hash,
+        replica_set::ReplicaSetController, stateful_set::StatefulSetController,
+        workload::template::template_hash,
     },
     Rollout, active, converge,
     misc::drain_events,

@@ -20,7 +20,7 @@ const NAME_LEN_MAX: usize = 253;
 
 /// Returns a deterministic hash of a pod template's JSON and a collision count.
 #[must_use]
-pub fn template_hash(template: &Value, collisions: i64) -> String {
+pub(crate) fn template_hash(template: &Value, collisions: i64) -> String {
     let mut template = template.clone();
     // Also inserts a missing `metadata` as null, which existing hashes include.
     if let Some(Value::Object(labels)) = template["metadata"].get_mut("labels") {
