@@ -13,7 +13,6 @@ use tripod::{
             core::v1::{Service, ServicePort, ServiceSpec},
         },
         objects::json,
-        registry::Preconditions,
         resources::{deployments, services},
     },
 };
@@ -72,28 +71,21 @@ async fn main() -> anyhow::Result<()> {
             },
         },
     });
-    // Like an informer: watch the member's cache from its current revision.
-    let mut changes = registry.cache.watch(services(), registry.cache.revision());
-    registry.create(deployments(), "default", deployment, false).await?;
+    let mut changes = registry.watch(services())?;
+    registry.create(deployments(), "default", deployment).await?;
 
-    let mut exists = true;
-    while exists {
-        for change in
-            changes.next().await?.iter().filter(|change| &*change.object().key.name == "shop")
-        {
-            let service = change.object().value();
-            let (name, address) = (&service["metadata"]["name"], &service["spec"]["clusterIP"]);
-            exists = change.new.is_some();
-            if exists {
-                println!("{name} got the address {address}");
-                let (options, preconditions) = (DeleteOptions::default(), Preconditions::default());
-                registry
-                    .delete(deployments(), "default", "shop", &options, &preconditions, false)
-                    .await?;
-            } else {
-                println!("{name} was deleted with its Deployment");
-            }
+    while let Some(change) = changes.next().await.transpose()? {
+        let service = change.object().value();
+        let (name, address) = (&service["metadata"]["name"], &service["spec"]["clusterIP"]);
+        if name != "shop" {
+            continue;
         }
+        if change.new.is_none() {
+            println!("{name} was deleted with its Deployment");
+            break;
+        }
+        println!("{name} got the address {address}");
+        registry.delete(deployments(), "default", "shop", DeleteOptions::default()).await?;
     }
     tripod.shutdown().await?;
     Ok(())

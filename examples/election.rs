@@ -52,7 +52,9 @@ async fn main() -> anyhow::Result<()> {
     let cluster = MEMBERS.map(|(name, url)| format!("{name}={url}")).join(",");
     let members = try_join_all(MEMBERS.map(async |(name, url)| {
         let builder = Tripod::builder().name(name).in_memory();
-        anyhow::Ok(builder.cluster(url.parse()?, cluster.parse()?).start().await?)
+        let member = builder.cluster(url.parse()?, cluster.parse()?).start().await?;
+        member.wait_ready(Duration::from_secs(60)).await?;
+        anyhow::Ok(member)
     }))
     .await?;
 

@@ -3,6 +3,8 @@
 //! Run with `cargo run --example three_members`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
+use std::time::Duration;
+
 use tripod::Tripod;
 
 const PEERS: [&str; 3] =
@@ -12,15 +14,15 @@ const PEERS: [&str; 3] =
 async fn main() -> anyhow::Result<()> {
     let names = ["a", "b", "c"];
     let peers: Vec<_> = names.iter().zip(PEERS).map(|(n, url)| format!("{n}={url}")).collect();
-    let starting = names.iter().zip(PEERS).map(|(name, url)| {
-        let initial_cluster = peers.join(",");
-        async move {
-            let builder = Tripod::builder().name(*name).in_memory();
-            anyhow::Ok(builder.cluster(url.parse()?, initial_cluster.parse()?).start().await?)
-        }
-    });
-    // Start the members concurrently, because `start` waits for a quorum.
-    let members = futures::future::try_join_all(starting).await?;
+    let mut members = Vec::new();
+    for (name, url) in names.into_iter().zip(PEERS) {
+        let builder = Tripod::builder().name(name).in_memory();
+        members.push(builder.cluster(url.parse()?, peers.join(",").parse()?).start().await?);
+    }
+    // A member serves once a majority is running.
+    for member in &members {
+        member.wait_ready(Duration::from_secs(60)).await?;
+    }
     let revision = members[0].client().set("hello", "world").await?;
     println!("written through a at revision {revision}");
     for (name, member) in names.iter().zip(&members) {

@@ -20,6 +20,8 @@
 //! | Task | Start at |
 //! |---|---|
 //! | Configure storage, ports, TLS and clustering | [`Builder`], [`Tls`], [`Config`] |
+//! | Wait for a cluster, or join one | [`Tripod::wait_ready`], [`State`], [`Builder::join`] |
+//! | Run in three data centers, promote and fail back | the `deployment` module |
 //! | Read and write keys | [`Client`], [`Range`], [`Put`], [`Delete`] |
 //! | Write atomically, or compare and swap | [`Txn`], [`Compare`], [`Client::put_if`] |
 //! | Watch for changes | [`Client::watch`], [`Watch`] |
@@ -102,12 +104,12 @@ pub use bytes::Bytes;
 #[doc(inline)]
 pub use config::{Config, Tls};
 pub use durability::{Durability, WhenSiteLost};
-pub use embed::{Builder, Tripod};
+pub use embed::{Builder, MemberError, MemberErrorKind, Tripod};
 #[cfg(feature = "grpc-client")]
 #[doc(inline)]
 pub use etcd::proto;
 #[doc(inline)]
-pub use server::{StartError, State};
+pub use server::State;
 
 /// Types used by the membership, authentication and maintenance methods of [`Client`].
 pub mod admin {
@@ -126,11 +128,14 @@ pub mod admin {
 #[cfg(feature = "kubernetes")]
 pub mod orchestrator {
     pub use tripod_control_plane::{
-        cache, k8s_openapi, object, objects, registry, resources,
+        cache, k8s_openapi, object, objects,
+        objects::{kinds::Resource, status::Status},
+        resources,
         runtime::controller,
-        store::WriteDurability,
-        strategy::{DeleteOptions, Subresource},
+        strategy::DeleteOptions,
     };
+
+    pub use crate::embed::registry::{Changes, Registry};
 }
 
 /// Compiles the README's example.

@@ -64,3 +64,20 @@ fn three_members_example_runs() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn three_centers_example_loses_only_the_quorum_write() -> Result<()> {
+    let stdout = run("three_centers", &[])?;
+    let lines = |prefix| stdout.lines().filter_map(move |line| line.strip_prefix(prefix));
+    let lost: Vec<_> = lines("lost write: ").filter_map(|line| line.split(" at ").next()).collect();
+    assert_eq!(lost, ["put carts/7"], "{stdout}");
+    assert_eq!(lines("p1 has ").collect::<Vec<_>>(), ["orders/1 = paid", "orders/2 = paid"]);
+    Ok(())
+}
+
+#[test]
+fn tls_cluster_example_runs() -> Result<()> {
+    let stdout = run("tls_cluster", &[])?;
+    assert!(stdout.contains("d reads done, and sees 4 members"), "{stdout}");
+    Ok(())
+}

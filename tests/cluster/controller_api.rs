@@ -195,9 +195,10 @@ async fn list_from_the_cache_is_current_and_continues_in_the_store() -> Result<(
 
     // This write produces no event for the cache, which must catch up all the same.
     let revision = member.tripod.client().set("application/key", "value").await?;
-    let cache = &member.tripod.registry().context("no registry")?.cache;
-    let caught_up = cache.wait_for_revision(revision.get());
-    tokio::time::timeout(TIMEOUT, caught_up).await?;
+    // A list at that version waits for the cache.
+    member
+        .get(&format!("{LIST}&resourceVersion={revision}&resourceVersionMatch=NotOlderThan"))
+        .await?;
 
     let mut page = member.get(&format!("{LIST}&limit=3")).await?;
     member.call("DELETE", "/api/v1/namespaces/b/configmaps/y", Value::Null).await?;

@@ -15,6 +15,7 @@ mod defragment;
 mod dev;
 mod discovery;
 mod diverged;
+mod embedded_centers;
 mod encryption;
 mod extreme_values;
 mod failover;

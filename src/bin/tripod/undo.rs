@@ -14,12 +14,12 @@ use bytes::Bytes;
 use clap::{Args, CommandFactory as _, Parser};
 use tripod::{
     etcd::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest},
-    orchestrator::registry::allocation_keys,
     undo::{
         Decision, Options, Versions, decide,
         kubernetes::{self, Planner},
     },
 };
+use tripod_control_plane::registry::allocation_keys;
 use tripod_storage::{LeaseId, Revision};
 
 use self::{

@@ -157,7 +157,8 @@ pub fn peers(manifest: &Manifest, are_learners: bool) -> String {
     peers.collect::<Vec<_>>().join(",")
 }
 
-fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
+/// Renders the configuration file of `member`.
+pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     let (client, peer) = (client_url(manifest, member), url(manifest, member, PEER_PORT));
     // Quoted so that YAML does not parse names like `1` or `no` as non-strings.
     let preference = manifest.preference();

@@ -262,7 +262,9 @@ async fn embedded_client_and_registry_follow_the_default() -> Result<()> {
             config.leader_preference = vec!["home".to_owned()];
             config.default_durability = Durability::Site;
         });
-        anyhow::Ok(builder.orchestrator("127.0.0.1:0").start().await?)
+        let tripod = builder.orchestrator("127.0.0.1:0").start().await?;
+        tripod.wait_ready(TIMEOUT).await?;
+        anyhow::Ok(tripod)
     };
     let mut tripods =
         try_join_all(["home", "home", "away"].into_iter().enumerate().map(start)).await?;
@@ -271,7 +273,7 @@ async fn embedded_client_and_registry_follow_the_default() -> Result<()> {
     let object = |name: &str| json!({ "metadata": { "name": name } });
     let put = || async { anyhow::Ok(*client.put(Put::new("k", "v")).await?.header()) };
     ensure!(eventually("a write", TIMEOUT, put).await?.durability == Durability::Site);
-    registry.create(config_maps(), "default", object("before"), false).await?;
+    registry.create(config_maps(), "default", object("before")).await?;
 
     remote.shutdown().await?;
     eventually("writes are refused", TIMEOUT, || async {
@@ -282,13 +284,13 @@ async fn embedded_client_and_registry_follow_the_default() -> Result<()> {
     })
     .await?;
     client.with_durability(Durability::Quorum).set("k", "v").await?;
-    let refusal = registry.create(config_maps(), "default", object("a"), false).await.err();
+    let refusal = registry.create(config_maps(), "default", object("a")).await.err();
     ensure!(refusal.is_some_and(|status| status.code == 503));
     let [quorum, site] =
         [Durability::Quorum, Durability::Site].map(|level| registry.with_durability(level));
-    quorum.create(config_maps(), "default", object("a"), false).await?;
-    ensure!(site.create(leases(), "default", object("a"), false).await.is_err());
-    registry.create(leases(), "default", object("a"), false).await?;
+    quorum.create(config_maps(), "default", object("a")).await?;
+    ensure!(site.create(leases(), "default", object("a")).await.is_err());
+    registry.create(leases(), "default", object("a")).await?;
     for tripod in tripods {
         tripod.shutdown().await?;
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tripod::{Builder, Compare, CompareOp, Delete, EventKind, Put, StartError, Tripod, Txn, Watch};
+use tripod::{Builder, Compare, CompareOp, Delete, EventKind, MemberErrorKind, Put, Tripod, Txn, Watch};
 
 /// Fails to compile if the library also sets a global allocator.
 #[global_allocator]
@@ -62,7 +62,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn assert_requires(builder: Builder, feature: &str) {
     let error = builder.start().await.expect_err("the feature is disabled");
     assert!(
-        matches!(error, StartError::Unsupported(reason) if reason.contains(feature)),
+        error.kind() == MemberErrorKind::InvalidConfig && error.to_string().contains(feature),
         "{error}"
     );
 }

@@ -23,7 +23,7 @@ use crate::{
             RequestError,
         },
     },
-    config::CenterMember,
+    config::{CenterMember, Tls, TlsFiles},
     net::tls::{Connector, Settings, Trust},
 };
 
@@ -85,12 +85,18 @@ impl HttpMembers {
             return Ok(Self::plaintext());
         }
         let dir = dir.join(CLIENT_DIR);
-        let settings = Settings {
-            cert_file: dir.join(deploy::CERT_FILE),
-            key_file: dir.join(deploy::KEY_FILE),
-            ..Settings::default()
-        };
-        let connector = Connector::new(settings, Trust::File(dir.join(deploy::CA_FILE)));
+        let tls = Tls::from_files(dir.join(deploy::CERT_FILE), dir.join(deploy::KEY_FILE));
+        Self::with_tls(tls.trust_file(dir.join(deploy::CA_FILE)))
+    }
+
+    /// Presents the operator's certificate in `tls`, and verifies the members against its CA.
+    ///
+    /// # Errors
+    /// Fails if the certificate, its key or the CA cannot be loaded.
+    pub fn with_tls(tls: Tls) -> Result<Self, OpenError> {
+        let TlsFiles { cert_file, key_file, trusted_ca_file, in_memory: files, .. } = tls.into();
+        let settings = Settings { cert_file, key_file, files, ..Settings::default() };
+        let connector = Connector::new(settings, Trust::File(trusted_ca_file));
         let connector = connector.map_err(|error| OpenError::Tls(error.into()))?;
         Ok(Self { tls: Some(Arc::new(connector)), ..Self::plaintext() })
     }

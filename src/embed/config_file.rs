@@ -1,0 +1,116 @@
+//! Configures an embedded member from a manifest, or from the file that was rendered from one.
+
+use std::path::{Path, PathBuf};
+
+use super::{Builder, MemberError, MemberErrorKind};
+use crate::{
+    centers::planning::{
+        deploy,
+        manifest::{Manifest, read_text},
+    },
+    config::Config,
+};
+
+impl Builder {
+    /// Returns a builder for member `name` of `manifest`, with the settings that `tripod center
+    /// render` would write.
+    ///
+    /// `dir` is the member's directory. Its data goes to `data` and its audit log to `audit` in it.
+    /// Unless the manifest has `tls: false`, it must contain the rendered certificates, or
+    /// [`Builder::client_tls`] and [`Builder::peer_tls`] must replace them.
+    ///
+    /// # Errors
+    /// Fails if the manifest has no such member.
+    ///
+    /// # Examples
+    /// ```
+    /// use tripod::{Builder, deployment::Manifest};
+    ///
+    /// # let text = include_str!("../../examples/three-center/city.yaml");
+    /// let manifest = Manifest::parse(text)?;
+    /// let builder = Builder::from_manifest(&manifest, "p1", "/var/lib/shop")?;
+    /// assert_eq!(builder.config().center, "production");
+    /// assert!(builder.config().data_dir.starts_with("/var/lib/shop"));
+    /// # Ok::<_, Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn from_manifest(
+        manifest: &Manifest,
+        name: &str,
+        dir: impl AsRef<Path>,
+    ) -> Result<Self, MemberError> {
+        let Some((center, member)) = manifest.members().find(|(_, member)| member.name == name)
+        else {
+            let names: Vec<_> = manifest.members().map(|(_, member)| &*member.name).collect();
+            let message = format!("the manifest has no member {name}; it has {}", names.join(", "));
+            return Err(MemberError::new(MemberErrorKind::InvalidConfig, message));
+        };
+        let config = parse(&deploy::config(manifest, center, member), dir.as_ref());
+        Ok(Self::with_config(config.expect("a valid manifest renders a valid configuration")))
+    }
+
+    /// Returns a builder with the settings in a YAML file, such as the `tripod.yaml` that `tripod
+    /// center render` writes for each member. The keys are those of [`Config`].
+    ///
+    /// Relative paths in the file start at the file's directory, not at the working directory.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or has an unknown key or an invalid value.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let path = dir.path().join("tripod.yaml");
+    /// std::fs::write(&path, "name: p1\ndata-dir: data\n")?;
+    /// let builder = tripod::Builder::from_config_file(&path)?;
+    /// assert_eq!(builder.config().data_dir, dir.path().join("data"));
+    /// # Ok::<_, Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn from_config_file(path: impl AsRef<Path>) -> Result<Self, MemberError> {
+        let path = path.as_ref();
+        let failed = |kind, cause: &dyn std::fmt::Display| {
+            MemberError::new(kind, format!("cannot use {}: {cause}", path.display()))
+        };
+        let text = read_text(path).map_err(|error| failed(MemberErrorKind::Io, &error))?;
+        let config = parse(&text, path.parent().unwrap_or(Path::new("")));
+        Ok(Self::with_config(config.map_err(|it| failed(MemberErrorKind::InvalidConfig, &it))?))
+    }
+}
+
+/// Parses a configuration file whose relative paths start at `dir`.
+fn parse(text: &str, dir: &Path) -> Result<Config, String> {
+    // Through JSON, for which the binary has compiled both halves already.
+    let value: serde_json::Map<_, _> = serde_saphyr::from_str(text).map_err(|it| it.to_string())?;
+    let mut config: Config = serde_json::from_value(value.into()).map_err(|it| it.to_string())?;
+    let resolve = |path: &mut PathBuf| {
+        // An audit log of `-` is standard output.
+        if !path.as_os_str().is_empty() && path.as_os_str() != "-" {
+            *path = dir.join(&*path);
+        }
+    };
+    if config.backup.s3_location().is_none() {
+        let mut target = PathBuf::from(&config.backup.target);
+        resolve(&mut target);
+        config.backup.target = target.to_string_lossy().into_owned();
+    }
+    for files in [&mut config.client_transport_security, &mut config.peer_transport_security] {
+        let paths = [
+            &mut files.cert_file,
+            &mut files.key_file,
+            &mut files.client_cert_file,
+            &mut files.client_key_file,
+            &mut files.trusted_ca_file,
+            &mut files.crl_file,
+        ];
+        paths.into_iter().for_each(resolve);
+    }
+    let paths = [
+        &mut config.data_dir,
+        &mut config.wal_dir,
+        &mut config.audit_log.path,
+        &mut config.backup.s3_credentials_file,
+        &mut config.backup.s3_ca_file,
+        &mut config.orchestrator.encryption_key_file,
+    ];
+    paths.into_iter().for_each(resolve);
+    Ok(config)
+}
