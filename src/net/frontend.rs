@@ -54,7 +54,7 @@ use crate::net::{
     tls,
     transport::{
         connection::Http1Limits,
-        h2::Limits,
+        limits::Limits,
         service::{HttpHandler, Services},
     },
 };

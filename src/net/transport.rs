@@ -8,6 +8,7 @@ pub mod body;
 pub mod connection;
 pub mod h2;
 mod http1;
+pub mod limits;
 pub mod linger;
 pub mod outbox;
 mod read_rate;

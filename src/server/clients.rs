@@ -14,7 +14,10 @@ use crate::{
         frontend,
         frontend::{Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
         tls::Inventory,
-        transport::{connection::Http1Limits, h2},
+        transport::{
+            connection::Http1Limits,
+            limits::{Limits, STREAMS_MAX},
+        },
     },
 };
 
@@ -52,15 +55,15 @@ pub(super) fn resolve_listen_url(url: &Url) -> Result<Address, StartError> {
 }
 
 /// Returns the limits of client connections. As in etcd, zero disables a keepalive setting.
-fn h2_limits(config: &Config) -> h2::Limits {
+fn h2_limits(config: &Config) -> Limits {
     let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
-    h2::Limits {
+    Limits {
         message_bytes_max: config.max_request_bytes as usize + GRPC_OVERHEAD_BYTES,
-        streams_max: config.max_concurrent_streams.min(h2::STREAMS_MAX),
+        streams_max: config.max_concurrent_streams.min(STREAMS_MAX),
         ping_interval_min: config.grpc_keepalive_min_time,
         keepalive_interval: or_never(config.grpc_keepalive_interval),
         keepalive_timeout: or_never(config.grpc_keepalive_timeout),
-        ..h2::Limits::default()
+        ..Limits::default()
     }
 }
 
@@ -127,7 +130,7 @@ mod tests {
         let limits = h2_limits(&config);
         assert_eq!((limits.streams_max, limits.message_bytes_max), (7, 9 + GRPC_OVERHEAD_BYTES));
         assert_eq!(limits.ping_interval_min, Duration::from_secs(1));
-        let keepalive = |limits: &h2::Limits| (limits.keepalive_interval, limits.keepalive_timeout);
+        let keepalive = |limits: &Limits| (limits.keepalive_interval, limits.keepalive_timeout);
         assert_eq!(keepalive(&limits), (Duration::from_secs(2), Duration::from_secs(3)));
         // Zero disables keepalive pings and their timeout.
         (config.grpc_keepalive_interval, config.grpc_keepalive_timeout) = Default::default();

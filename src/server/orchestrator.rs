@@ -49,7 +49,8 @@ use crate::{
         },
         tls::Acceptor,
         transport::{
-            h2::{Limits, StreamBudget},
+            h2::StreamBudget,
+            limits::Limits,
             service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
         },
     },

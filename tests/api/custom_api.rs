@@ -23,7 +23,7 @@ use tripod::net::{
     frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols},
     tls::{Acceptor, Connector, Settings, Trust},
     transport::{
-        h2::Limits,
+        limits::Limits,
         service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
     },
 };

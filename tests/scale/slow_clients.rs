@@ -17,8 +17,8 @@ const CLIENTS: usize = 300;
 /// The server's timeout for headers or a body: `Http1Limits::header_timeout`, `http::BODY_TIMEOUT`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The server's timeout for a client that reads nothing of a pending response:
-/// `h2::Limits::write_stall_timeout`, which also applies to HTTP/1.1. A client that reads very
-/// slowly gets two minutes (`h2::Limits::read_rate_window`).
+/// `Limits::write_stall_timeout`, which also applies to HTTP/1.1. A client that reads very
+/// slowly gets two minutes (`Limits::read_rate_window`).
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Extra time for the server to detect a timeout.
 const GRACE: Duration = Duration::from_secs(15);

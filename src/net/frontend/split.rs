@@ -12,7 +12,7 @@ use hyper::{Request, Response, StatusCode};
 use super::{Handlers, Protocols};
 use crate::net::transport::{
     connection::{BufferUsage, Drain, Environment, Http1Limits},
-    h2::Limits,
+    limits::Limits,
     service::{CallContext, HttpBody, HttpHandler, NoServices, Services},
 };
 

@@ -32,7 +32,7 @@ use crate::net::{
     transport::{
         connection,
         connection::{ConnectionInfo, Drain, Environment, Http1Limits},
-        h2::Limits,
+        limits::Limits,
         service::{CertificateIdentity, Duplex},
     },
 };

@@ -16,8 +16,9 @@ use std::{
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{
-    h2::{self, Limits, PREFACE},
+    h2::{self, PREFACE},
     http1,
+    limits::Limits,
     service::{CertificateIdentity, Duplex, HttpHandler, Services},
 };
 

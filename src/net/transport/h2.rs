@@ -21,7 +21,6 @@ mod head;
 pub mod hpack;
 mod http_call;
 mod inbox;
-mod limits;
 mod receiving;
 mod stream_call;
 #[cfg(test)]
@@ -32,6 +31,3 @@ pub use budget::StreamBudget;
 pub(crate) use driver::serve;
 pub(crate) use frame::PREFACE;
 pub use fuzz::fuzz_connection;
-pub use limits::{
-    Limits, PING_STRIKES_MAX, REQUEST_BYTES_MAX_DEFAULT, REQUEST_OVERHEAD_BYTES, STREAMS_MAX,
-};

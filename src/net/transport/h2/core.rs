@@ -38,8 +38,8 @@ use super::{
     frame::{self, ErrorCode, FrameHeader, PREFACE, setting},
     head::RequestHead,
     hpack::{Decoder, Encoder, Field},
-    limits::Limits,
 };
+use crate::net::transport::limits::Limits;
 
 /// Output size above which no more body data is added.
 pub(super) const OUTPUT_BYTES_SOFT: usize = 128 << 10;

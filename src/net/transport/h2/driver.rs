@@ -27,8 +27,8 @@ use super::{
     },
     calls::Calls,
     core::{Core, OUTPUT_BYTES_HARD, OUTPUT_BYTES_SOFT, Step},
-    limits::Limits,
 };
+use crate::net::transport::limits::Limits;
 
 /// Size of the read buffer.
 const READ_BYTES: usize = 128 << 10;

@@ -8,8 +8,8 @@ use super::{
     super::service::{Code, Status},
     core::{Core, End, Event, Step},
     frame::PREFACE,
-    limits::Limits,
 };
+use crate::net::transport::limits::Limits;
 
 /// Feeds `bytes` to a new connection, in chunks whose sizes also come from `bytes`, and responds to
 /// every request. Must terminate for any input. Returns the output length.

@@ -13,9 +13,9 @@ use std::{future::Future, net::SocketAddr, rc::Rc, time::Duration};
 use services::TestServices;
 use tokio::{net::TcpListener, task::LocalSet};
 
-use super::{
-    super::connection::{self, ConnectionInfo, Drain, Environment, Http1Limits},
-    Limits,
+use super::super::{
+    connection::{self, ConnectionInfo, Drain, Environment, Http1Limits},
+    limits::Limits,
 };
 
 /// A test that exceeds this timeout is considered hung.

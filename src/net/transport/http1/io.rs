@@ -29,7 +29,9 @@ use tokio::{
     time::Sleep,
 };
 
-use crate::net::transport::{h2::Limits, read_rate::ReadRateTracker, service::Duplex, uri_escape};
+use crate::net::transport::{
+    limits::Limits, read_rate::ReadRateTracker, service::Duplex, uri_escape,
+};
 
 /// How long a pending request survives after the client half-closes.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

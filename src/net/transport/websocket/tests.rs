@@ -25,7 +25,7 @@ use crate::net::transport::{
     body::next_chunk,
     connection,
     connection::{ConnectionInfo, Drain, Environment, Http1Limits},
-    h2::Limits,
+    limits::Limits,
     service::{CallContext, HttpBody, HttpHandler, NoServices, Websocket},
 };
 

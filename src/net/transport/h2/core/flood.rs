@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::super::limits::{Limits, PING_STRIKES_MAX};
+use crate::net::transport::limits::{Limits, PING_STRIKES_MAX};
 
 /// Idle frame tokens refunded per response, since some clients adjust windows on every call.
 const IDLE_FRAMES_PER_RESPONSE: u32 = 4;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::{h2::StreamBudget, read_rate::MinReadRate};
+use super::{h2::StreamBudget, read_rate::MinReadRate};
 
 /// Default maximum request size: etcd's `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 1_572_864;
