@@ -34,7 +34,6 @@ use std::sync::Arc;
 pub use auth::AuthStatus;
 pub(crate) use budget::Budgeted;
 use budget::ResponseBudget;
-use bytes::Bytes;
 pub(crate) use concurrency::{Contender, Patience};
 pub use concurrency::{ElectionObserver, LeaderKey};
 pub use convenience::{CasOutcome, Listing};
@@ -50,6 +49,7 @@ pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
 pub(crate) use thread::ClientThread;
 pub use tripod_raft::{LeaderState, Leadership};
 use tripod_raft::{ProposeResponse, RaftNode, Submitter};
+pub use tripod_storage::prefix_end;
 use tripod_storage::{
     Rejected, Revision,
     auth::{AccessRequest, Caller},
@@ -565,20 +565,6 @@ fn header(node: &RaftNode, identity: &Identity, revision: Revision) -> Header {
         raft_term: node.term(),
         durability: Durability::Quorum,
     }
-}
-
-/// Returns the `range_end` that selects all keys with `prefix`, or `\0` (unbounded) if there is no
-/// upper bound.
-#[must_use]
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(b"\0")
 }
 
 /// Handles a response that does not match the command, which is a state machine bug and leaves the

@@ -44,4 +44,4 @@ pub mod watch;
 
 pub use command::Command;
 pub use error::{Error, Rejected};
-pub use types::{KeyValue, LeaseId, Revision};
+pub use types::{KeyValue, LeaseId, Revision, prefix_end};

@@ -11,6 +11,20 @@ pub type Revision = i64;
 /// Lease ID. 0 means no lease; any other value is valid, including negative ones.
 pub type LeaseId = i64;
 
+/// Returns the `range_end` that selects all keys with `prefix`, or `\0` (unbounded) if there is no
+/// upper bound.
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < 0xff {
+            end.push(last + 1);
+            return end.into();
+        }
+    }
+    Bytes::from_static(b"\0")
+}
+
 /// A full revision: the main revision and the position of one change inside it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

@@ -98,7 +98,7 @@ impl Generator {
     fn end(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         match self.random.weighted(&[40, 25, 15, 18, 2]) {
             0 => None,
-            1 => Some(prefix_end(key)),
+            1 => Some(tripod::client::prefix_end(key).to_vec()),
             2 => Some(FROM_KEY.to_vec()),
             3 => Some(self.random.pick(&KEYS).to_vec()),
             _ => Some(key.to_vec()),
@@ -346,19 +346,6 @@ impl Generator {
         }
         Value::Object(fields)
     }
-}
-
-/// Returns the range end that selects all keys with prefix `key`.
-fn prefix_end(key: &[u8]) -> Vec<u8> {
-    let mut end = key.to_vec();
-    while let Some(last) = end.last_mut() {
-        if *last < 0xFF {
-            *last += 1;
-            return end;
-        }
-        end.pop();
-    }
-    FROM_KEY.to_vec()
 }
 
 /// Removes `ignore_*` from the puts of a transaction that has a from-key delete.

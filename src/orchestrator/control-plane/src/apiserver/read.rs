@@ -17,7 +17,7 @@ use tripod_kube_api::{
     status::{FieldError, Status},
     table,
 };
-use tripod_storage::{KeyValue, Revision, command::Range};
+use tripod_storage::{KeyValue, Revision, command::Range, prefix_end};
 
 use super::{
     ApiServer, RequestContext,
@@ -260,7 +260,7 @@ impl ApiServer {
         {
             return self.read_cache(&target.resource, filter, limit);
         }
-        let range = (start, Bytes::from(prefix_end(&prefix)));
+        let range = (start, prefix_end(prefix.as_bytes()));
         self.read_store(target, query, filter, range, revision, limit).await
     }
 
@@ -447,14 +447,4 @@ fn is_exact_match(match_mode: &str, query: &Query) -> Result<bool, Status> {
         }
     };
     Err(Status::invalid_kind("meta.k8s.io", "ListOptions", "", &[invalid]))
-}
-
-/// Returns the exclusive end of the key range for `prefix`.
-fn prefix_end(prefix: &str) -> Vec<u8> {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        // The last byte is a slash, so this cannot overflow.
-        *last += 1;
-    }
-    end
 }
