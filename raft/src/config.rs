@@ -31,8 +31,8 @@ pub struct Config {
     /// Advertised peer URLs. Peers fall back to them if the membership's URLs fail, so a member
     /// that has moved keeps serving until the membership is updated.
     pub peer_urls: Vec<String>,
-    /// URLs on the hosts of all intended members. A peer that this member's possibly outdated
-    /// membership lacks is admitted if its certificate is valid for one of those hosts.
+    /// URLs on the hosts of all intended members. While this member has no leader, its membership
+    /// may be outdated, so it admits an unknown peer whose certificate is valid for one of them.
     pub expected_urls: Vec<String>,
     /// Time between leader heartbeats, in milliseconds. Set it near the longest round trip
     /// between members.

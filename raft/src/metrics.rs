@@ -185,6 +185,12 @@ impl PeerMetrics {
         }
     }
 
+    /// Returns the time since the peer's last message as leader, or since it became known.
+    pub(crate) fn leader_silence(&self) -> Duration {
+        let contact = Duration::from_millis(self.leader_contact_ms.load(Ordering::Relaxed));
+        self.created_at.elapsed().saturating_sub(contact)
+    }
+
     /// Returns whether the peer has acted as this member's leader since startup.
     pub(crate) fn has_led(&self) -> bool {
         self.leader_contact_ms.load(Ordering::Relaxed) != 0

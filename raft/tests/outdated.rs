@@ -6,7 +6,7 @@
 mod common;
 
 use common::{Cluster, eventually, get, put};
-use tripod_raft::{Bootstrap, Error, Failure, NodeId, testing::TestNetwork};
+use tripod_raft::{Bootstrap, Error, Failure, NodeId, RaftNode, testing::TestNetwork};
 
 async fn write(cluster: &Cluster, through: NodeId, prefix: &str, count: u64) {
     for number in 0..count {
@@ -21,8 +21,8 @@ async fn write(cluster: &Cluster, through: NodeId, prefix: &str, count: u64) {
 
 /// Two of three members acknowledge `lost` writes. One of them is then restored from an older copy
 /// and elects a leader with the third, which accepts `kept` writes. With `reuses_term`, both
-/// histories are written in the same term.
-async fn check_divergence(lost: u64, kept: u64, reuses_term: bool) {
+/// histories are likely to be written in the same term.
+async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_leads: bool) {
     let mut cluster = Cluster::new(3, 1).await;
     let leader = cluster.leader().await;
     let (reverted, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -35,9 +35,9 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool) {
     let copy = cluster.copy_log(reverted);
     cluster.kill(absent).await;
     cluster.start(reverted);
-    if cluster.leader().await != survivor {
-        // A follower of the forgotten term would reject that term's second leader.
-        cluster.node(reverted).transfer_leader(survivor).await.unwrap();
+    let leader = if survivor_leads { survivor } else { reverted };
+    if cluster.leader().await != leader {
+        transfer(&cluster.node(survivor + reverted - leader), leader).await;
     }
     write(&cluster, survivor, "lost", lost).await;
     cluster.kill(reverted).await;
@@ -71,12 +71,18 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool) {
 
 #[tokio::test]
 async fn member_stops_if_the_leader_lacks_its_committed_entries() {
-    let case = async |(lost, kept)| {
-        let runs = [false, true].map(|reuses_term| check_divergence(lost, kept, reuses_term));
-        futures_util::future::join_all(runs).await;
-    };
-    for sizes in [(20, 4), (4, 20), (5, 5)] {
-        case(sizes).await;
+    for (lost, kept) in [(20, 4), (4, 20), (5, 5)] {
+        let cases = [(false, false), (false, true), (true, false), (true, true)];
+        let run = |(reuses_term, leads)| check_divergence(lost, kept, reuses_term, leads);
+        futures_util::future::join_all(cases.map(run)).await;
+    }
+}
+
+async fn transfer(leader: &RaftNode, to: NodeId) {
+    let mut attempts = 0..;
+    while let Err(error) = leader.transfer_leader(to).await {
+        assert!(attempts.next() < Some(100), "{error}");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }
 
@@ -94,11 +100,7 @@ async fn elect_a_stranger(cluster: &mut Cluster) {
     leader.add_voter(4, TestNetwork::peer(4)).await.unwrap();
     cluster.node(4).wait_joined().await;
     write(cluster, 4, "joined", 1).await;
-    let mut attempts = 0..;
-    while let Err(error) = leader.transfer_leader(4).await {
-        assert!(attempts.next() < Some(100), "{error}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    transfer(&leader, 4).await;
     write(cluster, 4, "after", 1).await;
 }
 
@@ -129,12 +131,17 @@ async fn lagging_member_admits_a_leader_that_other_members_know() {
 #[tokio::test]
 async fn lagging_member_admits_an_expected_leader_without_asking() {
     let expect = |config: &mut tripod_raft::Config| {
-        config.expected_urls = (1..=4).flat_map(|id| TestNetwork::peer(id).peer_urls).collect();
+        config.expected_urls = (1..=5).flat_map(|id| TestNetwork::peer(id).peer_urls).collect();
     };
     let mut cluster = Cluster::with_config(3, 3, expect).await;
     elect_a_stranger(&mut cluster).await;
     cluster.network.partition(&[3], &[1, 2]);
     cluster.start(3);
     eventually("member 3 catches up", || get(&cluster.node(3), "after0")).await;
+
+    // Member 5 is expected too, but a member that has a leader knows better.
+    eventually("member 3 follows", || cluster.node(3).leader().filter(|id| *id == 4)).await;
+    let (stranger, urls) = (cluster.network.transport(5), TestNetwork::peer(3).peer_urls);
+    assert!(tripod_raft::ClusterInfo::fetch(&*stranger, &urls).await.is_err());
     cluster.shutdown().await;
 }

@@ -113,6 +113,7 @@ pub(crate) struct PeerServer {
     /// Limits the handshakes that ask other members about an unknown peer.
     lookups: Semaphore,
     log: LogStore,
+    election_timeout: Duration,
     /// The last leader whose log was compared with this one. Locked during the comparison.
     compared_leader: tokio::sync::Mutex<Option<Vote>>,
     /// The members that were dropped when this member forced a new cluster. They may still have a
@@ -187,6 +188,7 @@ impl PeerServer {
             lookups: Semaphore::new(admission::LOOKUPS_MAX),
             abandoned: log.abandoned(),
             log,
+            election_timeout: config.election_timeout(),
             compared_leader: tokio::sync::Mutex::default(),
             snapshots,
             incoming: Semaphore::new(1),
@@ -212,6 +214,11 @@ impl PeerServer {
         }
     }
 
+    /// Returns whether `leader` has sent nothing as a leader for two election timeouts.
+    fn is_silent(&self, leader: NodeId) -> bool {
+        self.shared.counters.peers.get(leader).leader_silence() > 2 * self.election_timeout
+    }
+
     fn reject(&self, identity: &PeerIdentity, reason: &dyn std::fmt::Display) {
         self.shared.counters.peers_rejected.fetch_add(1, Ordering::Relaxed);
         self.rejections.record(&identity.address, reason);
@@ -230,6 +237,9 @@ impl PeerServer {
             // The peer is up, so stop backing off from it.
             self.network.addresses().reset_backoff(hello.from);
             let _ = self.raft.trigger().reset_backoff([hello.from]).await;
+        }
+        if hello.lane == Lane::Append {
+            self.forget_comparison(hello.from).await;
         }
         let peer = self.shared.counters.peers.get(hello.from);
         peer.record_versions(hello.versions);

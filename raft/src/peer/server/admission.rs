@@ -15,6 +15,7 @@ use crate::{
         transport::{Lane, PeerCertificate},
         wire::Hello,
     },
+    request::route::Route,
     types::NodeId,
 };
 
@@ -33,7 +34,7 @@ impl PeerServer {
     }
 
     /// Returns the peer URLs of member `id`. If it is not known yet, returns those of all members
-    /// and the expected ones, or those of the initial cluster if there is no log.
+    /// and, without a leader, the expected ones; or those of the initial cluster if there is no log.
     fn peer_urls_for(&self, id: NodeId) -> Vec<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -46,8 +47,14 @@ impl PeerServer {
         if urls.is_empty() {
             urls.clone_from(&self.initial_peer_urls);
         }
+        // A member that follows a leader is up to date, and an expected host may have been removed.
+        let may_be_outdated = match *self.routes.borrow() {
+            Route::None => true,
+            Route::Local => false,
+            Route::Remote(leader) => self.is_silent(leader),
+        };
         // A joining member knows no URLs, and admits any verified certificate.
-        if !urls.is_empty() {
+        if may_be_outdated && !urls.is_empty() {
             urls.extend(self.expected_urls.iter().cloned());
         }
         urls

@@ -10,9 +10,9 @@
 //!   same term, and their entries then have equal IDs but different contents.
 //!
 //! Not detected: a leader that has purged that index. Its snapshot replaces this member's history,
-//! so the members still converge.
+//! so the members still converge. Nor is a reused term, if the leader cannot be dialed.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Ordering, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
@@ -91,7 +91,7 @@ fn differs(committed: LogId, local: EntryAt, leader: EntryAt) -> bool {
 
 impl PeerServer {
     /// Returns whether a request may go to openraft. `log_ids` are from the log of the leader that
-    /// `vote` names. If they may not, the member has been stopped.
+    /// `vote` names. Stops the member if they show that its history has diverged.
     pub(super) async fn check_history(
         self: &Arc<Self>,
         vote: Vote,
@@ -103,10 +103,18 @@ impl PeerServer {
             (metrics.vote, metrics.local_committed)
         };
         // A deposed leader may lack entries, and openraft rejects its requests.
-        let is_current = |committed: &LogId| {
-            vote >= local_vote && vote.leader_id.term >= committed.leader_id.term
+        let is_current = |committed: &LogId| vote.leader_id.term >= committed.leader_id.term;
+        let order = vote.partial_cmp(&local_vote);
+        let Some(committed) =
+            committed.filter(|it| order != Some(Ordering::Less) && is_current(it))
+        else {
+            return true;
         };
-        let Some(committed) = committed.filter(is_current) else { return true };
+        // Two leaders share a term. The one that this member follows is right while it is there.
+        let followed = local_vote.leader_id.voted_for;
+        if order.is_none() && (followed == self.node_id || !self.is_silent(followed)) {
+            return false;
+        }
         if log_ids.into_iter().flatten().any(|log_id| are_incompatible(log_id, committed)) {
             self.stop_diverged(vote, committed);
             return false;
@@ -116,7 +124,13 @@ impl PeerServer {
             let comparison = tokio::spawn(Arc::clone(self).compare_with_leader(vote, committed));
             let _ = timeout(HOLD_MAX, comparison).await;
         }
-        !self.fatal.has_failed()
+        order.is_some() && !self.fatal.has_failed()
+    }
+
+    /// Compares again before the next request of `peer`, which has opened a connection. It may have
+    /// restarted from older data and won the same term a second time.
+    pub(super) async fn forget_comparison(&self, peer: NodeId) {
+        self.compared_leader.lock().await.take_if(|vote| vote.leader_id.voted_for == peer);
     }
 
     async fn compare_with_leader(self: Arc<Self>, vote: Vote, committed: LogId) {
@@ -125,6 +139,9 @@ impl PeerServer {
         let index = codec::encode(&committed.index);
         let request = |id| wire::encode_frame(kind::CALL, id, &[&[CALL_ENTRY_AT], &index]);
         while Instant::now() < deadline {
+            if self.raft.metrics().borrow_watched().current_term > vote.leader_id.term {
+                return;
+            }
             let reply = self.network.shared(leader, Lane::Control).request(request, deadline).await;
             match reply.ok().and_then(|reply| codec::decode(&reply).ok()) {
                 Some(CallReply::Response(entry)) => {
@@ -140,6 +157,11 @@ impl PeerServer {
                 Some(_) => return,
             }
         }
+        tracing::warn!(
+            leader = format!("{leader:x}"),
+            "failed to compare the committed log with the leader's; check that this member can \
+             connect to the leader's peer URLs"
+        );
     }
 
     fn stop_diverged(&self, vote: Vote, committed: LogId) {
