@@ -241,7 +241,8 @@ impl PromotionPlan<'_> {
     /// Refuses if the checks no longer pass. After any other error, plan and run the promotion again.
     pub async fn run(mut self) -> Result<Promoted, RecoveryError> {
         let coordinator = self.coordinator;
-        if self.surveyed_at.elapsed() > PLAN_AGE_MAX {
+        // A plan that only completes a promotion must not turn into one that starts another.
+        if self.surveyed_at.elapsed() > PLAN_AGE_MAX && self.promoted_epoch().is_none() {
             let survey = coordinator.survey_for_promotion().await;
             self.survey = survey.map_err(|cause| Promotion.refused(cause))?;
             let checked = check(coordinator.sites(), &self.survey, self.data_loss);
