@@ -189,7 +189,9 @@ impl Tripod {
     }
 
     /// Shuts down gracefully, first transferring leadership if this member is the leader. It also
-    /// stops a member that is still waiting to serve.
+    /// stops a member that is still waiting to serve. Its ports and data directory are then free.
+    ///
+    /// Locks that are still held stay until their sessions expire, so close those first.
     ///
     /// # Errors
     /// Returns the reason if the member had already [failed](Tripod::failed).

@@ -176,7 +176,7 @@ impl Member {
         dependencies: Dependencies,
         supervisor: Option<&mut Supervisor>,
     ) -> Result<Self, StartError> {
-        let Dependencies { engine, platform, state, .. } = dependencies.clone();
+        let Dependencies { platform, state, .. } = dependencies.clone();
         state.send_replace(State::Loading);
         let recovery = supervisor.as_ref().map(|supervisor| Arc::clone(&supervisor.recovery));
         let fenced = async || match &recovery {
@@ -231,12 +231,11 @@ impl Member {
         let io =
             |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
         let dir_lock = lock_data_dir(&member_dir, &state).await.map_err(io)?;
-        let task_config = config.clone();
+        let (task_config, task_dependencies) = (config.clone(), dependencies.clone());
         let opened = tokio::task::spawn_blocking(move || {
             StartingMember::open(
                 &task_config,
-                engine,
-                platform,
+                task_dependencies,
                 joined,
                 transport,
                 tls.as_ref(),
@@ -286,7 +285,7 @@ impl Member {
         // Loading the cluster CA needs a quorum. Dropping the member stops it.
         #[cfg(feature = "kubernetes")]
         let member = tokio::select! {
-            member = member.start_orchestrator(&config, dependencies.controllers) => member?,
+            member = member.start_orchestrator(&config, dependencies) => member?,
             error = fenced() => return Err(error),
         };
         Ok(member)
@@ -297,9 +296,9 @@ impl Member {
     async fn start_orchestrator(
         mut self,
         config: &Config,
-        controllers: Vec<ControllerFactory>,
+        Dependencies { controllers, state, .. }: Dependencies,
     ) -> Result<Self, StartError> {
-        if let Err(error) = Box::pin(encryption::start(&self.client, config)).await {
+        if let Err(error) = Box::pin(encryption::start(&self.client, config, &state)).await {
             self.shutdown().await;
             return Err(error);
         }

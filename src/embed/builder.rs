@@ -7,7 +7,9 @@ use tripod_control_plane::runtime::controller::{Controller, ControllerFactory};
 
 use super::{MemberError, MemberErrorKind, Tripod, host};
 use crate::{
-    config::{AutoCompaction, CompactionMode, Config, InitialCluster, Tls, Urls, duration},
+    config::{
+        AutoCompaction, ClusterState, CompactionMode, Config, InitialCluster, Tls, Urls, duration,
+    },
     server::{Dependencies, EngineKind, Join, State},
 };
 
@@ -103,9 +105,9 @@ impl Builder {
     /// Bootstraps a cluster. `peer_urls` are this member's URLs, and `members` is the initial
     /// cluster (`name=url,name=url`), including this member.
     ///
-    /// If the listed members already run a cluster that has added `peer_urls` with
-    /// [`Client::member_add`](crate::Client::member_add), this member joins it instead. Once it has
-    /// data, `members` is ignored.
+    /// Once the member has data, `members` is ignored. To add a member later, use [`Builder::join`].
+    /// If a listed member is found to run another cluster already, this one joins it if it has been
+    /// added, and fails otherwise.
     ///
     /// # Examples
     /// ```
@@ -134,14 +136,17 @@ impl Builder {
     }
 
     /// Joins a running cluster. `peer_urls` are this member's URLs, and `endpoints` are the
-    /// [client URLs](Builder::client_urls) of one or more running members.
+    /// [client URLs](Builder::client_urls) of running members, separated by commas.
     ///
     /// The member adds itself, copies the data as a learner, and becomes a voter once it has caught
-    /// up. Once it has data, `endpoints` is ignored, so use the same call for every start.
+    /// up, and only then is it ready. It keeps trying while the cluster is unreachable or has a member
+    /// down. Once it has data, `endpoints` is ignored, so use the same call for every start.
     ///
     /// With TLS, it presents the certificate of [`Builder::client_tls`], or else that of
-    /// [`Builder::peer_tls`]. If the cluster has no client port, or lets only administrators change
-    /// its members, use [`Client::member_add`](crate::Client::member_add) and [`Builder::cluster`].
+    /// [`Builder::peer_tls`], and verifies the endpoints against the same CA.
+    ///
+    /// If the cluster has no client port, or lets only administrators change
+    /// its members, use [`Client::member_add`](crate::Client::member_add) and [`Builder::join_added`].
     ///
     /// # Examples
     /// `examples/tls_cluster.rs` adds a fourth member over TLS.
@@ -168,6 +173,16 @@ impl Builder {
             join: Join::Through(endpoints),
             ..self.cluster(peer_urls, InitialCluster::default())
         }
+    }
+
+    /// Joins a running cluster that has added `peer_urls` with
+    /// [`Client::member_add`](crate::Client::member_add). `members` lists all of its members
+    /// (`name=url,name=url`), including this one. Unlike [`Builder::cluster`], it never bootstraps:
+    /// the first start fails if no member responds.
+    #[must_use]
+    pub fn join_added(mut self, peer_urls: Urls, members: InitialCluster) -> Self {
+        self.config.initial_cluster_state = ClusterState::Existing;
+        self.cluster(peer_urls, members)
     }
 
     /// Configures TLS for `https` URLs in [`Builder::client_urls`].

@@ -93,6 +93,7 @@ impl Application {
     ) -> Result<(), StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|source| io_error("create the member's runtime", source))?;
+        let (data_dir, state) = (config.data_dir.clone(), dependencies.state.subscribe());
         let mut states = dependencies.state.subscribe();
         let explain = async {
             while states.changed().await.is_ok() {
@@ -110,6 +111,9 @@ impl Application {
                 never = explain => never,
             };
             self.detach(&State::Stopped).await;
+            if result.is_ok() && *state.borrow() != State::WaitingForDataDir {
+                lifecycle::wait_until_closed(&data_dir).await;
+            }
             result
         });
         // A blocking task may be stuck on the disk that caused the failure.

@@ -242,6 +242,9 @@ async fn members_join_by_themselves_or_after_they_were_added() {
     let second = joining.clone().start().await.unwrap();
     second.wait_ready(TIMEOUT).await.unwrap();
 
+    let absent = format!("c={c},x={}", free_url()).parse().unwrap();
+    let error = builder("c").join_added(urls(&c), absent).start().await.unwrap_err();
+    assert_eq!(error.kind(), MemberErrorKind::Join, "it must not bootstrap: {error}");
     let members = format!("a={a},b={b},c={c}").parse().unwrap();
     let third = builder("c").cluster(urls(&c), members);
     let error = third.clone().start().await.unwrap_err();

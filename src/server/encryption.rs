@@ -68,7 +68,11 @@ fn resolve(path: &Path) -> PathBuf {
 
 /// Starts to follow the key file. With the Kubernetes API, also waits until this member can read the
 /// cluster's private keys and write with the right key. The store serves in the meantime.
-pub(super) async fn start(client: &Client, config: &Config) -> Result<(), StartError> {
+pub(super) async fn start(
+    client: &Client,
+    config: &Config,
+    progress: &tokio::sync::watch::Sender<super::State>,
+) -> Result<(), StartError> {
     let (client, file) = (client.internal(), &config.orchestrator.encryption_key_file);
     if is_set(file) {
         rotation::spawn(&client, file)?;
@@ -88,6 +92,8 @@ pub(super) async fn start(client: &Client, config: &Config) -> Result<(), StartE
             }
             Err(Failure::Store(_)) => {}
             Err(Failure::Encryption(reason)) => {
+                progress
+                    .send_replace(super::State::WaitingForEncryptionKey { reason: reason.clone() });
                 let previous = state.startup_error.lock().replace(reason.clone());
                 if previous.as_ref() != Some(&reason) || reminded.elapsed() >= REMINDER_INTERVAL {
                     reminded = Instant::now();

@@ -158,11 +158,17 @@ pub(super) async fn first_start(
     }
     let (cluster_id, member_id) = identity::initial_ids(config);
     for info in query_peers(config, transport).await.infos {
-        check_not_bootstrapped(member_id, &info)?;
-        if dependencies.join == Join::IfAdded && info.cluster_id != cluster_id {
-            let (name, addresses) = (&config.name, Addresses::default());
-            return Ok(Some(match_member(name, &config.initial_cluster, &info, &addresses)?));
+        if dependencies.join == Join::IfAdded {
+            match match_member(&config.name, &config.initial_cluster, &info, &Addresses::default())
+            {
+                Ok(joined) if joined != (Joined { cluster_id, member_id }) => {
+                    return Ok(Some(joined));
+                }
+                Err(error) if info.cluster_id != cluster_id => return Err(error.into()),
+                _ => {}
+            }
         }
+        check_not_bootstrapped(member_id, &info)?;
     }
     Ok(None)
 }

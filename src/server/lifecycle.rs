@@ -10,6 +10,8 @@ use crate::config::Config;
 
 /// How long to wait for a member that was stopped during its start to close its files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a failed member may take to close its ports and files. The cause may be a hung disk.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a member is doing, or waiting for. It displays as a sentence that says what to do.
 ///
@@ -42,6 +44,13 @@ pub enum State {
     WaitingForQuorum,
     /// It is waiting for the other site to confirm that there has been no promotion.
     WaitingForRemoteSite,
+    /// Its store is corrupt, and it is waiting for a snapshot from another member.
+    WaitingForRepair,
+    /// It cannot decrypt the Kubernetes data.
+    WaitingForEncryptionKey {
+        /// What is wrong with its key file.
+        reason: String,
+    },
     /// It serves requests. They still fail whenever the cluster has no leader.
     Serving,
     /// A promotion has stopped it. It keeps its data until the promotion or a failback includes it.
@@ -69,6 +78,12 @@ impl fmt::Display for State {
                 "waiting for the other site to confirm that there was no promotion; start its \
                  members or, if it is lost, run 'tripod center start --without-remote'",
             ),
+            Self::WaitingForRepair => f.write_str(
+                "replacing its corrupt store with a snapshot; start another member if none runs",
+            ),
+            Self::WaitingForEncryptionKey { reason } => {
+                write!(f, "waiting for its encryption key: {reason}")
+            }
             Self::Serving => f.write_str("serving"),
             Self::Fenced { epoch } => write!(
                 f,
@@ -95,8 +110,7 @@ pub trait Host {
 /// fenced, and started again in the next epoch. `config` must be completed and validated.
 ///
 /// # Errors
-/// Fails if the member cannot start or stops itself. It may then still be closing its files,
-/// because the cause may be a hung disk.
+/// Fails if the member cannot start or stops itself.
 pub async fn run(
     config: Config,
     dependencies: Dependencies,
@@ -120,10 +134,9 @@ pub async fn run(
         };
         let Ok(Some(member)) = member else {
             if let Some(supervisor) = &mut supervisor {
-                supervisor.close_standby().await;
+                supervisor.close().await;
             }
-            member?;
-            break;
+            return member.map(drop);
         };
         let serve = async {
             host.started(&member).await?;
@@ -144,15 +157,21 @@ pub async fn run(
             continue;
         }
         host.stopping(&State::Stopped).await;
-        next?;
+        if let Err(error) = next {
+            let _ = tokio::time::timeout(ABORT_TIMEOUT, member.abort()).await;
+            return Err(error);
+        }
         member.transfer_leadership().await;
         member.shutdown().await;
         return Ok(());
     }
-    // The start was dropped, so its parts stop in the background. They hold the lock until then.
-    let member_dir = config.data_dir.join(MEMBER_DIR);
-    if member_dir.is_dir() && *state.borrow() != State::WaitingForDataDir {
+}
+
+/// Waits until a member that [`run`] has stopped during its start has closed its ports and files.
+/// Its parts stop in the background, and hold the lock of the data directory until then.
+pub(crate) async fn wait_until_closed(data_dir: &std::path::Path) {
+    let member_dir = data_dir.join(MEMBER_DIR);
+    if member_dir.is_dir() {
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, dirs::lock(&member_dir)).await;
     }
-    Ok(())
 }

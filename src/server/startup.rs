@@ -5,12 +5,12 @@ use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
 use tripod_raft::{
-    Bootstrap, Config as RaftConfig, Failure, FatalHook, Platform, config::REQUEST_BYTES_LIMIT,
+    Bootstrap, Config as RaftConfig, Failure, FatalHook, config::REQUEST_BYTES_LIMIT,
 };
 use tripod_storage::engine::Engine;
 
 use super::{
-    EngineKind, MEMBER_DIR, Member, StartError,
+    Dependencies, MEMBER_DIR, Member, StartError,
     certificates::Certificates,
     cluster_version, corruption, dirs,
     guard::RaftGuard,
@@ -49,8 +49,7 @@ impl StartingMember {
     /// Opens storage and starts Raft. Blocks while the log is replayed.
     pub(super) fn open(
         config: &Config,
-        kind: EngineKind,
-        platform: Arc<dyn Platform>,
+        Dependencies { engine: kind, platform, state, .. }: Dependencies,
         joined: Option<Joined>,
         transport: Arc<TcpTransport>,
         tls: Option<&Arc<dyn PeerSecurity>>,
@@ -82,7 +81,7 @@ impl StartingMember {
         };
         let initial_members = initial_peers(config);
         let starter = store::RaftStarter { raft, bootstrap, initial_members, transport, fatal };
-        let (node, engine) = starter.run(kind)?;
+        let (node, engine) = starter.run(kind, &state)?;
         let node = RaftGuard { node, dir_lock: Some(dir_lock) };
         for listener in listeners {
             peer::serve(&node, listener, peers::timeouts(config))?;

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 
+use tokio::sync::watch;
 use tripod_raft::{
     Bootstrap, Config as RaftConfig, Error as RaftError, FatalHook, NodeId, Peer, PeerTransport,
     RaftNode, fetch_snapshot,
 };
 use tripod_storage::engine::{DiskEngine, Engine, MemoryEngine};
 
-use super::{EngineKind, StartError, identity};
+use super::{EngineKind, StartError, State, identity};
 
 /// Name of the store directory inside the member directory.
 pub(super) const DIR: &str = "store";
@@ -26,7 +27,11 @@ pub(super) struct RaftStarter {
 impl RaftStarter {
     /// Opens the store and starts Raft. If the store is corrupt, first fetches a snapshot from a
     /// peer. Blocks.
-    pub(super) fn run(self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
+    pub(super) fn run(
+        self,
+        kind: EngineKind,
+        state: &watch::Sender<State>,
+    ) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
         let detail = match self.try_start(kind) {
             Err(RaftError::CorruptState(detail)) => detail,
             Err(error @ RaftError::ForeignLog { .. }) => {
@@ -39,6 +44,7 @@ impl RaftStarter {
             return Err(StartError::CorruptStore { detail });
         }
         tracing::error!(%detail, "store is corrupt; fetching a snapshot from a peer");
+        state.send_replace(State::WaitingForRepair);
         match fetch_snapshot(&self.raft, &self.initial_members, self.transport.clone()) {
             Err(RaftError::NoPeers) => return Err(StartError::CorruptStore { detail }),
             fetched => fetched?,

@@ -122,6 +122,16 @@ impl Supervisor {
         self.dependencies.state.send_if_modified(|old| std::mem::replace(old, state) != *old);
     }
 
+    /// Closes the client port, and waits for any work on the files of the stopped member.
+    pub(super) async fn close(&mut self) {
+        self.close_standby().await;
+        let wait = |recovery: &Recovery| {
+            drop(recovery.files.lock());
+            Ok::<_, StartError>(())
+        };
+        let _ = self.recovery.blocking(wait).await;
+    }
+
     /// Frees the client port for the member.
     pub(super) async fn close_standby(&mut self) {
         if let Some(standby) = self.standby.take() {
