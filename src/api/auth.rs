@@ -265,6 +265,20 @@ impl Client {
     }
 
     /// Revokes the permission for exactly the keys of `permission`, whatever it allows.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+    /// # let client = tripod.client();
+    /// use tripod::admin::Permission;
+    ///
+    /// client.role_add("viewer").await?;
+    /// client.role_grant_permission("viewer", Permission::key("motd")).await?;
+    /// client.role_revoke_permission("viewer", Permission::key("motd")).await?;
+    /// assert_eq!(client.role_permissions("viewer").await?, []);
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     pub async fn role_revoke_permission(
         &self,
         role: &str,

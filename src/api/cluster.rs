@@ -172,6 +172,17 @@ impl Client {
     ///
     /// # Errors
     /// Fails for an unknown member or a URL in use, and if the cluster is unavailable.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+    /// # let client = tripod.client();
+    /// # let peer_urls = "http://127.0.0.1:12380".parse()?;
+    /// # let moved = client.member_add(peer_urls, tripod::admin::MemberRole::Learner).await?;
+    /// client.member_update(moved.id, "http://127.0.0.1:22380".parse()?).await?;
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     pub async fn member_update(&self, id: MemberId, peer_urls: Urls) -> Result<(), Error> {
         let urls = peer_urls.iter_strs().map(str::to_owned).collect();
         let call = async move |member: MemberClient| member.member_update(id.get(), urls).await;

@@ -256,6 +256,19 @@ impl Put {
     }
 
     /// Writes an existing key again with its current value, for example to change its lease.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+    /// # let client = tripod.client();
+    /// client.set("drafts/1", "text").await?;
+    /// let lease = client.lease_grant(std::time::Duration::from_secs(60)).await?;
+    /// client.put(tripod::Put::keep_value("drafts/1").lease(lease.id())).await?;
+    /// let draft = client.get("drafts/1").await?.unwrap();
+    /// assert_eq!((draft.value_str()?, draft.lease), ("text", Some(lease.id())));
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     pub fn keep_value(key: impl AsRef<[u8]>) -> Self {
         Self(command::Put { key: bytes(key), ignore_value: true, ..Default::default() })
     }

@@ -210,6 +210,23 @@ impl Compare {
 }
 
 /// The response to a [`Txn`].
+///
+/// # Examples
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+/// # let client = tripod.client();
+/// use tripod::{Delete, Range, Txn, TxnOpResponse};
+///
+/// client.set("jobs/1", "pending").await?;
+/// let drain = Txn::new().and_then(Range::prefix("jobs/")).and_then(Delete::prefix("jobs/"));
+/// let response = client.txn(drain).await?;
+/// let [TxnOpResponse::Range(jobs), TxnOpResponse::Delete(deleted)] = response.responses() else {
+///     unreachable!("there is one response for each operation")
+/// };
+/// assert_eq!((jobs.count(), deleted.deleted()), (1, 1));
+/// # Ok(tripod.shutdown().await?) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnResponse {
     header: Header,
