@@ -1,8 +1,12 @@
 //! Uses the library as an outside application would, through its public API only.
 
-use std::time::Duration;
+mod cluster;
 
-use tripod::{Builder, Compare, CompareOp, Delete, EventKind, MemberErrorKind, Put, Tripod, Txn, Watch};
+use std::{path::Path, time::Duration};
+
+use tripod::{
+    Builder, Compare, CompareOp, Delete, EventKind, MemberErrorKind, Put, Tripod, Txn, Watch,
+};
 
 /// Fails to compile if the library also sets a global allocator.
 #[global_allocator]
@@ -42,6 +46,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let tripod = Tripod::builder().data_dir(&data_dir).start().await?;
     assert_eq!(tripod.client().get("count").await?.ok_or("key lost in restart")?.value, "5");
     tripod.shutdown().await?;
+
+    cluster::run(&Path::new(&data_dir).join("cluster")).await?;
 
     let builder = || Tripod::builder().in_memory();
     let discovery = builder().configure(|config| config.discovery_srv = "example.test".into());
