@@ -105,8 +105,8 @@ impl LeaderGuard {
     /// Changes the leader's value without a new election.
     ///
     /// # Errors
-    /// Fails with [`ErrorKind::Lost`](super::ErrorKind::Lost) if the leader's key is gone, and if
-    /// the cluster is unavailable.
+    /// Fails with [`ErrorKind::Lost`](super::ErrorKind::Lost) if the leader's key is gone or this
+    /// member has stopped serving since the campaign. Also fails if the cluster is unavailable.
     ///
     /// # Examples
     /// ```
@@ -124,7 +124,7 @@ impl LeaderGuard {
         let leader = LeaderKey { name, key, revision: self.token.get(), lease };
         let value = bytes(value);
         let call = async move |member: MemberClient| member.proclaim(&leader, value).await;
-        self.claim.session.attachment().call(Write("proclaim"), call).await.map(drop)
+        self.claim.session.call(Write("proclaim"), call).await.map(drop)
     }
 
     /// Hands the leadership to the next candidate, and waits until that is committed.

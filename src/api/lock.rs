@@ -46,10 +46,9 @@ impl Claim {
         let result = tokio::select! {
             biased;
             lost = self.session.lost() => Err(operation.lost(lost)),
-            result = self.session.attachment().call(operation, contend) => result,
+            result = self.session.call(operation, contend) => result,
         };
         result.map(|head| head.map(Revision::new)).map_err(|error| match error.kind() {
-            ErrorKind::Unavailable(reason) => operation.lost(Lost::Unavailable(reason)),
             ErrorKind::LeaseNotFound => operation.lost(Lost::LeaseEnded),
             _ => error,
         })
@@ -94,7 +93,7 @@ impl Claim {
     pub(super) async fn release(mut self, operation: Operation) -> Result<(), Error> {
         let key = self.contender.key.clone();
         let delete = async move |member: MemberClient| member.unlock(key).await;
-        self.session.attachment().call(operation, delete).await?;
+        self.session.call(operation, delete).await?;
         self.is_released = true;
         Ok(())
     }

@@ -17,20 +17,24 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout},
 };
-use tripod_storage::{Rejected, command::Command};
+use tripod_storage::{
+    Rejected,
+    command::{Command, Response},
+};
 
 use super::{
-    Client, Error, LeaseId, Lost,
+    Client, Error, ErrorKind, LeaseId, Lost, Retry,
     connection::{Attachment, MemberClient},
     error::Operation,
     lease::ttl_seconds,
     types::seconds,
 };
-use crate::client;
+use crate::{client, durability::Durability};
 
 /// Renewals per TTL, as in etcd's client.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -132,20 +136,60 @@ impl Renewer {
         }
     }
 
-    async fn renew_until_ended(&self, member: &client::Client, last_sent: Instant) {
-        // A renewal that went to a failed leader must not use up the time to try its successor.
-        let attempt_timeout = member.node().config().election_timeout();
-        sleep_until(last_sent + self.ttl / RENEWALS_PER_TTL).await;
+    async fn renew_until_ended(&self, member: &client::Client, mut last_sent: Instant) {
+        let (lease, interval) = (self.lease.get(), self.ttl / RENEWALS_PER_TTL);
+        let election_timeout = member.node().config().election_timeout();
+        let limit = interval.max(election_timeout);
         loop {
-            let sent = Instant::now();
-            match timeout(attempt_timeout, member.lease_keep_alive(self.lease.get())).await {
-                Ok(Ok(Some(_))) => {
-                    self.liveness.set(Ok(deadline(sent, self.ttl)));
-                    sleep_until(sent + self.ttl / RENEWALS_PER_TTL).await;
-                }
-                Ok(Ok(None)) => return,
-                Ok(Err(_)) | Err(_) => sleep(RETRY_BACKOFF).await,
+            sleep_until(last_sent + interval).await;
+            let renew = move || member.lease_keep_alive(lease);
+            let (sent, Some(_)) = hedge(election_timeout, limit, renew).await else { return };
+            self.liveness.set(Ok(deadline(sent, self.ttl)));
+            last_sent = sent;
+        }
+    }
+}
+
+/// Repeats `attempt` until one succeeds, and returns when that one was started and its result.
+///
+/// An attempt that went to a failed leader must not use up the time to try its successor, and one
+/// that is only slow must get to finish. So another starts after `delay` without an answer, and
+/// each runs for up to `limit`.
+pub(super) async fn hedge<T, E, F>(
+    delay: Duration,
+    limit: Duration,
+    attempt: impl Fn() -> F,
+) -> (Instant, T)
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        let (sent, call) = (Instant::now(), timeout(limit, attempt()));
+        attempts.push(async move { Some((sent, call.await.ok()?.ok()?)) });
+        let Ok(finished) = timeout(delay, attempts.next()).await else { continue };
+        if let Some(success) = finished.flatten() {
+            return success;
+        }
+        sleep(RETRY_BACKOFF).await;
+    }
+}
+
+/// Proposes an idempotent command at quorum durability until it is applied, and returns its
+/// response unless it was rejected. The first attempt is queued before this returns, so that the
+/// application's next call follows it.
+pub(super) fn propose_until_applied(
+    member: MemberClient,
+    command: Command,
+) -> impl Future<Output = Option<Response>> + Send {
+    let mut attempt = member.propose_as_system(command.clone());
+    async move {
+        loop {
+            if let Ok(response) = attempt.await {
+                return response.applied.outcome.ok();
             }
+            sleep(RETRY_BACKOFF).await;
+            attempt = member.propose_as_system(command.clone());
         }
     }
 }
@@ -162,7 +206,8 @@ impl Client {
     ///
     /// `ttl` is how long the session's keys and locks outlive a crash of this process. It is
     /// rounded up as in [`Client::lease_grant`]. Choose at least five election timeouts, so that
-    /// the session survives the failure of a leader.
+    /// the session survives the failure of a leader. That is 5 s with the default
+    /// [`Config::election_timeout_ms`](crate::Config::election_timeout_ms).
     ///
     /// # Errors
     /// Same as [`Client::lease_grant`]. A lease that a failed call leaves behind expires unused.
@@ -239,16 +284,45 @@ impl Session {
     /// Revokes the lease, which deletes its keys and releases its locks. Clones and guards report
     /// [`Lost::Closed`] first.
     ///
+    /// It waits only for a quorum, whatever the client's [`Durability`], so that locks are released
+    /// also while the remote site is lost.
+    ///
     /// # Errors
-    /// Fails if the cluster is unavailable. The lease then expires after its TTL.
+    /// Fails if the cluster is unavailable. The revocation then continues in the background for one
+    /// TTL, as it does if the future is dropped. Fails with [`ErrorKind::Lost`] if this member has
+    /// stopped serving since the session was created. The lease then expires.
     pub async fn close(self) -> Result<(), Error> {
         self.0.liveness.set(Err(Lost::Closed));
+        let mut fallback = RevokeOnDrop(Some(&*self.0));
         let lease = self.0.lease.get();
-        let revoke = async move |member: MemberClient| match member.lease_revoke(lease).await {
-            Ok(_) | Err(client::Error::Rejected(Rejected::LeaseNotFound)) => Ok(()),
-            Err(error) => Err(error),
+        let revoke = async move |member: MemberClient| {
+            let member = member.with_durability(Durability::Quorum);
+            match member.lease_revoke(lease).await {
+                Ok(_) | Err(client::Error::Rejected(Rejected::LeaseNotFound)) => Ok(()),
+                Err(error) => Err(error),
+            }
         };
-        self.0.attachment.call(Operation::Write("close session"), revoke).await
+        self.call(Operation::Write("close session"), revoke).await?;
+        fallback.0.take();
+        Ok(())
+    }
+
+    /// Makes a call on the session's run of the member. That run does not return once it has ended,
+    /// so the call then reports a loss instead of inviting a retry.
+    pub(super) async fn call<T, F>(
+        &self,
+        operation: Operation,
+        call: impl FnOnce(MemberClient) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, client::Error>> + Send + 'static,
+    {
+        self.0.attachment.call(operation, call).await.map_err(|error| match error.kind() {
+            ErrorKind::Unavailable(reason) if error.retry() != Retry::OutcomeUnknown => {
+                operation.lost(Lost::Unavailable(reason))
+            }
+            _ => error,
+        })
     }
 
     pub(super) fn attachment(&self) -> &Attachment {
@@ -267,8 +341,30 @@ impl Drop for Shared {
             return;
         }
         self.liveness.set(Err(Lost::Closed));
-        // If the revocation fails, the lease expires.
-        let revoke = Command::LeaseRevoke { id: self.lease.get() };
-        let _ = self.attachment.with(|member| drop(member.propose_as_system(revoke)));
+        self.revoke_in_background();
+    }
+}
+
+impl Shared {
+    /// Tries for one TTL. After that, or if the member is gone, the lease is left to expire.
+    fn revoke_in_background(&self) {
+        let (revoke, ttl) = (Command::LeaseRevoke { id: self.lease.get() }, self.ttl);
+        let _ = self.attachment.spawn(|member| {
+            let revoked = propose_until_applied(member, revoke);
+            async move {
+                let _ = timeout(ttl, revoked).await;
+            }
+        });
+    }
+}
+
+/// Takes over the revocation from a [`Session::close`] that fails or is canceled.
+struct RevokeOnDrop<'a>(Option<&'a Shared>);
+
+impl Drop for RevokeOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0 {
+            shared.revoke_in_background();
+        }
     }
 }

@@ -115,3 +115,33 @@ async fn session_outlives_its_ttl_and_notices_a_revocation() {
     assert_eq!(within(session.lost()).await, Lost::LeaseEnded);
     rig.stop().await;
 }
+
+#[tokio::test]
+async fn calls_of_a_fenced_session_are_not_to_be_retried() {
+    let rig = Rig::start().await;
+    let session = rig.client.session(LONG_TTL).await.unwrap();
+    let leader = session.campaign("e", "v").await.unwrap();
+    rig.connector.detach(Unavailable::Fenced).await;
+    let lost = (ErrorKind::Lost(Lost::Unavailable(Unavailable::Fenced)), Retry::Never);
+    assert_eq!(outcome(leader.proclaim("w").await), lost);
+    assert_eq!(outcome(leader.resign().await), lost);
+    assert_eq!(outcome(session.close().await), lost);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn slow_renewal_is_not_abandoned_for_the_next_attempt() {
+    let delay = Duration::from_millis(5);
+    let attempts = std::cell::Cell::new(0);
+    // Only the first attempt is answered, and only after two more have started.
+    let attempt = || {
+        let attempts = &attempts;
+        let number = attempts.replace(attempts.get() + 1);
+        async move {
+            until(async || number == 0 && attempts.get() >= 3).await;
+            Ok::<u32, ()>(number)
+        }
+    };
+    let (_, answered) = within(crate::api::session::hedge(delay, LONG_TTL, attempt)).await;
+    assert_eq!(answered, 0);
+}
