@@ -127,10 +127,10 @@ impl LeaderGuard {
         self.claim.session.call(Write("proclaim"), call).await.map(drop)
     }
 
-    /// Hands the leadership to the next candidate, and waits until that is committed.
+    /// Hands the leadership to the next candidate, and waits until a quorum has committed that.
     ///
     /// # Errors
-    /// Fails if the cluster is unavailable. The resignation then continues in the background.
+    /// Same as [`LockGuard::unlock`](super::LockGuard::unlock).
     pub async fn resign(self) -> Result<(), Error> {
         self.claim.release(Write("resign")).await
     }

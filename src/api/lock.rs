@@ -3,30 +3,49 @@
 //! The queue is that of etcd's lock and election services, so etcd clients can contend too. Each
 //! call has a key of its own, `NAME/LEASE-N`. Two calls of one session therefore exclude each
 //! other, joining can be retried after an unknown outcome, and a canceled call can delete its key
-//! without knowing whether it was created.
+//! without knowing whether it was created. A write with an unknown outcome can create the key even
+//! after that, so such a key is deleted whenever it reappears, until the session ends.
+
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::sleep;
-use tripod_storage::command::{Command, DeleteRange};
+use tokio::{sync::watch, time::sleep};
+use tripod_storage::command::{Command, DeleteRange, Response};
 
 use super::{
     Compare, CompareOp, Error, ErrorKind, Lost, Revision, Session, Unavailable,
-    connection::MemberClient, error::Operation, session::RETRY_BACKOFF, types::bytes,
+    connection::MemberClient,
+    error::Operation,
+    session::{RETRY_BACKOFF, propose_until_applied},
+    types::bytes,
 };
-use crate::client::{Contender, Patience};
+use crate::{
+    client::{Contender, Patience},
+    durability::Durability,
+};
+
+/// Interval between local reads of an abandoned key that can still be created.
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A key in a queue, which may or may not exist yet. Dropping the claim deletes it.
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) session: Session,
     pub(super) contender: Contender,
+    /// Changes before the deletion of the key is proposed.
+    releasing: watch::Sender<()>,
     is_released: bool,
 }
 
 impl Claim {
     pub(super) fn new(session: &Session, name: Bytes, value: Bytes) -> Self {
         let contender = Contender::new(name, session.lease().get(), session.next_claim(), value);
-        Self { session: session.clone(), contender, is_released: false }
+        Self {
+            session: session.clone(),
+            contender,
+            releasing: watch::Sender::new(()),
+            is_released: false,
+        }
     }
 
     /// Joins the queue, and returns the key's create revision if it gets to the head. Temporary
@@ -72,6 +91,7 @@ impl Claim {
     pub(super) fn lost(&self, token: Revision) -> impl Future<Output = Lost> + Send + use<> {
         let (session_lost, attachment) = (self.session.lost(), self.session.attachment().clone());
         let Contender { key, lease, .. } = self.contender.clone();
+        let mut releasing = self.releasing.subscribe();
         let deleted = async move |member: MemberClient| {
             if member.wait_until_deleted(&key, token.get()).await.is_err() {
                 return Lost::Unavailable(Unavailable::Stopped);
@@ -83,6 +103,7 @@ impl Claim {
             tokio::select! {
                 biased;
                 lost = session_lost => lost,
+                _ = releasing.changed() => Lost::KeyDeleted,
                 lost = attachment.run(deleted) => {
                     lost.unwrap_or_else(|detached| Lost::Unavailable(detached.reason))
                 }
@@ -92,7 +113,11 @@ impl Claim {
 
     pub(super) async fn release(mut self, operation: Operation) -> Result<(), Error> {
         let key = self.contender.key.clone();
-        let delete = async move |member: MemberClient| member.unlock(key).await;
+        self.releasing.send_replace(());
+        let delete = async move |member: MemberClient| {
+            let member = member.with_durability(Durability::Quorum);
+            member.unlock(key).await
+        };
         self.session.call(operation, delete).await?;
         self.is_released = true;
         Ok(())
@@ -101,26 +126,33 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if self.is_released {
+        self.releasing.send_replace(());
+        if self.is_released && !self.contender.can_reappear(false) {
             return;
         }
-        let delete = Command::DeleteRange(DeleteRange::key(self.contender.key.clone()));
-        let session_lost = self.session.lost();
+        let (contender, session_lost) = (self.contender.clone(), self.session.lost());
+        let delete = Command::DeleteRange(DeleteRange::key(contender.key.clone()));
         // Once the session is lost or the member is gone, the key ends with the lease.
         let _ = self.session.attachment().spawn(|member| {
-            // Proposed before the drop returns, so that the application's next call follows it.
-            let mut attempt = member.propose_as_system(delete.clone());
-            let retry = async move {
-                while attempt.await.is_err() {
-                    sleep(RETRY_BACKOFF).await;
-                    attempt = member.propose_as_system(delete.clone());
+            let first = propose_until_applied(member.clone(), delete.clone());
+            let clean_up = async move {
+                let was_found =
+                    matches!(first.await, Some(Response::DeleteRange(it)) if it.deleted > 0);
+                if !contender.can_reappear(was_found) {
+                    return;
+                }
+                loop {
+                    sleep(ORPHAN_CHECK_INTERVAL).await;
+                    if matches!(member.has_key(&contender.key), Ok(true)) {
+                        propose_until_applied(member.clone(), delete.clone()).await;
+                    }
                 }
             };
             async move {
                 tokio::select! {
                     biased;
                     _ = session_lost => {}
-                    () = retry => {}
+                    () = clean_up => {}
                 }
             }
         });
@@ -191,6 +223,8 @@ impl Session {
 
     /// Takes the lock `name` if nobody holds it or waits for it.
     ///
+    /// It does not wait for the holder, but it does wait for a quorum, until the session is lost.
+    ///
     /// # Errors
     /// Same as [`Session::lock`].
     ///
@@ -207,10 +241,12 @@ impl Session {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<LockGuard>, Error> {
         let operation = Operation::Read("lock");
         let claim = Claim::new(self, bytes(name), Bytes::new());
-        match claim.contend(operation, Patience::GiveUp).await? {
-            Some(token) => Ok(Some(LockGuard { claim, token })),
-            None => claim.release(operation).await.map(|()| None),
+        if let Some(token) = claim.contend(operation, Patience::GiveUp).await? {
+            return Ok(Some(LockGuard { claim, token }));
         }
+        // If this fails, the key is deleted in the background.
+        let _ = claim.release(operation).await;
+        Ok(None)
     }
 }
 
@@ -262,7 +298,8 @@ impl LockGuard {
     }
 
     /// Resolves when the [session is lost](Session::lost), or this member sees that the key was
-    /// deleted or the lease revoked. Cancel safe.
+    /// deleted or the lease revoked. If the guard is unlocked or dropped, it resolves with
+    /// [`Lost::KeyDeleted`] before the lock can pass to another. Cancel safe.
     ///
     /// # Examples
     /// ```
@@ -287,8 +324,12 @@ impl LockGuard {
 
     /// Releases the lock and waits until that is committed. Succeeds also if the key is gone.
     ///
+    /// It waits only for a quorum, whatever the client's [`Durability`], so that a lost remote site
+    /// does not block the other contenders.
+    ///
     /// # Errors
-    /// Fails if the cluster is unavailable. The release then continues in the background.
+    /// Fails if the cluster is unavailable. The release then continues in the background. Fails
+    /// with [`ErrorKind::Lost`] if this member has stopped serving since the lock was taken.
     pub async fn unlock(self) -> Result<(), Error> {
         self.claim.release(Operation::Write("unlock")).await
     }

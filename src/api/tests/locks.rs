@@ -145,3 +145,43 @@ async fn slow_renewal_is_not_abandoned_for_the_next_attempt() {
     let (_, answered) = within(crate::api::session::hedge(delay, LONG_TTL, attempt)).await;
     assert_eq!(answered, 0);
 }
+
+#[tokio::test]
+async fn key_that_appears_after_a_canceled_lock_is_deleted() {
+    let rig = Rig::start().await;
+    let client = &rig.client;
+    let session = client.session(LONG_TTL).await.unwrap();
+    let in_flight = loop {
+        let mut lock = Box::pin(session.lock("l"));
+        if poll_once(lock.as_mut()).await.is_pending() {
+            break lock;
+        }
+    };
+    // Move the effect of the unanswered write behind the cleanup, as a slow link would.
+    client.set("barrier", "").await.unwrap();
+    let key = client.list("l/").await.unwrap().kvs()[0].key.clone();
+    assert!(client.delete(&key).await.unwrap());
+    drop(in_flight);
+    client.set("barrier", "").await.unwrap();
+    client.put(Put::new(&key, "").lease(session.lease())).await.unwrap();
+    until(async || count(client, "l/").await == 0).await;
+    assert!(!session.is_lost());
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn loss_is_reported_before_the_release_is_applied() {
+    let rig = Rig::start().await;
+    let session = rig.client.session(LONG_TTL).await.unwrap();
+    let lock = session.lock("dropped").await.unwrap();
+    let lost = lock.lost();
+    drop(lock);
+    assert_eq!(poll_once(pin!(lost)).await, Poll::Ready(Lost::KeyDeleted));
+
+    let lock = session.lock("unlocked").await.unwrap();
+    let lost = lock.lost();
+    let mut unlock = Box::pin(lock.unlock());
+    let _ = poll_once(unlock.as_mut()).await;
+    assert_eq!(poll_once(pin!(lost)).await, Poll::Ready(Lost::KeyDeleted));
+    rig.stop().await;
+}

@@ -1,8 +1,9 @@
 //! Contenders with a key of their own, for the guards of the public API.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tripod_storage::{LeaseId, Revision, command::Range};
 
 use super::{
@@ -21,6 +22,15 @@ pub(crate) struct Contender {
     pub(crate) key: Bytes,
     pub(crate) lease: LeaseId,
     value: Bytes,
+    enqueues: Arc<Mutex<Enqueues>>,
+}
+
+/// What is known about the writes that create a contender's key.
+#[derive(Debug, Default)]
+struct Enqueues {
+    /// Those in flight, canceled or with an unknown outcome. They can be applied at any later time.
+    unanswered: u64,
+    has_succeeded: bool,
 }
 
 /// What a contender does if another is ahead of it.
@@ -35,7 +45,15 @@ impl Contender {
     pub(crate) fn new(name: Bytes, lease: LeaseId, number: u64, value: Bytes) -> Self {
         let key =
             [&queue_key(&queue_prefix(&name), lease), format!("-{number}").as_bytes()].concat();
-        Self { name, key: key.into(), lease, value }
+        Self { name, key: key.into(), lease, value, enqueues: Arc::default() }
+    }
+
+    /// Returns whether the key can still be created after its first deletion, which found it if
+    /// `was_found`.
+    pub(crate) fn can_reappear(&self, was_found: bool) -> bool {
+        let enqueues = self.enqueues.lock();
+        // If no write is known to have created the key, an unanswered one has.
+        enqueues.unanswered > u64::from(was_found && !enqueues.has_succeeded)
     }
 }
 
@@ -50,8 +68,15 @@ impl Client {
         patience: Patience,
     ) -> Result<Option<Revision>, Error> {
         let requested = self.queue_durability()?;
-        let Contender { name, key, lease, value } = contender.clone();
-        let enqueued = self.enqueue_key(queue_prefix(&name), key, lease, value).await?;
+        let Contender { name, key, lease, value, enqueues } = contender.clone();
+        enqueues.lock().unanswered += 1;
+        let enqueued = self.enqueue_key(queue_prefix(&name), key, lease, value).await;
+        if !matches!(enqueued, Err(Error::Timeout | Error::LeaderLost | Error::Stopped)) {
+            let mut enqueues = enqueues.lock();
+            enqueues.unanswered -= 1;
+            enqueues.has_succeeded |= enqueued.is_ok();
+        }
+        let enqueued = enqueued?;
         let entry = enqueued.entry;
         if enqueued.first.is_some_and(|first| first.key != entry.key) {
             if patience == Patience::GiveUp {
@@ -64,6 +89,11 @@ impl Client {
         }
         self.confirm_applied(requested).await?;
         Ok(Some(entry.create_revision))
+    }
+
+    /// Returns whether `key` exists in this member's state.
+    pub(crate) fn has_key(&self, key: &Bytes) -> Result<bool, Error> {
+        Ok(!self.read_unpaged(&Range::key(key.clone()))?.kvs.is_empty())
     }
 
     /// Returns whether `key` exists in this member's state with this create revision.
