@@ -138,10 +138,11 @@ impl LeaderGuard {
 
 /// A stream of the leaders of an election, from [`Client::observe`].
 ///
-/// It yields the current leader's key and value, and then each new leader and proclaimed value. The
-/// key's `create_revision` is the leader's fencing token. It yields nothing while there is no
-/// leader, and repeats the current one after this member has restarted. It ends with an error when
-/// the member has stopped for good.
+/// It yields the current leader's key and value, and then follows new leaders and proclaimed
+/// values. A short-lived leader can be skipped. The key's `create_revision` is the leader's fencing
+/// token. It yields nothing while there is no leader, and repeats the current one after this member
+/// has restarted or while it has no room for another watcher. It ends with an error when the member
+/// has stopped for good.
 ///
 /// # Examples
 /// ```

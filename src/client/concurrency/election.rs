@@ -140,7 +140,8 @@ pub struct ElectionObserver {
 impl ElectionObserver {
     /// Returns the current leader on the first call, and then waits for new values and new leaders.
     ///
-    /// Every proclaimed value is delivered. Nothing is reported while there is no leader.
+    /// A leader that is gone by the time it is looked up is skipped. Nothing is reported while
+    /// there is no leader. The call after an error may repeat the current leader.
     ///
     /// # Errors
     /// Fails if the cluster is unavailable.
@@ -156,7 +157,11 @@ impl ElectionObserver {
                     continue;
                 }
                 Err(WatchError::Stopped) => return Err(Error::Stopped),
-                Err(WatchError::Rejected(_)) => return Err(Error::TooManyRequests),
+                Err(WatchError::Rejected(_)) => {
+                    // A rejected watch yields nothing more, so the next call has to start over.
+                    self.leader_watch = None;
+                    return Err(Error::TooManyRequests);
+                }
             };
             let current_header = self.client.current_header();
             let mut changes = Vec::new();
