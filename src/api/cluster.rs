@@ -3,7 +3,7 @@
 use futures::{StreamExt as _, stream};
 
 use super::{
-    Client, Error, MemberId,
+    Client, Error, ErrorKind, MemberId, Retry,
     connection::MemberClient,
     error::Operation::{Read, Write},
     stream::{Boxed, public_stream, resubscribe},
@@ -202,11 +202,20 @@ impl Client {
     /// Transfers the Raft leadership from this member to the voter `target`.
     ///
     /// # Errors
-    /// Fails with [`NotLeader`](super::ErrorKind::NotLeader) on a follower, for a target that is
-    /// not a responding voter, and if the transfer times out.
+    /// Fails with [`ErrorKind::NotLeader`] and [`Retry::Never`] on a follower or learner; call it on
+    /// the leader instead. Fails with [`ErrorKind::FailedPrecondition`] if `target` is a learner or
+    /// unknown, and with [`ErrorKind::Timeout`] if the transfer does not complete.
     pub async fn move_leader(&self, target: MemberId) -> Result<(), Error> {
+        let operation = Write("move leader");
         let call = async move |member: MemberClient| member.move_leader(target.get()).await;
-        self.call(Write("move leader"), call).await
+        // Other calls are forwarded to the leader, so for them the same error is temporary.
+        self.call(operation, call).await.map_err(|error| match error.kind() {
+            ErrorKind::NotLeader => {
+                let cause = "this member is not the leader; make the call on the leader";
+                operation.error(ErrorKind::NotLeader, Retry::Never, &cause)
+            }
+            _ => error,
+        })
     }
 
     /// Follows whether this member is the Raft leader. See [`Leadership`] for an example.

@@ -78,7 +78,8 @@ pub enum ErrorKind {
     /// Too many requests are pending.
     Overloaded,
     /// This member is a learner, which serves only status, snapshots, watches and serializable
-    /// reads.
+    /// reads. The error is [`Retry::Safe`], but lasts until the member is promoted, so limit the
+    /// retries.
     Learner,
     /// The call must be made on the leader.
     NotLeader,

@@ -40,6 +40,8 @@ async fn lock_is_held_through_the_failure_of_the_leader() {
     let (mut rigs, _ports) = start_cluster("http", |_| {}).await;
     let leader = rigs.pop().unwrap();
     let (client, ttl) = (&rigs[0].client, Duration::from_secs(10));
+    let moved = client.move_leader(client.status().unwrap().member_id).await;
+    assert_eq!(outcome(moved), (ErrorKind::NotLeader, Retry::Never));
     let lock = client.session(ttl).await.unwrap().lock("l").await.unwrap();
     let locked_at = Instant::now();
     let waiter = rigs[1].client.session(ttl).await.unwrap();
