@@ -18,8 +18,13 @@ use crate::{client, durability::Durability};
 /// [`ErrorKind::Unavailable`](super::ErrorKind::Unavailable) meanwhile. Keys and values are
 /// anything that is `AsRef<[u8]>`, such as `&str`, `String`, `&[u8]` and `Bytes`.
 ///
-/// A call that needs a quorum fails after the request timeout if there is none. Dropping the future
-/// of a write does not undo it. [`Error::retry`] says whether a failed call can be repeated.
+/// It does not survive [`Tripod::shutdown`](crate::Tripod::shutdown): its calls then fail for good,
+/// even if a member is started on the same data directory. Get a client from the new member.
+///
+/// A call that needs a quorum fails after the request timeout if there is none. That is 5 s plus
+/// twice [`Config::election_timeout_ms`](crate::Config::election_timeout_ms), so 7 s by default.
+/// Dropping the future of a write does not undo it. [`Error::retry`] says whether a failed call can
+/// be repeated.
 ///
 /// # Examples
 /// ```

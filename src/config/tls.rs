@@ -13,6 +13,16 @@ use crate::net::tls::Files;
 /// Everything is in PEM format, and is checked when the member starts. Files are reloaded when they
 /// change. A key from memory is never written to disk or shown in debug output.
 ///
+/// # Certificate requirements
+/// - The subject alternative names (SANs) must cover the host of each URL that others dial: an IP
+///   SAN for an address, and a DNS SAN for a name.
+/// - If a certificate lists extended key usages, a port needs `serverAuth` and a client needs
+///   `clientAuth`. With mutual TLS a peer certificate needs both, because a member also dials with
+///   it.
+/// - With mutual TLS, the certificate of a connecting peer must be valid for the host of a member's
+///   peer URL, or for an address that the host resolves to. The peer's source address is also
+///   checked against the SANs, so include the address that others see behind NAT or a proxy.
+///
 /// # Examples
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
