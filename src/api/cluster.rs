@@ -202,8 +202,8 @@ impl Client {
     /// Transfers the Raft leadership from this member to the voter `target`.
     ///
     /// # Errors
-    /// Fails with [`ErrorKind::NotLeader`] and [`Retry::Never`] on a follower or learner; call it on
-    /// the leader instead. Fails with [`ErrorKind::FailedPrecondition`] if `target` is a learner or
+    /// Fails with [`ErrorKind::NotLeader`] and [`Retry::Never`] on a follower or learner; call it
+    /// on the leader. Fails with [`ErrorKind::FailedPrecondition`] if `target` is a learner or
     /// unknown, and with [`ErrorKind::Timeout`] if the transfer does not complete.
     pub async fn move_leader(&self, target: MemberId) -> Result<(), Error> {
         let operation = Write("move leader");
