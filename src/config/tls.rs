@@ -19,9 +19,8 @@ use crate::net::tls::Files;
 /// - If a certificate lists extended key usages, a port needs `serverAuth` and a client needs
 ///   `clientAuth`. With mutual TLS a peer certificate needs both, because a member also dials with
 ///   it.
-/// - With mutual TLS, the certificate of a connecting peer must be valid for the host of a member's
-///   peer URL, or for an address that the host resolves to. The peer's source address is also
-///   checked against the SANs, so include the address that others see behind NAT or a proxy.
+/// - With mutual TLS, a connecting peer is checked against its SANs: they must cover the host of
+///   one of that member's peer URLs, or an address that the host resolves to.
 ///
 /// # Examples
 /// ```
@@ -138,7 +137,7 @@ pub struct TlsFiles {
     pub allowed_cn: Vec<String>,
     /// A client certificate must match one of these host names. Empty allows any.
     pub allowed_hostname: Vec<String>,
-    /// Do not check a client certificate's SANs against the remote address.
+    /// Do not check a peer certificate's SANs against the hosts of that member's peer URLs.
     pub skip_client_san_verification: bool,
     /// The content of those paths above that [`Tls`] has taken from memory.
     #[serde(skip)]
