@@ -18,12 +18,10 @@ mod dev;
 mod dns;
 mod encryption;
 mod flags;
-mod kubeconfig;
+mod kubernetes;
 mod logging;
-mod node;
 mod output;
 mod remote;
-mod rotate;
 mod serve;
 mod signals;
 mod systemd;
@@ -33,6 +31,7 @@ mod version;
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use kubernetes::{kubeconfig, node, rotate};
 
 /// The command failed.
 const EXIT_FAILURE: u8 = 1;

@@ -15,7 +15,7 @@ use tripod::centers::planning::{
 };
 use tripod_agent::{Client, ClientConfig};
 
-use crate::node::AgentTls;
+use crate::kubernetes::node::AgentTls;
 
 /// Returns the path of the deployment's admin kubeconfig.
 pub(super) fn kubeconfig_path(dir: &Path) -> PathBuf {

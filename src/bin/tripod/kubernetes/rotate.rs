@@ -21,7 +21,8 @@ use tripod_control_plane::{
     registry::credentials::RotationStatus,
 };
 
-use super::{EXIT_FAILURE, node::AgentTls};
+use super::node::AgentTls;
+use crate::EXIT_FAILURE;
 
 const PATH: &str = "/tripod.io/credentials";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -84,7 +85,7 @@ pub(crate) struct StepArgs {
 
 /// Runs a subcommand.
 pub(crate) fn run(command: RotateCommand) -> ExitCode {
-    match super::runtime().and_then(|runtime| runtime.block_on(Box::pin(execute(command)))) {
+    match crate::runtime().and_then(|runtime| runtime.block_on(Box::pin(execute(command)))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");

@@ -2,7 +2,7 @@
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
-use super::EXIT_FAILURE;
+use crate::EXIT_FAILURE;
 
 /// Arguments of `kubeconfig`.
 #[derive(Clone, Debug, clap::Args)]

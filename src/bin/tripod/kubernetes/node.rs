@@ -15,7 +15,7 @@ use tripod_agent::{
 };
 use tripod_control_plane::ca;
 
-use super::{EXIT_FAILURE, logging, signals::StopSignals};
+use crate::{EXIT_FAILURE, logging, signals::StopSignals};
 
 /// Number of worker threads. Two, because one may block on disk I/O.
 const WORKER_THREADS: usize = 2;

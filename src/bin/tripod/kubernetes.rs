@@ -1,0 +1,5 @@
+//! The commands that need the Kubernetes crates.
+
+pub(crate) mod kubeconfig;
+pub(crate) mod node;
+pub(crate) mod rotate;
