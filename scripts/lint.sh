@@ -10,4 +10,11 @@ step cargo fmt --all --check
 step cargo clippy --locked --workspace --all-targets -- "${warnings[@]}"
 # --all-targets omits the test tiers that have `test = false`.
 step cargo clippy --locked --workspace --test '*' --bench '*' -- "${warnings[@]}"
+store_only=(--locked --package tripod --no-default-features --features cli)
+step cargo clippy "${store_only[@]}" -- "${warnings[@]}"
+crates=$(cargo tree "${store_only[@]}" --edges normal,build --prefix none)
+if grep -E '^(tripod-(agent|control-plane|kube-api)|k8s-openapi|kube[a-z-]*|cel) ' <<<"$crates"; then
+  echo "lint: the binary without Kubernetes depends on the crates above" >&2
+  exit 1
+fi
 RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --no-deps --quiet

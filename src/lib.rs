@@ -48,7 +48,10 @@
 //! | `dns-discovery` | cluster bootstrap from DNS SRV records |
 //! | `grpc-client` | tonic clients for remote etcd-compatible servers (`proto`) |
 //! | `s3` | scheduled backups to S3-compatible storage |
-//! | `cli` (default) | all of the above, and the `tripod` binary |
+//! | `cli` | the `tripod` binary, and all of the above except `kubernetes` |
+//! | `agent` | `kubernetes`, and the binary's Kubernetes commands, such as the node agent |
+//!
+//! The default is all of them.
 
 mod api;
 pub mod config;

@@ -9,6 +9,7 @@ mod divergence;
 mod encryption_keys;
 mod expiry;
 mod failback;
+#[cfg(feature = "agent")]
 mod fence;
 mod health;
 mod kubernetes;
@@ -30,6 +31,8 @@ use tripod::centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Pl
 use self::lab::{control, drill, local_cluster};
 pub(crate) use self::render::INCOMPLETE_FILE;
 use super::{EXIT_FAILURE, output, runtime};
+#[cfg(not(feature = "agent"))]
+use crate::kubernetes::fence;
 
 /// Default deployment directory for `up`, `status` and `drill`.
 pub(crate) const DEFAULT_DIR: &str = "tripod-centers";
@@ -192,6 +195,9 @@ fn render(
     lifetime: Option<Lifetime>,
 ) -> anyhow::Result<()> {
     let (mut manifest, text) = Manifest::read_with_text(file)?;
+    if manifest.kubernetes {
+        crate::kubernetes::require("a manifest with 'kubernetes: true'")?;
+    }
     manifest.certificate_lifetime = lifetime.unwrap_or(manifest.certificate_lifetime);
     render::write(&manifest, &text, out, joining)?;
     output::print_line(&render::instructions(&manifest, out));

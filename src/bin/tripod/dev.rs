@@ -17,10 +17,10 @@ use anyhow::{Context as _, bail};
 use certificates::Certificates;
 use tripod::{
     config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator},
-    server::{Member, kubeconfig_path},
+    server::Member,
 };
 
-use super::{EXIT_FAILURE, EXIT_USAGE, logging, runtime, signals::StopSignals};
+use super::{EXIT_FAILURE, EXIT_USAGE, kubernetes, logging, runtime, signals::StopSignals};
 
 /// Cluster size.
 const MEMBERS: u16 = 3;
@@ -36,6 +36,8 @@ const BASE_PORT_MAX: u16 = u16::MAX - PORT_OFFSETS[2] - 1;
 const SUGGESTED_BASE_PORTS: [u16; 2] = [2479, 2579];
 /// Kubernetes API ports for [`DEFAULT_BASE_PORT`]. They shift with the base port.
 const KUBERNETES_PORTS: [u16; MEMBERS as usize] = [6443, 16_443, 21_443];
+/// Whether this build has the Kubernetes commands. Without them, only the store runs.
+const HAS_KUBERNETES: bool = cfg!(feature = "agent");
 /// Name of the admin kubeconfig link in the data directory.
 const KUBECONFIG: &str = "kubeconfig";
 /// Records the base port the cluster was created with, since its peer URLs depend on it.
@@ -121,17 +123,16 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         () = hint => return Ok(()),
         _ = signals.wait() => return Ok(()),
     };
-    let serves_kubernetes = running.iter().any(|member| member.kubernetes_addr().is_some());
+    let served = running.iter().zip(1..).find_map(|(member, n)| {
+        kubernetes::served_kubeconfig(member, &args.data_dir.join(format!("tripod{n}")))
+    });
     let kubeconfig = args.data_dir.join(KUBECONFIG);
-    if serves_kubernetes {
-        let first =
-            running.iter().position(|member| member.kubernetes_addr().is_some()).unwrap_or(0);
-        let target = kubeconfig_path(&args.data_dir.join(format!("tripod{}", first + 1)));
-        let target = target.strip_prefix(&args.data_dir).unwrap_or(&target);
+    if let Some(target) = &served {
+        let target = target.strip_prefix(&args.data_dir).unwrap_or(target);
         ensure_symlink(&kubeconfig, target)
             .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
     }
-    print(&banner(args, serves_kubernetes.then_some(&kubeconfig)));
+    print(&banner(args, served.map(|_| kubeconfig.as_path())));
     let failures = running.iter().map(|member| Box::pin(member.failed()));
     let failure = tokio::select! {
         _ = signals.wait() => None,
@@ -238,6 +239,9 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 },
                 ..Config::default()
             };
+            if !HAS_KUBERNETES {
+                config.orchestrator = Orchestrator::default();
+            }
             config.complete();
             config.validate()?;
             Ok(config)
@@ -259,6 +263,7 @@ fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
              kubectl create deployment web --image=nginx --replicas=3\n\n",
             std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display()
         ),
+        None if !HAS_KUBERNETES => String::new(),
         None => "The Kubernetes API is disabled because its ports are in use; see the log.\n\n"
             .to_owned(),
     };
@@ -289,7 +294,8 @@ mod tests {
         );
         let kubernetes: Vec<&str> =
             configs.iter().map(|config| config.orchestrator.listen.as_str()).collect();
-        assert_eq!(kubernetes, ["127.0.0.1:6443", "127.0.0.1:16443", "127.0.0.1:21443"]);
+        let addresses = ["127.0.0.1:6443", "127.0.0.1:16443", "127.0.0.1:21443"];
+        assert_eq!(kubernetes, if HAS_KUBERNETES { addresses } else { [""; 3] });
         for config in &configs {
             config.validate_bootstrap().unwrap();
             assert_eq!(config.initial_cluster, configs[0].initial_cluster);

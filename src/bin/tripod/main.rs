@@ -18,6 +18,7 @@ mod dev;
 mod dns;
 mod encryption;
 mod flags;
+#[cfg(feature = "agent")]
 mod kubernetes;
 mod logging;
 mod output;
@@ -27,11 +28,14 @@ mod signals;
 mod systemd;
 mod undo;
 mod version;
+#[cfg(not(feature = "agent"))]
+mod without_kubernetes;
 
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use kubernetes::{kubeconfig, node, rotate};
+#[cfg(not(feature = "agent"))]
+use without_kubernetes as kubernetes;
 
 /// The command failed.
 const EXIT_FAILURE: u8 = 1;
@@ -60,16 +64,8 @@ enum Command {
     },
     /// Run a three-member development cluster in one process
     Dev(dev::DevArgs),
-    /// Run the node agent, which runs pods on this machine with containerd (requires root)
-    Node(node::NodeArgs),
-    /// Serve cluster DNS after the node agent that started this process has exited
-    #[command(name = tripod_agent::DNS_STANDBY_COMMAND, hide = true)]
-    DnsStandby,
-    /// Print a member's admin kubeconfig
-    Kubeconfig(kubeconfig::KubeconfigArgs),
-    /// Rotate the Kubernetes CAs or the service account token key without downtime
-    #[command(subcommand)]
-    Rotate(rotate::RotateCommand),
+    #[command(flatten)]
+    Kubernetes(kubernetes::Command),
     Bench(bench::BenchArgs),
     /// Plan, deploy and test clusters that span multiple data centers
     #[command(subcommand)]
@@ -159,10 +155,7 @@ fn run(args: &[OsString]) -> ExitCode {
     match cli.command {
         None => dev::run(cli.dev),
         Some(Command::Dev(args)) => dev::run(args),
-        Some(Command::Node(args)) => node::run(args),
-        Some(Command::DnsStandby) => node::run_dns_standby(),
-        Some(Command::Kubeconfig(args)) => kubeconfig::run(&args),
-        Some(Command::Rotate(command)) => rotate::run(command),
+        Some(Command::Kubernetes(command)) => kubernetes::run(command),
         Some(Command::Bench(args)) => match bench::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {

@@ -19,7 +19,6 @@ use tripod::{
         kubernetes::{self, Planner},
     },
 };
-use tripod_control_plane::registry::allocation_keys;
 use tripod_storage::{LeaseId, Revision};
 
 use self::{
@@ -240,7 +239,7 @@ impl Context {
             let is_selected = self.is_selected(&versions.key);
             planner.observe(versions, is_selected)?;
         }
-        Ok(Plan::Objects(planner.plan(options, allocation_keys)?.into_iter()))
+        Ok(Plan::Objects(planner.plan(options, crate::kubernetes::allocation_keys()?)?.into_iter()))
     }
 }
 

@@ -4,7 +4,6 @@ use std::{
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use anyhow::Context as _;
@@ -13,9 +12,8 @@ use tripod::centers::planning::{
     deploy,
     manifest::{CLIENT_DIR, Manifest, Member},
 };
-use tripod_agent::{Client, ClientConfig};
 
-use crate::kubernetes::node::AgentTls;
+use crate::kubernetes::{Client, connect};
 
 /// Returns the path of the deployment's admin kubeconfig.
 pub(super) fn kubeconfig_path(dir: &Path) -> PathBuf {
@@ -45,13 +43,9 @@ pub(super) fn client<'a>(
     dir: &Path,
     members: impl Iterator<Item = &'a Member>,
 ) -> anyhow::Result<Client> {
-    let config = ClientConfig::from_kubeconfig(
-        &kubeconfig_path(dir),
-        &dir.join(CLIENT_DIR).join("kubernetes"),
-    )?;
     let server = |member: &Member| SocketAddr::new(member.address, deploy::KUBERNETES_PORT);
     let servers = members.map(|member| server(member).to_string()).collect();
-    Ok(Client::new(Arc::new(AgentTls), ClientConfig { servers, ..config }))
+    connect(&kubeconfig_path(dir), &dir.join(CLIENT_DIR).join("kubernetes"), servers)
 }
 
 /// Returns the elements of a JSON array, or none if `value` is not an array.

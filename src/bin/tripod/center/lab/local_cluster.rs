@@ -75,6 +75,7 @@ pub(in crate::center) async fn run(
         "--image-archive needs nodes; set 'kubernetes: true' in the manifest"
     );
     if manifest.kubernetes {
+        crate::kubernetes::require("a manifest with 'kubernetes: true'")?;
         local_node::check_prerequisites()?;
     }
     let images: Vec<PathBuf> =

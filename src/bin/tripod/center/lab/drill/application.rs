@@ -20,9 +20,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout, timeout_at};
 use tripod::centers::planning::manifest::{Center, Manifest, Member};
-use tripod_agent::Client;
 
-use crate::center::{kubernetes, lab::wan};
+use crate::{
+    center::{kubernetes, lab::wan},
+    kubernetes::{ApiError, Client},
+};
 
 /// When Services stop using the pods of a lost center, in milliseconds after the fault, not
 /// counting an election. Peer probes fail after 2 to 5 s, the leader must see that for 10 s in
@@ -173,7 +175,7 @@ impl Application {
     }
 }
 
-async fn set_counter(client: &Client, counter: u64) -> Result<Value, tripod_agent::ApiError> {
+async fn set_counter(client: &Client, counter: u64) -> Result<Value, ApiError> {
     let patch = json!({ "data": { "counter": counter.to_string() } });
     client.merge_patch(&format!("{CONFIG_MAPS}/{COUNTER}"), &patch).await
 }
@@ -181,7 +183,7 @@ async fn set_counter(client: &Client, counter: u64) -> Result<Value, tripod_agen
 /// Repeats an API request while its errors are transient, for up to [`API_TIMEOUT`].
 async fn retry<F>(request: impl Fn() -> F) -> anyhow::Result<Value>
 where
-    F: Future<Output = Result<Value, tripod_agent::ApiError>>,
+    F: Future<Output = Result<Value, ApiError>>,
 {
     let attempts = async {
         loop {
