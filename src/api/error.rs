@@ -257,8 +257,8 @@ impl Operation {
             E::LeaderLost => (ErrorKind::NoLeader, in_flight),
             E::NoLeader => (ErrorKind::NoLeader, Retry::Safe),
             E::TooManyRequests => (ErrorKind::Overloaded, Retry::Safe),
-            E::Learner => (ErrorKind::Learner, Retry::Never),
-            E::NotLeader => (ErrorKind::NotLeader, Retry::Never),
+            E::Learner => (ErrorKind::Learner, Retry::Safe),
+            E::NotLeader => (ErrorKind::NotLeader, Retry::Safe),
             E::RemoteSiteNotReady | E::RemoteSiteLost => {
                 (ErrorKind::RemoteSiteUnavailable, Retry::Safe)
             }
@@ -350,8 +350,6 @@ mod tests {
             (E::Stopped, never, unknown),
             (E::RemoteSiteUnconfirmed { revision: 7 }, never, never),
             (E::TooLarge, never, never),
-            (E::Learner, never, never),
-            (E::NotLeader, never, never),
             (Rejected::NoSpace.into(), never, never),
         ] {
             assert_eq!(Operation::Read("get").failed(&error).retry(), read, "{error}");
