@@ -47,7 +47,7 @@ impl AccessPolicy {
     ///
     /// # Errors
     /// Returns [`Error::ReservedAdmin`].
-    pub(super) fn check_admin(self, caller: &Caller) -> Result<(), Error> {
+    pub(crate) fn check_admin(self, caller: &Caller) -> Result<(), Error> {
         if self == (Self::ReservedKeys { allows_admin: false })
             && !reserved::is_authenticated(caller)
         {

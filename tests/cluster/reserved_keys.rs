@@ -124,6 +124,7 @@ async fn anonymous_client_cannot_add_a_user_or_a_member() -> Result<()> {
             ),
             ("/v3/cluster/member/update", json!({ "ID": 1, "peerURLs": ["http://127.0.0.1:1"] })),
             ("/v3/cluster/member/remove", json!({ "ID": 1 })),
+            ("/v2/members", json!({ "peerURLs": ["http://127.0.0.1:1"] })),
         ] {
             let response = http.post(path, &body)?;
             let text = response.text();

@@ -2,6 +2,7 @@
 
 use hyper::{Method, Response, StatusCode, header};
 use serde::Deserialize;
+use tripod_storage::auth::Caller;
 
 use super::{Head, V2, response};
 use crate::{
@@ -36,6 +37,12 @@ impl V2 {
         rest: Option<&[u8]>,
         mut body: HttpBody,
     ) -> Response<HttpBody> {
+        // This API identifies nobody, and its client acts as the system.
+        if head.method != Method::GET
+            && let Err(denied) = self.client.policy().check_admin(&Caller::Anonymous)
+        {
+            return response::message(StatusCode::FORBIDDEN, &denied.to_string());
+        }
         let name = String::from_utf8_lossy(rest.unwrap_or_default()).into_owned();
         match *head.method {
             Method::GET => match name.as_str() {
