@@ -10,7 +10,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{log::stopped::LogPosition, types::NodeId};
+use crate::types::{LogPosition, NodeId};
 
 /// Called once, with the cause, when the member must stop serving immediately. May be called on any
 /// thread and must not block. It should shut the member down.

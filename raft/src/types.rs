@@ -61,6 +61,23 @@ pub(crate) type Membership = openraft::Membership<NodeId, Peer>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
+/// The term and index of a log entry. Ordered as in Raft's election restriction (section 5.4.1).
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct LogPosition {
+    /// The term of the leader that created the entry.
+    pub term: u64,
+    /// The log index.
+    pub index: u64,
+}
+
+impl From<LogId> for LogPosition {
+    fn from(log_id: LogId) -> Self {
+        Self { term: log_id.leader_id.term, index: log_id.index }
+    }
+}
+
 /// Returns the log ID for `term` and `index`.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)

@@ -17,15 +17,15 @@ const CRATES: [&str; 6] = [
 ];
 
 /// Returns the module of each `crate::` path, including those in brace groups.
-fn referenced_modules(text: &str) -> BTreeSet<String> {
-    text.split("crate::").skip(1).flat_map(modules_in).collect()
+fn referenced_modules(text: &str, groups: &[&str]) -> BTreeSet<String> {
+    text.split("crate::").skip(1).flat_map(|path| modules_in(path, groups)).collect()
 }
 
-/// Returns the modules of the use tree at the start of `text`. Each child of `net` is a module.
-fn modules_in(text: &str) -> Vec<String> {
+/// Returns the modules of the use tree at the start of `text`. Each child of a group is a module.
+fn modules_in(text: &str, groups: &[&str]) -> Vec<String> {
     let text = text.trim_start();
-    if let Some(rest) = text.strip_prefix("net::") {
-        return modules_in(rest).iter().map(|child| format!("net::{child}")).collect();
+    if let Some((group, rest)) = text.split_once("::").filter(|(group, _)| groups.contains(group)) {
+        return modules_in(rest, &[]).iter().map(|child| format!("{group}::{child}")).collect();
     }
     if !text.starts_with('{') {
         return vec![first_segment(text)];
@@ -39,7 +39,7 @@ fn modules_in(text: &str) -> Vec<String> {
             _ => {}
         }
         if depth == 1 && delimiter != "}" {
-            modules.extend(modules_in(&text[index + 1..]));
+            modules.extend(modules_in(&text[index + 1..], groups));
         }
     }
     modules
@@ -72,16 +72,20 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
     for krate in CRATES {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
         let sources = if krate == "src/" { library_sources()? } else { sources(&[krate])? };
+        // Directories that only group modules.
+        let groups: &[&str] =
+            if krate == "raft/src/" { &["apply", "log", "peer", "request"] } else { &["net"] };
         for source in sources {
-            let module = modules_in(&source.path[krate.len()..].replace('/', "::")).remove(0);
+            let module =
+                modules_in(&source.path[krate.len()..].replace('/', "::"), groups).remove(0);
             let mut code = source.code_without_tests().collect::<Vec<_>>().join("\n");
             // In a module's root file, `super::` refers to sibling modules.
             if source.path == format!("{krate}{}.rs", module.replace("::", "/")) {
-                let parent = if module.starts_with("net::") { "crate::net::" } else { "crate::" };
-                code = code.replace("super::", parent);
+                let parent = module.rfind("::").map_or("", |end| &module[..end + 2]);
+                code = code.replace("super::", &format!("crate::{parent}"));
             }
             if module != "lib" && module != "main" {
-                uses.entry(module).or_default().extend(referenced_modules(&code));
+                uses.entry(module).or_default().extend(referenced_modules(&code, groups));
             }
         }
         let modules: BTreeSet<String> = uses.keys().cloned().collect();
@@ -101,9 +105,9 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
 fn detects_cycles_in_any_import_style() {
     let text = "use crate::{\n    a::{B, c::{D, E}},\n    f, Gone,\n};\nfn x() { crate::h::i() }";
     let modules: Vec<_> =
-        referenced_modules(text).into_iter().filter(|name| !name.is_empty()).collect();
+        referenced_modules(text, &[]).into_iter().filter(|name| !name.is_empty()).collect();
     assert_eq!(modules, ["Gone", "a", "f", "h"]);
-    let nested = referenced_modules("use crate::{a, net::{peer, tls::{B, C}}};");
+    let nested = referenced_modules("use crate::{a, net::{peer, tls::{B, C}}};", &["net"]);
     assert_eq!(Vec::from_iter(nested), ["a", "net::peer", "net::tls"]);
     let uses = |pairs: &[(&str, &str)]| {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();

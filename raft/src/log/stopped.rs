@@ -25,25 +25,8 @@ use crate::{
     apply::{applied::AppliedState, snapshot::SnapshotDir, state_machine::fence_by_term},
     fatal::Fatal,
     log::log_store::{DurableIndex, LogStore},
-    types::{Batch, Entry, LogId, Membership, NodeId, Payload, Peer, log_id},
+    types::{Batch, Entry, LogPosition, Membership, NodeId, Payload, Peer, log_id},
 };
-
-/// The term and index of a log entry. Ordered as in Raft's election restriction (section 5.4.1).
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct LogPosition {
-    /// The term of the leader that created the entry.
-    pub term: u64,
-    /// The log index.
-    pub index: u64,
-}
-
-impl From<LogId> for LogPosition {
-    fn from(log_id: LogId) -> Self {
-        Self { term: log_id.leader_id.term, index: log_id.index }
-    }
-}
 
 /// The contents of a stopped member's log, including the entries that it has not applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

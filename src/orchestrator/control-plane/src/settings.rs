@@ -5,6 +5,9 @@ use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, time::Duration};
 use ipnet::Ipv4Net;
 use tripod_kube_api::{load_balancer::Pool, time};
 
+/// The namespace of node Leases.
+pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
+
 /// A clock and a random number source, replaceable in tests.
 pub trait Environment: Debug + Send + Sync {
     /// Returns the time since the Unix epoch.

@@ -16,8 +16,7 @@ use crate::{
 
 /// Prefix of node user names, followed by the node name.
 pub(crate) const USER_PREFIX: &str = "system:node:";
-/// The namespace of node Leases.
-pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
+pub(crate) use crate::settings::LEASE_NAMESPACE;
 const CERTIFICATES: &str = "certificates.k8s.io";
 
 /// Returns the node name if `user` is a node agent.

@@ -4,7 +4,7 @@ use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use tripod_kube_api::{kinds::Resource, local_volume::NODE_LABEL};
 
-use crate::{authz::node::LEASE_NAMESPACE, object::Object, resources::events};
+use crate::{object::Object, resources::events, settings::LEASE_NAMESPACE};
 
 /// Writes count for one to two such periods, which is about as long as the store keeps history.
 const WRITE_PERIOD: Duration = Duration::from_secs(300);
