@@ -11,6 +11,7 @@
 //! upgrade from HTTP/1.1 (`h2c` requires prior knowledge).
 
 mod budget;
+mod call_poll;
 mod calls;
 mod core;
 mod driver;

@@ -10,9 +10,7 @@
 //!   service has consumed, and a whole plain HTTP request until its response starts;
 //! - a stream is refused unless the memory that it holds fits the frontend's stream budget.
 
-use std::{
-    collections::VecDeque, rc::Rc, sync::Arc, task::Context, task::Poll, task::Waker, time::Instant,
-};
+use std::{collections::VecDeque, rc::Rc, sync::Arc, task::Context, task::Waker, time::Instant};
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
@@ -24,6 +22,7 @@ use super::{
         service::{CallContext, MethodKind, Status, Websocket},
     },
     budget::Reservation,
+    call_poll::{CallPoll, finish_unary},
     core::{Backlog, Core, End, Event, OUTPUT_BYTES_HARD},
     frame::ErrorCode,
     grpc::{self, Deframer},
@@ -75,13 +74,6 @@ struct Slot {
     call_bytes: usize,
     /// Whether incoming data has already put the slot in the run queue.
     is_queued: bool,
-}
-
-/// The result of polling a call.
-pub(super) enum CallPoll {
-    Pending,
-    /// The call has finished and its stream is closed.
-    Finished,
 }
 
 /// All calls of a connection.
@@ -603,13 +595,4 @@ impl Drop for Calls {
     fn drop(&mut self) {
         self.environment.buffered.update(self.accounted, BufferedBytes::default());
     }
-}
-
-fn finish_unary(polled: Poll<Result<Bytes, Status>>, stream: u32, core: &mut Core) -> CallPoll {
-    match polled {
-        Poll::Pending => return CallPoll::Pending,
-        Poll::Ready(Ok(response)) => core.send_unary(stream, response),
-        Poll::Ready(Err(status)) => core.finish(stream, End::Trailers(Err(status))),
-    }
-    CallPoll::Finished
 }

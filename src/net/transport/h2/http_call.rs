@@ -22,7 +22,7 @@ use super::{
         service::{CallContext, HttpBody, LongRunning, STREAM_REQUESTS_MAX, Status},
         uri_escape,
     },
-    calls::CallPoll,
+    call_poll::CallPoll,
     core::{Core, End},
     frame::ErrorCode,
     head::RequestHead,

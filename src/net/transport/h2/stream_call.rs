@@ -17,7 +17,7 @@ use super::{
             CallContext, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, SharedMessageCounter, Status,
         },
     },
-    calls::CallPoll,
+    call_poll::CallPoll,
     core::{Core, End},
     grpc::Deframer,
     inbox::Inbox,
