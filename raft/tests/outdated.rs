@@ -48,7 +48,15 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
     cluster.start(absent);
     write(&cluster, absent, "kept", kept).await;
     cluster.start(survivor);
-    let failure = eventually("the member stops", || cluster.failure(survivor)).await;
+    let failure = eventually("one history is given up", || {
+        // If it wins an election first, the others are the ones that have diverged.
+        let has_diverged = |id| matches!(cluster.failure(id), Some(Failure::Diverged(_)));
+        let has_won = has_diverged(reverted) && has_diverged(absent);
+        cluster.failure(survivor).map(Some).or(has_won.then_some(None))
+    });
+    let Some(failure) = failure.await else {
+        return assert!(has(&cluster, survivor, "kept0").is_none());
+    };
     let Failure::Diverged(divergence) = failure else { panic!("{failure}") };
     assert_eq!(divergence.member_id, survivor);
     assert!(cluster.node(survivor).read_index().await.is_err());

@@ -28,6 +28,7 @@ use crate::{
         transport::Lane,
         wire::{self, CallReply, kind},
     },
+    request::route::Route,
     types::{LogId, NodeId, Payload, Vote},
 };
 
@@ -111,8 +112,13 @@ impl PeerServer {
             return true;
         };
         // Two leaders share a term. The one that this member follows is right while it is there.
-        let followed = local_vote.leader_id.voted_for;
-        if order.is_none() && (followed == self.node_id || !self.is_silent(followed)) {
+        let is_led = || {
+            let followed = self.shared.counters.peers.get(local_vote.leader_id.voted_for);
+            // Shorter than it takes to campaign, which this member could win with a longer log.
+            *self.routes.borrow() == Route::Local
+                || followed.leader_silence() < self.election_timeout / 2
+        };
+        if order.is_none() && is_led() {
             return false;
         }
         if log_ids.into_iter().flatten().any(|log_id| are_incompatible(log_id, committed)) {
