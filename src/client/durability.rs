@@ -98,7 +98,12 @@ impl Client {
         }
         let falls_back = self.site_policy.when_lost == WhenSiteLost::FallBack;
         if self.is_single_site() {
-            return if falls_back { Ok(Durability::Quorum) } else { Err(Error::NoRemoteSite) };
+            // Just after the first start, the members have not published their sites yet.
+            let members = self.node.status().members;
+            let is_starting = self.site_policy.expects_sites
+                && members.values().any(|member| member.peer.site.is_empty());
+            let error = if is_starting { Error::RemoteSiteNotReady } else { Error::NoRemoteSite };
+            return if falls_back { Ok(Durability::Quorum) } else { Err(error) };
         }
         let state = self.node.state().read();
         let is_ready = !state.remote_members().is_empty();
