@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "centers", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[expect(clippy::manual_non_exhaustive, reason = "`Unknown` is a value that requests can carry")]
 pub enum Durability {
     /// A majority of the voters.
     #[default]

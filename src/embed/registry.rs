@@ -277,7 +277,9 @@ impl Registry {
 /// The stream ends after an error with code 410, which tells the reader to watch and list again. It
 /// has then fallen too far behind, or the member has stopped serving and may return with another
 /// history.
-pub struct Changes(Option<Revocable<BoxStream<'static, Result<Arc<Change>, Status>>>>);
+pub struct Changes(Option<Revocable<ChangeStream>>);
+
+type ChangeStream = BoxStream<'static, Result<Arc<Change>, Status>>;
 
 impl fmt::Debug for Changes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

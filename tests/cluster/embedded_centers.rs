@@ -99,7 +99,9 @@ async fn handles_and_controllers_survive_promotion_and_failback() -> Result<()> 
     wait_healthy(&coordinator).await?;
     deployment.wait_for_healthy_status()?;
     let (client, registry) = (r1.client().clone(), r1.registry().context("no registry")?.clone());
-    let written = client.put(Put::new("orders/1", "paid")).await?;
+    // Site writes are rejected until each member knows that the remote one has caught up.
+    let put = || async { anyhow::Ok(client.put(Put::new("orders/1", "paid")).await?) };
+    let written = eventually("a site write", TIMEOUT, put).await?;
     ensure!(written.header().durability == Durability::Site);
     check_controller(&registry, "first", "p1").await?;
     let refusal = coordinator.plan_promotion("west", DataLoss::Refuse).await.err();

@@ -154,7 +154,8 @@ impl World {
             _ if leader != Some(machine.id) => {
                 return Err(RequestError::Rejected { status: 503, message: "not leader".into() });
             }
-            Action::AddLearner { peer_urls, .. } => {
+            Action::AddLearner { previous_id, peer_urls, .. } => {
+                self.membership.remove(previous_id);
                 let next = 100 + self.added.len() as u64;
                 let id = *self.added.entry(peer_urls.clone()).or_insert(next);
                 self.membership.entry(id).or_insert(false);
@@ -228,7 +229,7 @@ impl Members for Fake {
             Some((_, Fault::LoseResponse)) => perform().and(lost),
             Some((at, Fault::Kill)) => {
                 if at == actions {
-                    perform().unwrap();
+                    drop(perform());
                     self.killed.notify_one();
                 }
                 return std::future::pending().boxed();
