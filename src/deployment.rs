@@ -1,9 +1,9 @@
 //! Two-site three-center deployments: the manifest, status, promotion and failback.
 //!
 //! A [`Manifest`] lists the centers and their members. Each application starts its own member with
-//! [`Builder::manifest`](crate::Builder::manifest), or from the output of `tripod center render`
-//! with [`Builder::config_file`](crate::Builder::config_file). Members of `tripod serve` and
-//! embedded members can share a deployment, and `tripod center` works on both.
+//! [`Builder::from_manifest`](crate::Builder::from_manifest), or from the output of `tripod center
+//! render` with [`Builder::from_config_file`](crate::Builder::from_config_file). Members of `tripod
+//! serve` and embedded members can share a deployment, and `tripod center` works on both.
 //!
 //! The loss of one center needs no action. If the whole primary site is lost, a [`Coordinator`]
 //! promotes the remote site, and fails back when the primary site returns.

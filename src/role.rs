@@ -43,7 +43,7 @@ impl ClientRole {
     /// Checks that `role`, which is `None` for a certificate without one, is at least this role.
     ///
     /// # Errors
-    /// Returns [`RoleDenied`] if it is lower.
+    /// Returns `RoleDenied` if it is lower.
     pub fn require(self, role: Option<Self>) -> Result<(), RoleDenied> {
         if role >= Some(self) { Ok(()) } else { Err(RoleDenied { role, required: self }) }
     }

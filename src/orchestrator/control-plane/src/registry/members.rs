@@ -61,7 +61,7 @@ impl Registry {
         self.renew(LEADER_LEASE, identity, json!({})).await
     }
 
-    /// Advertises a member's API server address for the next [`LEASE_DURATION_S`] seconds, and
+    /// Advertises a member's API server address for the next `LEASE_DURATION_S` seconds, and
     /// the version of the CAs and the token key that it uses.
     ///
     /// # Errors

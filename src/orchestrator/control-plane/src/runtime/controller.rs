@@ -1,7 +1,7 @@
 //! The controller interface: declare the inputs, and reconcile one key.
 //!
 //! A controller has no I/O, clock or randomness. It maps a snapshot to a [`Plan`], so it can be
-//! tested without a runtime. [`crate::runtime::manager`] queues the keys and performs the writes.
+//! tested without a runtime. `crate::runtime::manager` queues the keys and performs the writes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
