@@ -11,7 +11,9 @@ step cargo clippy --locked --workspace --all-targets -- "${warnings[@]}"
 # --all-targets omits the test tiers that have `test = false`.
 step cargo clippy --locked --workspace --test '*' --bench '*' -- "${warnings[@]}"
 store_only=(--locked --package tripod --no-default-features --features cli)
-step cargo clippy "${store_only[@]}" -- "${warnings[@]}"
+# With the whole workspace and an example, the dependencies keep their features and are not rebuilt.
+step cargo clippy --locked --workspace --no-default-features --features tripod/cli \
+  --lib --bins --example client -- "${warnings[@]}"
 crates=$(cargo tree "${store_only[@]}" --edges normal,build --prefix none)
 if grep -E '^(tripod-(agent|control-plane|kube-api)|k8s-openapi|kube[a-z-]*|cel) ' <<<"$crates"; then
   echo "lint: the binary without Kubernetes depends on the crates above" >&2
