@@ -39,6 +39,8 @@ pub enum Progress {
     Waiting { member: String, goal: Goal, cause: Option<String> },
     /// The operation continues without `member`, which does not respond.
     Skipped { member: String, reason: String },
+    /// The site runs in `epoch` already, so only members that have returned are added.
+    AlreadyPromoted { epoch: u64 },
     /// An interrupted promotion to `epoch` is resumed.
     Resuming { epoch: u64 },
     /// `members` have stopped, and take no further part in any epoch below `epoch`.
@@ -77,6 +79,9 @@ impl fmt::Display for Progress {
                 cause.iter().try_for_each(|cause| write!(f, ": {cause}"))
             }
             Self::Skipped { member, reason } => write!(f, "skipping {member}: {reason}"),
+            Self::AlreadyPromoted { epoch } => {
+                write!(f, "the cluster is already promoted, in epoch {epoch}")
+            }
             Self::Resuming { epoch } => write!(f, "resuming the promotion to epoch {epoch}"),
             Self::Fenced { members, epoch } => {
                 write!(f, "fenced {} for epoch {epoch}", members.join(", "))

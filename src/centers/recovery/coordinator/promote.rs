@@ -267,6 +267,7 @@ impl PromotionPlan<'_> {
     async fn run_steps(&self) -> Result<Promoted, Cause> {
         let coordinator = self.coordinator;
         if let Some(leader) = promoted_leader(&self.survey) {
+            coordinator.progress(&Progress::AlreadyPromoted { epoch: leader.epoch });
             return complete(Cluster::new(coordinator, leader), &self.survey.reports).await;
         }
         let leader = self.start_epoch().await?;
