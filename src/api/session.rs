@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a session counts its TTL from the moment that it *sent* its last successful renewal, which is
 //!   no later than the leader does, and gives up a margin earlier;
-//! - whoever asks compares that deadline with the clock, so a stalled renewal task cannot delay the
+//! - each reader compares that deadline with the clock, so a stalled renewal task cannot delay the
 //!   report;
 //! - a session that was lost stays lost.
 //!
