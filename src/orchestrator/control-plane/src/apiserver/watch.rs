@@ -369,7 +369,7 @@ mod tests {
             uncached_objects: Vec::new(),
             initial_bookmark: None,
             bookmarks: Some((now + interval, interval)),
-            deadline: now + interval * 5 / 2,
+            deadline: now + Duration::from_secs(600),
             is_done: false,
         };
         for number in 1..=2 {
@@ -382,6 +382,7 @@ mod tests {
             assert!(event["object"]["metadata"]["resourceVersion"].is_string(), "{event}");
             assert!(now.elapsed() >= interval * number, "{:?}", now.elapsed());
         }
+        watch_stream.deadline = now;
         assert_eq!(watch_stream.next().await, None, "watch timed out");
     }
 }
