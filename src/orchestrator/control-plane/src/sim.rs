@@ -36,6 +36,7 @@ use crate::{
     object::{Key, Object, REGION_LABEL, ZONE_LABEL},
     resources::{daemon_sets, leases, namespaces, nodes, pods},
     runtime::controller::{Controller, Now, Plan, Typed, Watches, Write},
+    settings::LEASE_NAMESPACE,
     settings::Settings,
     strategy::{DeleteOptions, Subresource},
 };
@@ -308,7 +309,6 @@ fn internal_ip(node: &Typed<Node>) -> Option<&str> {
 
 /// Creates the node's Lease. It is never renewed, because simulated nodes are not monitored.
 fn ensure_lease(node: &Object, snapshot: &Snapshot) -> Plan {
-    const LEASE_NAMESPACE: &str = "kube-node-lease";
     let (mut plan, name) = (Plan::default(), node.key.name.to_string());
     if snapshot.get(leases(), &Key::new(LEASE_NAMESPACE, &name)).is_some() {
         return plan;

@@ -40,13 +40,12 @@ use crate::{
     object::{Key, Object, REGION_LABEL, ZONE_LABEL},
     resources::leases,
     runtime::controller::{Controller, Now, Plan, Typed, Watches, Write, unix_seconds},
+    settings::LEASE_NAMESPACE,
     sim,
     store::Promotion,
 };
 
 const COMPONENT: &str = "node-controller";
-/// Namespace of node Leases.
-const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Time without a heartbeat after which a node is not ready: four heartbeat intervals.
 const MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(40);
 /// Age at which a heartbeat is stale: two heartbeat intervals. The heartbeats of nodes that fail
