@@ -26,8 +26,8 @@ impl Builder {
     /// ```
     /// use tripod::{Builder, deployment::Manifest};
     ///
-    /// # let text = include_str!("../../examples/three-center/city.yaml");
-    /// let manifest = Manifest::parse(text)?;
+    /// let text = std::fs::read_to_string("examples/three-center/city.yaml")?;
+    /// let manifest = Manifest::parse(&text)?;
     /// let builder = Builder::from_manifest(&manifest, "p1", "/var/lib/shop")?;
     /// assert_eq!(builder.config().center, "production");
     /// assert!(builder.config().data_dir.starts_with("/var/lib/shop"));

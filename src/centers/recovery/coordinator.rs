@@ -125,8 +125,8 @@ impl Coordinator {
     /// ```
     /// use tripod::deployment::{Coordinator, HttpMembers, Manifest};
     ///
-    /// # let text = include_str!("../../../examples/three-center/city.yaml");
-    /// let manifest = Manifest::parse(text)?;
+    /// let text = std::fs::read_to_string("examples/three-center/city.yaml")?;
+    /// let manifest = Manifest::parse(&text)?;
     /// let coordinator = Coordinator::new(&manifest, HttpMembers::plaintext());
     /// assert_eq!(coordinator.primary_site(), "shanghai");
     /// # Ok::<_, Box<dyn std::error::Error>>(())
