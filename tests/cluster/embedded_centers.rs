@@ -164,7 +164,14 @@ async fn handles_and_controllers_survive_promotion_and_failback() -> Result<()> 
     let written = client.put(Put::new("orders/3", "paid")).await?;
     ensure!(written.header().durability == Durability::Site);
     check_controller(&registry, "third", "p1").await?;
-    for member in [r1, d1, p1] {
+
+    // Without the remote site, the holder of a lock must still be able to let go of it.
+    let session = client.session(Duration::from_secs(600)).await?;
+    let lock = session.lock("last").await?;
+    r1.shutdown().await?;
+    lock.unlock().await?;
+    session.close().await?;
+    for member in [d1, p1] {
         member.shutdown().await?;
     }
     Ok(())

@@ -62,6 +62,27 @@ async fn lock_is_held_through_the_failure_of_the_leader() {
 }
 
 #[tokio::test]
+async fn session_that_is_dropped_without_a_leader_is_revoked_by_the_next() {
+    let (mut rigs, _ports) = start_cluster("http", |_| {}).await;
+    let leader = rigs.pop().unwrap();
+    let client = &rigs[0].client;
+    let session = client.session(LONG_TTL).await.unwrap();
+    client.put(Put::new("held", "").lease(session.lease())).await.unwrap();
+
+    leader.stop().await;
+    drop(session);
+    // The first poll also happens without a leader.
+    let mut observer = client.observe("e");
+    assert!(poll_once(pin!(observer.next())).await.is_pending());
+    until(async || client.get("held").await.is_ok_and(|value| value.is_none())).await;
+
+    let session = client.session(LONG_TTL).await.unwrap();
+    let guard = session.campaign("e", "next").await.unwrap();
+    assert_eq!(within(observer.next()).await.unwrap().unwrap().key, guard.key());
+    join_all(rigs.into_iter().map(Rig::stop)).await;
+}
+
+#[tokio::test]
 async fn holder_without_a_quorum_gives_up_before_its_lease_can_expire() {
     let (mut rigs, _ports) = start_cluster("http", |_| {}).await;
     // The leader is the hard case, because it could renew the lease on its own.
