@@ -34,6 +34,9 @@ pub enum Error {
     /// The expression is malformed, too large or does not match the schema.
     #[error("compilation failed: {0}")]
     Compile(String),
+    /// The expression names an unknown variable, function or type.
+    #[error("compilation failed: undeclared reference to '{0:.100}'")]
+    Undeclared(String),
     /// The evaluation was stopped.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
@@ -99,10 +102,10 @@ impl Program {
     /// Compiles an expression over the named variables.
     ///
     /// # Errors
-    /// [`Error::Compile`] for a syntax error, an unknown variable or function, or an expression
-    /// that is too long or too deeply nested.
+    /// [`Error::Compile`] for a syntax error or an expression that is too long or too deeply
+    /// nested, and [`Error::Undeclared`] for an unknown name.
     pub fn compile(source: &str, variables: &[&str]) -> Result<Self, Error> {
-        let (root, used) = syntax::parse(source, variables).map_err(Error::Compile)?;
+        let (root, used) = syntax::parse(source, variables)?;
         let variables = variables.iter().map(|name| (*name).to_owned()).zip(used).collect();
         let program = Self { root, variables };
         program.check(&vec![None; program.variables.len()])?;

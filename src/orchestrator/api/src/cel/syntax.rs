@@ -6,7 +6,7 @@ use kube_cel::cel::{
     parser::Parser,
 };
 
-use super::functions;
+use super::{Error, functions};
 use crate::pattern::Pattern;
 
 /// Maximum length of an expression in bytes, as in Kubernetes.
@@ -108,15 +108,16 @@ const BINARY_OPERATORS: [&str; 16] = [
 ];
 
 /// Returns the tree, and whether it refers to each variable.
-pub(super) fn parse(source: &str, variables: &[&str]) -> Result<(Expr, Vec<bool>), String> {
-    let source = prepare(source)?;
+pub(super) fn parse(source: &str, variables: &[&str]) -> Result<(Expr, Vec<bool>), Error> {
+    let source = prepare(source).map_err(malformed)?;
     let work = || {
         let parsed = Parser::new().enable_optional_syntax(true).parse(&source);
         let parsed = parsed.map_err(|parsed| match parsed.errors.first() {
             Some(error) => {
-                format!("ERROR: <input>:{}:{}: {:.200}", error.pos.0, error.pos.1, error.msg)
+                let (line, column) = error.pos;
+                malformed(format!("ERROR: <input>:{line}:{column}: {:.200}", error.msg))
             }
-            None => "syntax error".to_owned(),
+            None => malformed("syntax error"),
         })?;
         let mut lowering = Lowering {
             scope: variables.iter().map(|name| (*name).to_owned()).collect(),
@@ -130,8 +131,9 @@ pub(super) fn parse(source: &str, variables: &[&str]) -> Result<(Expr, Vec<bool>
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("cel-parser".to_owned());
         let thread = builder.stack_size(PARSER_STACK_BYTES).spawn_scoped(scope, work);
-        let thread = thread.map_err(|error| format!("failed to start the parser: {error}"))?;
-        thread.join().unwrap_or_else(|_| Err("syntax error".to_owned()))
+        let thread =
+            thread.map_err(|error| malformed(format!("failed to start the parser: {error}")))?;
+        thread.join().unwrap_or_else(|_| Err(malformed("syntax error")))
     })
 }
 
@@ -230,8 +232,12 @@ fn unescape(name: &str) -> String {
     field
 }
 
-fn undeclared(name: &str) -> String {
-    format!("undeclared reference to '{name:.100}'")
+fn malformed(message: impl Into<String>) -> Error {
+    Error::Compile(message.into())
+}
+
+fn undeclared(name: &str) -> Error {
+    Error::Undeclared(name.to_owned())
 }
 
 /// Returns the arguments of a call.
@@ -250,10 +256,10 @@ struct Lowering {
 }
 
 impl Lowering {
-    fn lower(&mut self, expr: &IdedExpr) -> Result<Expr, String> {
+    fn lower(&mut self, expr: &IdedExpr) -> Result<Expr, Error> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err("expression is too complex".to_owned());
+            return Err(malformed("expression is too complex"));
         }
         let lowered = match &expr.expr {
             ast::Expr::Literal(literal) => Expr::Literal(match literal {
@@ -273,7 +279,7 @@ impl Lowering {
                 let elements = list.elements.iter().enumerate().map(|(index, element)| {
                     Ok((self.lower(element)?, list.optional_indices.contains(&index)))
                 });
-                Expr::List(elements.collect::<Result<_, String>>()?)
+                Expr::List(elements.collect::<Result<_, Error>>()?)
             }
             ast::Expr::Map(map) => {
                 let entries = map.entries.iter().map(|entry| match &entry.expr {
@@ -282,18 +288,18 @@ impl Lowering {
                     }
                     EntryExpr::StructField(field) => Err(undeclared(&field.field)),
                 });
-                Expr::Map(entries.collect::<Result<_, String>>()?)
+                Expr::Map(entries.collect::<Result<_, Error>>()?)
             }
             ast::Expr::Comprehension(comprehension) => self.comprehension(comprehension)?,
             ast::Expr::Call(call) => self.call(call)?,
             ast::Expr::Struct(message) => return Err(undeclared(&message.type_name)),
-            ast::Expr::Unspecified => return Err("syntax error".to_owned()),
+            ast::Expr::Unspecified => return Err(malformed("syntax error")),
         };
         self.depth -= 1;
         Ok(lowered)
     }
 
-    fn identifier(&mut self, name: &str) -> Result<Expr, String> {
+    fn identifier(&mut self, name: &str) -> Result<Expr, Error> {
         if let Some(index) = self.scope.iter().rposition(|variable| variable == name) {
             if let Some(is_used) = self.used.get_mut(index) {
                 *is_used = true;
@@ -310,14 +316,14 @@ impl Lowering {
         name: &str,
         is_optional: bool,
         is_test: bool,
-    ) -> Result<Expr, String> {
+    ) -> Result<Expr, Error> {
         let key = name.trim_matches('`').to_owned();
         let (operand, field) = (self.lower(operand)?, unescape(&key));
         Ok(Expr::Select(Box::new(Select { operand, key, field, is_optional, is_test })))
     }
 
     /// Recovers a macro from its expansion, whose accumulator would be copied in each iteration.
-    fn comprehension(&mut self, expansion: &ComprehensionExpr) -> Result<Expr, String> {
+    fn comprehension(&mut self, expansion: &ComprehensionExpr) -> Result<Expr, Error> {
         fn appended(sum: &[IdedExpr]) -> Option<&IdedExpr> {
             match &sum.get(1)?.expr {
                 ast::Expr::List(list) => list.elements.first(),
@@ -333,7 +339,7 @@ impl Lowering {
             (_, [filter, sum, _]) => (Macro::ToList, Some(filter), appended(args_of(sum))),
             _ => (Macro::ToList, None, appended(step)),
         };
-        let body = body.ok_or("unsupported macro")?;
+        let body = body.ok_or_else(|| malformed("unsupported macro"))?;
         self.lower_loop(kind, &expansion.iter_range, &[expansion.iter_var.as_str()], filter, body)
     }
 
@@ -344,7 +350,7 @@ impl Lowering {
         variables: &[&str],
         filter: Option<&IdedExpr>,
         body: &IdedExpr,
-    ) -> Result<Expr, String> {
+    ) -> Result<Expr, Error> {
         let range = self.lower(range)?;
         self.scope.extend(variables.iter().map(|name| (*name).to_owned()));
         let filter = filter.map(|filter| self.lower(filter)).transpose()?;
@@ -355,7 +361,7 @@ impl Lowering {
     }
 
     /// Lowers a macro that the parser leaves as a call. Returns `None` for any other call.
-    fn extension_macro(&mut self, call: &CallExpr) -> Option<Result<Expr, String>> {
+    fn extension_macro(&mut self, call: &CallExpr) -> Option<Result<Expr, Error>> {
         let (kind, count) = match (call.func_name.as_str(), call.args.len()) {
             ("all", 3) => (Macro::All, 2),
             ("exists", 3) => (Macro::Exists, 2),
@@ -378,7 +384,7 @@ impl Lowering {
         Some(self.lower_loop(kind, call.target.as_ref()?, &variables, filter.first(), body))
     }
 
-    fn call(&mut self, call: &CallExpr) -> Result<Expr, String> {
+    fn call(&mut self, call: &CallExpr) -> Result<Expr, Error> {
         let name = call.func_name.as_str();
         let binary = BINARY_OPERATORS.into_iter().find(|operator| *operator == name);
         match (name, binary, &call.args[..]) {
@@ -414,9 +420,9 @@ impl Lowering {
             (name, args.get(1))
         {
             let compiled = pattern.insert(Pattern::new(source)).compiled();
-            self.pattern_bytes += compiled.map_err(String::clone)?.size;
+            self.pattern_bytes += compiled.map_err(malformed)?.size;
             if self.pattern_bytes > PATTERN_BYTES_MAX {
-                return Err("the regular expressions are too large".to_owned());
+                return Err(malformed("the regular expressions are too large"));
             }
         }
         Ok(Expr::Call(Box::new(Call { name, is_method: receiver.is_some(), args, pattern })))

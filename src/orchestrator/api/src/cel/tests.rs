@@ -99,7 +99,8 @@ fn malformed_and_deep_expressions_are_errors() {
         assert!(matches!(result, Err(Error::Compile(_))), "{source:.30}");
     }
     for source in ["", "1 +", "a.", "'", "#", "has(1)", "{1:}", "[,1]", "a{b: 1}", "1 ? 2", "()"] {
-        assert!(matches!(Program::compile(source, &["a"]), Err(Error::Compile(_))), "{source}");
+        let result = Program::compile(source, &["a"]);
+        assert!(matches!(result, Err(Error::Compile(_) | Error::Undeclared(_))), "{source}");
     }
     for source in ["size()", "'a'.charAt()", "quantity('1e999999999') == quantity('1')", "[1][-1]"]
     {

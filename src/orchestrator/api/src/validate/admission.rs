@@ -10,7 +10,7 @@ use super::{
     metadata::{group_version, label_selector},
 };
 use crate::{
-    cel::{Declaration, Program, Type},
+    cel::{self, Declaration, Program, Type},
     names::{
         validate_path_segment, validate_qualified_name, validate_service_name, validate_subdomain,
     },
@@ -182,18 +182,14 @@ pub(super) fn unevaluated_expression(source: &Field, variables: &[&str]) -> Opti
     if !required_expression(source) {
         return None;
     }
-    let message = match Program::compile(source.str(), variables) {
-        Ok(program) => return Some(program),
-        Err(error) => error.to_string(),
-    };
-    let undeclared =
-        message.split_once("undeclared reference to '").and_then(|(_, it)| it.split_once('\''));
     let is_function = |name: &str| {
         !POLICY_VARIABLES.contains(&name)
             && ["(", "."].iter().any(|next| source.str().contains(&format!("{name}{next}")))
     };
-    if !undeclared.is_some_and(|(name, _)| is_function(name)) {
-        source.invalid(&message);
+    match Program::compile(source.str(), variables) {
+        Ok(program) => return Some(program),
+        Err(cel::Error::Undeclared(name)) if is_function(&name) => {}
+        Err(error) => source.invalid(&error.to_string()),
     }
     None
 }
