@@ -47,12 +47,6 @@ impl CriError {
     pub(crate) fn is_not_found(&self) -> bool {
         self.code == tonic::Code::NotFound
     }
-
-    /// Returns whether a pull failed for a malformed image name. containerd reports that with the
-    /// code `Unknown`, so only its text tells.
-    pub(crate) fn is_invalid_image_name(&self) -> bool {
-        self.message.contains("failed to parse image reference")
-    }
 }
 
 /// Awaits the response to a call for at most `limit`.

@@ -2,11 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
     time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use k8s_openapi::api::core::v1::{Pod, Secret};
+use regex::Regex;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tripod_kube_api::meta::text;
@@ -35,6 +37,22 @@ pub(crate) async fn inspect(
     image: &str,
 ) -> Result<Option<proto::Image>, CriError> {
     Ok(agent.runtime.image_status(proto::ImageStatusRequest { image: spec(image) }).await?.image)
+}
+
+/// Returns whether `image` has the form `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`. containerd's error for
+/// a malformed name has the same code as that for an unreachable registry.
+///
+/// Source: the grammar of the `distribution/reference` package.
+pub(crate) fn is_valid_reference(image: &str) -> bool {
+    static REFERENCE: LazyLock<Regex> = LazyLock::new(|| {
+        let label = "[[:alnum:]]([[:alnum:]-]*[[:alnum:]])?";
+        let host = format!(r"({label}(\.{label})*|\[[[:xdigit:]:]+\])(:[0-9]+)?");
+        let part = "[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*";
+        let (tag, digest) = ("[[:word:]][[:word:].-]{0,127}", "sha(256|384|512):[a-f0-9]{64,128}");
+        let pattern = format!("^({host}/)?{part}(/{part})*(:{tag})?(@{digest})?$");
+        Regex::new(&pattern).expect("the pattern is valid")
+    });
+    REFERENCE.is_match(image)
 }
 
 /// Splits an image reference into its registry host and the rest.
@@ -214,6 +232,23 @@ mod tests {
             credentials(&secret, "other.test/web:1").is_empty()
                 && credentials(&secret, "nginx").is_empty()
         );
+    }
+
+    /// The expected results are those of the Docker 28 client.
+    #[test]
+    fn malformed_references_are_recognized() {
+        let digest = format!("@sha256:{}", "a".repeat(64));
+        let valid =
+            "nginx lab.test:5000/a/b_c__d--e:V1.0-x web:1 Host/web [::1]:5000/web a_b.c/web";
+        for image in valid.split(' ') {
+            assert!(is_valid_reference(image), "{image}");
+            assert!(is_valid_reference(&format!("{image}{digest}")), "{image}");
+        }
+        let invalid = "Nginx,web@sha256:abc,web:,web:-1,a//b,a/b-,a___b,host/Web,web 1,\
+                       lab.test:port/web,http://lab.test/web";
+        for image in invalid.split(',') {
+            assert!(!is_valid_reference(image), "{image}");
+        }
     }
 
     #[test]

@@ -360,6 +360,11 @@ impl Worker {
             self.agent.record_event(pod, true, "ErrImageNeverPull", &message);
             return Err(("ErrImageNeverPull", message));
         }
+        if !images::is_valid_reference(image) {
+            let message = format!("Failed to pull image \"{image}\": invalid reference format");
+            self.agent.record_event(pod, true, "InspectFailed", &message);
+            return Err(("InvalidImageName", message));
+        }
         self.agent.record_event(pod, false, "Pulling", &format!("Pulling image \"{image}\""));
         let mut desired = self.desired.clone();
         let has_new_image = |pod: &Option<Arc<Pod>>| {
@@ -388,10 +393,6 @@ impl Worker {
             }
             Err(error) => {
                 let message = format!("Failed to pull image \"{image}\": {}", error.message);
-                if error.is_invalid_image_name() {
-                    self.agent.record_event(pod, true, "InspectFailed", &message);
-                    return Err(("InvalidImageName", message));
-                }
                 self.agent.record_event(pod, true, "Failed", &message);
                 let backoff = format!("Back-off pulling image \"{image}\"");
                 self.agent.record_event(pod, false, "BackOff", &backoff);
