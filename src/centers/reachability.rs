@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, future::ready};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use tripod_raft::{CallError, RaftNode};
+use tripod_raft::RaftNode;
 
 use crate::centers::{durability::member_locations, planning::durability::can_confirm};
 
@@ -39,8 +39,7 @@ pub(super) async fn reaches_remote_site(node: &RaftNode) -> bool {
     let ack_set = node.state().read().remote_members().to_vec();
     let ping = async |id: u64| {
         let response = node.call_member(id, CALL_PING, &[], node.config().election_timeout()).await;
-        // An older version that lacks the handler has responded too.
-        matches!(response, Ok(_) | Err(CallError::UnknownKind(_))).then_some(id)
+        response.is_ok().then_some(id)
     };
     let others = status.members.keys().copied().filter(|id| *id != status.node_id);
     let responsive: BTreeSet<u64> =

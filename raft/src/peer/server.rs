@@ -470,10 +470,7 @@ impl PeerServer {
             }
             kind::MEMBER => reply_frame(id, &self.members.change_locally(decode(&body)?).await)?,
             kind::PROBE => {
-                // Older builds send an empty body.
-                if !body.is_empty() {
-                    self.record_advertised_urls(from, decode(&body)?);
-                }
+                self.record_advertised_urls(from, decode(&body)?);
                 wire::encode_frame(kind::REPLY, id, &[])?
             }
             other => return Err(unexpected(other)),
