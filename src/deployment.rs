@@ -23,7 +23,7 @@ pub use crate::centers::{
         promotion::Shortfall,
     },
     recovery::{
-        DivergenceSummary, LostWrite, Phase,
+        Api, DivergenceSummary, LostWrite, Phase,
         coordinator::{
             Cause, Coordinator, DataLoss, FailbackPlan, Goal, HttpMembers, MemberPlan, Members,
             OpenError, Operation, Progress, Promoted, PromotionPlan, RecoveryError, Unusable,

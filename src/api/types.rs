@@ -20,7 +20,9 @@ use crate::{client, durability::Durability};
 /// assert_eq!(second, first.next());
 /// # Ok(tripod.shutdown().await?) }
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct Revision(i64);
 

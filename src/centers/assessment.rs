@@ -17,7 +17,7 @@ mod view;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use tripod_raft::SiteLoss;
-use tripod_storage::{Revision, version::FormatVersion};
+use tripod_storage::version::FormatVersion;
 
 use self::view::View;
 pub use self::{
@@ -150,6 +150,7 @@ impl Serialize for MemberState {
 /// The result of [`assess`]. `None` means unknown or not applicable.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Assessment {
     /// The cluster's name.
     pub cluster: String,
@@ -164,7 +165,7 @@ pub struct Assessment {
     /// The name of the current epoch's leader.
     pub leader: Option<String>,
     /// The highest revision in the current epoch.
-    pub revision: Option<Revision>,
+    pub revision: Option<crate::Revision>,
     /// The names of the active alarms.
     pub alarms: Vec<String>,
     /// The members, in the order of the observations.
@@ -188,6 +189,7 @@ pub struct Assessment {
 /// The assessment of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct MemberAssessment {
     /// The member's name.
     pub name: String,
@@ -252,7 +254,7 @@ pub fn assess(observations: &Observations) -> Assessment {
         epoch: view.epoch,
         promoted_site: view.promoted_site().map(str::to_owned),
         leader: view.leader.clone(),
-        revision: view.raft().map(|raft| raft.revision),
+        revision: view.raft().map(|raft| crate::Revision::new(raft.revision)),
         alarms: view.alarms().to_vec(),
         upgrade: upgrade::assess(&view),
         links: links::between_centers(&view),

@@ -18,7 +18,7 @@ pub mod coordinator;
 mod report;
 
 pub use action::{
-    Action, ActionResult, Decision, DivergenceLine, DivergenceRequest, DivergenceSummary,
+    Action, ActionResult, Api, Decision, DivergenceLine, DivergenceRequest, DivergenceSummary,
     LostWrite, Voter,
 };
 pub use client::{RecoveryClient, RequestError};

@@ -1,7 +1,9 @@
 //! The steps of promotion and failback, and the divergence report. Every step can be repeated.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tripod_raft::LogPosition;
 use tripod_storage::{Revision, apply::Promotion};
@@ -141,29 +143,69 @@ pub enum DivergenceLine {
 /// A write that the current epoch lacks. It may never have been acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct LostWrite {
-    /// `v3` or `v2`.
-    pub api: String,
+    /// The keyspace that was written.
+    pub api: Api,
     /// `put` or `delete`, or the v2 action.
     pub operation: String,
     /// The key, with invalid UTF-8 replaced.
     pub key: String,
     /// The exact key in base64, if it is not UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key_base64: Option<String>,
+    pub(crate) key_base64: Option<String>,
     /// The revision in the old epoch, or the v2 index.
-    pub revision: Revision,
+    pub revision: crate::Revision,
     /// The value in base64, if it was requested and is not secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub value_base64: Option<String>,
+    pub(crate) value_base64: Option<String>,
     /// Set if the current epoch may have this write after all.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_uncertain: bool,
 }
 
+impl LostWrite {
+    /// Returns the key as it was written, which differs from `key` if it is not UTF-8.
+    #[must_use]
+    pub fn exact_key(&self) -> Bytes {
+        decode(self.key_base64.as_deref()).unwrap_or_else(|| self.key.clone().into())
+    }
+
+    /// Returns the value, if it was requested and is not secret.
+    #[must_use]
+    pub fn value(&self) -> Option<Bytes> {
+        decode(self.value_base64.as_deref())
+    }
+}
+
+fn decode(base64: Option<&str>) -> Option<Bytes> {
+    STANDARD.decode(base64?).ok().map(Bytes::from)
+}
+
+/// The version of etcd's API. Each has its own keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Api {
+    /// `/v2/keys`.
+    V2,
+    /// Every other interface, including the library and Kubernetes.
+    #[default]
+    V3,
+}
+
+impl fmt::Display for Api {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::V2 => "v2",
+            Self::V3 => "v3",
+        })
+    }
+}
+
 /// The totals of a divergence report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct DivergenceSummary {
     /// The number of writes listed.
     pub lost_writes: u64,

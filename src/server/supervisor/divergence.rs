@@ -15,7 +15,7 @@ use tripod_storage::{
 
 use super::{Recovery, api::ApiError, data::StoppedMember};
 use crate::{
-    centers::recovery::{DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite},
+    centers::recovery::{Api, DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite},
     client::is_secret_key,
     server::StartError,
 };
@@ -130,7 +130,7 @@ impl Report<'_> {
         let write = self.describe(&kv.key, kv.mod_revision, value);
         let operation = if is_put { "put" } else { "delete" }.to_owned();
         let is_uncertain = kv.mod_revision <= fork;
-        self.add(LostWrite { api: "v3".to_owned(), operation, is_uncertain, ..write })
+        self.add(LostWrite { api: Api::V3, operation, is_uncertain, ..write })
     }
 
     fn add_v2(&mut self, machine: &StateMachine, fork_index: u64) -> Result<(), ApiError> {
@@ -149,7 +149,7 @@ impl Report<'_> {
         }
         writes.into_iter().try_for_each(|(action, node)| {
             let write = self.describe(&node.key, node.modified.cast_signed(), node.value.as_ref());
-            self.add(LostWrite { api: "v2".to_owned(), operation: action.to_owned(), ..write })
+            self.add(LostWrite { api: Api::V2, operation: action.to_owned(), ..write })
         })
     }
 
@@ -157,7 +157,7 @@ impl Report<'_> {
         LostWrite {
             key: String::from_utf8_lossy(key).into_owned(),
             key_base64: std::str::from_utf8(key).is_err().then(|| STANDARD.encode(key)),
-            revision,
+            revision: crate::Revision::new(revision),
             value_base64: value.filter(|_| self.include_values).map(|value| STANDARD.encode(value)),
             ..LostWrite::default()
         }

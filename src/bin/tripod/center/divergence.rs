@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tripod::deployment::{DivergenceSummary, FailbackPlan, LostWrite, Values};
+use tripod::deployment::{Api, DivergenceSummary, FailbackPlan, LostWrite, Values};
 
 use super::deployment::Stopwatch;
 use crate::output;
@@ -60,7 +60,7 @@ impl Report {
         if let Some(file) = &mut self.file {
             writeln!(file, "{}", serde_json::to_string(&write)?)?;
         }
-        let resource = write.key.strip_prefix("/registry/").filter(|_| write.api == "v3");
+        let resource = write.key.strip_prefix("/registry/").filter(|_| write.api == Api::V3);
         if let Some((resource, _)) = resource.and_then(|path| path.split_once('/'))
             && (self.by_resource.len() < RESOURCES_MAX || self.by_resource.contains_key(resource))
         {
@@ -87,12 +87,12 @@ impl Report {
     }
 
     fn print(&self, stopwatch: &Stopwatch, path: Option<&Path>) {
-        let DivergenceSummary { lost_writes, incomplete } = &self.summary;
+        let DivergenceSummary { lost_writes, incomplete, .. } = &self.summary;
         let saved = path.map(|path| format!("; saved to {}", path.display())).unwrap_or_default();
         stopwatch.print(format!("divergence report: {lost_writes} lost writes{saved}"));
         let row = |write: &LostWrite| {
             let key = write.key.chars().take(KEY_CHARS_MAX).flat_map(char::escape_debug).collect();
-            vec![key, write.api.clone(), write.operation.clone(), write.revision.to_string()]
+            vec![key, write.api.to_string(), write.operation.clone(), write.revision.to_string()]
         };
         let rows: Vec<_> = self.printed.iter().map(row).collect();
         if !rows.is_empty() {

@@ -225,7 +225,7 @@ pub enum Cause {
         "the members' hashes differ at revision {revision}: {hashes:08x?}; stop the member that \
          differs, remove it from the cluster and move its data directory aside"
     )]
-    HashesDiffer { revision: i64, hashes: Vec<(String, u32)> },
+    HashesDiffer { revision: crate::Revision, hashes: Vec<(String, u32)> },
     /// Not every member returned a hash.
     #[error("some members returned no hash; see 'tripod center status'")]
     NoHash,

@@ -227,6 +227,7 @@ async fn compare_hashes(cluster: &mut Cluster<'_>, members: &[MemberReport]) -> 
         let ActionResult::Hashes { revision, hashes } = result else {
             return Err(unexpected(step, &result));
         };
+        let revision = crate::Revision::new(revision);
         let hash =
             |member: &MemberReport| Some((member.name.clone(), *hashes.get(&member.member_id)?));
         let Some(hashes) = members.iter().map(hash).collect::<Option<Vec<_>>>() else { continue };

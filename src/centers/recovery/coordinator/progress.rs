@@ -62,7 +62,7 @@ pub enum Progress {
     /// `member` has received the cluster's data.
     CaughtUp { member: String },
     /// All `members` have the same `hash` of their keys at `revision`.
-    HashesMatch { members: usize, hash: u32, revision: i64 },
+    HashesMatch { members: usize, hash: u32, revision: crate::Revision },
     /// `member`, in `center`, has taken over as the leader.
     LeaderMoved { member: String, center: String },
     /// The cluster has the manifest's `voters` and `learners` again.

@@ -92,7 +92,7 @@ pub struct MemberPlan {
     /// The index of its last log entry, if known.
     pub last_log_index: Option<u64>,
     /// The revision of its store, if known.
-    pub revision: Option<i64>,
+    pub revision: Option<crate::Revision>,
 }
 
 /// A promotion that has passed its checks and changed nothing yet.
@@ -228,7 +228,7 @@ impl PromotionPlan<'_> {
                 has_data: report.is_some_and(|report| report.has_data),
                 unusable: report.and_then(|report| unusable(sites, report, reports)),
                 last_log_index: log.as_ref().map(|log| log.last.index),
-                revision: log.map(|log| log.revision),
+                revision: log.map(|log| crate::Revision::new(log.revision)),
             }
         };
         self.coordinator.expected.iter().map(plan).collect()
