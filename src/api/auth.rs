@@ -125,6 +125,7 @@ impl Client {
     /// client.user_grant_role("root", "root").await?;
     /// client.auth_enable().await?;
     /// assert!(client.is_auth_enabled().await?);
+    /// client.auth_disable().await?;
     /// # Ok(tripod.shutdown().await?) }
     /// ```
     pub async fn auth_enable(&self) -> Result<(), Error> {
@@ -155,6 +156,8 @@ impl Client {
     ///
     /// client.user_add("alice", Login::Password("correct horse")).await?;
     /// assert_eq!(client.user_list().await?, ["alice"]);
+    /// client.user_change_password("alice", "battery staple").await?;
+    /// client.user_delete("alice").await?;
     /// # Ok(tripod.shutdown().await?) }
     /// ```
     pub async fn user_add(&self, name: &str, login: Login<'_>) -> Result<(), Error> {
@@ -208,6 +211,10 @@ impl Client {
     /// client.role_add("worker").await?;
     /// client.user_grant_role("alice", "worker").await?;
     /// assert_eq!(client.user_roles("alice").await?, ["worker"]);
+    ///
+    /// client.user_revoke_role("alice", "worker").await?;
+    /// client.role_delete("worker").await?;
+    /// assert!(client.role_list().await?.is_empty());
     /// # Ok(tripod.shutdown().await?) }
     /// ```
     pub async fn user_grant_role(&self, user: &str, role: &str) -> Result<(), Error> {

@@ -205,6 +205,17 @@ impl Client {
     /// Fails with [`ErrorKind::NotLeader`] and [`Retry::Never`] on a follower or learner; call it
     /// on the leader. Fails with [`ErrorKind::FailedPrecondition`] if `target` is a learner or
     /// unknown, and with [`ErrorKind::Timeout`] if the transfer does not complete.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+    /// # let client = tripod.client();
+    /// let voter = client.member_list().await?[0].id;
+    /// client.move_leader(voter).await?;
+    /// assert_eq!(client.status()?.leader, Some(voter));
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     pub async fn move_leader(&self, target: MemberId) -> Result<(), Error> {
         let operation = Write("move leader");
         let call = async move |member: MemberClient| member.move_leader(target.get()).await;

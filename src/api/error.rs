@@ -198,6 +198,18 @@ impl Error {
 
     /// Returns whether a watch cannot be resumed, so that the application has to read the current
     /// state and watch from there. A [`ListWatcher`](super::ListWatcher) does so by itself.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+    /// # let client = tripod.client();
+    /// let old = client.set("color", "blue").await?;
+    /// client.compact(client.set("color", "green").await?).await?;
+    /// let mut watcher = client.watch(tripod::Watch::key("color").start_revision(old));
+    /// assert!(watcher.next().await.unwrap().unwrap_err().needs_relist());
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     #[must_use]
     pub fn needs_relist(&self) -> bool {
         matches!(self.kind, ErrorKind::Compacted { .. } | ErrorKind::WatchInterrupted(_))

@@ -29,6 +29,7 @@ use super::{
 /// let refused = client.txn(claim("bob")).await?;
 /// assert!(!refused.succeeded());
 /// assert_eq!(refused.kvs().next().unwrap().value, "alice");
+/// assert!(client.txn(Txn::new().when(Compare::exists("owner"))).await?.succeeded());
 /// # Ok(tripod.shutdown().await?) }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -179,6 +179,26 @@ impl Builder {
     /// [`Client::member_add`](crate::Client::member_add). `members` lists all of its members
     /// (`name=url,name=url`), including this one. Unlike [`Builder::cluster`], it never bootstraps:
     /// the first start fails if no member responds.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let [a, b] = [1, 2].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
+    /// #     .map(|socket| format!("http://{}", socket.local_addr().unwrap()));
+    /// # let first = Tripod::builder().name("a").in_memory();
+    /// # let first = first.cluster(a.parse()?, format!("a={a}").parse()?).start().await?;
+    /// # first.wait_ready(Duration::from_secs(30)).await?;
+    /// use std::time::Duration;
+    /// use tripod::{Tripod, admin::MemberRole};
+    ///
+    /// let added = first.client().member_add(b.parse()?, MemberRole::Learner).await?;
+    /// let (builder, members) = (Tripod::builder().name("b").in_memory(), format!("a={a},b={b}"));
+    /// let second = builder.join_added(b.parse()?, members.parse()?).start().await?;
+    /// second.wait_ready(Duration::from_secs(30)).await?;
+    /// assert_eq!(second.client().status()?.member_id, added.id);
+    /// # second.shutdown().await?;
+    /// # Ok(first.shutdown().await?) }
+    /// ```
     #[must_use]
     pub fn join_added(mut self, peer_urls: Urls, members: InitialCluster) -> Self {
         self.config.initial_cluster_state = ClusterState::Existing;
@@ -227,6 +247,38 @@ impl Builder {
     ///
     /// Controllers run on the leader, and `factory` is called each time this member becomes the
     /// leader, so add the controller on every member.
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use tripod::orchestrator::{
+    ///     controller::{Controller, Key, Now, Plan, Snapshot, Watches},
+    ///     k8s_openapi::api::core::v1::Namespace,
+    /// };
+    ///
+    /// struct Report(tokio::sync::mpsc::UnboundedSender<String>);
+    ///
+    /// impl Controller for Report {
+    ///     fn name(&self) -> &'static str {
+    ///         "report"
+    ///     }
+    ///
+    ///     fn watches(&self) -> Watches {
+    ///         Watches::of::<Namespace>()
+    ///     }
+    ///
+    ///     fn reconcile(&mut self, key: &Key, _: &Snapshot, _: Now) -> Plan {
+    ///         let _ = self.0.send(key.name.to_string());
+    ///         Plan::default() // examples/controller.rs plans writes
+    ///     }
+    /// }
+    ///
+    /// let (sender, mut names) = tokio::sync::mpsc::unbounded_channel();
+    /// let builder = tripod::Tripod::builder().in_memory().orchestrator("127.0.0.1:0");
+    /// let tripod = builder.controller(move || Report(sender.clone())).start().await?;
+    /// while names.recv().await.unwrap() != "default" {}
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     #[must_use]
     #[cfg(feature = "kubernetes")]
     pub fn controller<C: Controller + 'static>(

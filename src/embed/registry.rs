@@ -222,6 +222,21 @@ impl Registry {
     ///
     /// # Errors
     /// Same as [`Registry::create`].
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = tripod::Tripod::builder().in_memory().orchestrator("127.0.0.1:0");
+    /// # let tripod = builder.start().await?;
+    /// # let registry = tripod.registry().unwrap();
+    /// use tripod::orchestrator::{objects::json, resources::nodes};
+    ///
+    /// registry.create(nodes(), "", json!({ "metadata": { "name": "a" } })).await?;
+    /// let report = |node: &mut serde_json::Value| node["status"]["capacity"]["cpu"] = "4".into();
+    /// let node = registry.update_status(nodes(), "", "a", report).await?;
+    /// assert_eq!(node["status"]["capacity"]["cpu"], "4");
+    /// # Ok(tripod.shutdown().await?) }
+    /// ```
     pub async fn update_status(
         &self,
         resource: &Resource,

@@ -55,25 +55,54 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// machine. Dropping one of its futures is safe: plan and run the operation again to resume it.
 ///
 /// # Examples
-/// `examples/three_centers.rs` runs this against members in one process.
-/// ```no_run
-/// # #[tokio::main]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// use tripod::deployment::{Coordinator, DataLoss, Values};
+/// Here all three members run in one process. With the output of `tripod center render`, create the
+/// coordinator with [`Coordinator::open`] instead.
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let [.., high, low] = std::process::id().to_be_bytes();
+/// # let manifest = tripod::deployment::Manifest::parse(&"
+/// # cluster: shop
+/// # tls: false
+/// # round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 200 }
+/// # centers:
+/// #   - { name: a, site: east, role: production, members: [{ name: p1, address: NET.1 }] }
+/// #   - { name: b, site: east, role: local-recovery, members: [{ name: d1, address: NET.2 }] }
+/// #   - { name: c, site: west, role: remote-recovery, members: [{ name: r1, address: NET.3 }] }
+/// # ".replace("NET", &format!("127.{}.{low}", high | 0x80)))?;
+/// # let (dir, timeout) = (tempfile::tempdir()?, std::time::Duration::from_secs(60));
+/// # let start = async |name: &str| {
+/// #     tripod::Builder::from_manifest(&manifest, name, dir.path().join(name))?.start().await
+/// # };
+/// use tripod::deployment::{Coordinator, DataLoss, HttpMembers, LostWrite, Values};
 ///
-/// // The output of `tripod center render`, with the operator's certificate.
-/// let coordinator = Coordinator::open("deploy")?.on_progress(|step| println!("{step}"));
+/// let coordinator = Coordinator::new(&manifest, HttpMembers::plaintext());
+/// let coordinator = coordinator.on_progress(|step| println!("{step}"));
+/// let (p1, d1, r1) = (start("p1").await?, start("d1").await?, start("r1").await?);
+/// # let put = async |durability, key| tokio::time::timeout(timeout, async {
+/// #     while p1.client().with_durability(durability).set(key, "open").await.is_err() {
+/// #         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+/// #     }
+/// # }).await;
+/// put(tripod::Durability::Site, "orders/1").await?;
 ///
-/// // The primary site is lost.
-/// let plan = coordinator.plan_promotion("remote", DataLoss::Refuse).await?;
-/// println!("promoted in epoch {}", plan.run().await?.epoch);
+/// // A write misses the remote site, and then the primary site is lost.
+/// r1.shutdown().await?;
+/// put(tripod::Durability::Quorum, "carts/7").await?;
+/// p1.shutdown().await?;
+/// d1.shutdown().await?;
+/// let r1 = start("r1").await?;
+/// let plan = coordinator.plan_promotion("west", DataLoss::Refuse).await?;
+/// assert_eq!(plan.run().await?.epoch, 1);
 ///
 /// // It is back.
-/// let plan = coordinator.plan_failback(&[]).await?;
-/// plan.lost_writes(Values::Omit, |write| Ok(println!("lost {}", write.key))).await?;
+/// let (p1, d1) = (start("p1").await?, start("d1").await?);
+/// let (plan, mut lost) = (coordinator.plan_failback(&[]).await?, Vec::new());
+/// let keep = |write: LostWrite| Ok(lost.push((write.exact_key(), write.value())));
+/// plan.lost_writes(Values::Include, keep).await?;
+/// assert!(lost.contains(&("carts/7".into(), Some("open".into()))));
 /// plan.run().await?;
-/// # Ok(())
-/// # }
+/// # for member in [r1, d1, p1] { member.shutdown().await?; }
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Coordinator {
