@@ -42,6 +42,7 @@ use std::{net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 use clients::bind_clients;
 pub use corruption::Mismatch;
 pub use error::StartError;
+use futures::future::LocalBoxFuture;
 use guard::RaftGuard;
 pub use join::{Join, JoinError};
 pub use lifecycle::State;
@@ -166,12 +167,21 @@ impl Member {
     ) -> Result<Self, StartError> {
         assert!(config.center_members.is_empty(), "a center member must be supervised");
         supervisor::check_not_fenced(&config)?;
-        Box::pin(Self::launch(config, dependencies, None)).await
+        Self::launch(config, dependencies, None).await
     }
 
     /// Starts a member. A `supervisor` keeps the client port until the member is ready, and can
     /// interrupt the waits for other members.
-    async fn launch(
+    fn launch(
+        config: Config,
+        dependencies: Dependencies,
+        supervisor: Option<&mut Supervisor>,
+    ) -> LocalBoxFuture<'_, Result<Self, StartError>> {
+        // Boxed, so that the binary does not compile it again.
+        Box::pin(Self::assemble(config, dependencies, supervisor))
+    }
+
+    async fn assemble(
         config: Config,
         dependencies: Dependencies,
         supervisor: Option<&mut Supervisor>,

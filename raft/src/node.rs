@@ -326,8 +326,13 @@ impl RaftNode {
 
     /// Serves an inbound peer connection until it closes. May be called on any thread, but is
     /// fastest on the consensus thread ([`RaftNode::spawn_on_consensus`]).
-    pub async fn serve_peer(&self, stream: Box<dyn PeerStream>, identity: PeerIdentity) {
-        self.inner.server.clone().serve(stream, identity).await;
+    pub fn serve_peer(
+        &self,
+        stream: Box<dyn PeerStream>,
+        identity: PeerIdentity,
+    ) -> BoxFuture<'static, ()> {
+        // Boxed, so that the caller's crate does not compile it.
+        Box::pin(self.inner.server.clone().serve(stream, identity))
     }
 
     /// Runs a future on the consensus thread until the member stops. Serving a few client

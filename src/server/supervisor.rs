@@ -90,7 +90,7 @@ impl Supervisor {
             self.recovery.blocking(Recovery::begin_start).await?;
             let force_new_cluster = std::mem::take(&mut self.force_new_cluster);
             let config = Config { force_new_cluster, ..self.recovery.config.clone() };
-            match Box::pin(Member::launch(config, self.dependencies.clone(), Some(self))).await {
+            match Member::launch(config, self.dependencies.clone(), Some(self)).await {
                 Ok(member) => {
                     self.recovery.blocking(Recovery::finish_start).await?;
                     return Ok(member);

@@ -57,7 +57,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, LocalBoxFuture};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use client::{ApiError, Client};
@@ -235,7 +235,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Returns errors that retrying cannot resolve.
-pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Error> {
+pub fn run(
+    options: Options,
+    tls: Arc<dyn TlsProvider>,
+) -> LocalBoxFuture<'static, Result<(), Error>> {
+    // The crate that awaits an `async fn` compiles it, with all that it awaits in turn.
+    Box::pin(authenticate_and_run(options, tls))
+}
+
+async fn authenticate_and_run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Error> {
     // Secret files are world-readable so that any container user can read them. The parent
     // directory protects them on the host.
     let pods = options.dir.join("pods");

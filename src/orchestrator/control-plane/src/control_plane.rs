@@ -7,7 +7,7 @@ mod certificates;
 
 use std::{collections::BTreeSet, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, future::LocalBoxFuture};
 use tokio::{sync::watch, time::Instant};
 
 pub use self::certificates::{CertificateSink, Certificates, Renewal};
@@ -149,7 +149,17 @@ impl ControlPlane {
 
     /// Runs the built-in and the `custom` controllers whenever the member `name` leads, and
     /// advertises its `api_address`, if it has one. Returns when the store stops.
-    pub async fn run_controllers(
+    pub fn run_controllers<'a>(
+        &'a self,
+        name: &'a str,
+        api_address: Option<SocketAddr>,
+        custom: &'a [ControllerFactory],
+    ) -> LocalBoxFuture<'a, ()> {
+        // Boxed, so that the caller's crate does not compile it.
+        Box::pin(self.control(name, api_address, custom))
+    }
+
+    async fn control(
         &self,
         name: &str,
         api_address: Option<SocketAddr>,

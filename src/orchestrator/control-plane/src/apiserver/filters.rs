@@ -9,7 +9,7 @@
 use std::{panic::AssertUnwindSafe, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{FutureExt as _, stream};
+use futures::{FutureExt as _, future::LocalBoxFuture, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{Method, body::Body as _};
 use tokio::{
@@ -213,7 +213,12 @@ async fn contain<F: Future>(
 
 impl ApiServer {
     /// Handles one request.
-    pub async fn serve(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
+    pub fn serve(self: Rc<Self>, api_request: ApiRequest) -> LocalBoxFuture<'static, ApiResponse> {
+        // As an `async fn`, all handlers would be compiled in the caller's crate.
+        Box::pin(self.respond(api_request))
+    }
+
+    async fn respond(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
         let started = Instant::now();
         let (mut head, body) = api_request.request.into_parts();
         let user = self.wait_for_first_list(head.uri.path()).await.and_then(|()| {

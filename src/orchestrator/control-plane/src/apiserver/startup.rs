@@ -51,7 +51,7 @@ mod tests {
         let get = |path: &str| {
             let request = hyper::Request::get(path).body(Body::default()).unwrap();
             let request = ApiRequest { request, certificate: None, upgrade: None };
-            Box::pin(Rc::clone(&server).serve(request))
+            Rc::clone(&server).serve(request)
         };
         assert!(get("/livez").now_or_never().is_some());
         let mut waiting = [get("/readyz"), get("/api/v1/pods")];

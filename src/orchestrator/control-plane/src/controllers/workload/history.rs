@@ -9,7 +9,6 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
 };
-use serde::Deserialize as _;
 use serde_json::json;
 use tripod_kube_api::selector::Selector;
 
@@ -55,7 +54,9 @@ pub(crate) fn revision_owner(change: &Change, _snapshot: &Snapshot) -> Vec<Key> 
 
 /// Returns the pod template that a revision records.
 pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    PodTemplateSpec::deserialize(revision.data.as_ref()?.0.pointer("/spec/template")?).ok()
+    // From bytes, like cached objects. A second deserializer would compile all of `PodSpec` again.
+    let template = revision.data.as_ref()?.0.pointer("/spec/template")?;
+    serde_json::from_slice(template.to_string().as_bytes()).ok()
 }
 
 fn hash_of(revision: &Object) -> &str {
