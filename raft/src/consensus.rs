@@ -364,15 +364,6 @@ fn spawn_tasks(
         paused: paused.clone(),
     };
     tokio::spawn(proposer.run());
-    let reads = Reads {
-        raft: raft.clone(),
-        shared: shared.clone(),
-        network: network.clone(),
-        routes: routes.clone(),
-        timeout: config.request_timeout(),
-        confirm_timeout: config.election_timeout(),
-    };
-    tokio::spawn(reads.run());
     tokio::spawn(heartbeats::run(raft.clone(), routes.clone(), config.heartbeat_interval()));
     tokio::spawn(probe::run(
         shared.clone(),
@@ -413,6 +404,16 @@ fn spawn_tasks(
         snapshots,
         state.clone(),
     ));
+    let reads = Reads {
+        raft: raft.clone(),
+        shared: shared.clone(),
+        network: network.clone(),
+        server: server.clone(),
+        routes: routes.clone(),
+        timeout: config.request_timeout(),
+        confirm_timeout: config.election_timeout(),
+    };
+    tokio::spawn(reads.run());
     let watcher = StateWatcher {
         node_id: config.node_id,
         raft: raft.clone(),

@@ -86,6 +86,39 @@ async fn member_stops_if_the_leader_lacks_its_committed_entries() {
     }
 }
 
+/// The others cannot dial the old leader, so no request of theirs makes it compare the histories.
+#[tokio::test]
+async fn member_with_another_history_serves_no_linearizable_read() {
+    let mut cluster = Cluster::new(3, 1).await;
+    let survivor = cluster.leader().await;
+    let (reverted, absent) = (survivor % 3 + 1, (survivor + 1) % 3 + 1);
+    write(&cluster, survivor, "common", 1).await;
+    let has_prefix = |id| get(&cluster.node(id), "common0").map(drop);
+    eventually("all have the prefix", || (1..=3).try_for_each(has_prefix)).await;
+    cluster.kill(reverted).await;
+    let copy = cluster.copy_log(reverted);
+    cluster.start(reverted);
+    cluster.kill(absent).await;
+    if cluster.leader().await != survivor {
+        transfer(&cluster.node(reverted), survivor).await;
+    }
+    write(&cluster, survivor, "lost", 20).await;
+    cluster.network.partition(&[survivor], &[reverted, absent]);
+    cluster.network.detach(survivor);
+    cluster.kill(reverted).await;
+
+    cluster.restore_log(reverted, &copy);
+    cluster.start(reverted);
+    cluster.start(absent);
+    write(&cluster, absent, "kept", 4).await;
+    cluster.network.heal();
+    for _ in 0..3 {
+        assert!(cluster.node(survivor).read_index().await.is_err(), "it lacks acknowledged writes");
+    }
+    cluster.remove(survivor).await;
+    cluster.shutdown().await;
+}
+
 async fn transfer(leader: &RaftNode, to: NodeId) {
     let mut attempts = 0..;
     while let Err(error) = leader.transfer_leader(to).await {

@@ -116,6 +116,8 @@ pub(crate) struct PeerServer {
     election_timeout: Duration,
     /// The last leader whose log was compared with this one. Locked during the comparison.
     compared_leader: tokio::sync::Mutex<Option<Vote>>,
+    /// The last leader for which that comparison has completed without a difference.
+    agreeing_leader: parking_lot::Mutex<Option<Vote>>,
     /// The members that were dropped when this member forced a new cluster. They may still have a
     /// quorum, so they are treated as another cluster instead of being told to stop.
     abandoned: BTreeSet<NodeId>,
@@ -190,6 +192,7 @@ impl PeerServer {
             log,
             election_timeout: config.election_timeout(),
             compared_leader: tokio::sync::Mutex::default(),
+            agreeing_leader: parking_lot::Mutex::default(),
             snapshots,
             incoming: Semaphore::new(1),
             state,

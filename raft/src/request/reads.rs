@@ -18,6 +18,7 @@ use crate::{
     lifecycle::Raft,
     peer::{
         network::Network,
+        server::PeerServer,
         transport::Lane,
         wire::{self, ReadIndexReply, kind},
     },
@@ -36,6 +37,7 @@ pub(crate) struct Reads {
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<SharedState>,
     pub(crate) network: Network,
+    pub(crate) server: Arc<PeerServer>,
     pub(crate) routes: Routes,
     /// Timeout for a read.
     pub(crate) timeout: Duration,
@@ -114,6 +116,9 @@ impl Reads {
     async fn request_index(&self, leader: NodeId, deadline: Instant) -> Option<u64> {
         // A single lost response must not use up the whole read timeout.
         let deadline = deadline.min(Instant::now() + 2 * self.confirm_timeout);
+        if !self.server.shares_history(leader, deadline).await {
+            return None;
+        }
         let reply = self
             .network
             .shared(leader, Lane::Control)

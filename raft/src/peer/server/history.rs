@@ -9,6 +9,9 @@
 //! - a new leader is asked for its entry at that index. A forgotten vote can give two leaders the
 //!   same term, and their entries then have equal IDs but different contents.
 //!
+//! A linearizable read also waits for the second check. This member may have learned of the leader
+//! from a response, and would otherwise take its read index for one of its own history.
+//!
 //! Not detected: a leader that has purged that index. Its snapshot replaces this member's history,
 //! so the members still converge. Nor is a reused term, if the leader cannot be dialed.
 
@@ -98,11 +101,7 @@ impl PeerServer {
         vote: Vote,
         log_ids: [Option<LogId>; 3],
     ) -> bool {
-        let (local_vote, committed) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.vote, metrics.local_committed)
-        };
+        let (local_vote, committed) = self.vote_and_committed();
         // A deposed leader may lack entries, and openraft rejects its requests.
         let is_current = |committed: &LogId| vote.leader_id.term >= committed.leader_id.term;
         let order = vote.partial_cmp(&local_vote);
@@ -127,47 +126,88 @@ impl PeerServer {
         }
         let mut compared = self.compared_leader.lock().await;
         if compared.replace(vote) != Some(vote) {
-            let comparison = tokio::spawn(Arc::clone(self).compare_with_leader(vote, committed));
+            let comparison = tokio::spawn(Arc::clone(self).compare_or_warn(vote, committed));
             let _ = timeout(HOLD_MAX, comparison).await;
         }
         order.is_some() && !self.fatal.has_failed()
+    }
+
+    /// Returns whether a read index from `leader` applies to this member's log. Compares the logs
+    /// unless that has been done, and returns `false` if it takes beyond `deadline`.
+    pub(crate) async fn shares_history(&self, leader: NodeId, deadline: Instant) -> bool {
+        let (vote, committed) = self.vote_and_committed();
+        if vote.leader_id.voted_for != leader {
+            return false;
+        }
+        match committed.filter(|it| vote.leader_id.term >= it.leader_id.term) {
+            Some(committed) if *self.agreeing_leader.lock() != Some(vote) => {
+                self.compare_with_leader(vote, committed, deadline).await == Some(true)
+            }
+            _ => true,
+        }
     }
 
     /// Compares again before the next request of `peer`, which has opened a connection. It may have
     /// restarted from older data and won the same term a second time.
     pub(super) async fn forget_comparison(&self, peer: NodeId) {
         self.compared_leader.lock().await.take_if(|vote| vote.leader_id.voted_for == peer);
+        self.agreeing_leader.lock().take_if(|vote| vote.leader_id.voted_for == peer);
     }
 
-    async fn compare_with_leader(self: Arc<Self>, vote: Vote, committed: LogId) {
-        let (leader, deadline) = (vote.leader_id.voted_for, Instant::now() + COMPARISON_TIMEOUT);
-        let local = entry_at(&self.log, committed.index);
+    fn vote_and_committed(&self) -> (Vote, Option<LogId>) {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.vote, metrics.local_committed)
+    }
+
+    async fn compare_or_warn(self: Arc<Self>, vote: Vote, committed: LogId) {
+        let deadline = Instant::now() + COMPARISON_TIMEOUT;
+        if self.compare_with_leader(vote, committed, deadline).await.is_none() {
+            tracing::warn!(
+                leader = format!("{:x}", vote.leader_id.voted_for),
+                "failed to compare the committed log with the leader's; check that this member can \
+                 connect to the leader's peer URLs"
+            );
+        }
+    }
+
+    /// Returns whether the leader that `vote` names agrees on `committed`, as far as it can tell, or
+    /// `None` if it has not responded by `deadline`. Stops this member if it disagrees.
+    async fn compare_with_leader(
+        &self,
+        vote: Vote,
+        committed: LogId,
+        deadline: Instant,
+    ) -> Option<bool> {
+        let (leader, local) = (vote.leader_id.voted_for, entry_at(&self.log, committed.index));
         let index = codec::encode(&committed.index);
         let request = |id| wire::encode_frame(kind::CALL, id, &[&[CALL_ENTRY_AT], &index]);
         while Instant::now() < deadline {
             if self.raft.metrics().borrow_watched().current_term > vote.leader_id.term {
-                return;
+                return Some(false);
             }
             let reply = self.network.shared(leader, Lane::Control).request(request, deadline).await;
-            match reply.ok().and_then(|reply| codec::decode(&reply).ok()) {
+            let entry = match reply.ok().and_then(|reply| codec::decode(&reply).ok()) {
                 Some(CallReply::Response(entry)) => {
-                    if differs(committed, local, codec::decode(&entry).unwrap_or(EntryAt::Unknown))
-                    {
-                        self.stop_diverged(vote, committed);
-                    }
-                    return;
+                    codec::decode(&entry).unwrap_or(EntryAt::Unknown)
                 }
+                // The previous release does not have this call.
+                Some(CallReply::UnknownKind) => EntryAt::Unknown,
+                Some(CallReply::Stopped | CallReply::TooLarge) => return Some(false),
                 // A new leader sends entries just before it accepts calls.
-                None | Some(CallReply::NotLeader) => sleep(RETRY_BACKOFF).await,
-                // The leader is stopping, or its build does not have this call.
-                Some(_) => return,
+                None | Some(CallReply::NotLeader) => {
+                    sleep(RETRY_BACKOFF).await;
+                    continue;
+                }
+            };
+            if differs(committed, local, entry) {
+                self.stop_diverged(vote, committed);
+                return Some(false);
             }
+            *self.agreeing_leader.lock() = Some(vote);
+            return Some(true);
         }
-        tracing::warn!(
-            leader = format!("{leader:x}"),
-            "failed to compare the committed log with the leader's; check that this member can \
-             connect to the leader's peer URLs"
-        );
+        None
     }
 
     fn stop_diverged(&self, vote: Vote, committed: LogId) {
