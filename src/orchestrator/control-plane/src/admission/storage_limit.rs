@@ -28,6 +28,10 @@ const BYTES_PER_NODE: u64 = 512 << 10;
 const EXTRA_DIVISOR: u64 = 4;
 /// Essential writes go on until their account has written this multiple of the free space.
 const ESSENTIAL_FACTOR: u64 = 3;
+/// A node can write to many namespaces, and would get the share of each. Its Events, and then its
+/// other writes to a namespace, stop once less than these fractions of the store are free.
+const NODE_EVENT_RESERVE_DIVISOR: u64 = 4;
+const NODE_WRITE_RESERVE_DIVISOR: u64 = 8;
 /// JSON size to which a node may grow its Lease, and any other object or status.
 const NODE_LEASE_BYTES_MAX: usize = 16 << 10;
 const NODE_OBJECT_BYTES_MAX: usize = 256 << 10;
@@ -142,7 +146,7 @@ fn check_objects(
 }
 
 /// Lets an account take only as much of the store as it leaves free, or a fixed multiple of that,
-/// so space remains for all others however many accounts try.
+/// so that space remains for the others.
 fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> Result<(), Status> {
     let (store_used, free) = attrs.cache.store_space();
     if free >= store_used {
@@ -157,12 +161,20 @@ fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> 
         Priority::Ordinary => usage.written.max(usage.stored) > free,
         Priority::Essential => usage.written / ESSENTIAL_FACTOR > free,
     };
-    if !is_over {
-        return Ok(());
-    }
+    let divisor =
+        if attrs.is(events()) { NODE_EVENT_RESERVE_DIVISOR } else { NODE_WRITE_RESERVE_DIVISOR };
+    let is_reserved = priority == Priority::Ordinary
+        && node_name(attrs.user).is_some()
+        && matches!(account, Account::Namespace(_))
+        && free < (store_used + free) / divisor;
+    let cause = match (is_over, is_reserved) {
+        (true, _) => format!("{account} has stored or recently written more than"),
+        (false, true) => format!("a node may not write to {account} with only"),
+        (false, false) => return Ok(()),
+    };
     let message = format!(
-        "{account} has stored or recently written more than the {free} bytes that are free in the \
-         store; retry after the next compaction, delete objects, or raise --quota-backend-bytes"
+        "{cause} the {free} bytes that are free in the store; retry after the next compaction, \
+         delete objects, or raise --quota-backend-bytes"
     );
     let mut status = Status::too_many_requests(message, "StorageThrottled");
     status.details["retryAfterSeconds"] = RETRY_AFTER_S.into();

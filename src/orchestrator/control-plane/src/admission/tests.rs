@@ -526,6 +526,21 @@ fn node_is_limited_in_size_and_in_bytes_written() {
 }
 
 #[test]
+fn node_cannot_fill_the_store_through_many_namespaces() {
+    let object = json!({ "metadata": { "name": "a" }, "status": "a" });
+    for (resource, subresource, used_max) in [(events(), "", 75_000), (pods(), "status", 87_500)] {
+        let mut request = Request { namespace: "unused", subresource, ..Request::from_node() };
+        request.old = Some(object.clone());
+        for (used, is_allowed) in [(used_max, true), (used_max + 1, false)] {
+            request.cache.set_store_size(used, 100_000);
+            let outcome =
+                request.run(resource, "a", |attrs| storage_limit::validate(attrs, &object));
+            assert_eq!(outcome.is_ok(), is_allowed, "{} at {used}", resource.kind);
+        }
+    }
+}
+
+#[test]
 fn new_node_is_tainted_unless_it_is_ready() {
     let taint = json!({ "key": "node.kubernetes.io/not-ready", "effect": "NoSchedule" });
     for (status, want) in [("False", json!([taint])), ("True", Value::Null)] {
