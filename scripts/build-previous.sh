@@ -19,6 +19,9 @@ work=$(mktemp -d "$PWD/$out/build.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/source" "$work/target/debug/deps"
 git archive $commit | tar -x -C "$work/source"
+# A dependency can be reused only with the same profile. The profiles are at the end of Cargo.toml.
+sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
+sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
 
 # Cargo gives both builds' crates the same file names, so sharing the target directory would invalidate the current
 # build. Start from a copy of the dependencies instead.

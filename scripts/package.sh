@@ -3,7 +3,7 @@
 #
 #   scripts/package.sh [--out DIR] [--binary FILE] [--compression 0-9]
 #
-# Without --binary, it compiles a release build whose version names the commit. The default directory is target/package.
+# Without --binary, it compiles with the `dist` profile, and the version names the commit. The default directory is target/package.
 set -euo pipefail
 umask 022
 repository=$(dirname "$(dirname "$(realpath "$0")")")
@@ -33,8 +33,8 @@ if [ -z "$binary" ]; then
     build+=+git$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S).$commit
     git -C "$repository" diff --quiet HEAD || build+=.dirty
   fi
-  (cd "$repository" && TRIPOD_BUILD_VERSION=$build cargo build --locked --release --bin tripod --target-dir target)
-  binary=$repository/target/release/tripod
+  (cd "$repository" && TRIPOD_BUILD_VERSION=$build cargo build --locked --profile dist --bin tripod --target-dir target)
+  binary=$repository/target/dist/tripod
 fi
 [ -f "$binary" ] && [ -x "$binary" ] || fail "$binary is not an executable file"
 binary=$(realpath "$binary")
