@@ -11,19 +11,29 @@ export RUST_BACKTRACE=0
 
 step() { printf '\nverify [%d s]: %s\n' $SECONDS "$*"; "$@"; }
 
-step scripts/setup.sh
-step scripts/lint.sh   # fmt, clippy and doc
-step cargo deny --log-level error check bans licenses sources
-
 targets=(--locked --workspace --lib --bins --test '*')
-step cargo build --locked --workspace --examples   # the tests run them
-step cargo nextest run "${targets[@]}" --no-run
-step scripts/build-previous.sh   # reuses the dependencies that were just built
+build() {
+  step scripts/lint.sh   # fmt, clippy and doc
+  step cargo build --locked --workspace --examples   # the tests run them
+  step cargo test "${targets[@]}" --no-run
+  step scripts/build-previous.sh   # reuses the dependencies that were just built
+}
+
+# Downloads and the compilation of a large crate each leave a core idle, so the builds run beside the other
+# steps. They have a process group of their own, which ends with this script.
+step scripts/setup.sh --system-only
+set -m; build </dev/null & builds=$!; set +m
+trap 'kill -- -$builds 2>/dev/null || true' EXIT
+step scripts/setup.sh
+step cargo deny --log-level error check bans licenses sources
+step tests/embed/run.sh
+wait $builds || { echo "verify: a lint or build failed; its error is above" >&2; exit 1; }
+trap - EXIT
+
 if [ "$(id -u)" != 0 ]; then
   step sudo true
   export NEXTEST_PROFILE=sudo   # runs the system tier as root
 fi
 step cargo nextest run "${targets[@]}"
 step cargo test --locked --workspace --doc
-step tests/embed/run.sh
 echo "verify [$SECONDS s]: passed"
