@@ -115,8 +115,10 @@ async fn member_with_another_history_serves_no_linearizable_read() {
     for _ in 0..3 {
         assert!(cluster.node(survivor).read_index().await.is_err(), "it lacks acknowledged writes");
     }
-    cluster.remove(survivor).await;
-    cluster.shutdown().await;
+    // After an unplanned election, it is the others that stop.
+    for id in 1..=3 {
+        cluster.remove(id).await;
+    }
 }
 
 async fn transfer(leader: &RaftNode, to: NodeId) {

@@ -116,9 +116,7 @@ impl Reads {
     async fn request_index(&self, leader: NodeId, deadline: Instant) -> Option<u64> {
         // A single lost response must not use up the whole read timeout.
         let deadline = deadline.min(Instant::now() + 2 * self.confirm_timeout);
-        if !self.server.shares_history(leader, deadline).await {
-            return None;
-        }
+        let index_min = self.server.read_index_min(leader, deadline).await?;
         let reply = self
             .network
             .shared(leader, Lane::Control)
@@ -126,7 +124,11 @@ impl Reads {
             .await
             .ok()?;
         match codec::decode(&reply) {
-            Ok(ReadIndexReply::Index(index)) => Some(index),
+            Ok(ReadIndexReply::Index(index)) if index >= index_min => Some(index),
+            Ok(ReadIndexReply::Index(_)) => {
+                self.server.forget_comparison(leader).await;
+                None
+            }
             Ok(ReadIndexReply::NotLeader | ReadIndexReply::Failed) | Err(_) => None,
         }
     }

@@ -13,7 +13,8 @@
 //! from a response, and would otherwise take its read index for one of its own history.
 //!
 //! Not detected: a leader that has purged that index. Its snapshot replaces this member's history,
-//! so the members still converge. Nor is a reused term, if the leader cannot be dialed.
+//! so the members still converge. Nor is a reused term, if the leader cannot be dialed. A leader of
+//! the previous release cannot be asked, so only the first check applies to it.
 
 use std::{cmp::Ordering, sync::Arc, time::Duration};
 
@@ -132,24 +133,25 @@ impl PeerServer {
         order.is_some() && !self.fatal.has_failed()
     }
 
-    /// Returns whether a read index from `leader` applies to this member's log. Compares the logs
-    /// unless that has been done, and returns `false` if it takes beyond `deadline`.
-    pub(crate) async fn shares_history(&self, leader: NodeId, deadline: Instant) -> bool {
+    /// Returns the lowest read index that `leader` can give if it has this member's history, or `None`
+    /// if its read indexes cannot be used yet. Compares the logs unless that has been done.
+    pub(crate) async fn read_index_min(&self, leader: NodeId, deadline: Instant) -> Option<u64> {
         let (vote, committed) = self.vote_and_committed();
         if vote.leader_id.voted_for != leader {
-            return false;
+            return None;
         }
-        match committed.filter(|it| vote.leader_id.term >= it.leader_id.term) {
-            Some(committed) if *self.agreeing_leader.lock() != Some(vote) => {
-                self.compare_with_leader(vote, committed, deadline).await == Some(true)
-            }
-            _ => true,
-        }
+        let Some(committed) = committed.filter(|it| vote.leader_id.term >= it.leader_id.term)
+        else {
+            return Some(0);
+        };
+        let has_agreed = *self.agreeing_leader.lock() == Some(vote);
+        let agrees = has_agreed || self.compare_with_leader(vote, committed, deadline).await?;
+        agrees.then_some(committed.index)
     }
 
     /// Compares again before the next request of `peer`, which has opened a connection. It may have
     /// restarted from older data and won the same term a second time.
-    pub(super) async fn forget_comparison(&self, peer: NodeId) {
+    pub(crate) async fn forget_comparison(&self, peer: NodeId) {
         self.compared_leader.lock().await.take_if(|vote| vote.leader_id.voted_for == peer);
         self.agreeing_leader.lock().take_if(|vote| vote.leader_id.voted_for == peer);
     }
