@@ -17,7 +17,7 @@ use crate::{
     ca::MASTERS_GROUP,
     cache::usage::Account,
     object::estimate_cost,
-    resources::{events, leases, nodes},
+    resources::{events, leases, nodes, pods},
     strategy::should_delete_after_update,
 };
 
@@ -70,18 +70,18 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
     }
     let cost = |object: &Value| estimate_cost(attrs.resource, object.to_string().as_bytes());
     let finalizers = |object| items(object, "metadata.finalizers").count();
-    if attrs
-        .old
-        .is_some_and(|old| finalizers(object) < finalizers(old) && cost(object) <= cost(old))
-    {
+    let is_node = node_name(attrs.user).is_some();
+    // A node could give its Events any number of finalizers to remove.
+    let is_node_event = is_node && attrs.is(events());
+    let is_release = |old| finalizers(object) < finalizers(old) && cost(object) <= cost(old);
+    if !is_node_event && attrs.old.is_some_and(is_release) {
         return check_history(attrs, object, Priority::Essential);
     }
-    let is_node = node_name(attrs.user).is_some();
     if is_node {
         check_node_size(attrs, object)?;
     }
     // A node may create any number of Events, in any namespace.
-    if !is_system_scope(attrs) || is_node && attrs.is(events()) {
+    if !is_system_scope(attrs) || is_node_event {
         check_objects(attrs, object, |old| cost(object) > cost(old))?;
     }
     let is_system = is_system_scope(attrs) && !is_node;
@@ -163,9 +163,13 @@ fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> 
     };
     let divisor =
         if attrs.is(events()) { NODE_EVENT_RESERVE_DIVISOR } else { NODE_WRITE_RESERVE_DIVISOR };
+    // A node deletes a pod only after it has reported its end.
+    let has_ended = |pod: &Value| matches!(text(pod, "status.phase"), "Succeeded" | "Failed");
+    let ends_pod = attrs.is(pods()) && has_ended(object) && !has_ended(stored);
     let is_reserved = priority == Priority::Ordinary
         && node_name(attrs.user).is_some()
-        && matches!(account, Account::Namespace(_))
+        && matches!(&account, Account::Namespace(name) if !name.is_empty())
+        && !ends_pod
         && free < (store_used + free) / divisor;
     let cause = match (is_over, is_reserved) {
         (true, _) => format!("{account} has stored or recently written more than"),

@@ -537,6 +537,16 @@ fn node_cannot_fill_the_store_through_many_namespaces() {
                 request.run(resource, "a", |attrs| storage_limit::validate(attrs, &object));
             assert_eq!(outcome.is_ok(), is_allowed, "{} at {used}", resource.kind);
         }
+        // A pod can still end, but an Event gains nothing from losing a finalizer.
+        let running =
+            json!({ "metadata": { "finalizers": ["a/b"] }, "status": {}, "a": "a".repeat(99) });
+        let mut ended = json!({ "metadata": {}, "status": { "phase": "Failed" } });
+        if resource.is(pods()) {
+            ended["metadata"] = running["metadata"].clone();
+        }
+        request.old = Some(running);
+        let outcome = request.run(resource, "a", |attrs| storage_limit::validate(attrs, &ended));
+        assert_eq!(outcome.is_ok(), resource.is(pods()));
     }
 }
 
