@@ -112,8 +112,8 @@ impl Builder {
     /// # Examples
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let [a, b] = [1, 2].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
-    /// #     .map(|socket| format!("http://{}", socket.local_addr().unwrap()));
+    /// # let [.., high, low] = std::process::id().to_be_bytes();
+    /// # let [a, b] = [1, 2].map(|host| format!("http://127.{}.{low}.{host}:2380", high | 0x80));
     /// use std::time::Duration;
     /// use tripod::Tripod;
     ///
@@ -152,8 +152,8 @@ impl Builder {
     /// `examples/tls_cluster.rs` adds a fourth member over TLS.
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let [a, b] = [1, 2].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
-    /// #     .map(|socket| format!("http://{}", socket.local_addr().unwrap()));
+    /// # let [.., high, low] = std::process::id().to_be_bytes();
+    /// # let [a, b] = [1, 2].map(|host| format!("http://127.{}.{low}.{host}:2380", high | 0x80));
     /// # let first = Tripod::builder().name("a").in_memory().client_urls("http://127.0.0.1:0".parse()?);
     /// # let first = first.cluster(a.parse()?, format!("a={a}").parse()?).start().await?;
     /// # let endpoint = format!("http://{}", first.client_addrs()[0]);
@@ -183,8 +183,8 @@ impl Builder {
     /// # Examples
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let [a, b] = [1, 2].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
-    /// #     .map(|socket| format!("http://{}", socket.local_addr().unwrap()));
+    /// # let [.., high, low] = std::process::id().to_be_bytes();
+    /// # let [a, b] = [1, 2].map(|host| format!("http://127.{}.{low}.{host}:2380", high | 0x80));
     /// # let first = Tripod::builder().name("a").in_memory();
     /// # let first = first.cluster(a.parse()?, format!("a={a}").parse()?).start().await?;
     /// # first.wait_ready(Duration::from_secs(30)).await?;
