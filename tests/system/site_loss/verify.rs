@@ -146,7 +146,7 @@ async fn read_report(deployment: &Deployment) -> Result<BTreeSet<(String, i64)>>
     let mut writes = BTreeSet::new();
     for line in text.lines() {
         match serde_json::from_str(line)? {
-            DivergenceLine::Write(write) => drop(writes.insert((write.key, write.revision))),
+            DivergenceLine::Write(write) => drop(writes.insert((write.key, write.revision.get()))),
             DivergenceLine::Summary(summary) => {
                 ensure!(summary.incomplete.is_empty(), "the report is incomplete: {summary:?}");
                 return Ok(writes);
