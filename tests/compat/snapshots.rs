@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 use tripod_test_support::{
+    auth::MIN_BCRYPT_COST,
     binary::{tool, tripod},
     cluster::{Cluster, Options, START_TIMEOUT},
     random::{Random, seed},
@@ -208,7 +209,8 @@ async fn snapshots_preserve_users_and_require_root() -> Result<()> {
         (Options::candidate(1)?, &etcdutl, Options::reference()?),
     ];
     for (index, (from, restorer, to)) in directions.into_iter().enumerate() {
-        let source = Cluster::start(from).await?;
+        // etcdctl allows two seconds for a login, which the default cost can take on a busy machine.
+        let source = Cluster::start(from.flag(MIN_BCRYPT_COST)).await?;
         source.members[0].client().put("key", "value").await?;
         let endpoint = format!("--endpoints={}", source.members[0].client_url());
         enable_auth(&endpoint)?;
