@@ -38,15 +38,14 @@ async fn scenario(dir: &Path) -> Result<()> {
         Ok(builder.client_tls(tls.clone()).peer_tls(tls))
     };
 
-    // Each peer port stays reserved until just before its member starts.
-    let reserved = [reserve()?, reserve()?, reserve()?];
-    let cluster = reserved.iter().zip(NAMES).map(|((_, url), name)| format!("{name}={url}"));
+    let urls: Vec<String> = peer_urls().take(NAMES.len()).collect();
+    let (fourth_url, urls) = urls.split_last().ok_or("no port is free")?;
+    let cluster = urls.iter().zip(NAMES).map(|(url, name)| format!("{name}={url}"));
     let cluster = cluster.collect::<Vec<_>>().join(",");
     let (mut builders, mut members) = (Vec::new(), Vec::new());
-    for ((socket, url), name) in reserved.into_iter().zip(NAMES) {
+    for (url, name) in urls.iter().zip(NAMES) {
         let member = builder(name)?.cluster(url.parse()?, cluster.parse()?);
         builders.push(member.clone());
-        drop(socket);
         members.push(member.start().await?);
     }
     for member in &members {
@@ -74,8 +73,7 @@ async fn scenario(dir: &Path) -> Result<()> {
 
     let endpoints = members.iter().flat_map(Tripod::client_addrs);
     let endpoints = endpoints.map(|addr| format!("https://{addr}")).collect::<Vec<_>>().join(",");
-    let (_, url) = reserve()?;
-    let fourth = builder(NAMES[3])?.join(url.parse()?, endpoints.parse()?).start().await?;
+    let fourth = builder(NAMES[3])?.join(fourth_url.parse()?, endpoints.parse()?).start().await?;
     fourth.wait_ready(DEADLINE).await?;
     until("four voters", async || {
         let listed = retry(async || holder.member_list().await).await?;
@@ -95,11 +93,11 @@ async fn scenario(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Binds a free loopback port, and returns it with its URL.
-fn reserve() -> Result<(TcpListener, String)> {
-    let socket = TcpListener::bind("127.0.0.1:0")?;
-    let url = format!("https://{}", socket.local_addr()?);
-    Ok((socket, url))
+/// Returns the URLs of free loopback ports. They are below the ephemeral range, so that no outgoing
+/// connection and no listener on port 0 takes one while its member is down.
+fn peer_urls() -> impl Iterator<Item = String> {
+    let free = (23_000..24_000).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    free.map(|port| format!("https://127.0.0.1:{port}"))
 }
 
 /// Repeats a call that does no harm if it is applied twice: a read, a write of a fixed value, or
