@@ -12,7 +12,7 @@ pub(crate) mod lost;
 mod placement;
 pub mod planning;
 mod preference;
-mod reachability;
+pub(crate) mod reachability;
 pub mod recovery;
 mod remote;
 

@@ -48,7 +48,11 @@ pub use orchestrator::Orchestrator;
 pub use pool_range::PoolRange;
 use serde::{Deserialize, Serialize};
 pub use tls::{Tls, TlsFiles, TlsVersion};
-use tripod_storage::version::{FORMAT_VERSION_MAX, FormatVersion};
+use tripod_storage::{
+    engine::DiskOptions,
+    log::WalOptions,
+    version::{FORMAT_VERSION_MAX, FormatVersion},
+};
 pub use url::{Scheme, URLS_MAX, Url, UrlError, Urls};
 pub use validate::ConfigError;
 
@@ -321,6 +325,14 @@ pub struct Config {
     /// not start if the cluster version is already higher.
     #[serde(rename = "cluster-version-max")]
     pub format_version_max: FormatVersion,
+    /// Size of a segment of the write-ahead log in bytes. Has no flag or file key.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub wal_segment_bytes: u64,
+    /// The layout of the store's files. Has no flag or file key.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub store_options: DiskOptions,
 }
 
 impl Default for Config {
@@ -405,6 +417,8 @@ impl Default for Config {
             backup: Backup::default(),
             force_new_cluster: false,
             format_version_max: FORMAT_VERSION_MAX,
+            wal_segment_bytes: WalOptions::default().segment_bytes,
+            store_options: DiskOptions::default(),
         }
     }
 }

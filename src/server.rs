@@ -42,7 +42,7 @@ use std::{net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 use clients::bind_clients;
 pub use corruption::Mismatch;
 pub use error::StartError;
-use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, future::LocalBoxFuture};
 use guard::RaftGuard;
 pub use join::{Join, JoinError};
 pub use lifecycle::State;
@@ -225,10 +225,11 @@ impl Member {
         let (task_config, dir, task_platform) =
             (config.clone(), member_dir.clone(), Arc::clone(&platform));
         let recovered = tokio::task::spawn_blocking(move || {
-            identity::recover(&task_config, &dir, task_platform)
+            identity::recover(&task_config, &dir, task_platform)?;
+            identity::check_owner(&task_config, &dir)
         });
         recovered.await.map_err(|_| StartError::Stopped)??;
-        let joined = if identity::exists(&member_dir) {
+        let mut joined = if identity::exists(&member_dir) {
             None
         } else {
             dirs::reject_etcd_data(&config, &member_dir)?;
@@ -240,20 +241,32 @@ impl Member {
         let metrics_frontend = observe::bind(&config, inventory)?;
         let io =
             |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
-        let dir_lock = lock_data_dir(&member_dir, &state).await.map_err(io)?;
-        let (task_config, task_dependencies) = (config.clone(), dependencies.clone());
-        let opened = tokio::task::spawn_blocking(move || {
-            StartingMember::open(
-                &task_config,
-                task_dependencies,
-                joined,
-                transport,
-                tls.as_ref(),
-                dir_lock,
-            )
-        });
-        let opened = opened.await;
-        let opened = opened.map_err(|_| StartError::Stopped)??;
+        let repair_deadline = tokio::time::Instant::now() + store::REPAIR_TIMEOUT;
+        let opened = loop {
+            let dir_lock = lock_data_dir(&member_dir, &state).await.map_err(io)?;
+            let (config, dependencies, joined) =
+                (config.clone(), dependencies.clone(), joined.take());
+            let (transport, tls) = (Arc::clone(&transport), tls.clone());
+            let opened = tokio::task::spawn_blocking(move || {
+                StartingMember::open(
+                    &config,
+                    dependencies,
+                    joined,
+                    transport,
+                    tls.as_ref(),
+                    dir_lock,
+                )
+            });
+            match opened.await.map_err(|_| StartError::Stopped)? {
+                // A read error may pass. If it hit every member, none can provide a snapshot.
+                Err(StartError::Raft(tripod_raft::Error::NoSnapshot))
+                    if tokio::time::Instant::now() < repair_deadline =>
+                {
+                    fenced().now_or_never().map_or(Ok(()), Err)?;
+                }
+                opened => break opened?,
+            }
+        };
         if let Some(recovery) = &recovery {
             recovery.attach(opened.node.clone(), Arc::clone(&opened.engine));
         }

@@ -104,7 +104,8 @@ pub(crate) fn start(
     // needs.
     let snapshots = SnapshotDir::open(config)?;
     let durable = DurableIndex::default();
-    let log = LogStore::open(config, durable.clone(), fatal.clone())?;
+    let log = LogStore::open(config, durable.clone(), fatal.clone());
+    let log = log.map_err(Error::from_log_error)?;
     let needs_log = matches!(bootstrap, Bootstrap::Existing | Bootstrap::ForceNewCluster);
     if needs_log && log.is_pristine() {
         return Err(Error::Bootstrap(format!(
@@ -153,6 +154,10 @@ pub(crate) fn start(
         versions,
         fatal: fatal.clone(),
     };
+    // A crash may have kept a vote but lost the initial membership.
+    if let (Bootstrap::New { members }, None) = (&bootstrap, log.last_log_id()) {
+        members.iter().for_each(|(id, peer)| dialer.addresses.insert_if_absent(*id, peer));
+    }
     let append_timeout = (2 * config.election_timeout()).max(Duration::from_secs(2));
     let network = Network::new(dialer, append_timeout, log.last_index_handle());
     let (jobs, job_queue) = mpsc::channel(JOBS_MAX);
@@ -378,6 +383,7 @@ fn spawn_tasks(
         sole_voter: sole_voter.clone(),
         shared: shared.clone(),
         state: state.clone(),
+        log: log.clone(),
         limits: members::Limits {
             learners_max: config.learners_max,
             election_timeout: config.election_timeout(),

@@ -20,6 +20,14 @@ pub enum Error {
     /// snapshot can replace the state ([`crate::fetch_snapshot`]).
     #[error("{0}")]
     CorruptState(String),
+    /// The log is corrupt or gone. The other members can replace it ([`crate::replace_log`]).
+    #[error("{0}")]
+    LostLog(String),
+    /// No peer has provided a snapshot in time. The repair can be tried again.
+    #[error(
+        "the local data is corrupt and no peer provided a snapshot: start the other members first"
+    )]
+    NoSnapshot,
     /// There is no peer to fetch a snapshot from.
     #[error("no other member is known")]
     NoPeers,
@@ -76,6 +84,14 @@ pub enum Error {
 }
 
 impl Error {
+    /// Distinguishes a corrupt log, which the other members can replace, from I/O errors.
+    pub(crate) fn from_log_error(error: tripod_storage::Error) -> Self {
+        match error {
+            tripod_storage::Error::Corrupt { .. } => Self::LostLog(error.to_string()),
+            error => error.into(),
+        }
+    }
+
     /// Distinguishes corruption, which a peer's snapshot can repair, from I/O errors.
     pub(crate) fn from_state_error(error: tripod_storage::Error) -> Self {
         if error.is_corruption() { Self::CorruptState(error.to_string()) } else { error.into() }

@@ -45,7 +45,7 @@ pub mod testing;
 pub mod types;
 mod versions;
 
-pub use apply::repair::{fetch_snapshot, log_owner};
+pub use apply::repair::{fetch_snapshot, log_owner, replace_log};
 pub use config::Config;
 pub use error::{CallError, Error, MemberError, ProposeError, ReadError};
 pub use fatal::{Divergence, Failure, FatalHook};

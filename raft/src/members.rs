@@ -37,6 +37,7 @@ use crate::{
     config::LEARNER_LAG_MAX,
     error::MemberError,
     lifecycle::Raft,
+    log::log_store::LogStore,
     request::{
         route::{Route, Routes},
         shared_state::SharedState,
@@ -124,6 +125,7 @@ pub(crate) struct Worker {
     pub(crate) sole_voter: Arc<SoleVoter>,
     pub(crate) shared: Arc<SharedState>,
     pub(crate) state: Arc<RwLock<StateMachine>>,
+    pub(crate) log: LogStore,
     pub(crate) limits: Limits,
     /// Pauses proposals so that the target of a leadership transfer can catch up.
     pub(crate) paused: Arc<AtomicBool>,
@@ -381,6 +383,10 @@ impl Worker {
         change: ChangeMembers<NodeId, Peer>,
         retain: bool,
     ) -> Result<(), MemberError> {
+        // A leader that has removed itself leads a little longer, and must not change anything else.
+        if !voters(self.membership().membership()).contains(&self.node_id) {
+            return Err(MemberError::NotLeader { leader: None });
+        }
         let guard = self.sole_voter.begin_change();
         let request = self.raft.change_membership(change, retain);
         let result = tokio::time::timeout(self.limits.timeout, request).await;
@@ -474,7 +480,10 @@ impl Worker {
         }
         self.paused.store(true, Ordering::SeqCst);
         let _paused = PauseGuard(&self.paused);
-        let deadline = Instant::now() + self.limits.election_timeout;
+        // The writes in flight may each wait for a slow disk.
+        let deadline = Instant::now()
+            + self.limits.election_timeout
+            + 4 * self.log.metrics().sync_time().unwrap_or_default();
         let mut confirmations = 0;
         // Require two consecutive checks, because the metrics may lag the Raft core by one
         // iteration.

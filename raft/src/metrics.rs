@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::Instant,
@@ -110,12 +110,31 @@ pub(crate) struct LogMetrics {
     pub(crate) sync: Histogram,
     /// Total size of the appended records.
     pub(crate) bytes: AtomicU64,
+    recent_syncs: Mutex<[Option<Duration>; 3]>,
+}
+
+impl LogMetrics {
+    /// Records a sync that had entries to write.
+    pub(crate) fn record_sync(&self, time: Duration) {
+        let mut recent = self.recent_syncs.lock();
+        *recent = [recent[1], recent[2], Some(time)];
+    }
+
+    /// Returns the shortest of the last few syncs, so that one outlier does not count. It is `None`
+    /// until there have been that many.
+    pub(crate) fn sync_time(&self) -> Option<Duration> {
+        self.recent_syncs.lock().iter().copied().min().flatten()
+    }
 }
 
 impl Default for LogMetrics {
     fn default() -> Self {
         // Starts four buckets below etcd's first bound of 1 ms.
-        Self { sync: Histogram::for_durations(Duration::from_nanos(62_500), 18), bytes: 0.into() }
+        Self {
+            sync: Histogram::for_durations(Duration::from_nanos(62_500), 18),
+            bytes: 0.into(),
+            recent_syncs: Mutex::default(),
+        }
     }
 }
 
@@ -135,6 +154,10 @@ pub(crate) struct PeerMetrics {
     created_at: Instant,
     /// The highest format version in the peer's last handshake; 0 if there was none.
     format_version_max: AtomicU16,
+    /// The [`LogMetrics::sync_time`] in the peer's last response to a probe.
+    pub(crate) sync_time: Mutex<Option<Duration>>,
+    /// The term and index of the last entry that it acknowledged to the leader that created it.
+    pub(crate) acknowledged: Mutex<Option<(u64, u64)>>,
 }
 
 /// Values of `last_probe`.
@@ -155,6 +178,8 @@ impl Default for PeerMetrics {
             leader_contact_ms: 0.into(),
             created_at: Instant::now(),
             format_version_max: 0.into(),
+            sync_time: Mutex::default(),
+            acknowledged: Mutex::default(),
         }
     }
 }

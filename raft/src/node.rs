@@ -238,6 +238,10 @@ impl RaftNode {
                 is_learner: !voters.contains(id),
                 match_index: matched.flatten().index(),
                 since_last_ack: acked.map(|acked| acked.elapsed()),
+                sync_time: match *id == self.inner.config.node_id {
+                    true => self.inner.log.metrics().sync_time(),
+                    false => *self.inner.shared.counters.peers.get(*id).sync_time.lock(),
+                },
             };
             (*id, status)
         };

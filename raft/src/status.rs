@@ -42,6 +42,27 @@ pub struct MemberStatus {
     pub match_index: Option<u64>,
     /// Time since the member's last acknowledgment. Set only on the leader.
     pub since_last_ack: Option<Duration>,
+    /// How long its recent log syncs took, if it has said so.
+    pub sync_time: Option<Duration>,
+}
+
+/// Syncs that take less than this are never slow. etcd warns of a slow apply at the same duration.
+const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
+/// How many times longer than another member's syncs slow ones take.
+const SLOW_SYNC_FACTOR: u32 = 5;
+
+impl Status {
+    /// Returns whether the log syncs of member `id` are much slower than those of some voter. Such a
+    /// member delays every write while it leads, because its syncs block its consensus thread.
+    #[must_use]
+    pub fn has_slow_disk(&self, id: NodeId) -> bool {
+        let voters = self.members.values().filter(|member| !member.is_learner);
+        let fastest = voters.filter_map(|member| member.sync_time).min();
+        let own = self.members.get(&id).and_then(|member| member.sync_time);
+        own.zip(fastest).is_some_and(|(own, fastest)| {
+            own >= SLOW_SYNC_MIN.max(fastest.saturating_mul(SLOW_SYNC_FACTOR))
+        })
+    }
 }
 
 /// Counters since the member started.

@@ -14,6 +14,8 @@ mod tests;
 mod upgrade;
 mod view;
 
+use std::collections::BTreeMap;
+
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use tripod_raft::SiteLoss;
@@ -41,8 +43,12 @@ pub struct Observations {
     pub build: Option<Build>,
     /// The format version that members should offer according to the manifest, if there is one.
     pub format_version: Option<FormatVersion>,
+    /// The members that the manifest makes learners, if there is a manifest.
+    pub learners: Option<Vec<String>>,
     /// Every expected member, in display order.
     pub members: Vec<Observation>,
+    /// The hash of each member's data at one revision, by member ID. Empty if it was not computed.
+    pub hashes: BTreeMap<u64, u32>,
     /// The current RPO of each site according to the leader, if it was asked.
     pub site_losses: Vec<SiteLoss>,
     /// The `--dir` to add to suggested `tripod center` commands, quoted for a shell.

@@ -9,12 +9,13 @@ mod shared_calls;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
 
-use self::shared_calls::SharedCalls;
+use self::shared_calls::{FreshCalls, SharedCalls};
 use crate::{
     centers::planning::durability::{
-        MemberLocation, majority, members_in_other_sites, remote_members,
+        MemberLocation, can_confirm, majority, members_in_other_sites, remote_members,
     },
     config::Config,
     durability::{Durability, WhenSiteLost},
@@ -22,6 +23,8 @@ use crate::{
 
 /// ID of the leader RPC that waits for remote replication.
 pub(crate) const CALL_SITE: u8 = 3;
+/// ID of the leader RPC that also waits for new responses from the remote site.
+pub(crate) const CALL_NOT_PROMOTED: u8 = 5;
 /// How long the leader waits for the remote site. Shorter than the leader RPC timeout.
 pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
 /// Polling interval while the leader has not yet applied the requested index.
@@ -41,6 +44,7 @@ pub(crate) struct SitePolicy {
     pub(crate) expects_sites: bool,
     /// This member's confirmation calls to the leader.
     pub(crate) calls: SharedCalls,
+    pub(crate) renewal_calls: FreshCalls,
 }
 
 impl SitePolicy {
@@ -51,6 +55,7 @@ impl SitePolicy {
             when_lost: config.when_site_lost,
             expects_sites: config.center_members.iter().any(|member| member.site != config.site),
             calls: SharedCalls::default(),
+            renewal_calls: FreshCalls::default(),
         }
     }
 }
@@ -68,6 +73,36 @@ pub(crate) fn register_handler(node: &RaftNode) {
             if confirmed.is_ok() { Bytes::from_static(CONFIRMED) } else { Bytes::new() }
         })
     });
+    let weak = node.downgrade();
+    node.on_call(CALL_NOT_PROMOTED, move |_| {
+        let node = weak.upgrade();
+        Box::pin(async move {
+            let Some(node) = node else { return Bytes::new() };
+            let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, wait_not_promoted(&node)).await;
+            if confirmed.is_ok() { Bytes::from_static(CONFIRMED) } else { Bytes::new() }
+        })
+    });
+}
+
+/// Waits until the remote site has everything applied so far, and a majority of the ack set has
+/// answered a heartbeat that was sent after this call.
+///
+/// A promotion stops such a majority before the new epoch starts, and that epoch gives every lease
+/// its full TTL. So a lease that was renewed before this call lasts at least as long there.
+async fn wait_not_promoted(node: &RaftNode) {
+    let called = Instant::now();
+    wait_confirmed(node, node.status().applied_index).await;
+    loop {
+        let (waited, status) = (called.elapsed(), node.status());
+        let ack_set = node.state().read().remote_members().to_vec();
+        if status.leader == Some(status.node_id)
+            && !ack_set.is_empty()
+            && is_available(&ack_set, &status, waited)
+        {
+            return;
+        }
+        tokio::time::sleep(node.config().heartbeat_interval() / 4).await;
+    }
 }
 
 /// Waits until `index` is persisted by a majority of the remote members, and in two sites.
@@ -103,6 +138,16 @@ async fn wait_confirmed(node: &RaftNode, index: u64) {
         }
         tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }
+}
+
+/// Returns whether a majority of the ack set and at least one member in another site have
+/// answered a message that was sent within `silence_max`.
+pub(super) fn is_available(ack_set: &[u64], status: &Status, silence_max: Duration) -> bool {
+    let is_responsive = |id: u64| {
+        let ago = status.members.get(&id).and_then(|member| member.since_last_ack);
+        ago.is_some_and(|ago| ago < silence_max)
+    };
+    can_confirm(status.node_id, ack_set, &member_locations(status), is_responsive)
 }
 
 /// Returns the members outside the primary site.

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
 
 use crate::centers::{
+    durability,
     planning::preference::{CHECK_INTERVAL, Candidate, Incumbent, rank, successor},
-    reachability, remote,
+    reachability,
 };
 
 /// Maximum lag, in entries, for a follower to count as caught up.
@@ -83,7 +84,7 @@ async fn probe_links(node: &RaftNode, local_center: &str, order: &[String]) -> R
         return RemoteLinks::default();
     }
     let (status, timeout) = (node.status(), node.config().election_timeout());
-    let is_suspect = !remote::is_available(&ack_set, &status, timeout);
+    let is_suspect = !durability::is_available(&ack_set, &status, timeout);
     let voters = status.members.iter().filter(|(id, member)| {
         let is_responsive = member.since_last_ack.is_some_and(|ago| ago < timeout);
         let is_preferred = rank(order, &member.peer.center) < rank(order, local_center);
@@ -147,7 +148,8 @@ impl StabilityTracker {
                 is_connected.then(|| now - *self.connected_since.entry(*id).or_insert(now))
             };
             let (center, is_remote) = (member.peer.center.clone(), links.ack_set.contains(id));
-            Candidate { id: *id, center, stable_for, is_remote, reaches_remote_for }
+            let has_slow_disk = status.has_slow_disk(*id);
+            Candidate { id: *id, center, stable_for, is_remote, has_slow_disk, reaches_remote_for }
         };
         others.map(candidate).collect()
     }

@@ -47,6 +47,17 @@ pub(super) async fn reaches_remote_site(node: &RaftNode) -> bool {
     can_confirm(status.node_id, &ack_set, &member_locations(&status), |id| responsive.contains(&id))
 }
 
+/// Returns those of `voters` that could lead without losing a link to the remote site that this member
+/// has.
+pub(crate) async fn keeping_remote_site(node: &RaftNode, mut voters: Vec<u64>) -> Vec<u64> {
+    if !voters.is_empty() && !node.state().read().remote_members().is_empty() {
+        let (own, connected) =
+            tokio::join!(reaches_remote_site(node), voters_reaching_remote_site(node, &voters));
+        voters.retain(|id| !own || connected.contains(id));
+    }
+    voters
+}
+
 /// Returns those of `voters` that respond and reach the remote site. Takes up to two election
 /// timeouts, one of them for the voter's own pings.
 pub(super) async fn voters_reaching_remote_site(node: &RaftNode, voters: &[u64]) -> BTreeSet<u64> {

@@ -13,8 +13,8 @@ use tripod_storage::{
 };
 
 use crate::centers::{
-    durability::{CONFIRM_TIMEOUT, SitePolicy, member_locations, remote_member_ids},
-    planning::durability::{can_confirm, next_ack_set},
+    durability::{CONFIRM_TIMEOUT, SitePolicy, is_available, remote_member_ids},
+    planning::durability::next_ack_set,
 };
 
 /// Interval between checks of the remote members.
@@ -57,9 +57,11 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
         }
         // Without a remote site, or on a promoted one, there is nothing to wait for.
         let is_promoted = node.state().read().promoted_site().is_some();
-        let is_available = remote.is_empty()
-            || is_promoted
-            || is_available(&ack_set, &status, node.config().election_timeout());
+        // The leader's own syncs delay the responses that it sees.
+        let sync_time = status.members.get(&status.node_id).and_then(|member| member.sync_time);
+        let silence_max = node.config().election_timeout() + 4 * sync_time.unwrap_or_default();
+        let is_available =
+            remote.is_empty() || is_promoted || is_available(&ack_set, &status, silence_max);
         let has_timed_out = tracker.has_timed_out(is_available, Instant::now());
         // A new leader has no history, so it keeps an existing alarm until the remote site
         // responds.
@@ -139,16 +141,6 @@ impl RemoteTracker {
         }
         now.duration_since(*self.unavailable_since.get_or_insert(now)) >= CONFIRM_TIMEOUT
     }
-}
-
-/// Returns whether a majority of the ack set and at least one member in another site are
-/// responsive.
-pub(super) fn is_available(ack_set: &[u64], status: &Status, election_timeout: Duration) -> bool {
-    let is_responsive = |id: u64| {
-        let ago = status.members.get(&id).and_then(|member| member.since_last_ack);
-        ago.is_some_and(|ago| ago < election_timeout)
-    };
-    can_confirm(status.node_id, ack_set, &member_locations(status), is_responsive)
 }
 
 #[cfg(test)]

@@ -219,9 +219,9 @@ impl Client {
         self.with_durability(Durability::Quorum)
     }
 
-    /// Returns the durability of a whole lock or election call. For the same reason, only an
-    /// explicit request counts, and not the configured default.
-    fn queue_durability(&self) -> Result<Durability, Error> {
+    /// Returns the durability of a release. For the same reason, only an explicit request counts,
+    /// and not the configured default. A release that a promotion loses ends with its lease.
+    fn release_durability(&self) -> Result<Durability, Error> {
         self.durability.map_or(Ok(Durability::Quorum), |_| self.operation_durability())
     }
 

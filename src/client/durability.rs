@@ -6,12 +6,13 @@ use bytes::Bytes;
 use tripod_raft::CallError;
 use tripod_storage::{
     Rejected, Revision,
+    apply::Promotion,
     command::{AlarmKind, Command, Txn},
 };
 
 use super::{Client, Error};
 use crate::{
-    centers::durability::{CALL_SITE, CONFIRMED, SitePolicy, remote_member_ids},
+    centers::durability::{CALL_NOT_PROMOTED, CALL_SITE, CONFIRMED, SitePolicy, remote_member_ids},
     durability::{Durability, WhenSiteLost},
 };
 
@@ -20,9 +21,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns whether the configured default durability applies to `command`.
 ///
-/// Compaction and alarms must work without the remote site. So must leases, which sessions and
-/// locks depend on: a grant is confirmed with the first site-durable key attached to it, and a
-/// lease whose revocation is lost expires.
+/// Compaction and alarms must work without the remote site. A lease grant is confirmed with the
+/// first site-durable key attached to it, and a lease whose revocation is lost expires.
 fn follows_default(command: &Command) -> bool {
     match command {
         Command::InTerm { command, .. } => follows_default(command),
@@ -74,6 +74,12 @@ impl Client {
     #[must_use]
     pub fn promoted_site(&self) -> Option<String> {
         self.node.state().read().promoted_site().map(str::to_owned)
+    }
+
+    /// Returns the most recent promotions, oldest first.
+    #[must_use]
+    pub fn promotions(&self) -> Vec<Promotion> {
+        self.node.state().read().promotions().to_vec()
     }
 
     /// Returns whether a leader preference is configured.
@@ -140,6 +146,24 @@ impl Client {
     ) -> Result<(), Error> {
         // The usual error would claim that the command has taken effect.
         self.wait_for_durability(requested, index, 0).await.map(drop).map_err(|_| Error::Timeout)
+    }
+
+    /// Waits until a lease renewal that has just succeeded is known to outlast a promotion, if this
+    /// client's writes do.
+    pub(super) async fn confirm_renewal(&self) -> Result<(), Error> {
+        if self.site_policy.when_lost == WhenSiteLost::FallBack
+            || self.operation_durability()? != Durability::Site
+        {
+            return Ok(());
+        }
+        let call = || Box::pin(self.node.call_leader(CALL_NOT_PROMOTED, Bytes::new()));
+        match self.site_policy.renewal_calls.get_or_call(call).await {
+            Ok(response) if response == CONFIRMED => Ok(()),
+            // A leader of the previous release cannot tell.
+            Err(CallError::UnknownKind(_)) => Ok(()),
+            Ok(_) => Err(Error::RemoteSiteLost),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn is_single_site(&self) -> bool {

@@ -177,16 +177,22 @@ impl LeaseService {
         }
     }
 
-    async fn checkpoint_ttls(&self) {
-        let remaining_s = self.lessor.lock().checkpoints_due(self.now_ms(), CHECKPOINTS_MAX);
-        if remaining_s.is_empty() {
-            return;
-        }
-        let term = self.term();
-        let checkpoint = Command::LeaseCheckpoint { remaining_s, term };
-        if let Err(error) = self.submitter.propose(checkpoint).await {
-            tracing::warn!(%error, "failed to checkpoint lease TTLs");
-        }
+    /// Returns whether any checkpoint was due and has been replicated.
+    async fn checkpoint_ttls(&self) -> bool {
+        let proposal = {
+            let mut lessor = self.lessor.lock();
+            let remaining_s = lessor.checkpoints_due(self.now_ms(), CHECKPOINTS_MAX);
+            if remaining_s.is_empty() {
+                return false;
+            }
+            // Queued under the lock, so that it precedes the command of a renewal that clears it.
+            let term = lessor.leader_term().unwrap_or_default();
+            self.submitter.propose(Command::LeaseCheckpoint { remaining_s, term })
+        };
+        let result = proposal.await;
+        result
+            .inspect_err(|error| tracing::warn!(%error, "failed to checkpoint lease TTLs"))
+            .is_ok()
     }
 
     /// Renews a lease on the leader. Returns its TTL in seconds, or `None` if it does not exist.
@@ -353,11 +359,28 @@ impl Client {
     /// Renews a lease once. Returns its TTL in seconds, or `None` if it does not exist.
     ///
     /// # Errors
-    /// Fails if the cluster is unavailable.
+    /// Fails if the cluster is unavailable. With `site` durability, also fails if the remote site
+    /// cannot confirm that it has not been promoted. The lease is then renewed all the same, so its
+    /// keys stay, but the holder must not rely on it.
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.check_not_learner()?;
         self.check_permission_synced(&AccessRequest::LeaseRenew(id)).await?;
-        self.leases.renew(id).await
+        let ttl_s = self.leases.renew(id).await?;
+        if ttl_s.is_some() {
+            self.confirm_renewal().await?;
+        }
+        Ok(ttl_s)
+    }
+
+    /// Replicates the remaining TTLs before a leadership transfer, if checkpoints are enabled. The
+    /// next leader would otherwise restore the full TTLs.
+    pub(crate) async fn checkpoint_leases(&self) {
+        if self.leases.checkpoint && self.leases.sync_lessor() {
+            self.leases.lessor.lock().schedule_checkpoints(self.leases.now_ms());
+            let checkpoints = async { while self.leases.checkpoint_ttls().await {} };
+            // The transfer matters more, and the other members may be stopping too.
+            let _ = tokio::time::timeout(self.node.config().election_timeout(), checkpoints).await;
+        }
     }
 
     /// Returns a lease's remaining TTL and optionally its keys, or `None` if it does not exist.

@@ -300,6 +300,7 @@ impl Client {
         if raft.members.get(&target).is_none_or(|member| member.is_learner) {
             return Err(Error::BadLeaderTransferee);
         }
+        self.checkpoint_leases().await;
         Ok(self.node.transfer_leader(target).await?)
     }
 }

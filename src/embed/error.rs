@@ -78,11 +78,14 @@ impl MemberError {
             #[cfg(feature = "dns-discovery")]
             E::Discovery(_) => Kind::Join,
             E::LogMoved { .. }
+            | E::OtherMember { .. }
             | E::EtcdDataDir { .. }
             | E::CorruptIdentity { .. }
             | E::CorruptStore { .. }
             | E::Corrupt(_)
-            | E::Raft(Raft::CorruptState(_) | Raft::NewerFormat { .. }) => Kind::InvalidData,
+            | E::Raft(Raft::CorruptState(_) | Raft::LostLog(_) | Raft::NewerFormat { .. }) => {
+                Kind::InvalidData
+            }
             E::Fenced { .. } => Kind::Fenced,
             E::Raft(_) | E::Stopped | E::Failed(_) => Kind::Other,
         };

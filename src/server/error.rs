@@ -79,7 +79,21 @@ pub enum StartError {
         /// A description of the problem.
         detail: String,
     },
-    /// The store is corrupt, and there is no peer to fetch a snapshot from.
+    /// The data directory is a copy of another member's.
+    #[error(
+        "{} holds the data of member {name} at {peer_urls}: move it aside, and replace this member \
+         as one that has lost its disk. To rename and move a member, restart it once for each",
+        dir.display()
+    )]
+    OtherMember {
+        /// The data directory.
+        dir: PathBuf,
+        /// The name of the member that last used it.
+        name: String,
+        /// That member's peer URLs.
+        peer_urls: String,
+    },
+    /// The store or the log is corrupt, and there is no peer to fetch a snapshot from.
     #[error(
         "{detail}. This member has no peers to recover from: restore a backup into a new \
          directory with 'tripod snapshot restore FILE --data-dir DIR'"

@@ -1,6 +1,7 @@
 //! Periodic maintenance tasks.
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tripod_storage::command::AlarmKind;
 
 use crate::{client::Client, config::AutoCompaction, server::compactor::Compactor};
 
@@ -17,9 +18,23 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
         if !client.node().is_leader() {
             continue;
         }
+        if must_keep_history(&client) {
+            tracing::warn!(
+                "not compacting while the remote site is lost, so that a failback can list the writes that it lacks"
+            );
+            continue;
+        }
         match client.compact(due.revision, false).await {
             Ok(_) => tracing::info!(revision = due.revision, "finished automatic compaction"),
             Err(error) => tracing::warn!(%error, "automatic compaction failed; trying again"),
         }
     }
+}
+
+/// If the remote site is promoted, the divergence report needs the history since it was lost. That
+/// is worth half of the quota, but not an outage.
+fn must_keep_history(client: &Client) -> bool {
+    let is_remote_lost = client.alarms(Some(AlarmKind::Remote)).is_ok_and(|(_, it)| !it.is_empty());
+    let quota_bytes = client.limits().quota_bytes;
+    is_remote_lost && client.status().is_ok_and(|(_, it)| it.db_size_in_use_bytes < quota_bytes / 2)
 }

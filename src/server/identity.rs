@@ -30,6 +30,22 @@ struct IdentityFile {
     /// The log directory, if it is not inside the member directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wal_dir: Option<PathBuf>,
+    /// Who last used the directory. Earlier builds do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    owner: Option<Owner>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Owner {
+    name: String,
+    peer_urls: String,
+}
+
+impl Owner {
+    fn of(config: &Config) -> Option<Self> {
+        let peer_urls = config.initial_advertise_peer_urls.to_string();
+        Some(Self { name: config.name.clone(), peer_urls })
+    }
 }
 
 /// A member's identity and its origin.
@@ -85,7 +101,24 @@ pub(super) fn recover(
         member_id = format!("{member_id:x}"),
         "{FILE} was missing or corrupt; rebuilt it from the log"
     );
-    write(&*disk, &IdentityFile { cluster_id, member_id, joined: true, wal_dir }).map_err(io)
+    let rebuilt = IdentityFile { cluster_id, member_id, joined: true, wal_dir, owner: None };
+    write(&*disk, &rebuilt).map_err(io)
+}
+
+/// Rejects a copy of another member's data directory, which would start a second member with that
+/// member's ID and votes. A member may be renamed or moved, but not both at once.
+pub(super) fn check_owner(config: &Config, member_dir: &Path) -> Result<(), StartError> {
+    let text = fs::read(member_dir.join(FILE)).unwrap_or_default();
+    // Whoever loads the file reports why it cannot be read.
+    let stored = serde_json::from_slice::<IdentityFile>(&text).ok().and_then(|file| file.owner);
+    match (stored, Owner::of(config)) {
+        (Some(Owner { name, peer_urls }), Some(own))
+            if name != own.name && peer_urls != own.peer_urls && !config.force_new_cluster =>
+        {
+            Err(StartError::OtherMember { dir: config.data_dir.clone(), name, peer_urls })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Loads the identity from `member_dir`. On the first start, creates it from `joined` or from the
@@ -100,7 +133,7 @@ pub(super) fn load_or_create(
         let action = format!("{action} {}", path.display());
         move |source| StartError::Io { action, source }
     };
-    let wal_dir = config.separate_wal_dir().map(Path::to_owned);
+    let (wal_dir, owner) = (config.separate_wal_dir().map(Path::to_owned), Owner::of(config));
     let stored = match read(member_dir) {
         Ok(bytes) => {
             let stored: IdentityFile = serde_json::from_slice(&bytes).map_err(|error| {
@@ -108,19 +141,20 @@ pub(super) fn load_or_create(
             })?;
             if stored.wal_dir != wal_dir {
                 check_moved(&path, stored.wal_dir.as_deref(), wal_dir.as_deref())?;
-                let moved = IdentityFile { wal_dir, ..stored };
-                write(member_dir, &moved).map_err(io("write"))?;
-                moved
-            } else {
-                stored
             }
+            let current = IdentityFile { wal_dir, owner, ..stored };
+            if current != stored {
+                write(member_dir, &current).map_err(io("write"))?;
+            }
+            current
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let (cluster_id, member_id) = match joined {
                 Some(Joined { cluster_id, member_id }) => (cluster_id, member_id),
                 None => initial_ids(config),
             };
-            let stored = IdentityFile { cluster_id, member_id, joined: joined.is_some(), wal_dir };
+            let stored =
+                IdentityFile { cluster_id, member_id, joined: joined.is_some(), wal_dir, owner };
             write(member_dir, &stored).map_err(io("write"))?;
             stored
         }
@@ -165,7 +199,8 @@ pub(super) fn write_joined(
     (cluster_id, member_id): (u64, u64),
 ) -> Result<(), StartError> {
     let wal_dir = config.separate_wal_dir().map(Path::to_owned);
-    let stored = IdentityFile { cluster_id, member_id, joined: true, wal_dir };
+    let stored =
+        IdentityFile { cluster_id, member_id, joined: true, wal_dir, owner: Owner::of(config) };
     let action = format!("write {}", member_dir.join(FILE).display());
     dirs::create_private(member_dir)
         .and_then(|()| write(&DirDisk::open(member_dir)?, &stored))
@@ -180,7 +215,10 @@ pub(super) fn write_restored(
 ) -> std::io::Result<Identity> {
     let (_, member_id) = initial_ids(config);
     let wal_dir = config.separate_wal_dir().map(Path::to_owned);
-    write(member_dir, &IdentityFile { cluster_id, member_id, joined: false, wal_dir })?;
+    write(
+        member_dir,
+        &IdentityFile { cluster_id, member_id, joined: false, wal_dir, owner: None },
+    )?;
     Ok(Identity { cluster_id, member_id, name: config.name.clone() })
 }
 

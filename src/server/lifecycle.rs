@@ -44,7 +44,7 @@ pub enum State {
     WaitingForQuorum,
     /// It is waiting for the other site to confirm that there has been no promotion.
     WaitingForRemoteSite,
-    /// Its store is corrupt, and it is waiting for a snapshot from another member.
+    /// Its store or log is corrupt, and it is waiting for a snapshot from another member.
     WaitingForRepair,
     /// It cannot decrypt the Kubernetes data.
     WaitingForEncryptionKey {
@@ -79,7 +79,7 @@ impl fmt::Display for State {
                  members or, if it is lost, run 'tripod center start --without-remote'",
             ),
             Self::WaitingForRepair => f.write_str(
-                "replacing its corrupt store with a snapshot; start another member if none runs",
+                "replacing its corrupt data with a snapshot; start the other members if they are down",
             ),
             Self::WaitingForEncryptionKey { reason } => {
                 write!(f, "waiting for its encryption key: {reason}")

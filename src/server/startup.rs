@@ -18,7 +18,7 @@ use super::{
     identity::LoadedIdentity,
     initial_cluster::{initial_peers, named_peers},
     join::Joined,
-    observe, peers, store,
+    leadership, observe, peers, store,
 };
 use crate::{
     auth,
@@ -80,7 +80,9 @@ impl StartingMember {
             Bootstrap::New { members: initial_peers(config) }
         };
         let initial_members = initial_peers(config);
-        let starter = store::RaftStarter { raft, bootstrap, initial_members, transport, fatal };
+        let options = config.store_options;
+        let starter =
+            store::RaftStarter { raft, options, bootstrap, initial_members, transport, fatal };
         let (node, engine) = starter.run(kind, &state)?;
         let node = RaftGuard { node, dir_lock: Some(dir_lock) };
         for listener in listeners {
@@ -146,6 +148,7 @@ impl StartingMember {
         let sampler = has_ui.then(|| history.clone().record(node.clone()));
         let backups = Scheduler::new(&node, config, client.identity().cluster_id);
         let backup_monitor = backups.monitor();
+        let handover = leadership::avoid_slow_disk(node.clone(), config.leader_preference.clone());
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {
             Box::pin(async move {
@@ -159,6 +162,7 @@ impl StartingMember {
                 tokio::task::spawn_local(task_v2.submitter().drive());
                 tokio::task::spawn_local(task_v2.run());
                 tokio::task::spawn_local(centers);
+                tokio::task::spawn_local(handover);
                 tokio::task::spawn_local(backups.run());
                 if let Some(sampler) = sampler {
                     tokio::task::spawn_local(sampler);
@@ -210,6 +214,7 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.election_timeout_ms = config.election_timeout_ms;
     raft.pre_vote = config.pre_vote;
     raft.format_version_max = config.format_version_max;
+    raft.wal_segment_bytes = config.wal_segment_bytes;
     raft.snapshot_count = config.snapshot_count;
     raft.snapshot_catchup_entries = config.snapshot_catch_up_entries;
     raft.compact_keys = config.compaction_batch_limit as usize;

@@ -1,22 +1,25 @@
 //! Opens a member's store, and recovers a corrupt one from a peer's snapshot.
 
-use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use tripod_raft::{
     Bootstrap, Config as RaftConfig, Error as RaftError, FatalHook, NodeId, Peer, PeerTransport,
-    RaftNode, fetch_snapshot,
+    RaftNode, fetch_snapshot, replace_log,
 };
-use tripod_storage::engine::{DiskEngine, Engine, MemoryEngine};
+use tripod_storage::engine::{DiskEngine, DiskOptions, Engine, MemoryEngine};
 
 use super::{EngineKind, StartError, State, identity};
 
 /// Name of the store directory inside the member directory.
 pub(super) const DIR: &str = "store";
+/// How long a member with corrupt data waits for its peers.
+pub(super) const REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The arguments for starting Raft, apart from the store.
 pub(super) struct RaftStarter {
     pub(super) raft: RaftConfig,
+    pub(super) options: DiskOptions,
     pub(super) bootstrap: Bootstrap,
     /// The peers to fetch a snapshot from if the log has no membership.
     pub(super) initial_members: BTreeMap<NodeId, Peer>,
@@ -25,15 +28,16 @@ pub(super) struct RaftStarter {
 }
 
 impl RaftStarter {
-    /// Opens the store and starts Raft. If the store is corrupt, first fetches a snapshot from a
-    /// peer. Blocks.
+    /// Opens the store and starts Raft. If the store or the log is corrupt, first fetches a snapshot
+    /// from a peer. Blocks. It can be repeated after [`RaftError::NoSnapshot`].
     pub(super) fn run(
         self,
         kind: EngineKind,
         state: &watch::Sender<State>,
     ) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
-        let detail = match self.try_start(kind) {
-            Err(RaftError::CorruptState(detail)) => detail,
+        let (detail, is_log_lost) = match self.try_start(kind) {
+            Err(RaftError::CorruptState(detail)) => (detail, false),
+            Err(RaftError::LostLog(detail)) => (detail, true),
             Err(error @ RaftError::ForeignLog { .. }) => {
                 let path = self.raft.data_dir.join(identity::FILE);
                 return Err(StartError::CorruptIdentity { path, detail: error.to_string() });
@@ -43,9 +47,18 @@ impl RaftStarter {
         if self.bootstrap == Bootstrap::ForceNewCluster {
             return Err(StartError::CorruptStore { detail });
         }
-        tracing::error!(%detail, "store is corrupt; fetching a snapshot from a peer");
         state.send_replace(State::WaitingForRepair);
-        match fetch_snapshot(&self.raft, &self.initial_members, self.transport.clone()) {
+        let (members, transport) = (&self.initial_members, self.transport.clone());
+        let mut fetched = Err(RaftError::LostLog(detail.clone()));
+        if !is_log_lost {
+            tracing::error!(%detail, "store is corrupt; fetching a snapshot from a peer");
+            fetched = fetch_snapshot(&self.raft, members, transport.clone());
+        }
+        if let Err(RaftError::LostLog(detail)) = fetched {
+            tracing::error!(%detail, "log is lost; recovering it from a quorum of the other members");
+            fetched = replace_log(&self.raft, self.engine(kind).ok(), members, transport);
+        }
+        match fetched {
             Err(RaftError::NoPeers) => return Err(StartError::CorruptStore { detail }),
             fetched => fetched?,
         }
@@ -54,11 +67,15 @@ impl RaftStarter {
         Ok(self.try_start(kind)?)
     }
 
+    fn engine(&self, kind: EngineKind) -> Result<Arc<dyn Engine>, RaftError> {
+        match kind {
+            EngineKind::Memory => Ok(Arc::new(MemoryEngine::new())),
+            EngineKind::Disk => open(&self.raft.data_dir, self.options),
+        }
+    }
+
     fn try_start(&self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), RaftError> {
-        let engine: Arc<dyn Engine> = match kind {
-            EngineKind::Memory => Arc::new(MemoryEngine::new()),
-            EngineKind::Disk => open(&self.raft.data_dir)?,
-        };
+        let engine = self.engine(kind)?;
         let (raft, bootstrap) = (self.raft.clone(), self.bootstrap.clone());
         let (transport, fatal) = (self.transport.clone(), self.fatal.clone());
         let node = RaftNode::start(raft, bootstrap, engine.clone(), transport, fatal)?;
@@ -66,8 +83,8 @@ impl RaftStarter {
     }
 }
 
-pub(super) fn open(member_dir: &Path) -> Result<Arc<dyn Engine>, RaftError> {
-    let opened = DiskEngine::open(&member_dir.join(DIR)).map(Arc::new);
+pub(super) fn open(member_dir: &Path, options: DiskOptions) -> Result<Arc<dyn Engine>, RaftError> {
+    let opened = DiskEngine::open_with(&member_dir.join(DIR), options).map(Arc::new);
     match opened {
         Ok(engine) => Ok(engine),
         Err(error) if error.is_corruption() => Err(RaftError::CorruptState(error.to_string())),

@@ -33,12 +33,9 @@ use tokio::task::JoinSet;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};
 
-use super::{Dependencies, Member, StartError, State};
+use super::{Dependencies, Member, StartError, State, identity};
 use crate::{
-    centers::{
-        planning::promotion::may_start,
-        recovery::{MemberReport, Phase},
-    },
+    centers::{planning::promotion::may_start, recovery::Phase},
     config::{ClusterState, Config},
     net::frontend::FrontendHandle,
 };
@@ -103,6 +100,7 @@ impl Supervisor {
                         "failed to join the cluster; retrying. To replace a member that has lost \
                          its data, run 'tripod center failback'"
                     );
+                    *self.recovery.join_error.lock() = Some(error.to_string());
                     self.report(State::WaitingToJoin { reason: error.to_string() });
                     let _ = tokio::time::timeout(JOIN_BACKOFF, self.fenced()).await;
                 }
@@ -192,10 +190,12 @@ impl Supervisor {
                 if recovery.needs_summary() {
                     recovery.blocking(data::load_summary).await?;
                 }
-            } else if self.must_rejoin() {
-                let reason = "this member has no data, and its cluster was restored from a backup; \
-                              run 'tripod center failback' to add it again";
-                self.report(State::WaitingToJoin { reason: reason.to_owned() });
+            } else if let Some(cause) = self.must_rejoin() {
+                let reason = format!(
+                    "this member has no data, and {cause}; run 'tripod center failback' to add it again"
+                );
+                *recovery.join_error.lock() = Some(reason.clone());
+                self.report(State::WaitingToJoin { reason: reason.clone() });
                 if !std::mem::replace(&mut has_logged_rejoin, true) {
                     tracing::warn!("{reason}");
                 }
@@ -215,14 +215,23 @@ impl Supervisor {
         }
     }
 
-    /// A restored cluster has a new ID, so an empty member would not find it, and would bootstrap
-    /// the original cluster again.
-    fn must_rejoin(&self) -> bool {
+    /// Returns why an empty member must not bootstrap the original cluster again. It might not find
+    /// out by itself: a restored cluster has a new ID, and peers reject a removed member's certificate.
+    fn must_rejoin(&self) -> Option<&'static str> {
         let (recovery, state) = (&self.recovery, self.recovery.state());
-        let is_restored = |peer: &MemberReport| peer.restored_us > Some(0);
-        state.ids.is_none()
-            && recovery.config.initial_cluster_state != ClusterState::Existing
-            && (state.stored.restored_us > 0 || recovery.reachable_peers().iter().any(is_restored))
+        let config = &recovery.config;
+        if state.ids.is_some() || config.initial_cluster_state == ClusterState::Existing {
+            return None;
+        }
+        let peers = recovery.reachable_peers();
+        if state.stored.restored_us > 0 || peers.iter().any(|peer| peer.restored_us > Some(0)) {
+            return Some("its cluster was restored from a backup");
+        }
+        let (_, id) = identity::initial_ids(config);
+        let mut running = peers.iter().filter_map(|peer| peer.raft.as_ref());
+        let has_left =
+            running.any(|raft| raft.leader.is_some() && raft.members.iter().all(|it| it.id != id));
+        (has_left && !config.is_initial_learner()).then_some("its cluster has removed it")
     }
 
     fn may_start(&self) -> bool {

@@ -17,7 +17,10 @@ use std::{io, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
-pub use self::{disk::DiskEngine, memory::MemoryEngine};
+pub use self::{
+    disk::{DiskEngine, DiskOptions},
+    memory::MemoryEngine,
+};
 use crate::Error;
 
 /// Puts and deletes that are applied atomically. The last write to a key wins.

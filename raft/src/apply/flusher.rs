@@ -15,11 +15,12 @@ use std::{
 
 use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::{Notify, oneshot, watch},
     time::Instant,
 };
 use tripod_allocator::{IdleTracker, release_memory};
 use tripod_storage::{
+    Revision,
     apply::{LastApplied, StateMachine},
     engine::Engine,
 };
@@ -71,8 +72,8 @@ struct Shared {
     busy: Mutex<()>,
     pending: AtomicU64,
     flushed: Notify,
-    /// Notified after each pruning step that leaves nothing to prune.
-    pruned: Notify,
+    /// The revision that pruning has reached, or cannot reach for now. Sent after each step.
+    pruned: watch::Sender<Revision>,
     abandoned: AtomicBool,
     metrics: FlushMetrics,
 }
@@ -119,7 +120,7 @@ impl Flusher {
             busy: Mutex::new(()),
             pending: AtomicU64::new(0),
             flushed: Notify::new(),
-            pruned: Notify::new(),
+            pruned: watch::Sender::new(0),
             abandoned: AtomicBool::new(false),
             metrics: FlushMetrics {
                 // Same buckets as etcd.
@@ -192,9 +193,11 @@ impl Flusher {
         receiver.await.ok().flatten()
     }
 
-    /// Waits for a later pruning step that leaves nothing to prune.
+    /// Waits until pruning has reached the current compact revision. Later compactions do not count,
+    /// because they may come faster than they are pruned.
     pub(crate) async fn wait_pruned(&self) {
-        let pruned = self.shared.pruned.notified();
+        let revision = self.shared.state.read().compact_revision();
+        let mut pruned = self.shared.pruned.subscribe();
         {
             let mut requests = self.shared.requests.lock();
             if requests.stop {
@@ -203,7 +206,7 @@ impl Flusher {
             requests.flush = true;
         }
         self.shared.wake.notify_one();
-        pruned.await;
+        while pruned.changed().await.is_ok() && *pruned.borrow_and_update() < revision {}
     }
 
     /// Returns the last applied position known to be durable.
@@ -261,7 +264,7 @@ impl Shared {
         requests.stop = true;
         requests.sync.clear();
         self.flushed.notify_waiters();
-        self.pruned.notify_waiters();
+        self.pruned.send_replace(Revision::MAX);
     }
 
     fn flush_loop(&self) -> Result<(), tripod_storage::Error> {
@@ -301,14 +304,15 @@ impl Shared {
             if stop {
                 return Ok(());
             }
-            more_to_prune = self.state.write().compact_step(self.settings.compact_keys)?;
-            if !more_to_prune {
-                self.pruned.notify_waiters();
-                let revision = self.state.read().compact_revision();
-                if revision > compacted {
-                    compacted = revision;
-                    tracing::info!(compact_revision = revision, "finished scheduled compaction");
-                }
+            let revision = {
+                let mut state = self.state.write();
+                more_to_prune = state.compact_step(self.settings.compact_keys)?;
+                if more_to_prune { state.pruned_revision() } else { state.compact_revision() }
+            };
+            self.pruned.send_replace(revision);
+            if revision > compacted {
+                compacted = revision;
+                tracing::info!(compact_revision = revision, "finished scheduled compaction");
             }
             more_to_remove = self.state.read().pending_maintenance() > 0;
             drop(busy);

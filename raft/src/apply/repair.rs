@@ -1,6 +1,6 @@
-//! Replaces a corrupt state with a peer's snapshot before Raft starts.
+//! Replaces a corrupt state or log with a peer's snapshot before Raft starts.
 //!
-//! Invariants:
+//! Invariants for a corrupt state:
 //! - the log and vote are preserved, because they record this member's promises;
 //! - the snapshot reaches at least the log's purge point, so there is no gap;
 //! - log entries that the snapshot covers are purged, and later entries that conflict with it are
@@ -8,11 +8,22 @@
 //! - after a crash at any point, the member is either repaired or restarts the repair.
 //!
 //! Any peer can serve the snapshot, because applied entries are always committed.
+//!
+//! A lost log held acknowledgments and votes. The member therefore stays stopped until the others
+//! have committed a new entry without it, and takes a snapshot that includes this barrier:
+//! - every entry that was committed with its acknowledgment precedes the barrier;
+//! - a candidate that got its vote in a later term cannot win. Its quorum would share a member with
+//!   the barrier's, which would have rejected either the barrier or the candidate's older log.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep, timeout};
-use tripod_storage::snapshot::Header;
+use tokio::{
+    io::AsyncWriteExt as _,
+    time::{Instant, sleep, timeout},
+};
+use tripod_storage::{
+    apply::StateMachine, codec, command::Command, engine::Engine, snapshot::Header,
+};
 
 use crate::{
     Config, Error,
@@ -23,17 +34,18 @@ use crate::{
     fatal::Fatal,
     log::log_store::{DurableIndex, LogStore},
     peer::{
-        info::handshake,
+        info::{ClusterInfo, handshake},
         server::snapshots::download_snapshot,
-        transport::{Lane, PeerTransport},
-        wire::{FrameReader, Hello},
+        transport::{Lane, PeerStream, PeerTransport},
+        wire::{self, ForwardReply, FrameReader, Hello, kind},
     },
-    types::{LogId, NodeId, Peer},
+    platform::open_disk,
+    types::{Batch, LogId, NodeId, Peer, voters},
     versions::VersionRange,
 };
 
-/// How long to keep trying peers.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long to keep trying peers, before the caller gets to read the local files again.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after all peers have failed.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout for connecting, including the handshake.
@@ -46,7 +58,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// Returns [`Error::NoPeers`] if there is no peer to fetch from. Also fails, without changing
-/// anything, if the log is unreadable or no peer responds within ten minutes.
+/// anything, with [`Error::LostLog`] if the log is corrupt or empty too, or with
+/// [`Error::NoSnapshot`] after ten seconds.
 pub fn fetch_snapshot(
     config: &Config,
     initial_members: &BTreeMap<NodeId, Peer>,
@@ -54,28 +67,98 @@ pub fn fetch_snapshot(
 ) -> Result<(), Error> {
     // Errors are returned to the caller; there is no running member to stop.
     let fatal = Fatal::new(Arc::new(|_| {}));
-    let log = LogStore::open(config, DurableIndex::default(), fatal)?;
+    let log = LogStore::open(config, DurableIndex::default(), fatal);
+    let log = log.map_err(Error::from_log_error)?;
+    if log.is_pristine() {
+        return Err(Error::LostLog("the store is corrupt and the log is empty".into()));
+    }
     log.claim(config.cluster_id, config.node_id)?;
     let mut peers = log.known_members()?;
     if peers.is_empty() {
         peers.clone_from(initial_members);
     }
     peers.remove(&config.node_id);
-    if peers.is_empty() || log.is_pristine() {
+    if peers.is_empty() {
         return Err(Error::NoPeers);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|source| Error::Io { action: "create a runtime".into(), source })?;
-    let snapshots = SnapshotDir::open(config)?;
-    let fetcher = Fetcher { config, peers, transport, snapshots, purged: log.purged() };
-    let (received, applied) = runtime.block_on(fetcher.run())?;
+    let index_min = log.purged().map_or(0, |purged| purged.index);
+    let fetcher = Fetcher { config, peers, transport, snapshots: SnapshotDir::open(config)? };
+    let (received, applied) = fetcher.run(Some(index_min))?;
     // Commit the snapshot before purging the entries that it replaces.
     received.commit()?;
     log.purge_to_applied(applied)?;
     log.close();
     Ok(())
+}
+
+/// Replaces a corrupt or lost log, and stages a snapshot for the next start. It needs a quorum of the
+/// other voters. Blocks. The old files are kept, with the suffix `.corrupt`.
+///
+/// Call this while the member is stopped, then start it with an empty engine. `initial_members` is
+/// used if `engine` has no membership.
+///
+/// # Errors
+/// Returns [`Error::NoPeers`] if there is no other voter, and [`Error::LostLog`] if there is only one.
+/// Returns [`Error::NoSnapshot`], without changing anything, if they form no quorum in ten seconds.
+pub fn replace_log(
+    config: &Config,
+    engine: Option<Arc<dyn Engine>>,
+    initial_members: &BTreeMap<NodeId, Peer>,
+    transport: Arc<dyn PeerTransport>,
+) -> Result<(), Error> {
+    let state = engine.and_then(|engine| StateMachine::open(engine, config.state.clone()).ok());
+    let applied =
+        state.and_then(|state| AppliedState::from_last_applied(state.last_applied()).ok());
+    let (mut peers, voters) = match applied.filter(|applied| applied.log_id.is_some()) {
+        Some(applied) => {
+            let members = applied.membership.membership();
+            (members.nodes().map(|(id, peer)| (*id, peer.clone())).collect(), voters(members))
+        }
+        None => (initial_members.clone(), initial_members.keys().copied().collect()),
+    };
+    peers.remove(&config.node_id);
+    let others = voters.iter().filter(|id| **id != config.node_id).count();
+    if others == 0 {
+        return Err(Error::NoPeers);
+    }
+    if 2 * others <= voters.len() {
+        return Err(Error::LostLog(
+            "the log is lost, and the only other voter has no quorum without this member: start \
+             that one once with --force-new-cluster, then add this member with empty directories"
+                .into(),
+        ));
+    }
+    let fetcher = Fetcher { config, peers, transport, snapshots: SnapshotDir::open(config)? };
+    let (received, applied) = fetcher.run(None)?;
+    received.commit()?;
+    set_log_aside(config)?;
+    let log = LogStore::open(config, DurableIndex::default(), Fatal::new(Arc::new(|_| {})))?;
+    log.claim(config.cluster_id, config.node_id)?;
+    log.restart_after(applied, config.node_id)?;
+    log.close();
+    Ok(())
+}
+
+/// Renames the oldest segment first, so that what a crash leaves is never a shorter, valid log.
+fn set_log_aside(config: &Config) -> Result<(), Error> {
+    let disk = open_disk(&*config.platform, &config.wal_dir())?;
+    let rename = || {
+        for name in disk.list()?.iter().filter(|name| name.ends_with(".wal") || *name == "synced") {
+            disk.rename(name, &format!("{name}.corrupt"))?;
+        }
+        disk.sync()
+    };
+    rename().map_err(|source| Error::Io {
+        action: format!("set the log in {} aside", disk.path()),
+        source,
+    })
+}
+
+/// Returns whether [`replace_log`] has set segments aside in the log directory.
+pub(crate) fn has_log_aside(config: &Config) -> Result<bool, Error> {
+    let disk = open_disk(&*config.platform, &config.wal_dir())?;
+    let io = |source| Error::Io { action: format!("list {}", disk.path()), source };
+    Ok(disk.list().map_err(io)?.iter().any(|name| name.ends_with(".wal.corrupt")))
 }
 
 /// Reads the cluster and member IDs from the log, for a member that has lost its identity. Blocks.
@@ -95,33 +178,65 @@ struct Fetcher<'a> {
     peers: BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
     snapshots: SnapshotDir,
-    /// The log's purge point.
-    purged: Option<LogId>,
 }
 
 impl Fetcher<'_> {
-    async fn run(&self) -> Result<(Received, LogId), Error> {
+    /// Returns a snapshot that reaches `index_min`, or else a new barrier. Blocks.
+    fn run(self, index_min: Option<u64>) -> Result<(Received, LogId), Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|source| Error::Io { action: "create a runtime".into(), source })?;
+        runtime.block_on(self.retry(index_min))
+    }
+
+    async fn retry(mut self, mut index_min: Option<u64>) -> Result<(Received, LogId), Error> {
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
-            for (&id, peer) in &self.peers {
-                match self.fetch(id, peer).await {
+            for (id, peer) in self.peers.clone() {
+                let attempt = async {
+                    let index = match index_min {
+                        Some(index) => index,
+                        None => *index_min.insert(self.commit_barrier(id, &peer).await?),
+                    };
+                    self.fetch(id, &peer, index).await
+                };
+                match attempt.await {
                     Ok(snapshot) => return Ok(snapshot),
                     Err(error) => {
                         tracing::warn!(member = id, %error, "failed to fetch snapshot from peer");
                     }
                 }
+                self.learn_members(&peer).await;
             }
             if Instant::now() >= deadline {
-                let message = "the local state is corrupt and no peer provided a snapshot: start the \
-                 other members first";
-                return Err(Error::Bootstrap(message.into()));
+                return Err(Error::NoSnapshot);
             }
             sleep(RETRY_BACKOFF).await;
         }
     }
 
-    async fn fetch(&self, id: NodeId, peer: &Peer) -> io::Result<(Received, LogId)> {
-        let lane = Lane::FetchSnapshot;
+    /// The leader may have joined since this member last saw the membership.
+    async fn learn_members(&mut self, peer: &Peer) {
+        let info = ClusterInfo::fetch_as(
+            &*self.transport,
+            &peer.peer_urls,
+            self.config.format_version_max,
+        );
+        let info = info.await.ok().filter(|info| info.cluster_id == self.config.cluster_id);
+        for (id, member) in info.into_iter().flat_map(|info| info.members) {
+            if id != self.config.node_id {
+                self.peers.insert(id, Peer { peer_urls: member.peer_urls, ..Peer::default() });
+            }
+        }
+    }
+
+    async fn connect(
+        &self,
+        id: NodeId,
+        peer: &Peer,
+        lane: Lane,
+    ) -> io::Result<Box<dyn PeerStream>> {
         let hello = Hello {
             versions: VersionRange::up_to(self.config.format_version_max),
             lane,
@@ -129,19 +244,39 @@ impl Fetcher<'_> {
             from: self.config.node_id,
             to: id,
         };
-        let connected = timeout(CONNECT_TIMEOUT, async {
+        let connect = async {
             let mut stream = self.transport.connect(&peer.peer_urls, lane).await?;
             handshake(&mut stream, &hello).await?;
-            io::Result::Ok(stream)
-        });
-        let mut frames = FrameReader::new(connected.await??);
+            Ok(stream)
+        };
+        timeout(CONNECT_TIMEOUT, connect).await?
+    }
+
+    /// Has member `id` commit an empty command, and returns its index. Fails unless it leads.
+    async fn commit_barrier(&self, id: NodeId, peer: &Peer) -> io::Result<u64> {
+        let mut stream = self.connect(id, peer, Lane::Forward).await?;
+        let batch = Batch::from_commands(vec![Command::Noop]);
+        stream.write_all(&wire::encode_frame(kind::FORWARD, 0, &[batch.bytes()])?).await?;
+        stream.flush().await?;
+        let reply = FrameReader::new(stream).next_within(self.config.request_timeout()).await?;
+        match reply.and_then(|reply| codec::decode(&reply.body).ok()) {
+            Some(ForwardReply::Applied(index)) => Ok(index),
+            _ => Err(io::Error::other("it does not lead a quorum of the other members")),
+        }
+    }
+
+    async fn fetch(
+        &self,
+        id: NodeId,
+        peer: &Peer,
+        index_min: u64,
+    ) -> io::Result<(Received, LogId)> {
+        let mut frames = FrameReader::new(self.connect(id, peer, Lane::FetchSnapshot).await?);
         let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
         let applied = last_applied(&header)?;
-        if self.purged.is_some_and(|purged| applied.index < purged.index) {
-            let message = format!(
-                "peer has only applied up to {applied}, which is before the local log's \
-                 purge point"
-            );
+        if applied.index < index_min {
+            let message =
+                format!("peer has only applied up to {applied}, not to index {index_min}");
             return Err(io::Error::other(message));
         }
         tracing::info!(member = id, %applied, "fetched snapshot from peer");

@@ -24,6 +24,14 @@ pub(super) fn check(
         return Err(Error::Diverged(divergence));
     }
     if applied.log_id.is_some() && log.is_pristine() {
+        // A separate directory may only be a file system that is not mounted yet.
+        if config.wal_dir.is_none() || crate::apply::repair::has_log_aside(config)? {
+            let dir = config.wal_dir();
+            return Err(Error::LostLog(format!(
+                "the store has data but the log in {} is empty",
+                dir.display()
+            )));
+        }
         return Err(Error::Bootstrap(format!(
             "the store has data but the log in {} is empty: pass the member's previous \
              --wal-dir, or remove the member and add it again with empty directories; for a \

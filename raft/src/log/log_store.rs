@@ -229,7 +229,11 @@ impl LogStore {
             let mut inner = self.shared.inner.lock();
             let started = Instant::now();
             let result = inner.wal().and_then(Wal::sync);
-            self.shared.metrics.sync.observe_time(started.elapsed());
+            let time = started.elapsed();
+            self.shared.metrics.sync.observe_time(time);
+            if inner.needs_sync || !inner.callbacks.is_empty() {
+                self.shared.metrics.record_sync(time);
+            }
             inner.needs_sync &= result.is_err();
             (result, std::mem::take(&mut inner.callbacks))
         };

@@ -221,6 +221,9 @@ impl StoppedLog {
             return Err(Error::CorruptState("the log is purged beyond the stored state".into()));
         }
         if let Some(applied) = applied.log_id {
+            if self.log.is_pristine() {
+                return Err(Error::LostLog("the store has data but the log is empty".into()));
+            }
             self.log.reconcile_with_applied(applied)?;
         }
         Ok(applied)

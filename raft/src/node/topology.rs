@@ -76,6 +76,11 @@ impl RaftNode {
         tokio::time::timeout(timeout, replicated).await.unwrap_or(false)
     }
 
+    /// On the leader, returns the committed entries that a member at `match_index` lacks.
+    pub fn lag(&self, match_index: u64, committed_index: u64) -> ReplicationLag {
+        self.inner.log.lag(match_index, committed_index)
+    }
+
     /// Returns the potential data loss for each site, sorted by name. Empty unless this member is
     /// the leader of a multi-site cluster.
     pub fn site_losses(&self) -> Vec<SiteLoss> {

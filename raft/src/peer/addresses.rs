@@ -54,7 +54,9 @@ impl Addresses {
     /// Applies `membership` and returns the members whose URLs changed.
     pub(crate) fn update(&self, membership: &Membership) -> Vec<NodeId> {
         let mut table = self.table.lock();
-        table.members.retain(|id, _| membership.get_node(id).is_some());
+        // A member without a membership keeps the addresses that it was configured with.
+        let is_empty = membership.nodes().next().is_none();
+        table.members.retain(|id, _| is_empty || membership.get_node(id).is_some());
         let mut moved = Vec::new();
         for (&id, peer) in membership.nodes() {
             let known = table.members.get(&id).map(|address| &*address.urls);

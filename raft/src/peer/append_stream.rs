@@ -28,7 +28,7 @@ use crate::{
     metrics::PeerMetrics,
     peer::{
         link::{LinkError, Pipeline, malformed},
-        wire::{self, AppendRequest},
+        wire::{self, AppendRequest, transfer_time},
     },
     types::{LogId, Payload, TypeConfig},
 };
@@ -41,8 +41,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// intercontinental RTT.
 const IN_FLIGHT_MAX: usize = 128;
 
-/// Bytes for which a request gets another timeout, so that a large entry can cross a slow link.
-const TIMEOUT_UNIT_BYTES: usize = 4 << 20;
+/// Bytes in flight above which no further request is sent. More would only wait in buffers.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// Responses in request order. The last one may be an error.
 pub(crate) type AppendResponses<'s> =
@@ -54,8 +54,13 @@ struct InFlight {
     prev: Option<LogId>,
     /// The request's last entry, or `prev` if it is empty.
     last: Option<LogId>,
+    /// The term of this leader.
+    term: u64,
+    /// Whether the peer had acknowledged `prev` before this was sent. Later acknowledgments do not
+    /// count, because heartbeats use another connection and can be overtaken.
+    is_prev_acknowledged: bool,
     sent_at: Instant,
-    deadline: Instant,
+    bytes: usize,
 }
 
 /// A replication stream to one peer.
@@ -65,6 +70,9 @@ pub(crate) struct AppendStream<'s, S> {
     input: S,
     input_closed: bool,
     in_flight: VecDeque<InFlight>,
+    /// When the last response arrived. The peer starts on the next request no earlier.
+    responded_at: Instant,
+    /// Timeout for a response, in addition to the time that the request may take to get there.
     timeout: Duration,
     /// Index of the last entry in the local log.
     last_log_index: Arc<AtomicU64>,
@@ -78,8 +86,17 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         timeout: Duration,
         last_log_index: Arc<AtomicU64>,
     ) -> Self {
-        let (input_closed, in_flight) = (false, VecDeque::new());
-        Self { pipeline, metrics, input, input_closed, in_flight, timeout, last_log_index }
+        let (input_closed, in_flight, responded_at) = (false, VecDeque::new(), Instant::now());
+        Self {
+            pipeline,
+            metrics,
+            input,
+            input_closed,
+            in_flight,
+            responded_at,
+            timeout,
+            last_log_index,
+        }
     }
 
     /// Returns the response stream. Requests are sent only while it is polled.
@@ -107,7 +124,8 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
                 }
                 continue;
             };
-            let deadline = first.deadline;
+            let deadline =
+                first.sent_at.max(self.responded_at) + self.timeout + transfer_time(first.bytes);
             let last = self.in_flight.back().map_or(first.sent_at, |last| last.sent_at);
             let round_trip = self.metrics.last_round_trip();
             // A commit-only request suppresses the response before it (see `is_ambiguous`), so do
@@ -121,7 +139,8 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             let is_due = due <= Instant::now();
             let can_pipeline = !self.input_closed
                 && self.in_flight.len() < IN_FLIGHT_MAX
-                && round_trip >= PIPELINE_RTT_MIN;
+                && round_trip >= PIPELINE_RTT_MIN
+                && self.bytes_in_flight() < IN_FLIGHT_BYTES_MAX;
             let may_send = can_pipeline && (has_more || !is_due);
             let recheck_at = if is_due { Instant::now() + BATCH_DELAY } else { due };
             let is_batching = may_send && last.elapsed() < BATCH_DELAY;
@@ -168,13 +187,49 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             Payload::Normal(batch) => batch.bytes().len(),
             _ => 0,
         });
-        let extra = u32::try_from(bytes.sum::<usize>() / TIMEOUT_UNIT_BYTES).unwrap_or_default();
-        let deadline = sent_at + self.timeout * (1 + extra);
-        // A request cannot be answered before a large one that is ahead of it.
-        let deadline = self.in_flight.back().map_or(deadline, |ahead| deadline.max(ahead.deadline));
+        let bytes = bytes.sum();
+        let deadline = sent_at + self.timeout + transfer_time(self.bytes_in_flight() + bytes);
+        let (term, acknowledged) = (request.vote.leader_id.term, *self.metrics.acknowledged.lock());
+        let is_prev_acknowledged = acknowledged
+            .zip(prev)
+            .is_some_and(|(known, prev)| known.0 == term && prev.index <= known.1);
         self.pipeline.send(|id| wire::encode_append(id, &request), deadline).await?;
-        self.in_flight.push_back(InFlight { prev, last, sent_at, deadline });
+        self.in_flight.push_back(InFlight {
+            prev,
+            last,
+            term,
+            is_prev_acknowledged,
+            sent_at,
+            bytes,
+        });
         Ok(())
+    }
+
+    fn bytes_in_flight(&self) -> usize {
+        self.in_flight.iter().map(|request| request.bytes).sum()
+    }
+
+    /// Reports a peer that has lost an entry which it acknowledged. It still catches up, but writes
+    /// that were committed with its help may be on fewer members than a quorum until then.
+    fn check_reversion(&self, request: &InFlight, response: &AppendEntriesResponse<TypeConfig>) {
+        let InFlight { prev, last, term, is_prev_acknowledged, .. } = *request;
+        let mut acknowledged = self.metrics.acknowledged.lock();
+        match (response, prev, last) {
+            (AppendEntriesResponse::Success, _, Some(last)) if last.leader_id.term == term => {
+                *acknowledged = (*acknowledged).max(Some((term, last.index)));
+            }
+            (AppendEntriesResponse::Conflict, Some(prev), _)
+                if is_prev_acknowledged && acknowledged.take().is_some() =>
+            {
+                tracing::warn!(
+                    member_id = format!("{:x}", self.pipeline.target()),
+                    index = prev.index,
+                    "a member has lost log entries that it acknowledged; if its data directory was \
+                     restored from a snapshot of its machine, replace the member"
+                );
+            }
+            _ => {}
+        }
     }
 
     /// Matches a response to the oldest in-flight request.
@@ -182,9 +237,10 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         &mut self,
         response: Result<bytes::Bytes, LinkError>,
     ) -> (Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool) {
-        let Some(InFlight { prev, last, .. }) = self.in_flight.pop_front() else {
+        let Some(request @ InFlight { prev, last, .. }) = self.in_flight.pop_front() else {
             return (Err(self.pipeline.abort("unsolicited response").into()), false);
         };
+        self.responded_at = Instant::now();
         let response = response.map_err(RPCError::from);
         let response =
             response.and_then(|body| codec::decode(&body).map_err(|error| malformed(&error)));
@@ -192,6 +248,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             Ok(response) => response,
             Err(error) => return (Err(error), false),
         };
+        self.check_reversion(&request, &response);
         // After a partial success, the requests that follow no longer match the peer's log.
         let is_complete = !matches!(&response, AppendEntriesResponse::PartialSuccess(matched) if *matched != last);
         let result = response.into_stream_result(prev, last);

@@ -270,6 +270,10 @@ pub(crate) struct Pipeline<'a> {
 }
 
 impl Pipeline<'_> {
+    pub(crate) fn target(&self) -> NodeId {
+        self.link.target
+    }
+
     /// Sends a request. Not cancel safe: a partially written frame closes the connection.
     pub(crate) async fn send(
         &mut self,

@@ -37,7 +37,7 @@ use crate::{
         info::ClusterInfo,
         link::{Dialer, ExclusiveLink, SharedLink, malformed},
         transport::Lane,
-        wire::{self, AppendRequest, kind},
+        wire::{self, AppendRequest, kind, transfer_time},
     },
     types::{NodeId, Peer, TypeConfig, Vote},
 };
@@ -204,7 +204,10 @@ impl Client {
         timeout: Duration,
     ) -> Result<Option<SnapshotResponse<TypeConfig>>, StreamingError<TypeConfig>> {
         let encode = |id| wire::encode_frame(kind, id, &[body]);
-        let reply = self.exclusive.request(encode, Instant::now() + timeout).await;
+        let reply = self
+            .exclusive
+            .request(encode, Instant::now() + timeout + transfer_time(body.len()))
+            .await;
         let reply = reply.map_err(RPCError::<TypeConfig>::from)?;
         match codec::decode(&reply) {
             Ok(Reply::Continue) => Ok(None),

@@ -1,7 +1,8 @@
 //! Periodically measures the reachability and round-trip time of every peer.
 //!
 //! Probes do not affect elections or quorums. Unlike heartbeats, they run on every member. Each
-//! probe also carries the sender's advertised URLs, in case the membership's are stale.
+//! probe also carries the sender's advertised URLs, in case the membership's are stale. The
+//! response says how long the peer's log syncs take.
 
 use std::time::Duration;
 
@@ -64,7 +65,12 @@ async fn probe(
     let link = network.shared(id, Lane::Control);
     let encode = |request| wire::encode_frame(kind::PROBE, request, &[&advertised_urls]);
     let response = link.request(encode, sent + TIMEOUT).await;
-    if !shared.counters.peers.get(id).record_probe(response.is_ok().then(|| sent.elapsed())) {
+    let metrics = shared.counters.peers.get(id);
+    // The previous release responds with an empty body.
+    if let Some(time) = response.as_ref().ok().and_then(|body| codec::decode(body).ok()) {
+        *metrics.sync_time.lock() = time;
+    }
+    if !metrics.record_probe(response.is_ok().then(|| sent.elapsed())) {
         return;
     }
     let (member_id, urls) = (format!("{id:x}"), peer.peer_urls.join(","));

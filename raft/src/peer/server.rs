@@ -44,7 +44,7 @@ use crate::{
         transport::{Lane, PeerIdentity, PeerStream},
         wire::{
             self, CallReply, ForwardReply, Frame, FrameReader, HELLO_BYTES, Hello, ReadIndexReply,
-            Status, Welcome, kind,
+            Status, Welcome, kind, transfer_time,
         },
     },
     request::{
@@ -474,7 +474,7 @@ impl PeerServer {
             kind::MEMBER => reply_frame(id, &self.members.change_locally(decode(&body)?).await)?,
             kind::PROBE => {
                 self.record_advertised_urls(from, decode(&body)?);
-                wire::encode_frame(kind::REPLY, id, &[])?
+                reply_frame(id, &self.log.metrics().sync_time())?
             }
             other => return Err(unexpected(other)),
         };
@@ -565,12 +565,11 @@ async fn dispatch_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes)
 /// Reads the next frame, enforcing the idle and frame timeouts.
 async fn next_frame(reader: &mut Reader) -> io::Result<Option<Frame>> {
     let limit = if reader.has_partial_frame() { FRAME_TIMEOUT } else { IDLE_TIMEOUT };
-    match timeout(limit, reader.next()).await {
-        Ok(frame) => frame,
-        Err(_) if reader.has_partial_frame() => {
-            Err(io::Error::new(io::ErrorKind::TimedOut, "timed out reading a partial frame"))
+    match reader.next_within(limit).await {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut && !reader.has_partial_frame() => {
+            Ok(None)
         }
-        Err(_) => Ok(None),
+        frame => frame,
     }
 }
 
@@ -580,7 +579,7 @@ async fn send(writer: &mut Writer, bytes: &[u8]) -> io::Result<()> {
         writer.write_all(bytes).await?;
         writer.flush().await
     };
-    timeout(FRAME_TIMEOUT, write).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    timeout(FRAME_TIMEOUT + transfer_time(bytes.len()), write).await?
 }
 
 fn decode<T: DeserializeOwned>(body: &Bytes) -> io::Result<T> {

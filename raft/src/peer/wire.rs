@@ -12,14 +12,16 @@
 //!
 //! Decoders never allocate based on an untrusted length and never panic.
 
+mod reader;
+
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt};
 use tripod_storage::{codec, snapshot::CHUNK_BYTES_TARGET};
 
+pub(crate) use self::reader::{FrameReader, transfer_time};
 use crate::{
     error::{CallError, ReadError},
     log::record,
@@ -40,9 +42,6 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 17;
 
 /// Maximum size of a frame body: the largest batch plus its envelope.
 pub(crate) const FRAME_BYTES_MAX: usize = crate::types::BATCH_BYTES_LIMIT + (8 << 20);
-
-/// Maximum buffer space reserved ahead of the received data.
-const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// The handshake request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -292,43 +291,6 @@ pub(crate) fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, Malform
         return Err(Malformed("frame checksum mismatch"));
     }
     Ok(Some(Frame { kind, id, body: frame.slice(FRAME_HEADER_BYTES..) }))
-}
-
-/// Reads frames off a stream. Cancel safe: a partly read frame stays in the buffer.
-#[derive(Debug)]
-pub(crate) struct FrameReader<R> {
-    stream: R,
-    buffer: BytesMut,
-}
-
-impl<R: AsyncRead + Unpin> FrameReader<R> {
-    pub(crate) fn new(stream: R) -> Self {
-        Self { stream, buffer: BytesMut::with_capacity(READ_AHEAD_BYTES / 4) }
-    }
-
-    /// Reads the next frame, or returns `None` on EOF at a frame boundary.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Frame>> {
-        loop {
-            if let Some(frame) = take_frame(&mut self.buffer)? {
-                return Ok(Some(frame));
-            }
-            if self.buffer.capacity() - self.buffer.len() < READ_AHEAD_BYTES / 16 {
-                // Grow with the received data, not with the length that the header claims.
-                self.buffer.reserve(READ_AHEAD_BYTES.min(self.buffer.len().max(4096)));
-            }
-            if self.stream.read_buf(&mut self.buffer).await? == 0 {
-                if self.buffer.is_empty() {
-                    return Ok(None);
-                }
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
-    }
-
-    /// Returns whether part of a frame has been received.
-    pub(crate) fn has_partial_frame(&self) -> bool {
-        !self.buffer.is_empty()
-    }
 }
 
 /// The header of an AppendEntries frame. The records follow it.

@@ -55,8 +55,9 @@ use crate::{
 /// How often deadlines are checked and rejected batches are retried.
 const TICK: Duration = Duration::from_millis(20);
 
-/// Time after a stall during which incoming requests may be a stale backlog.
-const STALE_WINDOW: Duration = Duration::from_millis(500);
+/// Number of ticks after a stall during which incoming requests may be a stale backlog. Unlike a
+/// fixed time, they stretch while this thread is busy with that backlog.
+const STALE_TICKS: u8 = 5;
 
 /// Maximum number of forwarded batches in flight: one in the leader's current round and one for the
 /// next.
@@ -121,16 +122,16 @@ impl Proposer {
         let mut sequence = 0;
         let mut ledger = QuotaLedger::default();
         let mut spin = Spin::new(self.spin);
-        let (mut last_iteration, mut resumed_at) = (Instant::now(), None::<Instant>);
+        let (mut last_iteration, mut stale_ticks) = (Instant::now(), 0);
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = Instant::now();
             if route == Route::Local && now - last_iteration > self.stall_threshold {
-                resumed_at = Some(now);
+                stale_ticks = STALE_TICKS;
             }
             last_iteration = now;
-            let is_stale = resumed_at.is_some_and(|resumed_at| now - resumed_at < STALE_WINDOW);
+            let is_stale = stale_ticks > 0;
             let new_route = *self.routes.borrow_and_update();
             if new_route != route {
                 route = new_route;
@@ -167,7 +168,7 @@ impl Proposer {
                         sequence += 1;
                         let attempt = self.build_batch(chunk, sequence);
                         if is_stale && route != Route::Local {
-                            self.fail(attempt.sequence, &ProposeError::LeaderLost);
+                            self.fail(attempt.sequence, &ProposeError::NoLeader);
                             continue;
                         }
                         in_flight.extend(self.start(attempt, route, &mut retry, &mut ledger).await);
@@ -180,6 +181,7 @@ impl Proposer {
                 }
                 () = tokio::task::yield_now(), if spin.should_spin(Instant::now()) => {}
                 _ = tick.tick() => {
+                    stale_ticks = stale_ticks.saturating_sub(1);
                     self.shared.expire(Instant::now());
                     self.expire_queued();
                     if paused || route != Route::Local {
@@ -315,7 +317,7 @@ impl Proposer {
                 self.shared.counters.commit.observe_time(proposed_at.elapsed());
             }
             AttemptOutcome::NotAppended(attempt) if is_stale => {
-                self.fail(attempt.sequence, &ProposeError::LeaderLost);
+                self.fail(attempt.sequence, &ProposeError::NoLeader);
             }
             AttemptOutcome::AppliedByLeader(sequence, index) => {
                 self.shared.set_leader_index(sequence, index)

@@ -5,7 +5,11 @@
 
 use serde::Serialize;
 
-use super::{MemberState, Problem, ProblemKind, problems::diverging, view::View};
+use super::{
+    MemberState, Problem, ProblemKind,
+    problems::{diverging, unexpected_members},
+    view::View,
+};
 use crate::centers::{
     planning::{
         durability::majority,
@@ -37,6 +41,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
         .iter()
         .find_map(|problem| match problem.kind {
             ProblemKind::SplitBrain => Some(stop(&diverging(view))),
+            ProblemKind::Diverged => Some(step(
+                "Compare the members. Then replace those that differ, as if they had lost their disks.",
+                "tripod ctl endpoint hashkv --cluster",
+            )),
             ProblemKind::NoLeader => Some(restore_quorum(view)),
             // The old leader is still in charge, so the fenced members have to rejoin it.
             ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(step(
@@ -48,6 +56,18 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
             ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
             ProblemKind::Unreachable => check_unreachable(view),
+            ProblemKind::LostData => Some(step(
+                "Add the members without data again, with new IDs.",
+                center_command(view, "failback"),
+            )),
+            ProblemKind::Layout => Some(restore_layout(view)),
+            ProblemKind::SlowDisk => {
+                Some(step("Look for other users of the slow members' disks.", "iostat -x 1"))
+            }
+            ProblemKind::Lagging => Some(step(
+                "Check the bandwidth to the lagging members, and their disks. Then check again.",
+                center_command(view, "status"),
+            )),
             ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
@@ -70,6 +90,18 @@ fn stop(names: &[&str]) -> NextStep {
     let names = names.join(", ");
     let reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
     step(reason, "systemctl stop tripod")
+}
+
+fn restore_layout(view: &View<'_>) -> NextStep {
+    match unexpected_members(view).first() {
+        Some(id) => step(
+            format!("Add {} to the manifest, or else remove it.", view.name_of(*id)),
+            format!("tripod ctl member remove {id:x}"),
+        ),
+        None => {
+            step("Restore the manifest's voters and learners.", center_command(view, "failback"))
+        }
+    }
 }
 
 fn check_network(view: &View<'_>) -> NextStep {
@@ -126,7 +158,10 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
     let promote =
         remote_center.map(|member| center_command(view, &format!("promote {}", member.center)));
     let remote_members = view.at_remote_site().count();
-    let confirming = view.at_remote_site().filter(|member| is_own(member.state)).count();
+    let confirming = view.reachable().filter(|(member, report)| {
+        member.site != view.observations.primary_site && is_own(member.state) && report.has_data
+    });
+    let confirming = confirming.count();
     let is_gated = !view.names(MemberState::Waiting).is_empty()
         && view.names(MemberState::Fenced).is_empty()
         && confirming + majority(remote_members) <= remote_members;
@@ -139,7 +174,7 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
         }
         _ if is_gated => step(
             "Restore the link to the remote site. Only if you are certain that it has not been \
-             promoted, start without it.",
+             promoted, or has lost its data, start without it.",
             center_command(view, "start --without-remote"),
         ),
         None if !view.names(MemberState::Fenced).is_empty() => step(

@@ -7,6 +7,7 @@ use super::{
     links::{self, LinkState},
     view::View,
 };
+use crate::centers::recovery::{MemberReport, RaftReport};
 
 /// The kinds of problems, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -14,6 +15,8 @@ use super::{
 pub enum ProblemKind {
     /// Members outside the current cluster have a leader of their own.
     SplitBrain,
+    /// Members have different data at the same revision.
+    Diverged,
     /// The current cluster has no leader.
     NoLeader,
     /// A promotion has fenced members, but has not finished.
@@ -34,10 +37,18 @@ pub enum ProblemKind {
     Unreachable,
     /// Running members cannot reach each other.
     Link,
+    /// Members have no data, and the cluster has seen them run.
+    LostData,
     /// Members are in this state: [`MemberState::Starting`].
     Starting,
     /// Members are in this state, although there is a leader: [`MemberState::Leaderless`].
     Leaderless,
+    /// The voters and learners differ from the manifest, so its failure plan does not hold.
+    Layout,
+    /// The log syncs of members are much slower than those of others.
+    SlowDisk,
+    /// Members are in contact with the leader, but have lacked committed writes for seconds.
+    Lagging,
     /// A certificate that a member or the operator presents has expired.
     Certificate,
 }
@@ -55,6 +66,7 @@ pub struct Problem {
 pub(super) fn find(view: &View<'_>) -> Vec<Problem> {
     let found = cluster_problems(view).into_iter().chain(member_problems(view));
     let found = found.chain(link_problems(view)).chain(alarm_problems(view));
+    let found = found.chain(replica_problems(view));
     let mut problems: Vec<Problem> =
         found.map(|(kind, message)| Problem { kind, message }).collect();
     problems.sort_by_key(|problem| problem.kind);
@@ -125,6 +137,92 @@ fn member_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
             .then(|| (kind, format!("{description}: {}.", names.join(", "))))
     };
     descriptions.into_iter().filter_map(problem).collect()
+}
+
+fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, String)> {
+    let raft = view.raft().filter(|_| view.leader.is_some());
+    let found = [
+        (ProblemKind::Diverged, "The data differs from that of other members", diverged(view)),
+        (ProblemKind::LostData, "Without data, and unable to join", lost_data(view)),
+        (ProblemKind::Layout, "The membership differs from the manifest", layout_differences(view)),
+        (
+            ProblemKind::SlowDisk,
+            "Log syncs are much slower than on other members",
+            view.replicas(raft.map_or(&[], |raft| &raft.slow_disks)),
+        ),
+        (
+            ProblemKind::Lagging,
+            "More than five seconds behind the leader",
+            view.replicas(raft.map_or(&[], |raft| &raft.lagging)),
+        ),
+    ];
+    let found = found.into_iter().filter(|(.., details)| !details.is_empty());
+    found.map(|(kind, description, details)| {
+        (kind, format!("{description}: {}.", details.join(", ")))
+    })
+}
+
+/// Returns the members whose hash no majority shares, or whose revision at the leader's index differs
+/// from the leader's, so that their hash cannot be compared.
+fn diverged(view: &View<'_>) -> Vec<String> {
+    let hashes = &view.observations.hashes;
+    let is_rare = |hash: &u32| 2 * hashes.values().filter(|it| *it == hash).count() <= hashes.len();
+    let mut ids: Vec<u64> =
+        hashes.iter().filter(|(_, it)| is_rare(it)).map(|(id, _)| *id).collect();
+    // A build that reports no size does not read its index and revision at the same time.
+    let position = |raft: Option<&RaftReport>| {
+        raft.filter(|raft| raft.store_bytes.is_some()).map(|it| (it.applied_index, it.revision))
+    };
+    let leader = position(view.raft().filter(|_| view.leader.is_some()));
+    let differs = |report: &&MemberReport| {
+        position(report.raft.as_ref()).zip(leader).is_some_and(|(a, b)| a.0 == b.0 && a.1 != b.1)
+    };
+    ids.extend(view.reports().filter(differs).map(|report| report.member_id));
+    view.replicas(&ids)
+}
+
+fn lost_data(view: &View<'_>) -> Vec<String> {
+    let lost = view.reachable().filter(|(_, report)| report.join_error.is_some());
+    lost.filter(|_| view.leader.is_some()).map(|(member, _)| member.name.clone()).collect()
+}
+
+/// Returns the IDs of the members that the manifest does not have.
+pub(super) fn unexpected_members(view: &View<'_>) -> Vec<u64> {
+    // A member that has not started has no name, and may be one that is expected.
+    let is_explained =
+        view.reports().filter(|report| report.member_id != 0).count() < view.members.len();
+    let listed = view.raft().into_iter().flat_map(|raft| &raft.members);
+    let unexpected = listed.filter(|entry| {
+        let name = view.name_of(entry.id);
+        view.members.iter().all(|member| member.name != name)
+            && !(entry.name.is_empty() && is_explained)
+    });
+    unexpected.map(|entry| entry.id).collect()
+}
+
+fn layout_differences(view: &View<'_>) -> Vec<String> {
+    let is_settled = view.leader.is_some() && view.promoted_site().is_none();
+    let (Some(learners), Some(raft), true) = (&view.observations.learners, view.raft(), is_settled)
+    else {
+        return Vec::new();
+    };
+    let mut differences = Vec::new();
+    for member in &view.members {
+        let name = &member.name;
+        let entry = raft.members.iter().find(|entry| view.name_of(entry.id) == *name);
+        match entry.map(|entry| (entry.is_learner, learners.contains(name))) {
+            Some((true, false)) => differences.push(format!("{name} does not vote")),
+            Some((false, true)) => differences.push(format!("{name} votes")),
+            // A member's name is unknown until it has started.
+            None if raft.members.iter().all(|it| !it.name.is_empty()) => {
+                differences.push(format!("{name} is not a member"));
+            }
+            _ => {}
+        }
+    }
+    let unexpected = unexpected_members(view).into_iter();
+    differences.extend(unexpected.map(|id| format!("{} is not in the manifest", view.name_of(id))));
+    differences
 }
 
 fn link_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, String)> {

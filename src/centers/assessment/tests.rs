@@ -291,6 +291,37 @@ fn alarms_degrade_the_cluster() {
     }
 }
 
+#[test]
+fn names_the_member_whose_data_differs() {
+    let hashes = (1..=7).map(|id| (id, u32::from(id == 3))).collect();
+    let sized = || healthy().raft(ALL, |raft| raft.store_bytes = Some(1));
+    let lacks_a_write = sized().raft("d1", |raft| raft.revision -= 1);
+    for observations in [Observations { hashes, ..healthy() }, lacks_a_write] {
+        let command = "tripod ctl endpoint hashkv --cluster";
+        let problems = check(&observations, Health::Degraded, ALL_UP, command).problems;
+        assert_eq!(problems[0].message, "The data differs from that of other members: d1.");
+    }
+    let behind = sized().raft("d1", |raft| (raft.applied_index, raft.revision) = (99, -1));
+    check(&behind, Health::Healthy, ALL_UP, "");
+}
+
+#[test]
+fn names_slow_and_lagging_members_and_a_changed_layout() {
+    let layout = |learners: &[&str]| Observations {
+        learners: Some(learners.iter().map(|name| (*name).to_owned()).collect()),
+        ..healthy()
+    };
+    check(&layout(&["r2", "r3"]), Health::Healthy, ALL_UP, "");
+    for (observations, command, detail) in [
+        (healthy().raft("p1", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
+        (healthy().raft("p1", |raft| raft.lagging = vec![5]), "tripod center status", ": r1."),
+        (layout(&["r1", "r3"]), "tripod center failback", ": r1 votes, r2 does not vote."),
+    ] {
+        let problems = check(&observations, Health::Degraded, ALL_UP, command).problems;
+        assert!(problems[0].message.ends_with(detail), "{problems:?}");
+    }
+}
+
 const ALL: &str = "p1 p2 d1 d2 r1 r2 r3";
 
 /// A cluster at version 2 that runs a build which does not report itself, seen from a newer one.

@@ -143,6 +143,7 @@ impl<'a> View<'a> {
             _ if self.is_foreign(report) => MemberState::Foreign,
             _ if report.is_fenced() => MemberState::Fenced,
             Phase::Fenced => MemberState::Fenced,
+            Phase::Waiting if report.join_error.is_some() => MemberState::Starting,
             Phase::Waiting => MemberState::Waiting,
             _ if Some(report.epoch) < self.epoch => MemberState::StaleEpoch,
             Phase::Starting => MemberState::Starting,
@@ -179,6 +180,16 @@ impl<'a> View<'a> {
     pub(super) fn names(&self, state: MemberState) -> Vec<&str> {
         let members = self.members.iter().filter(|member| member.state == state);
         members.map(|member| member.name.as_str()).collect()
+    }
+
+    /// Returns the names of those members with `ids` that lead or follow the leader. Any other
+    /// member has a more serious problem.
+    pub(super) fn replicas(&self, ids: &[u64]) -> Vec<String> {
+        let states = [MemberState::Leader, MemberState::Follower, MemberState::Learner];
+        let replicas = self.reachable().filter(|(member, report)| {
+            states.contains(&member.state) && ids.contains(&report.member_id)
+        });
+        replicas.map(|(member, _)| member.name.clone()).collect()
     }
 
     pub(super) fn at_primary_site(&self) -> impl Iterator<Item = &MemberAssessment> {

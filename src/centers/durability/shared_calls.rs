@@ -1,6 +1,6 @@
-//! Lets the writes of one Raft entry share one confirmation call to the leader.
+//! Lets the writes of one Raft entry, or concurrent lease renewals, share one call to the leader.
 //!
-//! Invariants:
+//! Invariants for writes:
 //! - a caller gets only the result of a call for its own index that was still pending when it
 //!   asked;
 //! - if the caller that makes the call is canceled, one of the others repeats it.
@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::{sync::OnceCell, time::Instant};
 use tripod_raft::CallError;
 
 type Response = Result<Bytes, CallError>;
@@ -35,6 +35,26 @@ impl SharedCalls {
             *latest = (index, Arc::downgrade(&call));
             call
         })
+    }
+}
+
+/// The latest completed call and when it began. Only one is in flight, so that renewals cannot fill
+/// the connection to the leader while the remote site is slow.
+#[derive(Debug, Default)]
+pub(crate) struct FreshCalls(tokio::sync::Mutex<Option<(Instant, Response)>>);
+
+impl FreshCalls {
+    /// Returns the response to a call that begins after this one, and makes it with `call` if needed.
+    pub(crate) async fn get_or_call<F>(&self, call: impl FnOnce() -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        let asked = Instant::now();
+        let mut latest = self.0.lock().await;
+        match &*latest {
+            Some((began, response)) if *began > asked => response.clone(),
+            _ => latest.insert((Instant::now(), call().await)).1.clone(),
+        }
     }
 }
 
@@ -67,6 +87,19 @@ mod tests {
             assert_eq!(retry, Some(Ok("retry".into())));
             assert_eq!(early.or_else(|| second.now_or_never()), Some(expected));
         }
+    }
+
+    #[tokio::test]
+    async fn renewals_share_the_next_call_but_not_the_pending_one() {
+        let calls = FreshCalls::default();
+        let ask = |text| {
+            calls.get_or_call(move || async move {
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+                respond(text).await
+            })
+        };
+        let responses = tokio::join!(biased; ask("first"), ask("second"), ask("third"));
+        assert_eq!(responses, (Ok("first".into()), Ok("second".into()), Ok("second".into())));
     }
 
     #[test]

@@ -177,7 +177,8 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
          initial-cluster: {voters}\n\
          initial-cluster-token: \"{cluster}\"\n\
          heartbeat-interval: {heartbeat}\n\
-         election-timeout: {election}\n",
+         election-timeout: {election}\n\
+         corrupt-check-time: 1h\n",
         cluster = manifest.cluster.value,
         name = member.name,
         center = center.name,

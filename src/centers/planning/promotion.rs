@@ -249,6 +249,15 @@ fn remote_ids(sites: Sites<'_>, members: &[MemberReport]) -> Vec<u64> {
     counted.map(|member| member.member_id).collect()
 }
 
+/// Returns whether `name` is a remote member that reaches no other one, while a majority of them do.
+#[must_use]
+pub fn is_cut_off(sites: Sites<'_>, name: &str, members: &[MemberReport]) -> bool {
+    let remote = || members.iter().filter(|member| sites.is_remote(member));
+    let is_linked = |member: &&MemberReport| remote().any(|other| member.reaches(&other.name));
+    remote().any(|member| member.name == name && !is_linked(&member))
+        && remote().filter(is_linked).count() >= majority(sites.remote_members)
+}
+
 /// Returns the member with the most up-to-date frozen log, preferring a remote one among equals.
 ///
 /// The log's epoch comes first, because a lost site may have gone on to higher terms.
@@ -307,7 +316,9 @@ pub fn decide(
 ///
 /// A member of the primary site could form a quorum there that knows nothing of a promotion. It
 /// therefore needs a peer of its epoch that already has a leader, or enough unfenced remote members
-/// to intersect every majority. Empty members count only when the cluster is first started.
+/// to intersect every majority. Empty members count only when the cluster is first started, or when
+/// the whole remote site responds: no promoted cluster exists then, and members that are still
+/// catching up need this one for a quorum.
 ///
 /// An empty remote member needs a running peer, which can tell it that it has lost its disk. It
 /// would otherwise return under its old ID without the promises that it made.
@@ -326,7 +337,10 @@ pub fn may_start(sites: Sites<'_>, local: &MemberReport, peers: &[MemberReport])
     let confirms = |peer: &&MemberReport| {
         sites.is_remote(peer) && peer.epoch == local.epoch && (peer.has_data || !local.has_data)
     };
+    let remote = current.clone().filter(|peer| sites.is_remote(peer));
+    let has_joined = |peer: &MemberReport| peer.epoch == local.epoch && peer.member_id != 0;
     current.clone().any(has_leader)
+        || remote.clone().count() == sites.remote_members && remote.clone().any(has_joined)
         || current.filter(confirms).count() > sites.remote_members - majority(sites.remote_members)
 }
 
@@ -424,6 +438,8 @@ mod tests {
             ("one remote member", member(4), vec![member(1), running(5, None)], false),
             ("one is fenced", member(4), vec![member(1), fenced], false),
             ("one is empty", member(4), vec![member(1), empty.clone()], false),
+            ("all respond", member(4), vec![member(1), empty.clone(), empty.clone()], true),
+            ("all are empty", member(4), vec![empty.clone(); 3], false),
             ("a peer has a leader", member(4), vec![running(5, Some(5))], true),
             ("the seed of a promotion", seed, vec![], true),
             ("a remote member", member(1), vec![], true),

@@ -16,7 +16,7 @@ mod promote;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::Path, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -29,7 +29,7 @@ pub use self::{
     progress::{Goal, Progress},
     promote::{DataLoss, MemberPlan, Promoted, PromotionPlan, Unusable},
 };
-use super::{Action, Build, MemberReport, RequestError};
+use super::{Action, ActionResult, Build, MemberReport, RequestError};
 use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
@@ -40,6 +40,8 @@ use crate::{
 
 /// Timeout for a member's report.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The largest store that `status` hashes. Larger ones are left to the periodic check.
+const HASHED_BYTES_MAX: u64 = 256 << 20;
 /// How long a member may be unresponsive. Its port closes briefly whenever its phase changes.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member may take to load or fetch its data.
@@ -198,7 +200,8 @@ impl Coordinator {
     }
 
     /// Asks every member for its state, and returns the cluster's health, its problems and what to
-    /// do next. Takes up to three seconds if a member is unreachable.
+    /// do next. Takes up to three seconds if a member is unreachable. Otherwise it also compares the
+    /// hashes of their data, if that is at most 256 MiB.
     ///
     /// This is `tripod center status`, except for the current RPO, which is in the leader's
     /// [`Client::status`](crate::Client::status).
@@ -212,22 +215,41 @@ impl Coordinator {
         };
         let time = jiff::Timestamp::now();
         let observing: Vec<_> = self.expected.iter().map(observe).collect();
-        assess(&self.observations(join_all(observing).await, time))
+        assess(&self.observations(join_all(observing).await, time).await)
     }
 
-    /// Combines the observations of `members` at `time` with what the manifest expects.
+    /// Combines the observations of `members` at `time` with their hashes and the manifest.
     #[doc(hidden)]
-    #[must_use]
-    pub fn observations(&self, members: Vec<Observation>, time: jiff::Timestamp) -> Observations {
+    pub async fn observations(
+        &self,
+        members: Vec<Observation>,
+        time: jiff::Timestamp,
+    ) -> Observations {
         let version_max = self.manifest.cluster_version_max.as_ref().map(|max| max.value);
+        let learners = self.manifest.members().filter(|(_, member)| member.learner);
         Observations {
             cluster: self.manifest.cluster.value.clone(),
             build: Some(Build::current()),
             format_version: version_max.or(Some(tripod_storage::version::FORMAT_VERSION_MAX)),
             primary_site: self.primary_site().to_owned(),
+            learners: Some(learners.map(|(_, member)| member.name.clone()).collect()),
+            hashes: self.hashes(&members).await.unwrap_or_default(),
             members,
             time,
             ..Observations::default()
+        }
+    }
+
+    /// Has the leader hash every member's data, unless that would take long or wait for a member.
+    async fn hashes(&self, members: &[Observation]) -> Option<BTreeMap<u64, u32>> {
+        let reports =
+            members.iter().map(|it| it.report.as_ref().filter(|it| it.leader().is_some()));
+        let leader = reports.collect::<Option<Vec<_>>>()?.into_iter().find(|it| it.is_leader())?;
+        leader.raft.as_ref()?.store_bytes.filter(|bytes| *bytes <= HASHED_BYTES_MAX)?;
+        let member = self.member(&leader.name).ok()?;
+        match self.members.act(member, &Action::Hash, REPORT_TIMEOUT).await.ok()? {
+            ActionResult::Hashes { hashes, .. } => Some(hashes),
+            _ => None,
         }
     }
 

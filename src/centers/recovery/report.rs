@@ -103,6 +103,8 @@ pub struct MemberReport {
     pub log: Option<LogSummary>,
     /// Why a fenced member failed to read its data, or why a starting one lacks its encryption key.
     pub error: Option<String>,
+    /// Why it cannot join its cluster, if it has no data.
+    pub join_error: Option<String>,
     /// The data directories that it set aside when it rejoined.
     pub archives: Vec<Archive>,
     /// The certificates and CRLs that it uses.
@@ -168,6 +170,12 @@ pub struct RaftReport {
     pub promotions: Vec<Promotion>,
     /// The membership.
     pub members: Vec<MembershipEntry>,
+    /// On the leader, the members that have lacked a committed entry for over five seconds.
+    pub lagging: Vec<u64>,
+    /// The members whose log syncs are much slower than another voter's.
+    pub slow_disks: Vec<u64>,
+    /// The size of its keys and values, with their history.
+    pub store_bytes: Option<u64>,
 }
 
 impl RaftReport {

@@ -67,7 +67,7 @@ impl Client {
         contender: &Contender,
         patience: Patience,
     ) -> Result<Option<Revision>, Error> {
-        let requested = self.queue_durability()?;
+        let requested = self.operation_durability()?;
         let Contender { name, key, lease, value, enqueues } = contender.clone();
         enqueues.lock().unanswered += 1;
         let enqueued = self.enqueue_key(queue_prefix(&name), key, lease, value).await;

@@ -47,7 +47,7 @@ impl Client {
         lease: LeaseId,
         value: Bytes,
     ) -> ClientResult<LeaderKey> {
-        let requested = self.queue_durability()?;
+        let requested = self.operation_durability()?;
         let lease = self.lease_or_new(lease).await?;
         let enqueued = self.enqueue(name, lease, value.clone()).await?;
         let entry = enqueued.entry;
@@ -77,7 +77,7 @@ impl Client {
     ///
     /// Source: etcd `ProclaimRequest`.
     pub async fn proclaim(&self, leader: &LeaderKey, value: Bytes) -> ClientResult<()> {
-        let requested = self.queue_durability()?;
+        let requested = self.release_durability()?;
         let lease = self.lease_or_new(leader.lease).await?;
         let (header, ()) = self.publish(leader, lease, value).await?;
         Ok((self.confirm_queue(requested, header).await?, ()))
@@ -114,7 +114,7 @@ impl Client {
     ///
     /// Source: etcd `ResignRequest`.
     pub async fn resign(&self, leader: &LeaderKey) -> ClientResult<()> {
-        let requested = self.queue_durability()?;
+        let requested = self.release_durability()?;
         // etcd creates a session even to resign.
         self.lease_or_new(leader.lease).await?;
         let (header, _) = self.delete_if_created_at(&leader.key, leader.revision).await?;

@@ -24,7 +24,7 @@ impl Client {
     ///
     /// Source: etcd `LockRequest`.
     pub async fn lock(&self, name: &[u8], lease: LeaseId) -> ClientResult<Bytes> {
-        let requested = self.queue_durability()?;
+        let requested = self.operation_durability()?;
         let lease = self.lease_or_new(lease).await?;
         let enqueued = self.enqueue(name, lease, Bytes::new()).await?;
         let entry = enqueued.entry;
@@ -50,7 +50,7 @@ impl Client {
     ///
     /// Source: etcd `UnlockRequest`.
     pub async fn unlock(&self, key: Bytes) -> ClientResult<()> {
-        let requested = self.queue_durability()?;
+        let requested = self.release_durability()?;
         let delete = DeleteRange { key, ..DeleteRange::default() };
         let (header, _) = self.quorum_client().delete_range(delete).await?;
         Ok((self.confirm_queue(requested, header).await?, ()))

@@ -118,8 +118,9 @@ enum Position {
     Live { key: WatcherKey, from: Revision },
     /// Catching up from history, starting at revision `next`.
     History { next: Revision },
-    /// Canceled by compaction. As in etcd, the ID stays in use until the client cancels it.
-    Compacted,
+    /// Canceled by compaction, or the store has failed. As in etcd, the ID stays in use until the
+    /// client cancels it.
+    Ended,
 }
 
 #[derive(Debug)]
@@ -264,7 +265,7 @@ impl Session {
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
         self.enqueue(Message::Created { watch_id, revision });
         let is_compacted = next < compact_revision;
-        let position = if is_compacted { Position::Compacted } else { Position::History { next } };
+        let position = if is_compacted { Position::Ended } else { Position::History { next } };
         self.watchers.insert(watch_id, Watcher { range, request, position, is_idle: true });
         if is_compacted {
             return self.enqueue(Message::Canceled { watch_id, revision: 0, compact_revision });
@@ -386,8 +387,10 @@ impl Session {
         if !watcher.is_registered_as(key) {
             return;
         }
-        let prev_kvs =
-            if watcher.request.prev_kv { prev_kvs(&self.node, &events) } else { Vec::new() };
+        let Some(prev_kvs) = prev_kvs(&self.node, &watcher.request, &events) else {
+            watcher.position = Position::Ended;
+            return self.dispatcher.unregister(key);
+        };
         let fragment = watcher.request.fragment;
         self.outbox.push_back(Message::Events { watch_id, revision, events, prev_kvs, fragment });
     }
@@ -410,7 +413,7 @@ impl Session {
     fn sync_next_watcher(&mut self) -> bool {
         let unsynced = |(id, watcher): (&i64, &Watcher)| match watcher.position {
             Position::History { next } => Some((*id, next)),
-            Position::Live { .. } | Position::Compacted => None,
+            Position::Live { .. } | Position::Ended => None,
         };
         let after = (std::ops::Bound::Excluded(self.last_read), std::ops::Bound::Unbounded);
         let candidate = self.watchers.range(after).find_map(unsynced);
@@ -455,8 +458,10 @@ impl Session {
                     return;
                 }
                 watcher.is_idle = false;
-                let wants_prev = watcher.request.prev_kv;
-                let prev_kvs = if wants_prev { prev_kvs(&self.node, &events) } else { Vec::new() };
+                let Some(prev_kvs) = prev_kvs(&self.node, &watcher.request, &events) else {
+                    watcher.position = Position::Ended;
+                    return;
+                };
                 let fragment = watcher.request.fragment;
                 let message = Message::Events { watch_id, revision, events, prev_kvs, fragment };
                 self.outbox.push_back(message);
@@ -467,7 +472,7 @@ impl Session {
                     Rejected::Compacted { compact_revision } => compact_revision,
                     _ => 0,
                 };
-                watcher.position = Position::Compacted;
+                watcher.position = Position::Ended;
                 let canceled = Message::Canceled { watch_id, revision: 0, compact_revision };
                 self.outbox.push_back(canceled);
             }
@@ -505,7 +510,7 @@ impl Session {
                 Position::Live { key, from } => {
                     (from <= revision + 1, self.dispatcher.take_idle(key))
                 }
-                Position::History { .. } | Position::Compacted => (false, true),
+                Position::History { .. } | Position::Ended => (false, true),
             };
             if watcher.request.progress_notify && watcher.is_idle && is_live_idle && started {
                 self.outbox.push_back(Message::Progress { watch_id: *watch_id, revision });
@@ -547,14 +552,14 @@ fn watch_range(request: &WatchRequest) -> Result<KeyRange, WatchRejection> {
     Ok(KeyRange { key: request.key.clone(), end: request.range_end.clone() })
 }
 
-/// Returns the previous pair of each event, or `None` if the key is new or the pair was compacted.
-fn prev_kvs(node: &RaftNode, events: &[Arc<SharedEvent>]) -> Vec<Option<KeyValue>> {
-    let prev_kv = |shared: &Arc<SharedEvent>| {
-        let prev = node.state().read().event_prev_kv(&shared.event);
-        prev.unwrap_or_else(|error| {
-            node.fail(&error);
-            None
-        })
-    };
-    events.iter().map(prev_kv).collect()
+/// Returns the previous pair of each event if `request` asks for them; a new key or a compacted pair
+/// has none. Returns `None` if the store cannot be read, which stops the member.
+fn prev_kvs(
+    node: &RaftNode,
+    request: &WatchRequest,
+    events: &[Arc<SharedEvent>],
+) -> Option<Vec<Option<KeyValue>>> {
+    let events = if request.prev_kv { events } else { &[] };
+    let pairs = events.iter().map(|shared| node.state().read().event_prev_kv(&shared.event));
+    pairs.collect::<Result<_, _>>().map_err(|error| node.fail(&error)).ok()
 }

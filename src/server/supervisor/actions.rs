@@ -24,7 +24,10 @@ pub(super) async fn perform(
     recovery: &Arc<Recovery>,
     action: Action,
 ) -> Result<ActionResult, ApiError> {
-    tracing::info!(?action, "recovery action");
+    // Every `tripod center status` asks for the hashes.
+    if action != Action::Hash {
+        tracing::info!(?action, "recovery action");
+    }
     let has_leader = recovery.report().leader().is_some();
     let change: Change = match action {
         Action::Fence { ignore_leader: false, .. } if has_leader => {

@@ -6,7 +6,9 @@ use std::{
 };
 
 use tripod_raft::{NewEpoch, Peer, StoppedLog};
-use tripod_storage::{apply::StateMachine, command::Promote, disk::sync_ancestors};
+use tripod_storage::{
+    apply::StateMachine, command::Promote, disk::sync_ancestors, engine::DiskOptions,
+};
 
 use super::{Recovery, Summary, state::Transition};
 use crate::{
@@ -28,6 +30,7 @@ pub(super) fn cluster_id(decision: &Decision) -> u64 {
 /// The log of the member directory or of an archive.
 pub(super) struct StoppedMember {
     dir: PathBuf,
+    options: DiskOptions,
     pub(super) log: StoppedLog,
 }
 
@@ -41,12 +44,12 @@ impl StoppedMember {
         if let (Some(wal_dir), Some(archive)) = (&mut raft.wal_dir, archive) {
             wal_dir.push(archive);
         }
-        Ok(Some(Self { dir, log: StoppedLog::open(raft)? }))
+        Ok(Some(Self { dir, options: config.store_options, log: StoppedLog::open(raft)? }))
     }
 
     /// Loads the stored state. Reads the entire store.
     pub(super) fn load_state(&self) -> Result<StateMachine, StartError> {
-        Ok(self.log.load_state(store::open(&self.dir)?)?)
+        Ok(self.log.load_state(store::open(&self.dir, self.options)?)?)
     }
 }
 
@@ -84,16 +87,13 @@ pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
         }
         Some(Transition::Rejoin { cluster_id, member_id, archive }) => {
             let ids = (cluster_id, member_id);
-            if let Some(archive) =
-                archive.as_ref().filter(|_| current.is_some_and(|old| old != ids))
-            {
+            if current.is_some_and(|old| old != ids) {
+                // A first start may have created the directory since the request found none.
+                let unused = || format!("unused-{member_id:x}");
+                let dir = archive.as_ref().map_or_else(unused, |archive| archive.dir.clone());
                 let action = format!("move {} aside", member_dir.display());
-                set_aside(config, &archive.dir)
-                    .map_err(|source| StartError::Io { action, source })?;
-                tracing::warn!(
-                    dir = archive.dir,
-                    "moved the old data aside; rejoining the cluster"
-                );
+                set_aside(config, &dir).map_err(|source| StartError::Io { action, source })?;
+                tracing::warn!(dir, "moved the old data aside; rejoining the cluster");
             }
             (ids, archive)
         }

@@ -37,6 +37,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// regains its quorum in that time, its followers report none until this expires or a poll succeeds.
 const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
+/// How long a member may lack a committed entry. A `site` write times out sooner.
+const LAG_MAX: Duration = Duration::from_secs(5);
+
 /// The contents of [`FILE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -117,6 +120,8 @@ pub(in crate::server) struct Recovery {
     /// Serializes updates. Readers never wait for the disk.
     writer: Mutex<()>,
     running: Mutex<Option<Running>>,
+    /// See [`MemberReport::join_error`].
+    pub(super) join_error: Mutex<Option<String>>,
     peers: Mutex<BTreeMap<String, Polled>>,
     /// Held while the files of a stopped member are open.
     pub(super) files: Mutex<()>,
@@ -126,6 +131,7 @@ impl Recovery {
     pub(super) fn load(config: Config) -> Result<Self, StartError> {
         let member_dir = config.data_dir.join(MEMBER_DIR);
         identity::recover(&config, &member_dir, Arc::new(tripod_raft::SystemPlatform))?;
+        identity::check_owner(&config, &member_dir)?;
         let (mut stored, ids) = (read(&config)?, identity::stored_ids(&member_dir)?);
         if ids.is_none() && stored.pending.is_none() {
             // The member directory was deleted, so the member belongs to no epoch.
@@ -139,6 +145,7 @@ impl Recovery {
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
             writer: Mutex::default(),
             running: Mutex::default(),
+            join_error: Mutex::default(),
             peers: Mutex::default(),
             files: Mutex::default(),
         })
@@ -261,6 +268,11 @@ impl Recovery {
         &self.config.center_members
     }
 
+    /// Returns the names of the members that the manifest makes learners.
+    pub(in crate::server) fn learners(&self) -> Vec<String> {
+        self.config.initial_learners.members().map(|(name, _)| name.to_owned()).collect()
+    }
+
     pub(super) fn other_members(&self) -> impl Iterator<Item = &CenterMember> {
         self.config.center_members.iter().filter(|member| member.name != self.config.name)
     }
@@ -339,6 +351,7 @@ impl Recovery {
             raft: node.as_ref().map(|node| self.raft_report(node)),
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err).or(key_error),
+            join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
             archives,
             certificates: tls.certificates,
             trusted_cas: tls.trusted_cas,
@@ -391,6 +404,12 @@ fn cannot_commit(leader: &MemberReport, term: u64) -> bool {
 
 pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     let (status, leader) = (node.status(), node.confirmed_leader());
+    let lags = |(id, member): &(&u64, &tripod_raft::MemberStatus)| {
+        status.leader == Some(status.node_id)
+            && **id != status.node_id
+            && node.lag(member.match_index.unwrap_or(0), status.committed_index).age > LAG_MAX
+    };
+    let lagging = status.members.iter().filter(lags).map(|(id, _)| *id).collect();
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
         id: *id,
@@ -403,12 +422,16 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         has_lost_quorum: Some(status.leader == Some(status.node_id) && leader.is_none()),
         term: status.term,
         last_log_index: status.last_log_index,
-        applied_index: status.applied_index,
+        // Read under the same lock as the revision, so that members can be compared.
+        applied_index: state.last_applied().map_or(0, |applied| applied.index),
         revision: state.revision(),
         alarms: state.alarms().iter().map(|(_, alarm)| alarm.name().to_owned()).collect(),
         ack_set: state.remote_members().to_vec(),
         promotions: state.promotions().to_vec(),
         members: status.members.iter().map(member).collect(),
+        lagging,
+        store_bytes: Some(state.size_in_use_bytes()),
+        slow_disks: status.members.keys().copied().filter(|id| status.has_slow_disk(*id)).collect(),
     }
 }
 

@@ -271,6 +271,12 @@ impl StateMachine {
         Ok(self.prune(keys_max))
     }
 
+    /// Returns the revision up to which [`StateMachine::compact_step`] has pruned every key.
+    #[must_use]
+    pub fn pruned_revision(&self) -> crate::Revision {
+        self.pruning.pruned_revision
+    }
+
     pub(super) fn prune(&mut self, keys_max: usize) -> bool {
         match self.store.prune_step(&mut self.pruning, keys_max) {
             PruneStep::Idle => false,

@@ -17,6 +17,7 @@
 
 mod batch;
 mod index;
+mod memory_index;
 mod replacement;
 mod replay;
 mod usage;
@@ -38,6 +39,7 @@ use bytes::Bytes;
 use self::{
     batch::Change,
     index::{Index, IndexUpdate, Indexes, Location, SledIndexes},
+    memory_index::MemoryIndexes,
     replacement::DiskReplacement,
     replay::Replay,
     usage::LogUsage,
@@ -76,6 +78,21 @@ pub struct DiskEngine {
     keyspace: RwLock<Arc<KeySpace>>,
     /// False for a staged replacement, which a restart would discard.
     is_active: bool,
+}
+
+/// How a [`DiskEngine`] uses its directory. Any options can open any store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskOptions {
+    /// Size of a segment file in bytes. Garbage may exceed the live data by four of them.
+    pub segment_bytes: u64,
+    /// Whether the index stays in memory instead of in sled.
+    pub has_memory_index: bool,
+}
+
+impl Default for DiskOptions {
+    fn default() -> Self {
+        Self { segment_bytes: SIZES.segment_bytes, has_memory_index: false }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,15 +151,28 @@ impl DiskEngine {
     /// Returns [`Error::Corrupt`] with the file and offset of any corruption, [`Error::Io`] if the
     /// store is locked or I/O fails, and [`Error::Engine`] if the index cannot be created.
     pub fn open(dir: &Path) -> Result<Self, Error> {
+        Self::open_with(dir, DiskOptions::default())
+    }
+
+    /// Like [`DiskEngine::open`], with other options.
+    ///
+    /// # Errors
+    /// Same as [`DiskEngine::open`].
+    pub fn open_with(dir: &Path, options: DiskOptions) -> Result<Self, Error> {
+        let DiskOptions { segment_bytes, has_memory_index } = options;
         let disk = DirDisk::open(dir).map_err(|source| Error::Io {
             action: format!("open the store in {}", dir.display()),
             source,
         })?;
         let salt = disk.salt();
         let open_indexes = |dir: &str| -> Result<Arc<dyn Indexes>, Error> {
+            if has_memory_index {
+                return Ok(Arc::new(MemoryIndexes));
+            }
             Ok(Arc::new(SledIndexes::open(dir, salt)?))
         };
-        Self::open_in(Arc::new(disk), SIZES, open_indexes)
+        let sizes = Sizes { segment_bytes, garbage_bytes: 4 * segment_bytes, ..SIZES };
+        Self::open_in(Arc::new(disk), sizes, open_indexes)
     }
 
     /// Like [`DiskEngine::open`], with a custom disk and index. `open_indexes` runs after the log

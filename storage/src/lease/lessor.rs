@@ -196,6 +196,17 @@ impl Lessor {
         due.into_iter().map(|(_, id)| id).collect()
     }
 
+    /// Makes a checkpoint due now for every lease that has less than its TTL left.
+    pub fn schedule_checkpoints(&mut self, now_ms: u64) {
+        for (&id, deadline) in &mut self.deadlines {
+            if deadline.expires_ms.saturating_sub(now_ms) < secs_to_ms(deadline.ttl_s - 1) {
+                self.by_checkpoint.remove(&(deadline.checkpoint_ms, id));
+                deadline.checkpoint_ms = now_ms;
+                self.by_checkpoint.insert((now_ms, id));
+            }
+        }
+    }
+
     /// Returns up to `max` due checkpoints and schedules the next one for each lease.
     pub fn checkpoints_due(&mut self, now_ms: u64, max: usize) -> Vec<Checkpoint> {
         let due: Vec<_> = (self.by_checkpoint.iter())

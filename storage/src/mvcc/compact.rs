@@ -31,7 +31,7 @@ pub(crate) struct PruneState {
     /// Target revision and next key of the current pass.
     pass: Option<(Revision, Box<[u8]>)>,
     /// Revision up to which the whole index has been pruned.
-    pruned_revision: Revision,
+    pub(crate) pruned_revision: Revision,
 }
 
 impl PruneState {

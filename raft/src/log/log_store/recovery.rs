@@ -71,6 +71,13 @@ impl LogStore {
         Ok(inner.wal()?.sync()?)
     }
 
+    /// Durably makes a new log continue after `applied`. The member has then voted in its term.
+    pub(crate) fn restart_after(&self, applied: LogId, node_id: NodeId) -> Result<(), Error> {
+        let vote = Vote::new(applied.leader_id.term, node_id);
+        self.shared.inner.lock().wal()?.set_meta(META_VOTE, &codec::encode(&vote))?;
+        self.start_after(applied)
+    }
+
     /// Returns the first term of the epoch that this member was promoted into, or 0.
     pub(crate) fn epoch_term(&self) -> u64 {
         self.meta(META_EPOCH_TERM)

@@ -4,10 +4,7 @@
 use std::{io, sync::Arc};
 
 use openraft::async_runtime::WatchReceiver;
-use tokio::{
-    io::AsyncRead,
-    time::{Instant, timeout},
-};
+use tokio::{io::AsyncRead, time::Instant};
 use tripod_storage::snapshot::Header;
 
 use super::{
@@ -51,7 +48,7 @@ pub(crate) async fn download_snapshot(
     let incoming = snapshots.run_blocking(move || dir.receive()).await?;
     let mut incoming = incoming.map_err(io::Error::other)?;
     loop {
-        let frame = timeout(FRAME_TIMEOUT, frames.next()).await??;
+        let frame = frames.next_within(FRAME_TIMEOUT).await?;
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
         match frame.kind {
             kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
@@ -191,9 +188,7 @@ impl PeerServer {
         let mut incoming = incoming.map_err(io::Error::other)?;
         send(writer, &reply_frame(first_id, &Reply::Continue)?).await?;
         loop {
-            let frame = timeout(FRAME_TIMEOUT, next_frame(reader)).await.map_err(|_| {
-                io::Error::new(io::ErrorKind::TimedOut, "timed out receiving snapshot")
-            })??;
+            let frame = reader.next_within(FRAME_TIMEOUT).await?;
             let Some(frame) = frame else { return Ok(()) };
             match frame.kind {
                 kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {

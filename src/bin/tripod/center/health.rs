@@ -109,7 +109,7 @@ async fn observe(dir: &Path) -> anyhow::Result<Observations> {
         local_certificates: expiry::local_certificates(dir, &observed),
         site_losses: status.map(site_losses).unwrap_or_default(),
         dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
-        ..Coordinator::new(&manifest, http).observations(observed, time)
+        ..Coordinator::new(&manifest, http).observations(observed, time).await
     })
 }
 

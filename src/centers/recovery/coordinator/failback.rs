@@ -40,8 +40,8 @@ fn newest_epoch(member: &MemberReport) -> u64 {
 }
 
 impl Coordinator {
-    /// Checks that the cluster can return to the manifest's layout, after a promotion or after a
-    /// member has lost its data. Waits up to ten seconds for members that have just started.
+    /// Checks that the cluster can return to the manifest's layout, after a promotion, after a member
+    /// has lost its data, or after its voters were changed by hand. Waits up to ten seconds for members that have just started.
     ///
     /// `without` names unreachable members to remove from the cluster. Fail back again as soon as
     /// they return.
@@ -74,7 +74,11 @@ impl Coordinator {
             }
         }
         let has_rejoined = plan.reports.iter().any(|member| !member.archives.is_empty());
-        if plan.epoch() == 0 && plan.rejoining().is_empty() && !has_rejoined {
+        let membership = plan.cluster.leader.raft.iter().flat_map(|raft| &raft.members);
+        let has_drifted = membership.clone().any(|entry| {
+            self.member(&entry.name).is_ok() && entry.is_learner == self.is_voter(&entry.name)
+        });
+        if plan.epoch() == 0 && plan.rejoining().is_empty() && !has_rejoined && !has_drifted {
             return Err(refused(Cause::NotPromoted));
         }
         Ok(plan)

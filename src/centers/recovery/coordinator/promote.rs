@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tripod_raft::{LogPosition, LogSummary};
 
 use super::{
-    Cause, Coordinator, Goal,
+    Cause, Coordinator, Goal, MEMBER_TIMEOUT,
     Operation::Promotion,
     POLL_INTERVAL, Progress, REPORT_TIMEOUT, RecoveryError, Survey,
     cluster::{Cluster, check_not_superseded},
@@ -282,7 +282,11 @@ impl PromotionPlan<'_> {
     async fn start_epoch(&self) -> Result<MemberReport, Cause> {
         let (coordinator, reports) = (self.coordinator, &self.survey.reports[..]);
         let sites = coordinator.sites();
-        let (decision, mut members) = match promotion::resumable_decision(sites, reports) {
+        let can_elect = |decision: &&Decision| {
+            decision.voters.iter().all(|it| !promotion::is_cut_off(sites, &it.name, reports))
+        };
+        let resumable = promotion::resumable_decision(sites, reports).filter(can_elect);
+        let (decision, mut members) = match resumable {
             Some(decision) => {
                 coordinator.progress(&Progress::Resuming { epoch: decision.epoch });
                 (decision.clone(), reports.to_vec())
@@ -325,7 +329,13 @@ impl PromotionPlan<'_> {
     async fn decide(&self) -> Result<(Decision, Vec<MemberReport>), Cause> {
         let sites = self.coordinator.sites();
         let epoch = promotion::next_epoch(&self.survey.reports);
-        let fenced = self.fence(epoch).await?;
+        let mut fenced = self.fence(epoch).await?;
+        // A seed that is cut off could not send its log to the other voters.
+        let mut linked = fenced.clone();
+        linked.retain(|member| !promotion::is_cut_off(sites, &member.name, &self.survey.reports));
+        if has_every_site_write(sites, &linked) {
+            fenced = linked;
+        }
         let (seed, log) = promotion::choose_seed(sites, &fenced).ok_or(Cause::NoLog)?;
         self.data_loss.allow(promotion::check_fence(sites, &fenced, log))?;
         let (member, LogPosition { term, index }) = (seed.name.clone(), log.last);
@@ -352,8 +362,7 @@ impl PromotionPlan<'_> {
             stopped.push(async move { (name.clone(), coordinator.wait_until_stopped(name).await) });
         }
         loop {
-            let is_enough = promotion::choose_seed(sites, &frozen)
-                .is_some_and(|(_, log)| promotion::check_fence(sites, &frozen, log).is_ok());
+            let is_enough = has_every_site_write(sites, &frozen);
             let limit = if is_enough { STRAGGLER_TIMEOUT } else { Duration::MAX };
             let Ok(Some((member, report))) = timeout(limit, stopped.next()).await else { break };
             match report {
@@ -390,7 +399,11 @@ impl PromotionPlan<'_> {
         for (member, result) in members.into_iter().zip(results) {
             match result {
                 Ok(()) => done.push(member),
-                Err(RequestError::Unreachable(reason)) => {
+                // A member that cannot write to its disk has promised nothing, like one that is down.
+                Err(
+                    RequestError::Unreachable(reason)
+                    | RequestError::Rejected { status: 500, message: reason },
+                ) => {
                     coordinator.progress(&Progress::Skipped { member: member.name, reason });
                 }
                 Err(error) => {
@@ -415,6 +428,11 @@ impl PromotionPlan<'_> {
         };
         self.coordinator.wait_for(name, Goal::Elect, &mut leads).await
     }
+}
+
+fn has_every_site_write(sites: Sites<'_>, frozen: &[MemberReport]) -> bool {
+    promotion::choose_seed(sites, frozen)
+        .is_some_and(|(_, log)| promotion::check_fence(sites, frozen, log).is_ok())
 }
 
 fn promoted_leader(survey: &Survey) -> Option<&MemberReport> {
@@ -494,17 +512,39 @@ fn unusable(sites: Sites<'_>, member: &MemberReport, before: &[MemberReport]) ->
 async fn complete(mut cluster: Cluster<'_>, reports: &[MemberReport]) -> Result<Promoted, Cause> {
     let (coordinator, epoch) = (cluster.coordinator, cluster.leader.epoch);
     let sites = coordinator.sites();
-    let (remote, mut primary): (Vec<_>, Vec<_>) =
+    let (mut remote, mut primary): (Vec<_>, Vec<_>) =
         reports.iter().cloned().partition(|member| sites.is_remote(member));
     primary.retain(|member| !cluster.is_stale(member));
     if primary.iter().flat_map(|member| &member.archives).any(|old| old.rejoined_epoch == epoch) {
         return Err(Cause::FailbackInProgress);
     }
-    let mut stale = remote.clone();
-    stale.retain(|member| cluster.is_stale(member));
-    for member in &stale {
-        cluster.check_not_foreign(member)?;
-        coordinator.wait_until_stopped(&member.name).await?;
+    // Waiting for these would only delay the other members' votes.
+    for MemberReport { name, .. } in remote.clone() {
+        let leader = &cluster.leader.name;
+        let mut is_linked =
+            |member: &MemberReport| Ok(member.name == *leader || member.reaches(leader));
+        if timeout(MEMBER_TIMEOUT, coordinator.wait_for(&name, Goal::CatchUp, &mut is_linked))
+            .await
+            .is_err()
+        {
+            remote.retain(|other| other.name != name);
+            let reason = format!("it cannot reach {leader}; repair the link and promote again");
+            coordinator.progress(&Progress::Skipped { member: name, reason });
+        }
+    }
+    let mut stale = Vec::new();
+    for member in remote.clone().into_iter().filter(|member| cluster.is_stale(member)) {
+        cluster.check_not_foreign(&member)?;
+        let mut is_fenced = |member: &MemberReport| Ok(member.is_fenced() || member.member_id == 0);
+        let fenced = coordinator.wait_for(&member.name, Goal::Stop, &mut is_fenced);
+        if matches!(timeout(MEMBER_TIMEOUT, fenced).await, Ok(Ok(_))) {
+            coordinator.wait_until_stopped(&member.name).await?;
+            stale.push(member);
+        } else {
+            remote.retain(|other| other.name != member.name);
+            let reason = "it has not recorded the promotion; check its disk and its log".to_owned();
+            coordinator.progress(&Progress::Skipped { member: member.name, reason });
+        }
     }
     cluster.rejoin(&stale).await?;
     let mut successor = None;

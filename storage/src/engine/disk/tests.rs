@@ -3,62 +3,8 @@
 
 use proptest::prelude::*;
 
-use super::{
-    index::{IndexUpdate, Indexes},
-    *,
-};
+use super::*;
 use crate::disk::{FaultDisk, Faults};
-
-/// An in-memory index, because sled cannot run on a [`FaultDisk`].
-#[derive(Debug, Default)]
-struct MapIndex(RwLock<BTreeMap<Vec<u8>, Location>>);
-
-impl Index for MapIndex {
-    fn get(&self, key: &[u8]) -> Result<Option<Location>, Error> {
-        Ok(self.0.read().unwrap().get(key).copied())
-    }
-
-    fn scan(
-        &self,
-        range: (Bound<&[u8]>, Bound<&[u8]>),
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Location)>, Error> {
-        let locations = self.0.read().unwrap();
-        let entries = locations.range::<[u8], _>(range).take(limit);
-        Ok(entries.map(|(key, location)| (Bytes::copy_from_slice(key), *location)).collect())
-    }
-
-    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Location)>, Error> {
-        let locations = self.0.read().unwrap();
-        let range = (Bound::Unbounded, Bound::Included(key));
-        let last = locations.range::<[u8], _>(range).next_back();
-        Ok(last.map(|(key, location)| (Bytes::copy_from_slice(key), *location)))
-    }
-
-    fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error> {
-        let mut locations = self.0.write().unwrap();
-        for (key, location) in changes {
-            match location {
-                Some(location) => locations.insert(key.clone(), *location),
-                None => locations.remove(key),
-            };
-        }
-        Ok(())
-    }
-}
-
-#[derive(Debug)]
-struct MapIndexes;
-
-impl Indexes for MapIndexes {
-    fn create(&self, _: u64) -> Result<Arc<dyn Index>, Error> {
-        Ok(Arc::new(MapIndex::default()))
-    }
-
-    fn remove(&self, _: u64) -> Result<(), Error> {
-        Ok(())
-    }
-}
 
 /// Small enough that short histories fill segments, split batches and trigger garbage collection.
 const SMALL: Sizes = Sizes {
@@ -69,7 +15,7 @@ const SMALL: Sizes = Sizes {
 };
 
 fn open(disk: &FaultDisk) -> Result<DiskEngine, Error> {
-    DiskEngine::open_in(Arc::new(disk.clone()), SMALL, |_| Ok(Arc::new(MapIndexes)))
+    DiskEngine::open_in(Arc::new(disk.clone()), SMALL, |_| Ok(Arc::new(MemoryIndexes)))
 }
 
 type Pairs = BTreeMap<Vec<u8>, Bytes>;
