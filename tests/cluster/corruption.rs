@@ -135,22 +135,28 @@ async fn corrupt_acknowledged_write_is_not_treated_as_torn_tail() -> Result<()> 
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     cluster.members[0].client().put("k", LAST).await?;
     cluster.members[0].kill()?;
-    let mut flipped = 0;
-    for file in files(&cluster.members[0].data_dir.join("member/wal"))? {
-        let mut bytes = fs::read(&file)?;
-        if let Some(offset) = bytes.windows(LAST.len()).rposition(|part| part == LAST) {
-            bytes[offset + 5] ^= 1;
-            fs::write(&file, bytes)?;
-            flipped += 1;
-        }
-    }
-    ensure!(flipped == 1, "the value is in {flipped} files");
+    flip_in_log(&cluster.members[0].data_dir, LAST)?;
     cluster.members[0].start()?;
     let status = cluster.members[0].wait_exit(STARTUP_TIMEOUT)?;
     let log = cluster.members[0].log();
     ensure!(!status.success() && log.contains(".wal at offset"), "{status}: {log}");
     cluster.suppress_logs();
     Ok(())
+}
+
+/// Flips a bit of `text` in the only log segment that has it, and returns that segment.
+fn flip_in_log(data_dir: &Path, text: &[u8]) -> Result<PathBuf> {
+    let mut flipped = Vec::new();
+    for file in files(&data_dir.join("member/wal"))? {
+        let mut bytes = fs::read(&file)?;
+        if let Some(offset) = bytes.windows(text.len()).position(|part| part == text) {
+            bytes[offset + 1] ^= 1;
+            fs::write(&file, bytes)?;
+            flipped.push(file);
+        }
+    }
+    ensure!(flipped.len() == 1, "the text is in {flipped:?}");
+    Ok(flipped.remove(0))
 }
 
 fn last_segment(dir: &Path) -> Result<PathBuf> {
@@ -214,5 +220,38 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
         .await?;
         cluster.start_stopped().await?;
     }
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_log_is_recovered_only_from_a_quorum_of_the_others() -> Result<()> {
+    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
+    let client = cluster.members[0].client();
+    for number in 0..50 {
+        client.put(format!("key{number}"), "x").await?;
+    }
+    let revision = client.revision().await?;
+    cluster.wait_consistent(revision).await?;
+    cluster.members[1].stop()?;
+    cluster.members[2].kill()?;
+    let log = flip_in_log(&cluster.members[1].data_dir, b"key25")?;
+
+    cluster.members[1].start()?;
+    wait::eventually("the repair waits", START_TIMEOUT, || async {
+        ensure!(cluster.members[1].log().contains("failed to fetch snapshot from peer"));
+        Ok(())
+    })
+    .await?;
+    ensure!(client.put("early", "x").await.is_err(), "the member took part without its log");
+
+    cluster.start_stopped().await?;
+    ensure!(log.with_extension("wal.corrupt").exists(), "the corrupt log was not kept");
+    cluster.members[0].kill()?;
+    let client = cluster.members[1].client();
+    wait::eventually("the repaired member forms a quorum", START_TIMEOUT, || async {
+        client.put("after", "x").await.map_err(anyhow::Error::from)
+    })
+    .await?;
+    ensure!(client.range_all(revision).await?.count == 50);
     cluster.close()
 }

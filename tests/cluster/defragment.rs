@@ -49,6 +49,30 @@ async fn bloat(client: &Client) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn defragment_finishes_while_compactions_keep_coming() -> Result<()> {
+    // Each pass over the keys takes many batches, so that the next compaction always interrupts it.
+    let options = Options::candidate(1)?.flag("--experimental-compaction-batch-limit=2");
+    let cluster = Cluster::start(options).await?;
+    let client = Client::with_timeout(&cluster.members[0].client_url(), Duration::from_secs(120));
+    let puts = (0..200).map(|index| client.put(format!("key{index}"), "x"));
+    futures::future::try_join_all(puts).await?;
+    let compact = async || {
+        client.put("key0", "x").await?;
+        let revision = client.revision().await?;
+        client.kv().compact(pb::CompactionRequest { revision, physical: false }).await?;
+        anyhow::Ok(())
+    };
+    compact().await?;
+    let compact_forever = async { while compact().await.is_ok() {} };
+    let mut maintenance = client.maintenance();
+    tokio::select! {
+        () = compact_forever => bail!("a compaction failed"),
+        defragmented = maintenance.defragment(pb::DefragmentRequest {}) => defragmented?,
+    };
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn defragment_reclaims_disk_space() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();

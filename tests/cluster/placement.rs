@@ -84,8 +84,11 @@ async fn member_waits_for_data_directory_lock() -> Result<()> {
     let data = cluster.members[0].data_dir.clone();
     let (first, second) = cluster.members.split_at_mut(1);
     let (first, second) = (&mut first[0], &mut second[0]);
+    // Under another name too, the second process would be refused as a different member.
+    let name = first.name.clone();
     for member in [&mut *first, &mut *second] {
-        let initial_cluster = format!("{}={}", member.name, member.peer_url());
+        let initial_cluster = format!("{name}={}", member.peer_url());
+        member.add_flag(format!("--name={name}"));
         member.clear_initial_cluster();
         member.add_flag(format!("--initial-cluster={initial_cluster}"));
         member.add_flag(format!("--data-dir={}", data.display()));

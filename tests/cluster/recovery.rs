@@ -242,6 +242,31 @@ async fn lease_granted_after_election_is_not_extended() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn graceful_handover_keeps_the_remaining_ttl() -> Result<()> {
+    const TTL_S: i64 = 600;
+    let options = Options::candidate(3)?.flag("--experimental-enable-lease-checkpoint");
+    // The checkpoint gets one election timeout.
+    let mut cluster = Cluster::start(options.flag("--election-timeout=3000")).await?;
+    let leader = cluster.leader().await?;
+    let client = cluster.members[(leader + 1) % 3].client();
+    let id = grant(&client, TTL_S).await?;
+    let remaining_s = || async {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        anyhow::Ok(client.lease().lease_time_to_live(request).await?.into_inner().ttl)
+    };
+    // A new leader may add an election timeout.
+    wait::eventually("the lease has aged", START_TIMEOUT, || async {
+        ensure!(remaining_s().await? < TTL_S - 7);
+        Ok(())
+    })
+    .await?;
+    cluster.members[leader].stop()?;
+    let after = wait::eventually("a new leader", START_TIMEOUT, remaining_s).await?;
+    ensure!((1..TTL_S - 2).contains(&after), "{after} s remain");
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_on_another_member_without_gaps() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let first = cluster.members[0].client().revision().await?;

@@ -182,8 +182,8 @@ impl Writer {
 
         let lock = r#"{"name":"bA==","lease":7}"#;
         succeeded(self.http("POST", "/v3/lease/grant", &[], r#"{"ID":7,"TTL":600}"#).await?)?;
-        refused(&self.http("POST", "/v3/lock/lock", SITE, lock).await?)?;
-        succeeded(self.http("POST", "/v3/lock/lock", &[], lock).await?)?;
+        refused(&self.http("POST", "/v3/lock/lock", &[], lock).await?)?;
+        succeeded(self.http("POST", "/v3/lock/lock", QUORUM, lock).await?)?;
         succeeded(self.http("POST", "/v3/lease/revoke", &[], r#"{"ID":7}"#).await?)?;
         refused(&self.http("POST", "/v3/auth/role/add", &[], r#"{"name":"r"}"#).await?)?;
         succeeded(self.http("POST", "/v3/auth/role/add", QUORUM, r#"{"name":"r"}"#).await?)?;
