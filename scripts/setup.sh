@@ -43,6 +43,7 @@ nft nftables
 node nodejs
 npm npm
 openssl openssl
+patch patch
 pgrep procps
 protoc protobuf-compiler
 python3 python3

@@ -189,6 +189,7 @@ fn small_history() -> History {
     History {
         operations: vec![put("a", 2, 10, 20), put("b", 3, 30, 40), read],
         changes: vec![change(2, Some(pair("a", 2, 2, 1))), change(3, Some(pair("b", 2, 3, 2)))],
+        ..History::default()
     }
 }
 

@@ -149,7 +149,7 @@ impl<'a> Checker<'a> {
     }
 
     fn replay(&mut self) {
-        self.check_reads();
+        self.check_reads_and_jump();
         let history = self.history;
         for changes in history.changes.chunk_by(|a, b| a.revision == b.revision) {
             let revision = changes[0].revision;
@@ -167,7 +167,7 @@ impl<'a> Checker<'a> {
                     None => self.state.remove(change.key.as_str()),
                 };
             }
-            self.check_reads();
+            self.check_reads_and_jump();
         }
         let last = self.revision;
         let lost = std::mem::take(&mut self.writers).into_values();
@@ -239,6 +239,15 @@ impl<'a> Checker<'a> {
             _ => true,
         };
         condition && response_matches
+    }
+
+    fn check_reads_and_jump(&mut self) {
+        self.check_reads();
+        while let Some((_, to)) = self.history.jumps.iter().find(|(from, _)| *from == self.revision)
+        {
+            self.revision = *to;
+            self.check_reads();
+        }
     }
 
     /// Checks all reads up to the current revision.

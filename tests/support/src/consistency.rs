@@ -42,7 +42,8 @@ pub async fn verify(
         let actual = contents(&member.client(), last).await?;
         ensure!(actual == expected, "{} differs from its history at {last}", member.name);
     }
-    let history = History { operations: load.operations(), changes: changes.clone() };
+    let history =
+        History { operations: load.operations(), changes: changes.clone(), jumps: Vec::new() };
     checker::check(&history, first).map_err(|violations| {
         let lines: Vec<String> = violations.iter().map(ToString::to_string).collect();
         anyhow::anyhow!("not linearizable:\n{}", lines.join("\n"))

@@ -124,6 +124,8 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// Ordered by revision.
     pub changes: Vec<Change>,
+    /// The revisions before and after each promotion, which skips those in between.
+    pub jumps: Vec<(i64, i64)>,
 }
 
 /// Collects operations from many tasks on one clock.

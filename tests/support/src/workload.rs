@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Number of keys that the clients contend on.
-const KEYS: usize = 12;
+pub const KEYS: usize = 12;
 /// Timeout of one operation. An operation that times out has an unknown outcome.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff after an error, to avoid hammering a dead member.
@@ -115,7 +115,8 @@ async fn client(id: usize, mut random: Random, shared: Arc<Shared>) {
     }
 }
 
-fn choose(random: &mut Random, index: usize, mod_revision: i64, number: u64) -> Action {
+/// Returns a random action on key `index`. `number` must be unique, and becomes the value.
+pub fn choose(random: &mut Random, index: usize, mod_revision: i64, number: u64) -> Action {
     let key = format!("key/{index:02}");
     let value = format!("value {number}");
     match random.weighted(&[40, 10, 25, 25]) {
@@ -126,7 +127,8 @@ fn choose(random: &mut Random, index: usize, mod_revision: i64, number: u64) -> 
     }
 }
 
-fn mod_revision_after(revision: i64, observed: &Observed) -> i64 {
+/// Returns the mod revision that a response shows its key to have.
+pub fn mod_revision_after(revision: i64, observed: &Observed) -> i64 {
     match observed {
         Observed::Wrote | Observed::Replaced(_) => revision,
         Observed::Deleted(_) => 0,

@@ -1,0 +1,116 @@
+//! The command line. Each seed runs in a new process, so that nothing carries over between seeds.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::{Command, ExitCode},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+};
+
+use parking_lot::Mutex;
+
+use crate::{director, faults, os};
+
+const USAGE: &str = "usage: scripts/simulate.sh FIRST COUNT [--log] [--stop] [--stats] [--jobs=N]
+  --log     print the members' logs and every step
+  --stop    stop at the first violation
+  --stats   print the totals of operations and faults
+  --jobs=N  run N seeds at once; by default, one per core";
+/// Selects one of the bugs in `planted.patch`. It has no effect on an unpatched tree.
+const PLANTED_BUG: &str = "PLANTED_BUG";
+/// A batch of this many seeds fails unless every kind of fault has taken effect.
+const COVERAGE_SEEDS_MIN: u64 = 100;
+
+/// The sums over the seeds that have run.
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    violations: u64,
+    figures: BTreeMap<String, u64>,
+    /// The output of seeds that have finished before an earlier one.
+    waiting: BTreeMap<u64, String>,
+}
+
+pub(crate) fn main(arguments: &[String]) -> ExitCode {
+    let (flags, numbers): (Vec<&str>, Vec<&str>) =
+        arguments.iter().map(String::as_str).partition(|argument| argument.starts_with("--"));
+    let mut flags = BTreeSet::from_iter(flags);
+    let numbers: Option<Vec<u64>> = numbers.iter().map(|number| number.parse().ok()).collect();
+    let jobs = flags.iter().copied().find(|flag| flag.starts_with("--jobs="));
+    let jobs = jobs.and_then(|flag| flag[7..].parse().ok().filter(|_| flags.remove(flag)));
+    let [is_child, logs, stops, has_stats] =
+        ["--run", "--log", "--stop", "--stats"].map(|flag| flags.remove(flag));
+    match numbers.as_deref() {
+        Some(&[seed]) if is_child => director::run(seed, logs),
+        Some(&[first, count]) if flags.is_empty() && first.checked_add(count).is_some() => {
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            report(&run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops), has_stats)
+        }
+        _ => {
+            eprintln!("{USAGE}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn run_all(first: u64, count: u64, jobs: usize, logs: bool, stops: bool) -> Totals {
+    let (next, is_stopped) = (AtomicU64::new(0), AtomicBool::new(false));
+    let totals = Mutex::new(Totals::default());
+    let work = || {
+        os::isolate_address_space();
+        while !is_stopped.load(Ordering::Relaxed)
+            && let offset = next.fetch_add(1, Ordering::Relaxed)
+            && offset < count
+        {
+            let (has_passed, output) = run_one(first + offset, logs);
+            is_stopped.fetch_or(stops && !has_passed, Ordering::Relaxed);
+            let totals = &mut *totals.lock();
+            totals.violations += u64::from(!has_passed);
+            totals.waiting.insert(offset, output);
+            while let Some(output) = totals.waiting.remove(&totals.seeds) {
+                totals.seeds += 1;
+                for line in output.lines() {
+                    match line.strip_prefix("figure ").and_then(|rest| rest.split_once(' ')) {
+                        Some((value, name)) => {
+                            let total = totals.figures.entry(name.to_owned()).or_default();
+                            *total += value.parse().unwrap_or(0);
+                        }
+                        None => println!("{line}"),
+                    }
+                }
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..jobs).for_each(|_| drop(scope.spawn(work))));
+    totals.into_inner()
+}
+
+/// Returns whether the seed has passed, and its output.
+fn run_one(seed: u64, logs: bool) -> (bool, String) {
+    // This path still works if the executable is rebuilt during a batch.
+    let mut command = Command::new("/proc/self/exe");
+    command.env_clear().args(["--run", &seed.to_string()]).args(logs.then_some("--log"));
+    command.envs(std::env::vars_os().filter(|(name, _)| name == PLANTED_BUG));
+    let output = command.output().expect("the simulator can start itself");
+    let mut text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if !matches!(output.status.code(), Some(0 | 1)) {
+        text += &format!("seed {seed} violation: crash: {}\n", output.status);
+    }
+    if !output.status.success() {
+        text += &format!("  replay: scripts/simulate.sh {seed} 1 --log\n");
+    }
+    (output.status.success(), text)
+}
+
+fn report(totals: &Totals, has_stats: bool) -> ExitCode {
+    for (name, total) in totals.figures.iter().filter(|_| has_stats) {
+        println!("{total:>12} {name}");
+    }
+    let is_missing = |effect: &&str| !totals.figures.contains_key(*effect);
+    let missing: Vec<&str> = faults::effects().filter(is_missing).collect();
+    let is_covered = missing.is_empty() || totals.seeds < COVERAGE_SEEDS_MIN;
+    if !is_covered {
+        println!("these faults never took effect: {}", missing.join(", "));
+    }
+    println!("{} seeds, {} violations", totals.seeds, totals.violations);
+    if totals.violations == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

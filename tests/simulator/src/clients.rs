@@ -1,0 +1,365 @@
+//! The workload: gRPC clients in every center, which record what they are told.
+
+mod permissions;
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use hyper_util::rt::TokioIo;
+use tokio::{net::TcpStream, task::spawn_local, time::timeout};
+use tonic::transport::{Channel, Endpoint};
+use tripod::{
+    centers::planning::deploy::{CA_FILE, CLIENT_PORT},
+    etcd::proto::{
+        etcdserverpb::{self as pb, watch_request::RequestUnion},
+        v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
+    },
+    net::tls::{Connector, Settings, Trust},
+};
+use tripod_test_support::{
+    client::{Client, open_ended},
+    history::{Change, Operation, Outcome, Pair},
+    random::Random,
+    workload,
+};
+
+use crate::{
+    member::{self, Serving},
+    os::{self, MILLISECOND, MachineId, SECOND},
+    safety::{self, Held, Request, Watched},
+    scenario::{certificate_files, each},
+    world::{self, scenario},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The most that is written in large values during a run.
+const BULK_BYTES_MAX: usize = 12 << 20;
+
+/// Returns a channel to `member`, which connects when it is used.
+fn channel(member: MachineId, limit: Duration) -> Channel {
+    channel_as("operator", member, limit)
+}
+
+/// `user` is the common name of the client certificate.
+fn channel_as(user: &str, member: MachineId, limit: Duration) -> Channel {
+    let address = (scenario().hosts[member].address, CLIENT_PORT);
+    let endpoint = Endpoint::from_shared(format!("http://{}:{}", address.0, address.1));
+    let endpoint = endpoint.expect("the URL is valid").connect_timeout(limit).timeout(limit);
+    if !scenario().manifest.tls {
+        return endpoint.connect_lazy();
+    }
+    let (cert_file, key_file) = certificate_files(user);
+    let settings = Settings { cert_file, key_file, protocols: &[b"h2"], ..Settings::default() };
+    let tls =
+        Arc::new(Connector::new(settings, Trust::File(CA_FILE.into())).expect("it is installed"));
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
+        let tls = Arc::clone(&tls);
+        async move {
+            let socket = TcpStream::connect(address).await?;
+            tls.connect(socket, &address.0.to_string()).await.map(TokioIo::new)
+        }
+    }))
+}
+
+pub(crate) fn connect(member: MachineId, limit: Duration) -> Client {
+    Client::from_channel(channel(member, limit))
+}
+
+/// Puts a key that only a quorum must have.
+pub(crate) async fn put_at_quorum(client: &Client, key: String, value: Vec<u8>) -> Result<i64> {
+    let bytes = value.len() as u64;
+    world::with(|world| world.record.bytes_written += bytes);
+    let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+    let mut request = tonic::Request::new(put);
+    request.metadata_mut().insert("tripod-durability", "quorum".parse()?);
+    Ok(client.kv().put(request).await?.into_inner().header.context("no header")?.revision)
+}
+
+/// Starts one process per center.
+pub(crate) fn start(random: &mut Random) {
+    for center in 0..scenario().centers {
+        let mut random = random.fork();
+        os::spawn(scenario().members + center, async move || {
+            let (workload, centers) = (&scenario().workload, scenario().centers);
+            let mut session = || Session::new(random.fork());
+            for id in (center..workload.clients).step_by(centers) {
+                spawn_local(use_keys(id, session()));
+            }
+            spawn_local(watch(session()));
+            if center == 0 {
+                spawn_local(use_transactions(session()));
+            }
+            if workload.has_leases {
+                spawn_local(use_leases(session()));
+            }
+            for _ in 0..usize::from(workload.has_locks) * 3 / centers {
+                spawn_local(use_lock(session()));
+            }
+            if center == 0 && workload.has_users {
+                spawn_local(permissions::run(session()));
+            }
+            if center == 0 && workload.bulk_bytes > 0 {
+                spawn_local(write_in_bulk(session()));
+            }
+            std::future::pending().await
+        });
+    }
+}
+
+/// A client, which uses one member until a request fails.
+struct Session {
+    random: Random,
+    member: MachineId,
+    channel: Channel,
+}
+
+impl Session {
+    fn new(mut random: Random) -> Self {
+        let member = any_member(&mut random);
+        Self { random, member, channel: channel(member, TIMEOUT) }
+    }
+
+    fn client(&self) -> Client {
+        Client::from_channel(self.channel.clone())
+    }
+
+    fn serving(&self) -> Option<Serving> {
+        member::with(self.member, |member| member.serving)
+    }
+
+    async fn switch(&mut self) {
+        os::sleep(100 * MILLISECOND + self.random.bits() % (200 * MILLISECOND)).await;
+        *self = Self::new(self.random.fork());
+    }
+
+    /// Waits for up to `time`, and while the workload is stopped.
+    async fn pause(&mut self, time: os::Time) {
+        os::sleep(self.random.bits() % time).await;
+        while world::with(|world| world.is_quiet) {
+            os::sleep(SECOND).await;
+        }
+    }
+
+    async fn grant(&mut self, ttl_s: i64) -> Result<Held> {
+        let (sent, serving) = (os::now(), self.serving().context("not serving")?);
+        let request = pb::LeaseGrantRequest { ttl: ttl_s, id: 0 };
+        let granted = self.client().lease().lease_grant(request).await?.into_inner();
+        let (lease, cluster_id) = (granted.id, granted.header.context("no header")?.cluster_id);
+        let is_confirmed = scenario().confirms_writes() && !serving.is_promoted;
+        Ok(Held { lease, cluster_id, is_confirmed, from: sent, until: safety::expiry(sent, ttl_s) })
+    }
+
+    /// Renews a lease through any member. Returns `false` once it is known to be gone.
+    async fn renew(&mut self, held: &mut Held) -> bool {
+        let (sent, client) = (os::now(), self.client());
+        let renew = async {
+            let requests = open_ended(vec![pb::LeaseKeepAliveRequest { id: held.lease }]);
+            client.lease().lease_keep_alive(requests).await?.into_inner().message().await
+        };
+        let Ok(Ok(Some(renewed))) = timeout(Duration::from_secs(2), renew).await else {
+            self.switch().await;
+            return true;
+        };
+        world::count("lease renewals");
+        let is_same = renewed.header.is_some_and(|header| header.cluster_id == held.cluster_id);
+        if renewed.ttl > 0 && is_same {
+            safety::check_renewal(held, sent);
+            held.until = held.until.max(safety::expiry(sent, renewed.ttl));
+        }
+        renewed.ttl > 0 && is_same
+    }
+}
+
+fn any_member(random: &mut Random) -> MachineId {
+    let voters = each(member::wanted()).filter(|id| !scenario().hosts[*id].is_learner);
+    // A learner serves clients only after a promotion.
+    let promoted = each(member::select(|it| it.serving.is_some_and(|it| it.is_promoted)));
+    *random.pick(&voters.chain(promoted).collect::<Vec<_>>())
+}
+
+async fn use_keys(id: usize, mut session: Session) {
+    let mut mod_revisions = [0; workload::KEYS];
+    for number in (id as u64..).step_by(scenario().workload.clients) {
+        session.pause(scenario().workload.think_time).await;
+        let index = session.random.below(workload::KEYS);
+        let action = workload::choose(&mut session.random, index, mod_revisions[index], number);
+        let (before, called_ns) = (session.serving(), os::now());
+        let (returned_ns, outcome) = (u64::MAX, Outcome::Unknown);
+        let operation =
+            Operation { client: id, called_ns, returned_ns, action: action.clone(), outcome };
+        let slot = world::with(|world| {
+            world.record.bytes_written += 100;
+            world.record.requests.push(Request { operation, served_by: None });
+            world.record.requests.len() - 1
+        });
+        match workload::perform(&session.client(), &action, number % 2 == 0).await {
+            Ok((revision, observed)) if before.is_some() && session.serving() == before => {
+                mod_revisions[index] = workload::mod_revision_after(revision, &observed);
+                world::with(|world| {
+                    let Request { operation, served_by } = &mut world.record.requests[slot];
+                    operation.outcome = Outcome::Completed { revision, observed };
+                    (operation.returned_ns, *served_by) = (os::now(), before);
+                });
+            }
+            _ => session.switch().await,
+        }
+        if session.random.chance(2) {
+            session.switch().await;
+        }
+    }
+}
+
+/// Writes two keys in one transaction. No read may see one without the other.
+async fn use_transactions(mut session: Session) {
+    for number in 0_u64.. {
+        session.pause(SECOND).await;
+        let put = |key: &'static str| {
+            let put = pb::PutRequest {
+                key: key.into(),
+                value: number.to_string().into(),
+                ..Default::default()
+            };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        };
+        let write =
+            pb::TxnRequest { success: vec![put("pair/a"), put("pair/b")], ..Default::default() };
+        let serializable = number % 2 == 0;
+        let read = pb::RangeRequest {
+            key: "pair/".into(),
+            range_end: "pair0".into(),
+            serializable,
+            ..Default::default()
+        };
+        let _ = session.client().kv().txn(write).await;
+        match session.client().kv().range(read).await.map(|it| it.into_inner().kvs).as_deref() {
+            Ok([]) => {}
+            Ok([a, b]) if (&a.value, a.mod_revision) == (&b.value, b.mod_revision) => {}
+            Ok(pairs) => world::violation("atomicity", format_args!("a read returned {pairs:?}")),
+            Err(_) => session.switch().await,
+        }
+    }
+}
+
+async fn write_in_bulk(mut session: Session) {
+    let (size, mut written) = (scenario().workload.bulk_bytes, 0);
+    while written < BULK_BYTES_MAX {
+        session.pause(15 * SECOND).await;
+        for _ in 0..=session.random.below(((4 << 20) / size).min(60)) {
+            let key = format!("bulk/{}", session.random.below(8));
+            let value = vec![1 + session.random.below(255) as u8; size];
+            written += size;
+            if world::with(|it| it.is_quiet)
+                || put_at_quorum(&session.client(), key, value).await.is_err()
+            {
+                session.switch().await;
+                break;
+            }
+        }
+    }
+}
+
+/// Watches the keys, and resumes on another member whenever the stream fails or is silent.
+async fn watch(mut session: Session) {
+    let mut next = (0, 0);
+    loop {
+        session.pause(SECOND).await;
+        if session.random.chance(20) {
+            next.1 = session.random.between(1, next.1.max(1));
+        }
+        let _ = watch_once(&mut session, &mut next).await;
+        session.switch().await;
+    }
+}
+
+/// `next` is the cluster and the revision to resume from.
+async fn watch_once(session: &mut Session, next: &mut (u64, i64)) -> Result<()> {
+    let cluster_id = session.serving().context("not serving")?.cluster_id;
+    let start_revision = if next.0 == cluster_id { next.1 } else { 0 };
+    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+        key: "key/".into(),
+        range_end: "key0".into(),
+        start_revision,
+        prev_kv: true,
+        progress_notify: true,
+        ..Default::default()
+    });
+    let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+    let requests = [create, progress].map(|it| pb::WatchRequest { request_union: Some(it) });
+    let stream = session.client().watch_service().watch(open_ended(requests.into())).await;
+    let mut stream = stream?.into_inner();
+    let created = timeout(TIMEOUT, stream.message()).await??.and_then(|it| it.header);
+    let created =
+        created.filter(|header| header.cluster_id == cluster_id).context("not created")?;
+    let mut from = if start_revision == 0 { created.revision + 1 } else { start_revision };
+    while !session.random.chance(1) {
+        *next = (cluster_id, from);
+        let message = timeout(TIMEOUT, stream.message()).await??.context("it has ended")?;
+        if message.canceled {
+            safety::check_compacted(from, message.compact_revision);
+            next.1 = message.compact_revision;
+        }
+        ensure!(!message.canceled);
+        let event =
+            |event| Some((Change::from_event(event)?, event.prev_kv.as_ref().map(Pair::from)));
+        let events: Vec<_> = message.events.iter().filter_map(event).collect();
+        let progress = message.header.context("no header")?.revision;
+        let to = events.last().map_or(progress, |(change, _)| change.revision);
+        world::with(|world| world.record.watched.push(Watched { cluster_id, from, to, events }));
+        from = from.max(to + 1);
+    }
+    Ok(())
+}
+
+/// Attaches a key to a short lease, renews it for a while and lets it expire.
+async fn use_leases(mut session: Session) {
+    loop {
+        session.pause(2 * SECOND).await;
+        let ttl_s = session.random.between(2, 6);
+        let Ok(mut held) = session.grant(ttl_s).await else {
+            session.switch().await;
+            continue;
+        };
+        let key = format!("lease/{:x}", held.lease).into();
+        let put = pb::PutRequest { key, lease: held.lease, ..Default::default() };
+        let _ = session.client().kv().put(put).await;
+        for _ in 0..session.random.below(8) {
+            os::sleep(session.random.bits() % (ttl_s.unsigned_abs() * SECOND)).await;
+            if world::with(|world| world.is_quiet) || !session.renew(&mut held).await {
+                break;
+            }
+        }
+        world::with(|world| world.record.leases.push(held));
+    }
+}
+
+/// Competes for one lock, and holds it for as long as its lease is certain to last.
+async fn use_lock(mut session: Session) {
+    loop {
+        session.pause(2 * SECOND).await;
+        if hold_lock(&mut session).await.is_err() {
+            session.switch().await;
+        }
+    }
+}
+
+async fn hold_lock(session: &mut Session) -> Result<()> {
+    let ttl_s = session.random.between(3, 5);
+    let mut held = session.grant(ttl_s).await?;
+    let (before, request) =
+        (session.serving(), LockRequest { name: "lock".into(), lease: held.lease });
+    let locked = LockClient::new(session.channel.clone()).lock(request).await?.into_inner();
+    ensure!(locked.header.is_some_and(|header| header.cluster_id == held.cluster_id));
+    held.is_confirmed &= before.is_some_and(|it| !it.is_promoted);
+    held.from = os::now();
+    let end = held.from + os::log_uniform(&mut session.random, 100 * MILLISECOND, 30 * SECOND);
+    while os::now() < end.min(held.until) && !world::with(|world| world.is_quiet) {
+        if !session.renew(&mut held).await {
+            break;
+        }
+        os::sleep(SECOND.min(end.saturating_sub(os::now()))).await;
+    }
+    held.until = held.until.min(os::now());
+    world::with(|world| world.record.locks.push(held));
+    LockClient::new(session.channel.clone()).unlock(UnlockRequest { key: locked.key }).await?;
+    Ok(())
+}

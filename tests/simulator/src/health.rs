@@ -1,0 +1,190 @@
+//! The checks of liveness, of `status` and of waste.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use tripod::{
+    centers::planning::deploy::PEER_PORT,
+    deployment::{Health, MemberState},
+    etcd::proto::etcdserverpb as pb,
+};
+
+use crate::{
+    clients,
+    faults::Kind,
+    member, operator,
+    os::{self, MILLISECOND, MachineId, Machines, SECOND, Time},
+    scenario::each,
+    world::{self, note, scenario, violation},
+};
+
+/// How long after a quorum has become healthy its writes must succeed.
+const RECOVERY_TIME_MAX: Time = 25 * SECOND;
+/// How long writes must then keep succeeding.
+const STABLE_TIME: Time = 5 * SECOND;
+/// The longest that such a write may take: several round trips, but not a slow member's sync.
+const WRITE_TIME_MAX: Duration = Duration::from_millis(700);
+/// How long a fault may last before `status` must show it.
+const DETECTION_TIME: Time = 15 * SECOND;
+/// How long members get to converge once the clients have stopped.
+const CONVERGENCE_TIME_MAX: Time = 40 * SECOND;
+/// Bytes per second that a member may receive from its peers without any writes.
+const IDLE_BYTES_PER_S: u64 = 60_000;
+/// How often a member may receive the data: forwarded, appended, in a snapshot, and once more.
+const COPIES_MAX: u64 = 4;
+/// Connection attempts per second and member, including those of clients.
+const CONNECTS_PER_S_MAX: u64 = 40;
+
+/// Checks a cluster in which `faults` remain on the members `faulty`, and a quorum is healthy.
+pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind]) {
+    let (started, before) = (os::now(), traffic());
+    let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
+    // As in etcd, a member that is cut off from the leader alone cannot serve.
+    let cut_off = os::with(|kernel| {
+        let partial = kernel.net.faults.values().filter(|it| it.effect == Kind::Partial.effect());
+        partial.fold(0, |machines, fault| machines | fault.to)
+    });
+    let healthy: Vec<_> = each(member::wanted() & !faulty & !cut_off).filter(is_voter).collect();
+    // A leader on a poor link keeps its role for as long as the link works at all.
+    let is_poor = faults
+        .iter()
+        .any(|it| matches!(it, Kind::Delay | Kind::Loss | Kind::Resets | Kind::Narrow));
+    let (stable_time, limit) =
+        if is_poor { (0, 10 * WRITE_TIME_MAX) } else { (STABLE_TIME, WRITE_TIME_MAX) };
+    let clients: Vec<_> = healthy.iter().map(|id| clients::connect(*id, limit)).collect();
+    let (mut stable_since, mut revision) = (started, 0);
+    for (id, client) in healthy.iter().zip(&clients).cycle() {
+        match clients::put_at_quorum(client, "probe".to_owned(), Vec::new()).await {
+            Ok(written) if os::now() - stable_since >= stable_time => {
+                revision = written;
+                break;
+            }
+            Ok(_) => {}
+            Err(error) if os::now() - started > RECOVERY_TIME_MAX => {
+                let name = &scenario().hosts[*id].name;
+                violation("liveness", format_args!("a write through {name} fails: {error:#}"));
+            }
+            Err(_) => stable_since = os::now(),
+        }
+        os::sleep(250 * MILLISECOND).await;
+    }
+    note("the healthy quorum accepts writes");
+    os::sleep(DETECTION_TIME).await;
+    if scenario().is_managed {
+        check_status(faulty, faults, revision).await;
+    }
+    // Repeated resets and timeouts make it necessary to send data again.
+    if !faults.iter().any(|kind| matches!(kind, Kind::Resets | Kind::DiskErrors | Kind::FullDisk)) {
+        check_waste(&before, os::now() - started);
+    }
+}
+
+/// `revision` was committed [`DETECTION_TIME`] ago.
+async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) {
+    let lacks = |member: &member::Member| member.revision < revision;
+    let status = operator::status().await;
+    let (behind, summary) = (member::select(lacks), format!("{:?}", status.problems));
+    note(format_args!("status: {:?} {summary}", status.health));
+    if status.health == Health::Healthy && behind != 0 {
+        let names = scenario().names(behind);
+        violation(
+            "status",
+            format_args!("it is healthy, but {names} have lacked a write for 15 s"),
+        );
+    }
+    if matches!(status.health, Health::Unavailable | Health::SplitBrain)
+        && !faults.iter().any(|it| matches!(it, Kind::Resets | Kind::Delay | Kind::Loss))
+    {
+        violation(
+            "status",
+            format_args!("it is {:?}, but writes succeed: {summary}", status.health),
+        );
+    }
+    for (id, member) in status.members.iter().enumerate() {
+        let is_blamed = matches!(member.state, MemberState::Unreachable | MemberState::Unknown);
+        if is_blamed && faulty >> id & 1 == 0 {
+            violation(
+                "status",
+                format_args!("it blames the healthy member {}: {summary}", member.name),
+            );
+        }
+    }
+    let is_link = |kind: &Kind| Kind::ALL[..=Kind::Narrow as usize].contains(kind);
+    let is_remote_well = faulty & scenario().remote_site() == 0 && !faults.iter().any(is_link);
+    if is_remote_well && status.alarms.iter().any(|alarm| alarm == "REMOTE") {
+        violation("status", format_args!("it blames the healthy remote site: {summary}"));
+    }
+    world::count("status checks under faults");
+}
+
+/// Returns the bytes that each member has received from peers, and the connection attempts.
+fn traffic() -> (Vec<u64>, u64) {
+    os::with(|kernel| {
+        let received =
+            |machine: &os::Machine| machine.received.get(&PEER_PORT).copied().unwrap_or(0);
+        (kernel.machines.iter().map(received).collect(), kernel.net.connects)
+    })
+}
+
+fn check_waste((received_before, connects_before): &(Vec<u64>, u64), time: Time) {
+    let ((received, connects), seconds) = (traffic(), time / SECOND);
+    let written = world::with(|world| world.record.bytes_written);
+    for id in each(member::wanted()) {
+        let bytes = received[id] - received_before[id];
+        if bytes > COPIES_MAX * written + IDLE_BYTES_PER_S * seconds {
+            let name = &scenario().hosts[id].name;
+            violation("waste", format_args!("{name} received {bytes} bytes for {written} written"));
+        }
+    }
+    let connects = connects - connects_before;
+    if connects > CONNECTS_PER_S_MAX * seconds * (scenario().members as u64 + 2) {
+        violation("waste", format_args!("{connects} connection attempts in {seconds} s"));
+    }
+}
+
+/// Checks a cluster that is said to be healthy and has no clients. Returns its ID.
+pub(crate) async fn check_converged() -> u64 {
+    let started = os::now();
+    loop {
+        match compare_members().await {
+            Ok(cluster_id) => return cluster_id,
+            Err(error) if os::now() - started > CONVERGENCE_TIME_MAX => {
+                violation("convergence", format_args!("{error:#}"))
+            }
+            Err(_) => os::sleep(SECOND).await,
+        }
+    }
+}
+
+async fn compare_members() -> Result<u64> {
+    let connect = |id| clients::connect(id, Duration::from_secs(5));
+    let voter = each(member::wanted()).find(|id| !scenario().hosts[*id].is_learner);
+    let voter = connect(voter.context("there is no voter")?);
+    let leases = voter.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases;
+    ensure!(leases.is_empty(), "{} leases do not expire", leases.len());
+    let (revision, mut states) = (voter.revision().await?, BTreeSet::new());
+    for id in each(member::wanted()) {
+        let name = &scenario().hosts[id].name;
+        let pairs =
+            connect(id).range_all(0).await.with_context(|| format!("cannot read {name}"))?;
+        let header = pairs.header.context("no header")?;
+        ensure!(header.revision == revision, "{name} is at {}, not {revision}", header.revision);
+        ensure!(
+            member::with(id, |it| it.revision) == revision || revision == 1,
+            "the watch on {name} lags"
+        );
+        let pair = |kv: &tripod::etcd::proto::mvccpb::KeyValue| {
+            (kv.key.clone(), crc32c::crc32c(&kv.value), kv.mod_revision, kv.version)
+        };
+        states.insert((header.cluster_id, pairs.kvs.iter().map(pair).collect::<Vec<_>>()));
+        ensure!(states.len() == 1, "the data of {name} differs at revision {revision}");
+    }
+    let listed = voter.cluster().member_list(pb::MemberListRequest { linearizable: true }).await?;
+    let listed =
+        listed.into_inner().members.into_iter().map(|member| (member.name, member.is_learner));
+    let wanted = each(member::wanted()).map(|id| &scenario().hosts[id]);
+    let wanted: BTreeSet<_> = wanted.map(|host| (host.name.clone(), host.is_learner)).collect();
+    let listed: BTreeSet<_> = listed.collect();
+    ensure!(listed == wanted, "the members and learners are {listed:?}, not {wanted:?}");
+    Ok(states.pop_first().context("there is no member")?.0)
+}

@@ -1,0 +1,377 @@
+//! The operator, who knows only what `status`, the members' errors and the runbooks say.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use tripod::{
+    Tls,
+    centers::planning::deploy::{CA_FILE, PEER_PORT},
+    deployment::{Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Values},
+    etcd::proto::etcdserverpb as pb,
+};
+use tripod_test_support::{client::Client, random::Random};
+
+use crate::{
+    clients,
+    faults::{self, Kind},
+    member,
+    os::{self, MILLISECOND, MachineId, SECOND, Time, log_uniform},
+    safety,
+    scenario::{REMOTE_CENTER, certificate_files, each},
+    world::{self, note, scenario, violation},
+};
+
+/// How long a cluster gets to recover by itself, before the operator acts on its advice.
+const PATIENCE: Time = 15 * SECOND;
+/// How long a repair may take once all faults have ended.
+const REPAIR_TIME_MAX: Time = 100 * SECOND;
+/// How long a command may run while faults last.
+const COMMAND_TIME_MAX: Time = 40 * SECOND;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Command {
+    Promote,
+    Failback,
+    StartWithoutRemote,
+}
+
+impl Command {
+    fn from_advice(advice: &str) -> Option<Self> {
+        match advice.strip_prefix("tripod center ")?.split(' ').next()? {
+            "promote" => Some(Self::Promote),
+            "failback" => Some(Self::Failback),
+            "start" => Some(Self::StartWithoutRemote),
+            _ => None,
+        }
+    }
+}
+
+fn coordinator() -> Coordinator {
+    let members = if scenario().manifest.tls {
+        let (cert, key) = certificate_files("operator");
+        HttpMembers::with_tls(Tls::from_files(cert, key).trust_file(CA_FILE))
+            .expect("it is installed")
+    } else {
+        HttpMembers::plaintext()
+    };
+    Coordinator::new(&scenario().manifest, members)
+}
+
+pub(crate) async fn status() -> Assessment {
+    coordinator().status().await
+}
+
+async fn execute(command: Command) -> Result<()> {
+    let coordinator = coordinator();
+    if command == Command::StartWithoutRemote {
+        coordinator.start_without_remote().await?;
+        return Ok(());
+    }
+    if command == Command::Promote {
+        coordinator.plan_promotion("remote", DataLoss::Refuse).await?.run().await?;
+        os::with(|kernel| kernel.record_effect(Kind::SiteLoss.effect()));
+        return Ok(());
+    }
+    let plan = coordinator.plan_failback(&[]).await?;
+    let keep = |write: LostWrite| {
+        world::with(|world| world.record.reported_lost.insert((write.key, write.revision.get())));
+        Ok(())
+    };
+    for reason in plan.lost_writes(Values::Omit, keep).await?.incomplete {
+        note(format_args!("the divergence report is incomplete: {reason}"));
+        world::count("incomplete divergence reports");
+        world::with(|world| world.record.is_report_incomplete = true);
+    }
+    plan.run().await?;
+    world::count("failback");
+    Ok(())
+}
+
+/// Runs `command` in a process of its own, and kills it after `limit`. Returns whether it succeeded.
+pub(crate) async fn run(command: Command, machine: MachineId, limit: Time) -> bool {
+    note(format_args!("{command:?} starts on {}", scenario().hosts[machine].name));
+    let (done, succeeded) = tokio::sync::oneshot::channel();
+    let process = os::spawn(machine, async move || {
+        let result = execute(command).await;
+        note(format_args!("{command:?}: {:?}", result.as_ref().map_err(ToString::to_string)));
+        let _ = done.send(result.is_ok());
+    });
+    let Ok(result) = tokio::time::timeout(Duration::from_nanos(limit), succeeded).await else {
+        os::with(|kernel| kernel.kill(process));
+        note(format_args!("{command:?} is killed"));
+        world::count("killed command");
+        return false;
+    };
+    result.unwrap_or(false)
+}
+
+/// Runs `command` up to three times, and kills it at any step.
+pub(crate) async fn run_killed(command: Command, random: &mut Random) {
+    for _ in 0..3 {
+        // From the remote site, a partitioned primary site looks lost.
+        let is_remote = command == Command::Promote && random.chance(70);
+        let machine =
+            if is_remote { scenario().members + REMOTE_CENTER } else { scenario().operator() };
+        let limit = if random.chance(50) {
+            log_uniform(random, SECOND / 2, 8 * SECOND)
+        } else {
+            COMMAND_TIME_MAX
+        };
+        if run(command, machine, limit).await && random.chance(80) {
+            return;
+        }
+    }
+}
+
+/// Promotes the remote site, a majority of which is healthy. The primary site must be down.
+pub(crate) async fn promote_or_fail() {
+    for _ in 0..3 {
+        os::sleep(2 * SECOND).await;
+        if run(Command::Promote, scenario().operator(), REPAIR_TIME_MAX).await {
+            return world::count("promotions with a faulty member");
+        }
+    }
+    violation("liveness", "promote fails, although a majority of the remote site is healthy");
+}
+
+/// Makes one request of an administrator.
+pub(crate) async fn maintain(kind: Kind, random: &mut Random) -> Result<()> {
+    let (through, client) = faults::any_client(random);
+    let serving = member::with(through, |member| member.serving).context("not serving")?;
+    let other = faults::any_member(random);
+    let (name, other_name) = (&scenario().hosts[through].name, &scenario().hosts[other].name);
+    let other_id = member::with(other, |member| member.serving).context("not serving")?.member_id;
+    match kind {
+        Kind::Compact => {
+            // The checks need every revision, so only those that have been recorded are compacted.
+            let revision = world::with(|world| {
+                let revision = world.record.observed(serving.cluster_id) - random.below(20) as i64;
+                world.record.compacted = world.record.compacted.max(revision);
+                revision
+            });
+            ensure!(revision > 1);
+            note(format_args!("compacting to {revision} through {name}"));
+            client
+                .kv()
+                .compact(pb::CompactionRequest { revision, physical: random.chance(50) })
+                .await?;
+        }
+        Kind::Defragment => {
+            note(format_args!("defragmenting {name}"));
+            client.maintenance().defragment(pb::DefragmentRequest {}).await?;
+        }
+        Kind::MoveLeader => {
+            note(format_args!("moving the leader from {name} to {other_name}"));
+            client.maintenance().move_leader(pb::MoveLeaderRequest { target_id: other_id }).await?;
+        }
+        _ if world::with(|world| world.has_damage) => bail!("a member must be replaced first"),
+        Kind::Address => {
+            ensure!(!scenario().is_managed, "a manifest has fixed addresses");
+            note(format_args!("moving {other_name} to another port"));
+            let port = PEER_PORT + 2 + random.below(5) as u16;
+            let peer_ur_ls = vec![scenario().url(other, port)];
+            world::with(|world| world.needs_operator = true);
+            client
+                .cluster()
+                .member_update(pb::MemberUpdateRequest { id: other_id, peer_ur_ls })
+                .await?;
+            restart_at(other, port);
+        }
+        // A mistake: the membership no longer matches the manifest.
+        _ if scenario().is_managed => {
+            ensure!(scenario().members >= 3 && !world::with(|world| world.needs_operator));
+            world::with(|world| world.needs_operator = true);
+            if scenario().hosts[other].is_learner {
+                note(format_args!("promoting the learner {other_name}"));
+                client.cluster().member_promote(pb::MemberPromoteRequest { id: other_id }).await?;
+            } else {
+                note(format_args!("removing {other_name}"));
+                client.cluster().member_remove(pb::MemberRemoveRequest { id: other_id }).await?;
+            }
+        }
+        _ => {
+            let changed = random.below(scenario().members);
+            ensure!(member::wanted() != 1 << changed);
+            world::with(|world| world.needs_operator = true);
+            member::with(changed, |member| member.is_wanted = !member.is_wanted);
+            note(format_args!("the members are to be {}", scenario().names(member::wanted())));
+            change_membership(&client).await?;
+        }
+    }
+    Ok(())
+}
+
+fn peer_port(member: &pb::Member) -> u16 {
+    let port = member.peer_ur_ls.first().and_then(|url| url.rsplit(':').next()?.parse().ok());
+    port.expect("a member has a peer URL with a port")
+}
+
+fn restart_at(id: MachineId, peer_port: u16) {
+    if member::with(id, |member| std::mem::replace(&mut member.peer_port, peer_port)) != peer_port {
+        member::kill(id);
+    }
+}
+
+async fn list(client: &Client) -> Result<Vec<(MachineId, pb::Member)>> {
+    let request = pb::MemberListRequest { linearizable: true };
+    let members = client.cluster().member_list(request).await?.into_inner().members;
+    let machine = |member: pb::Member| {
+        let is_at = |id: &MachineId| member.peer_ur_ls == [scenario().url(*id, peer_port(&member))];
+        Some((each(scenario().all_members()).find(is_at)?, member))
+    };
+    Ok(members.into_iter().filter_map(machine).collect())
+}
+
+/// Takes one step toward the wanted members with `member add` or `member remove`, as with etcd.
+/// Returns whether there was none to take.
+async fn change_membership(client: &Client) -> Result<bool> {
+    static ONE_OPERATOR: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _turn = ONE_OPERATOR.lock().await;
+    let listed = list(client).await?;
+    let initial_cluster = |added: Option<MachineId>| {
+        let members = listed
+            .iter()
+            .map(|(id, it)| (*id, peer_port(it)))
+            .chain(added.map(|id| (id, PEER_PORT)));
+        let entry = |(id, port): (MachineId, u16)| {
+            format!("{}={}", scenario().hosts[id].name, scenario().url(id, port))
+        };
+        Some(members.map(entry).collect::<Vec<_>>().join(","))
+    };
+    // The response to an earlier change was lost, or the membership has changed since.
+    for (id, listed) in &listed {
+        restart_at(*id, peer_port(listed));
+        if member::with(*id, |it| it.joins.is_some()) && listed.name.is_empty() {
+            member::with(*id, |it| (it.joins, it.is_enabled) = (initial_cluster(None), true));
+        }
+    }
+    let is_unwanted = |id: MachineId| member::wanted() >> id & 1 == 0;
+    let missing = each(member::wanted()).find(|id| listed.iter().all(|(other, _)| other != id));
+    let has_failed = |id| member::with(id, |it| it.error.is_some() && it.joins.is_none());
+    let surplus = listed.iter().find(|(id, it)| {
+        is_unwanted(*id) && missing.is_none() || REPLACED.lock().contains(&it.id) && has_failed(*id)
+    });
+    if let Some((id, listed)) = surplus {
+        note(format_args!("removing {}", scenario().hosts[*id].name));
+        client.cluster().member_remove(pb::MemberRemoveRequest { id: listed.id }).await?;
+    } else if let Some(id) = missing {
+        note(format_args!("adding {}", scenario().hosts[id].name));
+        member::with(id, |it| {
+            (it.is_enabled, it.error, it.joins) = (false, None, initial_cluster(Some(id)))
+        });
+        move_data_aside(id);
+        restart_at(id, PEER_PORT);
+        let request = pb::MemberAddRequest {
+            peer_ur_ls: vec![scenario().url(id, PEER_PORT)],
+            is_learner: false,
+        };
+        client.cluster().member_add(request).await?;
+        member::with(id, |member| member.is_enabled = true);
+    }
+    Ok(surplus.is_none() && missing.is_none())
+}
+
+/// The IDs of members that do not start, and are to be removed and added again.
+static REPLACED: parking_lot::Mutex<Vec<u64>> = parking_lot::Mutex::new(Vec::new());
+
+fn move_data_aside(id: MachineId) {
+    member::kill(id);
+    member::with(id, |member| (member.serving, member.is_leader) = (None, false));
+    os::with(|kernel| kernel.machines[id].disk.wipe("/data"));
+}
+
+/// Follows the runbook for each member that does not start. Only lost data or a removal may cause it.
+async fn replace_failed_members(since: Time, random: &mut Random) -> Result<()> {
+    let keeps_failing = |it: &member::Member| !it.is_enabled || it.failed_at > since + SECOND;
+    for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
+        let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
+        if member::with(id, |member| member.is_enabled) && !world::with(|world| world.has_damage) {
+            violation(
+                "recovery",
+                format_args!("{name} does not start: {}", error.unwrap_or_default()),
+            );
+        }
+        note(format_args!("replacing {name}"));
+        if scenario().is_managed {
+            move_data_aside(id);
+            member::with(id, |member| (member.is_enabled, member.error) = (true, None));
+        } else {
+            let listed = list(&faults::any_client(random).1).await?;
+            REPLACED.lock().extend(listed.iter().filter(|(at, _)| *at == id).map(|(_, it)| it.id));
+            member::with(id, |member| member.joins = None);
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether so many voters have stopped with a diverged history that it takes a restore.
+fn is_stopped_by_conflict() -> bool {
+    let voters =
+        |set| each(set & member::wanted()).filter(|id| !scenario().hosts[*id].is_learner).count();
+    let diverged =
+        member::select(|it| it.error.as_ref().is_some_and(|it| it.contains("has diverged")));
+    2 * voters(diverged) >= voters(member::wanted())
+}
+
+/// Returns once the cluster is healthy. All faults must have ended.
+pub(crate) async fn repair(random: &mut Random) {
+    let (started, mut acted, mut last) = (os::now(), os::now(), String::new());
+    loop {
+        let (problem, advice) = match diagnose(random).await {
+            Ok(None) => return world::with(|world| world.needs_operator = false),
+            Ok(Some((problem, advice))) => (problem, advice),
+            Err(error) => (format!("{error:#}"), String::new()),
+        };
+        if last != problem {
+            note(format_args!("status: {problem} {advice}"));
+        }
+        if os::now() - started > REPAIR_TIME_MAX {
+            violation("repair", format_args!("the cluster is not healthy: {problem} {advice}"));
+        }
+        last = problem;
+        os::sleep(500 * MILLISECOND).await;
+        let may_act = world::with(|world| world.needs_operator);
+        let command = Command::from_advice(&advice);
+        if os::now() - acted < if command.is_some() && may_act { PATIENCE / 5 } else { PATIENCE } {
+            continue;
+        }
+        if is_stopped_by_conflict() {
+            world::count("runs ended by a reported conflict");
+            world::pass();
+        }
+        let _ = replace_failed_members(acted, random).await;
+        if let Some(command) = command {
+            if !may_act {
+                violation(
+                    "recovery",
+                    format_args!("the cluster asks for an operator: {last} {advice}"),
+                );
+            }
+            run(command, scenario().operator(), REPAIR_TIME_MAX / 2).await;
+        }
+        acted = os::now();
+    }
+}
+
+/// Returns the cluster's problems and the advised command, unless it is healthy.
+async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
+    if scenario().is_managed {
+        let Assessment { health, problems, next, epoch, .. } = status().await;
+        if health == Health::Healthy {
+            safety::check_epoch(epoch.unwrap_or(0));
+        }
+        let problems: Vec<_> = problems.into_iter().map(|problem| problem.message).collect();
+        let advice = next.map(|step| step.command).unwrap_or_default();
+        return Ok((health != Health::Healthy).then(|| (problems.join(" "), advice)));
+    }
+    let through = *random.pick(&each(member::select(|it| it.is_enabled)).collect::<Vec<_>>());
+    ensure!(
+        change_membership(&clients::connect(through, Duration::from_secs(10))).await?,
+        "the membership changes"
+    );
+    for id in each(member::wanted()) {
+        let read = clients::connect(id, Duration::from_secs(2)).revision().await;
+        read.with_context(|| format!("{} does not serve", scenario().hosts[id].name))?;
+    }
+    Ok(None)
+}

@@ -1,0 +1,327 @@
+//! The safety checks: what the clients were told, against what the members applied.
+//!
+//! A promotion starts a cluster with a new ID, whose history shares a prefix with the old one's.
+//! Each such history must be linearizable by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tripod_storage::apply::REVISION_JUMP;
+use tripod_test_support::{
+    checker,
+    history::{Action, Change, History, Observed, Operation, Outcome, Pair, text},
+};
+
+use crate::{
+    member::Serving,
+    os::{self, MachineId, SECOND, Time},
+    scenario::DRIFT_PPM_MAX,
+    world::{self, scenario, violation},
+};
+
+/// Everything that the checks need.
+#[derive(Default)]
+pub(crate) struct Record {
+    pub(crate) requests: Vec<Request>,
+    pub(crate) watched: Vec<Watched>,
+    pub(crate) leases: Vec<Held>,
+    pub(crate) locks: Vec<Held>,
+    /// The highest revision that was asked to be compacted.
+    pub(crate) compacted: i64,
+    pub(crate) bytes_written: u64,
+    /// The keys and revisions in divergence reports.
+    pub(crate) reported_lost: BTreeSet<(String, i64)>,
+    /// Whether a divergence report said that it is incomplete.
+    pub(crate) is_report_incomplete: bool,
+    /// In the order in which they were first seen.
+    clusters: Vec<Cluster>,
+}
+
+pub(crate) struct Request {
+    pub(crate) operation: Operation,
+    pub(crate) served_by: Option<Serving>,
+}
+
+/// A watch response, which claims to hold every event of the revisions `from..=to`.
+pub(crate) struct Watched {
+    pub(crate) cluster_id: u64,
+    pub(crate) from: i64,
+    pub(crate) to: i64,
+    /// Each with the previous pair.
+    pub(crate) events: Vec<(Change, Option<Pair>)>,
+}
+
+/// The time for which a client was promised a lease, or a lock on it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Held {
+    pub(crate) lease: i64,
+    pub(crate) cluster_id: u64,
+    /// Whether the promise outlasts a promotion.
+    pub(crate) is_confirmed: bool,
+    pub(crate) from: Time,
+    pub(crate) until: Time,
+}
+
+struct Cluster {
+    id: u64,
+    /// When a member first served in it.
+    since: Time,
+    /// The last revision before each promotion that led to it.
+    forks: Vec<i64>,
+    /// The changes of each revision, and when a member first applied them.
+    revisions: BTreeMap<i64, (Vec<Change>, Time)>,
+}
+
+impl Cluster {
+    fn last(&self) -> i64 {
+        self.revisions.last_key_value().map_or(1, |(revision, _)| *revision)
+    }
+
+    fn jumps(&self) -> impl Iterator<Item = (i64, i64)> {
+        self.forks.iter().map(|fork| (*fork, fork + REVISION_JUMP))
+    }
+
+    /// Returns false if a promotion took over entries that no member was seen to apply.
+    fn is_complete(&self) -> bool {
+        let is_seen = |fork: &i64| {
+            self.revisions.contains_key(fork) || self.jumps().any(|(_, to)| to == *fork)
+        };
+        self.forks.iter().all(|fork| *fork == 1 || is_seen(fork))
+    }
+
+    fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.revisions.values().flat_map(|(changes, _)| changes)
+    }
+}
+
+impl Record {
+    /// Returns the revision up to which the history of a cluster is known.
+    pub(crate) fn observed(&self, cluster_id: u64) -> i64 {
+        self.clusters.iter().find(|cluster| cluster.id == cluster_id).map_or(1, Cluster::last)
+    }
+}
+
+/// Returns a short value that identifies `value`.
+pub(crate) fn digest(value: &[u8]) -> String {
+    if value.len() <= 64 { text(value) } else { format!("{:08x}", crc32c::crc32c(value)) }
+}
+
+/// Returns the earliest time at which a lease may expire that was renewed no sooner than `sent`.
+pub(crate) fn expiry(sent: Time, ttl_s: i64) -> Time {
+    sent + (ttl_s * (1_000_000 - DRIFT_PPM_MAX - 1_000)).unsigned_abs() * (SECOND / 1_000_000)
+}
+
+/// Records that a member serves in a cluster.
+pub(crate) fn observe_cluster(id: u64, forks: Vec<i64>) {
+    world::with(|world| {
+        let clusters = &mut world.record.clusters;
+        if clusters.iter().all(|cluster| cluster.id != id) {
+            clusters.push(Cluster { id, since: os::now(), forks, revisions: BTreeMap::new() });
+        }
+    });
+}
+
+/// Records one revision that `member` has applied, which must be the same on every member.
+pub(crate) fn observe(member: MachineId, cluster_id: u64, changes: Vec<Change>) {
+    let conflict = world::with(|world| {
+        let cluster = world.record.clusters.iter_mut().find(|cluster| cluster.id == cluster_id)?;
+        let entry = cluster.revisions.entry(changes[0].revision);
+        let (known, _) = entry.or_insert_with(|| (changes.clone(), os::now()));
+        (*known != changes && !world.has_amnesia).then(|| known.clone())
+    });
+    if let Some(known) = conflict {
+        let name = &scenario().hosts[member].name;
+        violation(
+            "agreement",
+            format_args!("{name} applied {changes:?}, another member {known:?}"),
+        );
+    }
+}
+
+/// Checks a renewal that was sent at `sent` and succeeded. A promoted site would not know of it.
+pub(crate) fn check_renewal(held: &Held, sent: Time) {
+    let is_superseded = world::with(|world| {
+        let mut later =
+            world.record.clusters.iter().skip_while(|it| it.id != held.cluster_id).skip(1);
+        later.any(|cluster| cluster.since < sent) && !world.has_amnesia
+    });
+    if held.is_confirmed && is_superseded {
+        violation("lease", format_args!("{held:?} was renewed after a promotion"));
+    }
+}
+
+/// Checks the epoch of a healthy cluster. Each promotion has raised it.
+pub(crate) fn check_epoch(epoch: u64) {
+    let promotions = world::with(|it| it.record.clusters.iter().map(|it| it.forks.len()).max());
+    if epoch < promotions.unwrap_or(0) as u64 && !world::with(|world| world.has_amnesia) {
+        violation(
+            "status",
+            format_args!("it is healthy in epoch {epoch}, which a promotion has ended"),
+        );
+    }
+}
+
+/// Checks the cancellation of a watch that was to continue at revision `from`.
+pub(crate) fn check_compacted(from: i64, compact_revision: i64) {
+    let is_explained = world::with(|world| {
+        let mut forks = world.record.clusters.iter().flat_map(|cluster| &cluster.forks);
+        compact_revision <= world.record.compacted
+            || forks.any(|fork| fork + REVISION_JUMP == compact_revision)
+    });
+    if compact_revision <= from || !is_explained {
+        violation("watch", format_args!("canceled at {from} as compacted to {compact_revision}"));
+    }
+}
+
+/// Checks the whole run. `cluster_id` is that of the cluster which remains.
+pub(crate) fn check(cluster_id: u64) {
+    let (mut record, has_amnesia) =
+        world::with(|it| (std::mem::take(&mut it.record), it.has_amnesia));
+    if has_amnesia {
+        // Acknowledged writes may be gone. The members must still have converged.
+        return;
+    }
+    // A promotion compacts the history that it takes over.
+    for index in 0..record.clusters.len() {
+        let Some((fork, earlier)) = record.clusters[index].forks.split_last() else { continue };
+        let parent = record.clusters.iter().find(|cluster| cluster.forks == earlier);
+        let inherited = parent.iter().flat_map(|parent| parent.revisions.range(..=fork));
+        // The parent may have replaced entries that were uncommitted when they were taken over.
+        let is_lost = |it: &Change| record.reported_lost.contains(&(it.key.clone(), it.revision));
+        let inherited = inherited.take_while(|(_, (changes, _))| !changes.iter().any(is_lost));
+        let inherited: Vec<_> = inherited.map(|(revision, it)| (*revision, it.clone())).collect();
+        record.clusters[index].revisions.extend(inherited);
+    }
+    for cluster in &record.clusters {
+        if cluster.is_complete() {
+            check_linearizable(&record, cluster, cluster.id == cluster_id);
+            check_watches(&record, cluster);
+        } else {
+            world::count("histories not checked");
+        }
+        check_leases(&record, cluster);
+    }
+    check_locks(&record);
+    if let Some(last) = record.clusters.iter().find(|cluster| cluster.id == cluster_id) {
+        check_lost_writes(&record, last);
+    }
+}
+
+fn check_linearizable(record: &Record, cluster: &Cluster, remains: bool) {
+    let mut history = History { jumps: cluster.jumps().collect(), ..History::default() };
+    for Request { operation, served_by } in &record.requests {
+        // The last responses of a lost cluster may be for revisions that were never observed.
+        let is_known = served_by.is_some_and(|serving| serving.cluster_id == cluster.id)
+            && matches!(operation.outcome, Outcome::Completed { revision, .. }
+                if remains || revision <= cluster.last());
+        let outcome = if is_known { operation.outcome.clone() } else { Outcome::Unknown };
+        history.operations.push(Operation { outcome, ..operation.clone() });
+    }
+    for mut change in cluster.changes().cloned() {
+        // Other keys are checked elsewhere. Here, an unknown operation accounts for each change.
+        if !change.key.starts_with("key/") {
+            let (key, value) = (change.key.clone(), format!("{} {}", change.key, change.revision));
+            change.pair.iter_mut().for_each(|pair| pair.value.clone_from(&value));
+            let action = if change.pair.is_some() {
+                Action::Put { key, value }
+            } else {
+                Action::Delete { key }
+            };
+            let (client, called_ns, returned_ns, outcome) = (0, 0, u64::MAX, Outcome::Unknown);
+            history.operations.push(Operation { client, called_ns, returned_ns, action, outcome });
+        }
+        history.changes.push(change);
+    }
+    match checker::check(&history, 1) {
+        Ok(summary) => {
+            world::with(|world| world.count("operations checked", summary.completed as u64))
+        }
+        Err(violations) => violation("linearizability", &violations[0]),
+    }
+}
+
+fn check_watches(record: &Record, cluster: &Cluster) {
+    let (mut state, mut events) = (BTreeMap::new(), Vec::new());
+    for change in cluster.changes().filter(|change| change.key.starts_with("key/")) {
+        events.push((change, state.insert(&change.key, change.pair.as_ref()).flatten()));
+    }
+    let checked =
+        record.watched.iter().filter(|it| it.cluster_id == cluster.id && it.to <= cluster.last());
+    for Watched { from, to, events: received, .. } in checked {
+        let position = |revision| events.partition_point(|(change, _)| change.revision < revision);
+        let expected = events.get(position(*from)..position(to + 1)).unwrap_or_default();
+        let is_equal = expected.len() == received.len()
+            && expected.iter().zip(received).all(|((change, previous), (got, got_previous))| {
+                // As in etcd, there is no previous pair once it has been compacted.
+                let is_compacted = got_previous.is_none() && change.revision <= record.compacted;
+                *change == got && (*previous == got_previous.as_ref() || is_compacted)
+            });
+        if !is_equal {
+            let (expected, received) =
+                (&expected[..expected.len().min(3)], &received[..received.len().min(3)]);
+            violation(
+                "watch",
+                format_args!("{from}..={to} had {expected:?}, but sent {received:?}"),
+            );
+        }
+        world::with(|world| world.count("watch events checked", received.len() as u64));
+    }
+}
+
+fn check_leases(record: &Record, cluster: &Cluster) {
+    for held in record.leases.iter().filter(|held| held.cluster_id == cluster.id) {
+        let key = format!("lease/{:x}", held.lease);
+        let deletes = |change: &Change| change.key == key && change.pair.is_none();
+        let deleted = cluster.revisions.values().find(|(changes, _)| changes.iter().any(deletes));
+        if let Some((_, at)) = deleted.filter(|(_, at)| *at < held.until) {
+            violation("lease", format_args!("{held:?} expired early, at {at}"));
+        }
+        world::count("leases checked");
+    }
+}
+
+fn check_locks(record: &Record) {
+    let locks: Vec<_> = record.locks.iter().filter(|held| held.from < held.until).collect();
+    for (index, a) in locks.iter().enumerate() {
+        for b in &locks[..index] {
+            let older =
+                record.clusters.iter().find(|it| [a.cluster_id, b.cluster_id].contains(&it.id));
+            let older = if older.is_some_and(|it| it.id == a.cluster_id) { a } else { b };
+            let excludes = a.cluster_id == b.cluster_id || older.is_confirmed;
+            if excludes && a.from < b.until && b.from < a.until {
+                violation("lock", format_args!("it had two holders: {a:?} and {b:?}"));
+            }
+        }
+        world::count("locks checked");
+    }
+}
+
+/// A write that the remaining cluster lacks must not be a `site` write, and must be reported.
+fn check_lost_writes(record: &Record, last: &Cluster) {
+    for Request { operation, served_by } in &record.requests {
+        let (Some(serving), Outcome::Completed { revision, observed }) =
+            (served_by, &operation.outcome)
+        else {
+            continue;
+        };
+        let value = match (&operation.action, observed) {
+            (_, Observed::Value(_) | Observed::Deleted(0)) => continue,
+            (Action::Put { value, .. } | Action::Swap { value, .. }, _) => Some(value),
+            _ => None,
+        };
+        let key = operation.action.key();
+        let is_it = |change: &Change| {
+            change.key == key && change.pair.as_ref().map(|it| &it.value) == value
+        };
+        if last.revisions.get(revision).is_some_and(|(changes, _)| changes.iter().any(is_it)) {
+            continue;
+        }
+        if scenario().confirms_writes() && !serving.is_promoted {
+            violation("site durability", format_args!("a promotion lost {operation:?}"));
+        }
+        if record.reported_lost.contains(&(key.to_owned(), *revision)) {
+            world::count("lost quorum writes reported");
+        } else if !record.is_report_incomplete {
+            violation("divergence report", format_args!("it lacks {operation:?}"));
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! What the simulator knows about a run, and how a run ends.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt::{self, Write as _},
+    io::Write as _,
+    sync::{Mutex, OnceLock},
+};
+
+use tracing::{Event, Level, Metadata, field::Field, span};
+
+use crate::{
+    member::Member,
+    os::{self, SECOND, Time},
+    safety::Record,
+    scenario::Scenario,
+};
+
+/// The lines of the timeline and of the members' warnings that a failure shows.
+const REPORTED_LINES: (usize, usize) = (25, 8);
+
+/// What a member logs only if acknowledged data has been lost.
+const SYMPTOMS: [&str; 3] = ["has lost log entries", "found hash mismatch", "has diverged"];
+
+static SCENARIO: OnceLock<Scenario> = OnceLock::new();
+static WORLD: Mutex<Option<World>> = Mutex::new(None);
+
+#[derive(Default)]
+pub(crate) struct World {
+    pub(crate) members: Vec<Member>,
+    pub(crate) record: Record,
+    /// Set when the clients must not start another operation.
+    pub(crate) is_quiet: bool,
+    /// Whether members have lost data that they had synced. It happens at most once in a run.
+    pub(crate) has_damage: bool,
+    /// Whether they came back without knowing it, which Raft does not allow for.
+    pub(crate) has_amnesia: bool,
+    /// Whether the cluster may need an operator even after all faults have ended.
+    pub(crate) needs_operator: bool,
+    seed: u64,
+    logs: bool,
+    figures: BTreeMap<&'static str, u64>,
+    timeline: VecDeque<(Time, String)>,
+    warnings: VecDeque<(Time, String)>,
+}
+
+impl World {
+    pub(crate) fn count(&mut self, figure: &'static str, amount: u64) {
+        *self.figures.entry(figure).or_default() += amount;
+    }
+}
+
+pub(crate) fn create(seed: u64, logs: bool, scenario: Scenario) {
+    let members = scenario.hosts[..scenario.members].iter().map(Member::new).collect();
+    *WORLD.lock().expect("not poisoned") = Some(World { seed, logs, members, ..World::default() });
+    assert!(SCENARIO.set(scenario).is_ok(), "a process runs one seed");
+    tracing::subscriber::set_global_default(Log).expect("a process runs one seed");
+}
+
+pub(crate) fn scenario() -> &'static Scenario {
+    SCENARIO.get().expect("the world exists")
+}
+
+/// Runs `action` on the world. It must make no system call.
+pub(crate) fn with<T>(action: impl FnOnce(&mut World) -> T) -> T {
+    let mut world = WORLD.try_lock().expect("the world is not reentrant");
+    action(world.as_mut().expect("the world exists"))
+}
+
+pub(crate) fn count(figure: &'static str) {
+    with(|world| world.count(figure, 1));
+}
+
+/// Adds a line to the timeline.
+pub(crate) fn note(text: impl fmt::Display) {
+    append(text.to_string(), |world| Some((&mut world.timeline, REPORTED_LINES.0)));
+}
+
+type Lines<'a> = Option<(&'a mut VecDeque<(Time, String)>, usize)>;
+
+fn append(text: String, kept: impl FnOnce(&mut World) -> Lines<'_>) {
+    let now = os::now();
+    let line = format_line(now, &text);
+    if with(|world| world.logs) {
+        let _ = std::io::stderr().write_all(line.as_bytes());
+    }
+    with(|world| {
+        if let Some((lines, count_max)) = kept(world) {
+            lines.push_back((now, text));
+            lines.drain(..lines.len().saturating_sub(count_max));
+        }
+    });
+}
+
+fn format_line(time: Time, text: &str) -> String {
+    format!("  {:8.3} {text}\n", time as f64 / SECOND as f64)
+}
+
+/// Ends the run with a violation of the named check.
+pub(crate) fn violation(check: &str, detail: impl fmt::Display) -> ! {
+    let (detail, now) = (detail.to_string(), os::now());
+    let report = with(|world| {
+        let mut report = format!("seed {} violation: {check}: {detail}\n", world.seed);
+        let _ = writeln!(report, "  {}", scenario().describe());
+        let mut lines: Vec<_> = world.timeline.iter().chain(&world.warnings).collect();
+        lines.sort_by_key(|(time, _)| *time);
+        report.extend(lines.iter().map(|(time, text)| format_line(*time, text)));
+        report + &format_line(now, "violation")
+    });
+    exit(&report, 1)
+}
+
+/// Ends the run without a violation.
+pub(crate) fn pass() -> ! {
+    exit("", 0)
+}
+
+fn exit(report: &str, code: i32) -> ! {
+    let (trace, now, mut figures) = os::with(|it| (it.trace, it.now, it.effects.clone()));
+    let mut text = with(|world| {
+        figures.append(&mut world.figures);
+        format!("seed {} trace {trace:016x}\n{report}", world.seed)
+    });
+    figures.insert("simulated seconds", now / SECOND);
+    text.extend(figures.iter().map(|(name, value)| format!("figure {value} {name}\n")));
+    let _ = std::io::stderr().write_all(text.as_bytes());
+    std::process::exit(code)
+}
+
+/// Reports a panic of any simulated process as a violation.
+pub(crate) fn catch_panics() {
+    std::panic::set_hook(Box::new(|panic| {
+        if os::is_busy() || WORLD.try_lock().is_err() {
+            eprintln!("the simulator has failed: {panic}");
+            std::process::exit(3);
+        }
+        violation(
+            "panic",
+            format_args!("{}: {}", host_name(), panic.to_string().replace('\n', " ")),
+        );
+    }));
+}
+
+fn host_name() -> &'static str {
+    &scenario().hosts[os::with(|kernel| kernel.machine_id())].name
+}
+
+/// Collects Tripod's log. It does the same work with and without `--log`, so that a replay is exact.
+struct Log;
+
+impl tracing::Subscriber for Log {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let level =
+            if metadata.target().starts_with("tripod") { Level::INFO } else { Level::ERROR };
+        metadata.is_event() && *metadata.level() <= level
+    }
+
+    fn max_level_hint(&self) -> Option<tracing::level_filters::LevelFilter> {
+        Some(Level::INFO.into())
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let (mut text, level) = (String::new(), *event.metadata().level());
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(text, " {value:?}"),
+                name => write!(text, " {name}={value:?}"),
+            };
+        });
+        for (message, figure) in [
+            (" leader elected", "leader changes seen"),
+            (" applied snapshot", "snapshots installed"),
+        ] {
+            if text.starts_with(message) {
+                count(figure);
+            }
+        }
+        let has_amnesia = with(|world| world.has_amnesia);
+        if !has_amnesia && SYMPTOMS.iter().any(|symptom| text.contains(symptom)) {
+            violation("durability", format_args!("{}:{text}", host_name()));
+        }
+        let is_kept = level <= Level::WARN && event.metadata().target().starts_with("tripod");
+        append(format!("{} {level}{text}", host_name()), |world| {
+            is_kept.then_some((&mut world.warnings, REPORTED_LINES.1))
+        });
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
