@@ -109,7 +109,7 @@ pub(super) fn recover(
 /// member's ID and votes. A member may be renamed or moved, but not both at once.
 pub(super) fn check_owner(config: &Config, member_dir: &Path) -> Result<(), StartError> {
     let text = fs::read(member_dir.join(FILE)).unwrap_or_default();
-    // Whoever loads the file reports why it cannot be read.
+    // `load_or_create` reports an unreadable file.
     let stored = serde_json::from_slice::<IdentityFile>(&text).ok().and_then(|file| file.owner);
     match (stored, Owner::of(config)) {
         (Some(Owner { name, peer_urls }), Some(own))

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long a cluster gets to recover by itself, before the operator acts on its advice.
-const PATIENCE: Time = 15 * SECOND;
+const GRACE_PERIOD: Time = 15 * SECOND;
 /// How long a repair may take once all faults have ended.
 const REPAIR_TIME_MAX: Time = 100 * SECOND;
 /// How long a command may run while faults last.
@@ -332,7 +332,9 @@ pub(crate) async fn repair(random: &mut Random) {
         os::sleep(500 * MILLISECOND).await;
         let may_act = world::with(|world| world.needs_operator);
         let command = Command::from_advice(&advice);
-        if os::now() - acted < if command.is_some() && may_act { PATIENCE / 5 } else { PATIENCE } {
+        if os::now() - acted
+            < if command.is_some() && may_act { GRACE_PERIOD / 5 } else { GRACE_PERIOD }
+        {
             continue;
         }
         if is_stopped_by_conflict() {

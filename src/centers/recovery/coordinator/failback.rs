@@ -41,7 +41,8 @@ fn newest_epoch(member: &MemberReport) -> u64 {
 
 impl Coordinator {
     /// Checks that the cluster can return to the manifest's layout, after a promotion, after a member
-    /// has lost its data, or after its voters were changed by hand. Waits up to ten seconds for members that have just started.
+    /// has lost its data, or after its voters were changed by hand. Waits up to ten seconds for
+    /// members that have just started.
     ///
     /// `without` names unreachable members to remove from the cluster. Fail back again as soon as
     /// they return.
