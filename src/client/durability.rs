@@ -148,6 +148,15 @@ impl Client {
         self.wait_for_durability(requested, index, 0).await.map(drop).map_err(|_| Error::Timeout)
     }
 
+    /// Returns whether [`Client::confirm_renewal`] needs the remote site.
+    pub(super) fn confirms_renewals(&self) -> bool {
+        self.site_policy.when_lost != WhenSiteLost::FallBack
+            && matches!(
+                self.operation_durability(),
+                Ok(Durability::Site) | Err(Error::RemoteSiteLost | Error::RemoteSiteNotReady)
+            )
+    }
+
     /// Waits until a lease renewal that has just succeeded is known to outlast a promotion, if this
     /// client's writes do.
     pub(super) async fn confirm_renewal(&self) -> Result<(), Error> {

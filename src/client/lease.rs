@@ -2,7 +2,7 @@
 //!
 //! Leases are replicated, but their deadlines exist only in the leader's memory ([`Lessor`]). A
 //! deposed leader can neither renew nor expire leases: renewals first confirm leadership, and
-//! expiry commands are never forwarded.
+//! an expiry command has no effect in a later term.
 //!
 //! Source: etcd lease API; etcd issue 15247 for the deposed leader.
 
@@ -39,6 +39,9 @@ const CHECKPOINTS_MAX: usize = 1000;
 const ID_ATTEMPTS_MAX: usize = 8;
 /// How long a renewal waits for an expired lease to be revoked.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the expiry of a lock waits for the remote site, and so delays that of other leases.
+const LOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Leader RPC IDs (see [`RaftNode::call_leader`]).
 const CALL_RENEW: u8 = 1;
@@ -98,14 +101,15 @@ impl LeaseService {
         service
     }
 
-    /// Revokes expired leases whenever this member is the leader, until it stops.
-    pub async fn run(self: Arc<Self>) {
+    /// Revokes expired leases whenever this member is the leader, until it stops. `client` has the
+    /// default durability.
+    pub async fn run(self: Arc<Self>, client: Client) {
         let mut ticks = tokio::time::interval(EXPIRY_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while !self.node.is_stopped() {
             ticks.tick().await;
             if self.sync_lessor() && self.has_quorum() {
-                self.revoke_expired().await;
+                self.revoke_expired(&client).await;
                 if self.checkpoint {
                     self.checkpoint_ttls().await;
                 }
@@ -161,12 +165,29 @@ impl LeaseService {
         self.lessor.lock().leader_term().unwrap_or_default()
     }
 
-    async fn revoke_expired(&self) {
+    async fn revoke_expired(&self, client: &Client) {
         let expired = self.lessor.lock().expired(self.now_ms(), EXPIRED_MAX);
-        if expired.is_empty() {
-            return;
-        }
         let term = self.term();
+        let is_guarded = |id: &LeaseId| {
+            client.confirms_renewals() && self.node.state().read().lease_has_lock_key(*id)
+        };
+        let (guarded, others): (Vec<_>, Vec<_>) = expired.into_iter().partition(is_guarded);
+        self.revoke(others, term).await;
+        // A waiter that only watches takes the lock as soon as the key is gone, although the holder
+        // may be renewing its lease at a promoted site.
+        if !guarded.is_empty() {
+            match tokio::time::timeout(LOCK_CONFIRM_TIMEOUT, client.confirm_renewal()).await {
+                Ok(Ok(())) => self.revoke(guarded, term).await,
+                _ => tracing::warn!(
+                    leases = guarded.len(),
+                    "keeping expired locks until the remote site confirms that it has not been \
+                     promoted; revoke their leases to release them now"
+                ),
+            }
+        }
+    }
+
+    async fn revoke(&self, expired: Vec<LeaseId>, term: u64) {
         let revocations =
             expired.into_iter().map(|id| self.submitter.propose(Command::LeaseExpire { id, term }));
         for result in futures::future::join_all(revocations).await {

@@ -155,7 +155,7 @@ impl StartingMember {
                 tokio::task::spawn_local(task_client.submitter().drive());
                 tokio::task::spawn_local(task_client.dispatcher().clone().run());
                 tokio::task::spawn_local(leases.submitter().drive());
-                tokio::task::spawn_local(leases.run());
+                tokio::task::spawn_local(leases.run(task_client.with_default_durability()));
                 tokio::task::spawn_local(corruption::run(task_client.clone(), checks));
                 tokio::task::spawn_local(cluster_version::run(task_client.node().clone()));
                 tokio::task::spawn_local(auth.run());

@@ -265,9 +265,34 @@ fn killed_commands_resume_and_report_compaction() -> Result<()> {
     run_with_kills(&sites, "center failback")?;
     sites.wait_healthy()?;
     let (writes, summary) = sites.divergence(sites.report("p1")?.epoch)?;
-    ensure!(keys(&writes).starts_with(&["lost"]) && keys(&writes).contains(&"other"), "{writes:?}");
-    ensure!(summary["incomplete"].to_string().contains("compacted"), "{summary}");
+    ensure!(keys(&writes).starts_with(&["lost", "lost", "other"]), "{writes:?}");
+    ensure!(!summary["incomplete"].to_string().contains("compacted"), "{summary}");
     Ok(())
+}
+
+/// `etcdctl lock` would take the lock, while its holder may be renewing at a promoted site.
+#[test]
+fn lock_does_not_expire_while_the_remote_site_is_unreachable() -> Result<()> {
+    let mut sites = Sites::up(&json!({ "durability": "site" }))?;
+    let grant = |ttl_s: u64| -> Result<String> {
+        let granted = sites.ctl("p1", &format!("lease grant {ttl_s}"))?;
+        Ok(granted.split(' ').nth(1).context("no lease ID")?.to_owned())
+    };
+    let (lock, other) = (grant(15)?, grant(18)?);
+    let lock_key = format!("mutex/{}", lock.trim_start_matches('0'));
+    sites.ctl("p1", &format!("put {lock_key} held --lease {lock}"))?;
+    sites.ctl("p1", &format!("put other value --lease {other}"))?;
+    sites.kill(&WEST)?;
+    let wait_gone = |sites: &Sites, key: &str| {
+        eventually_blocking("the lease expires", TIMEOUT, || {
+            ensure!(sites.get("p1", key)?.is_empty(), "{key} is still there");
+            Ok(())
+        })
+    };
+    wait_gone(&sites, "other")?;
+    ensure!(sites.get("p1", &lock_key)? == "held");
+    sites.start(&WEST)?;
+    wait_gone(&sites, &lock_key)
 }
 
 /// A leader without a quorum sends heartbeats until it is fenced. They must not count afterwards.

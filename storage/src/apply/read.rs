@@ -186,6 +186,14 @@ impl StateMachine {
         self.store.leases.has_prefix(id, prefix.as_bytes())
     }
 
+    /// Returns whether a key attached to the lease ends in a slash and the lease's ID in hexadecimal,
+    /// as those of etcd's locks and elections do. Cost: O(keys).
+    #[must_use]
+    pub fn lease_has_lock_key(&self, id: LeaseId) -> bool {
+        let suffix = format!("/{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs());
+        self.store.leases.keys(id).any(|key| key.ends_with(suffix.as_bytes()))
+    }
+
     /// Returns all leases, sorted by ID.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseInfo> {
