@@ -437,7 +437,8 @@ impl Client {
     }
 
     /// Discards the history before `revision`. With `physical`, waits until it has been removed
-    /// from memory and the storage engine.
+    /// from memory and the storage engine. With two sites, history that the remote site lacks
+    /// becomes unreadable but is not removed yet.
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] for an already compacted or future revision.
@@ -447,6 +448,7 @@ impl Client {
         let command = Command::Compact(Compact { revision });
         let (header, _) = self.propose(command).await?;
         if physical {
+            self.release_history().await;
             self.node.wait_compacted().await;
         }
         Ok((header, ()))

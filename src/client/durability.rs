@@ -19,6 +19,9 @@ use crate::{
 /// Backoff between leader RPCs when writes block indefinitely.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// The size of a store without a quota up to which it holds history for the remote site.
+const HELD_BYTES_MAX: u64 = 1 << 30;
+
 /// Returns whether the configured default durability applies to `command`.
 ///
 /// Compaction and alarms must work without the remote site. A lease grant is confirmed with the
@@ -173,6 +176,34 @@ impl Client {
             Ok(_) => Err(Error::RemoteSiteLost),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Lets this member prune its compacted history, unless a divergence report may need it. Returns
+    /// whether it may.
+    ///
+    /// A report lists what the remote site lacks. That is worth half of the quota, but not an outage.
+    pub(crate) async fn release_history(&self) -> bool {
+        let quota_bytes = u64::try_from(self.limits.quota_bytes).ok().filter(|bytes| *bytes > 0);
+        let (index, revision, is_needed, is_ready) = {
+            let state = self.node.state().read();
+            if state.held_from().is_none() {
+                return true;
+            }
+            let has_room =
+                state.size_in_use_bytes() < quota_bytes.map_or(HELD_BYTES_MAX, |it| it / 2);
+            let index = state.last_applied().map_or(0, |applied| applied.index);
+            let is_needed = has_room && state.promoted_site().is_none();
+            (index, state.revision(), is_needed, !state.remote_members().is_empty())
+        };
+        let is_confirmed = async {
+            let response = self.node.call_leader(CALL_SITE, index.to_le_bytes().to_vec().into());
+            response.await.as_deref() == Ok(CONFIRMED)
+        };
+        let may_prune = !is_needed || self.is_single_site() || is_ready && is_confirmed.await;
+        if may_prune {
+            self.node.state().write().release_history(revision);
+        }
+        may_prune
     }
 
     fn is_single_site(&self) -> bool {

@@ -185,6 +185,7 @@ impl Client {
         self.check_permission(&AccessRequest::Admin)?;
         let start = Instant::now();
         let in_flight = InFlightGuard::new(&self.maintenance_metrics().defragmenting);
+        self.release_history().await;
         self.node.wait_compacted().await;
         let mut previous = usize::MAX;
         loop {

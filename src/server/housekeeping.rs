@@ -1,9 +1,13 @@
 //! Periodic maintenance tasks.
 
+use std::time::Duration;
+
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tripod_storage::command::AlarmKind;
 
 use crate::{client::Client, config::AutoCompaction, server::compactor::Compactor};
+
+/// Interval between checks for compacted history that is held.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs automatic compaction while this member is the leader. Returns when the member stops.
 pub(super) async fn compact(client: Client, retention: AutoCompaction) {
@@ -18,12 +22,6 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
         if !client.node().is_leader() {
             continue;
         }
-        if must_keep_history(&client) {
-            tracing::warn!(
-                "not compacting while the remote site is lost, so that a failback can list the writes that it lacks"
-            );
-            continue;
-        }
         match client.compact(due.revision, false).await {
             Ok(_) => tracing::info!(revision = due.revision, "finished automatic compaction"),
             Err(error) => tracing::warn!(%error, "automatic compaction failed; trying again"),
@@ -31,10 +29,18 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
     }
 }
 
-/// If the remote site is promoted, the divergence report needs the history since it was lost. That
-/// is worth half of the quota, but not an outage.
-fn must_keep_history(client: &Client) -> bool {
-    let is_remote_lost = client.alarms(Some(AlarmKind::Remote)).is_ok_and(|(_, it)| !it.is_empty());
-    let quota_bytes = client.limits().quota_bytes;
-    is_remote_lost && client.status().is_ok_and(|(_, it)| it.db_size_in_use_bytes < quota_bytes / 2)
+/// Releases compacted history once the remote site has it. Returns when the member stops.
+pub(super) async fn release_history(client: Client) {
+    let mut was_held = false;
+    while !client.node().is_stopped() {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        let is_held = !client.release_history().await;
+        if is_held && !was_held {
+            tracing::warn!(
+                "keeping compacted history until the remote site confirms it or the store reaches \
+                 half of its quota, so that a failback can list lost writes"
+            );
+        }
+        was_held = is_held;
+    }
 }

@@ -167,6 +167,9 @@ impl StartingMember {
                 if let Some(sampler) = sampler {
                     tokio::task::spawn_local(sampler);
                 }
+                if task_client.is_multi_center() {
+                    tokio::task::spawn_local(housekeeping::release_history(task_client.clone()));
+                }
                 if let Some(retention) = compaction {
                     tokio::task::spawn_local(housekeeping::compact(task_client, retention));
                 }
@@ -219,6 +222,7 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.snapshot_catchup_entries = config.snapshot_catch_up_entries;
     raft.compact_keys = config.compaction_batch_limit as usize;
     raft.compact_interval = config.compaction_sleep_interval;
+    raft.state.holds_history = !config.leader_preference.is_empty();
     raft.slow_apply = config.warning_apply_duration;
     // During a failback, all members of a site are learners at once.
     let learners = config.initial_learners.len().max(config.center_members.len());

@@ -56,6 +56,8 @@ pub struct Options {
     pub events_bytes_max: usize,
     /// Database quota in bytes. Zero or negative disables the quota.
     pub quota_bytes: i64,
+    /// Whether compacted history is pruned only after [`StateMachine::release_history`].
+    pub holds_history: bool,
 }
 
 impl Default for Options {
@@ -65,6 +67,7 @@ impl Default for Options {
             events_max: 10_000,
             events_bytes_max: 8 << 20,
             quota_bytes: 2 << 30,
+            holds_history: false,
         }
     }
 }

@@ -36,6 +36,8 @@ pub(crate) const V2_EVENT: u8 = b'3';
 pub(crate) const FORMAT_ROW: &[u8] = b"mformat";
 pub(crate) const LAST_APPLIED_ROW: &[u8] = b"mmark";
 pub(crate) const COMPACT_ROW: &[u8] = b"mcompact";
+/// The revision up to which history may have been pruned, if it is below the compact revision.
+pub(crate) const RELEASED_ROW: &[u8] = b"mreleased";
 pub(crate) const AUTH_ROW: &[u8] = b"mauth";
 pub(crate) const IMPORTING_ROW: &[u8] = b"mimporting";
 pub(crate) const V2_ROW: &[u8] = b"mv2";

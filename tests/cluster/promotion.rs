@@ -249,13 +249,15 @@ fn run_with_kills(sites: &Sites, args: &str) -> Result<usize> {
 }
 
 #[test]
-fn killed_commands_resume_and_report_compaction() -> Result<()> {
+fn killed_commands_resume_and_report_compacted_writes() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
     sites.kill(&WEST)?;
     sites.ctl("p1", "put lost first")?;
     sites.ctl("p1", "put lost second")?;
     let last: Value = serde_json::from_str(&sites.ctl("p1", "put other value -w json")?)?;
-    sites.run(&sites.ctl_args("p1", &format!("compact {}", last["header"]["revision"])))?;
+    sites.run(
+        &sites.ctl_args("p1", &format!("compact {} --physical", last["header"]["revision"])),
+    )?;
     sites.kill(&EAST)?;
     sites.start(&WEST)?;
     sites.wait_leaderless(&WEST)?;

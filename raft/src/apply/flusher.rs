@@ -272,7 +272,7 @@ impl Shared {
         let mut unsynced = 0;
         let mut idle = IdleTracker::default();
         let (mut more_to_prune, mut more_to_remove) = (false, false);
-        let mut compacted = self.state.read().compact_revision();
+        let mut compacted = self.state.read().pruned_revision();
         loop {
             let (syncs, stop) = self.wait(more_to_prune || more_to_remove);
             if self.fatal.has_failed() || self.abandoned.load(Ordering::SeqCst) {
@@ -304,15 +304,16 @@ impl Shared {
             if stop {
                 return Ok(());
             }
-            let revision = {
+            let (pruned, reachable) = {
                 let mut state = self.state.write();
                 more_to_prune = state.compact_step(self.settings.compact_keys)?;
-                if more_to_prune { state.pruned_revision() } else { state.compact_revision() }
+                let pruned = state.pruned_revision();
+                (pruned, if more_to_prune { pruned } else { state.compact_revision() })
             };
-            self.pruned.send_replace(revision);
-            if revision > compacted {
-                compacted = revision;
-                tracing::info!(compact_revision = revision, "finished scheduled compaction");
+            self.pruned.send_replace(reachable);
+            if pruned > compacted {
+                compacted = pruned;
+                tracing::info!(compact_revision = pruned, "finished scheduled compaction");
             }
             more_to_remove = self.state.read().pending_maintenance() > 0;
             drop(busy);

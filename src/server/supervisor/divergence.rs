@@ -41,6 +41,7 @@ pub(super) fn report(
     let member = member.ok_or_else(|| ApiError::conflict("this member has no such old data"))?;
     let mut machine = member.load_state()?;
     member.log.replay(&mut machine).map_err(StartError::from)?;
+    machine.reveal_held_history();
 
     let include_values = request.include_values;
     let mut report = Report { emit, include_values, summary: DivergenceSummary::default() };

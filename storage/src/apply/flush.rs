@@ -43,6 +43,8 @@ pub(super) struct Maintenance {
     flushing: bool,
     /// The format version has been written to the engine.
     format_is_stored: bool,
+    /// The value of [`keys::RELEASED_ROW`] as of the last flush.
+    pub(super) held_from: Option<Revision>,
 }
 
 /// A block to rewrite, with its deletion vector as of the start of the flush.
@@ -134,6 +136,10 @@ impl StateMachine {
         }
         let mut rows = self.tables.take_dirty();
         self.v2.take_dirty(|key, row| drop(rows.insert(key, row)));
+        let held_from = self.held_from();
+        if std::mem::replace(&mut self.maintenance.held_from, held_from) != held_from {
+            rows.insert(keys::RELEASED_ROW.to_vec(), held_from.map(|it| it.to_le_bytes().to_vec()));
+        }
         let stored_below = self.store.history.unflushed_from();
         let removed = self.take_empty(&mut rows);
         self.write_deletion_vectors(&mut rows);
@@ -268,12 +274,35 @@ impl StateMachine {
         if self.is_pinned() {
             return Ok(false);
         }
+        if !self.options.holds_history {
+            self.release_history(Revision::MAX);
+        }
         Ok(self.prune(keys_max))
+    }
+
+    /// Returns the revision after which compacted history is still held, if any is. See
+    /// [`Options::holds_history`](super::Options::holds_history).
+    #[must_use]
+    pub fn held_from(&self) -> Option<Revision> {
+        let released = self.pruning.released_revision;
+        (self.options.holds_history && released < self.store.compact_revision).then_some(released)
+    }
+
+    /// Allows history that has been compacted by now to be pruned up to `revision`.
+    pub fn release_history(&mut self, revision: Revision) {
+        let released = &mut self.pruning.released_revision;
+        *released = revision.min(self.store.compact_revision).max(*released);
+    }
+
+    /// Makes the history that is held readable again, by lowering the compact revision. Only for a
+    /// copy of the state to which nothing more is applied.
+    pub fn reveal_held_history(&mut self) {
+        self.store.compact_revision = self.held_from().unwrap_or(self.store.compact_revision);
     }
 
     /// Returns the revision up to which [`StateMachine::compact_step`] has pruned every key.
     #[must_use]
-    pub fn pruned_revision(&self) -> crate::Revision {
+    pub fn pruned_revision(&self) -> Revision {
         self.pruning.pruned_revision
     }
 
@@ -283,7 +312,7 @@ impl StateMachine {
             PruneStep::More => true,
             PruneStep::PassDone => {
                 self.maintenance.pass_is_done = true;
-                self.pruning.is_behind(self.store.compact_revision)
+                self.pruning.is_behind()
             }
         }
     }

@@ -69,11 +69,10 @@ impl StateMachine {
         for_each_row(&*engine, keys::V2_NODE, |key, row| v2.load_node(key, row))?;
         for_each_row(&*engine, keys::V2_EVENT, |_, row| v2.load_event(row))?;
         v2.finish_load();
-        if let Some(row) = engine.get(keys::COMPACT_ROW)? {
-            let row = (row[..].try_into())
-                .map_err(|_| corrupt("compact revision", "invalid row length"))?;
-            store.compact_revision = Revision::from_le_bytes(row);
+        if let Some(revision) = load_revision(&*engine, keys::COMPACT_ROW, "compact revision")? {
+            store.compact_revision = revision;
         }
+        let held_from = load_revision(&*engine, keys::RELEASED_ROW, "released revision")?;
         let last_applied =
             engine.get(keys::LAST_APPLIED_ROW)?.map(|row| decode_last_applied(&row)).transpose()?;
 
@@ -99,6 +98,8 @@ impl StateMachine {
         for first in block_starts {
             machine.queue_cleanup(first);
         }
+        machine.maintenance.held_from = held_from;
+        machine.release_history(held_from.unwrap_or(Revision::MAX));
         machine.prune_all();
         machine.attach_leases()?;
         Ok(machine)
@@ -117,9 +118,9 @@ impl StateMachine {
         std::mem::replace(self, new)
     }
 
-    /// Prunes everything below the compact revision, finishing any pass that a crash interrupted.
+    /// Prunes everything that has been released, finishing any pass that a crash interrupted.
     fn prune_all(&mut self) {
-        self.pruning.start_full_pass(self.store.compact_revision);
+        self.pruning.start_full_pass();
         while self.prune(usize::MAX) {}
     }
 
@@ -154,6 +155,12 @@ fn check_format(engine: &dyn Engine) -> Result<(), Error> {
             Err(corrupt("state", format!("unknown format {other:?}, this version reads {FORMAT}")))
         }
     }
+}
+
+fn load_revision(engine: &dyn Engine, key: &[u8], name: &str) -> Result<Option<Revision>, Error> {
+    let Some(row) = engine.get(key)? else { return Ok(None) };
+    let row = row[..].try_into().map_err(|_| corrupt(name, "invalid row length"))?;
+    Ok(Some(Revision::from_le_bytes(row)))
 }
 
 fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Result<(), Error> {

@@ -22,7 +22,13 @@ use crate::{
 };
 
 pub(crate) fn options() -> Options {
-    Options { cache_bytes: 1 << 20, events_max: 1000, events_bytes_max: 1 << 20, quota_bytes: 0 }
+    Options {
+        cache_bytes: 1 << 20,
+        events_max: 1000,
+        events_bytes_max: 1 << 20,
+        quota_bytes: 0,
+        holds_history: false,
+    }
 }
 
 /// Creates an empty state machine that buffers events.

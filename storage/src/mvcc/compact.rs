@@ -25,26 +25,27 @@ use crate::{
 /// Approximate maximum number of changes covered by one pruning pass.
 const PASS_CHANGES_MAX: usize = if cfg!(test) { 5_000 } else { 5_000_000 };
 
-/// Progress of pruning the index up to the compact revision.
+/// Progress of pruning the index.
 #[derive(Debug, Default)]
 pub(crate) struct PruneState {
     /// Target revision and next key of the current pass.
     pass: Option<(Revision, Box<[u8]>)>,
     /// Revision up to which the whole index has been pruned.
     pub(crate) pruned_revision: Revision,
+    /// Revision up to which it is to be pruned. At most the compact revision.
+    pub(crate) released_revision: Revision,
 }
 
 impl PruneState {
     /// Returns true if a pass is in progress or due.
-    pub(crate) fn is_behind(&self, compact_revision: Revision) -> bool {
-        self.pass.is_some() || self.pruned_revision < compact_revision
+    pub(crate) fn is_behind(&self) -> bool {
+        self.pass.is_some() || self.pruned_revision < self.released_revision
     }
 
-    /// Starts a single pass all the way to `compact_revision`, for callers that do not flush
-    /// between passes.
-    pub(crate) fn start_full_pass(&mut self, compact_revision: Revision) {
-        if self.pruned_revision < compact_revision {
-            self.pass = Some((compact_revision, Box::default()));
+    /// Starts a single pass all the way, for callers that do not flush between passes.
+    pub(crate) fn start_full_pass(&mut self) {
+        if self.pruned_revision < self.released_revision {
+            self.pass = Some((self.released_revision, Box::default()));
         }
     }
 }
@@ -75,10 +76,12 @@ impl Store {
 
     /// Drops compacted changes of up to `keys_max` keys from the index.
     pub(crate) fn prune_step(&mut self, pruning: &mut PruneState, keys_max: usize) -> PruneStep {
-        if !pruning.is_behind(self.compact_revision) {
+        if !pruning.is_behind() {
             return PruneStep::Idle;
         }
-        let new_pass = || (self.next_pass_revision(pruning.pruned_revision), Box::default());
+        let PruneState { pruned_revision, released_revision, .. } = *pruning;
+        let new_pass =
+            || (self.next_pass_revision(pruned_revision, released_revision), Box::default());
         let (revision, from) = pruning.pass.take().unwrap_or_else(new_pass);
         let Self { index, history, .. } = self;
         let next = index.retain_step(Bound::Included(&from), keys_max.max(1), |_, entry| {
@@ -98,19 +101,16 @@ impl Store {
 
     /// Returns the target revision of the next pass. A pass writes its deletion vectors in one
     /// batch, so a long history is split into several passes.
-    fn next_pass_revision(&self, pruned_revision: Revision) -> Revision {
+    fn next_pass_revision(&self, pruned: Revision, released: Revision) -> Revision {
         let mut changes = 0;
-        let unpruned = Rev { main: pruned_revision, sub: u32::MAX }..Rev {
-            main: self.compact_revision,
-            sub: u32::MAX,
-        };
+        let unpruned = Rev { main: pruned, sub: u32::MAX }..Rev { main: released, sub: u32::MAX };
         for (first, info) in self.history.blocks.range(unpruned) {
             changes += info.count as usize - info.dead.len();
-            if changes > PASS_CHANGES_MAX && first.main > pruned_revision + 1 {
-                return self.compact_revision.min(first.main - 1);
+            if changes > PASS_CHANGES_MAX && first.main > pruned + 1 {
+                return released.min(first.main - 1);
             }
         }
-        self.compact_revision
+        released
     }
 
     /// Returns true if a compaction at `compact_revision` retains `change`. Pruning must not have

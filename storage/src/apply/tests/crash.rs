@@ -37,7 +37,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 fn small_options() -> Options {
-    Options { cache_bytes: 3000, events_max: 8, events_bytes_max: 4000, quota_bytes: 0 }
+    Options { cache_bytes: 3000, events_max: 8, events_bytes_max: 4000, ..options() }
 }
 
 /// A simulated member, with an optional in-progress flush.
@@ -50,8 +50,12 @@ struct Member {
 
 impl Member {
     fn new() -> Self {
+        Self::with(small_options())
+    }
+
+    fn with(options: Options) -> Self {
         let engine = Arc::new(MemoryEngine::default());
-        let machine = StateMachine::open(engine.clone(), small_options()).unwrap();
+        let machine = StateMachine::open(engine.clone(), options).unwrap();
         Self { engine, machine, log: Vec::new(), flush: None }
     }
 
@@ -84,7 +88,8 @@ impl Member {
     fn crash(&mut self) {
         self.flush = None;
         self.engine.crash();
-        self.machine = StateMachine::open(self.engine.clone(), small_options()).unwrap();
+        let options = self.machine.options().clone();
+        self.machine = StateMachine::open(self.engine.clone(), options).unwrap();
         let applied = self
             .machine
             .last_applied()
@@ -135,6 +140,39 @@ proptest! {
         model.check(&member.machine);
         let (got, want) = (member.machine.hash_kv(0), reference.hash_kv(0));
         prop_assert_eq!(got.unwrap(), want.unwrap());
+    }
+
+    #[test]
+    fn held_history_survives_compactions_and_crashes(
+        history in prop::collection::vec(
+            (any_command(), any_step(), any_step(), prop::option::weighted(0.1, 0_i64..30)),
+            1..60,
+        ),
+    ) {
+        let mut member = Member::with(Options { holds_history: true, ..small_options() });
+        let (mut model, mut events, mut released) = (Model::new(), Vec::new(), 0);
+        let everything = KeyRange { key: b("\0"), end: b("\0") };
+        let events_from = |machine: &StateMachine, from| {
+            machine.history(&everything, from, usize::MAX, false).unwrap().unwrap().events
+        };
+        for (command, before, after, release) in history {
+            member.step(before);
+            let revision = member.machine.revision();
+            prop_assert_eq!(member.apply(command.clone()), model.apply(&command));
+            events.extend(events_from(&member.machine, revision + 1));
+            if let Some(revision) = release {
+                member.machine.release_history(revision);
+                released = released.max(revision.min(member.machine.compact_revision()));
+            }
+            member.step(after);
+        }
+        model.check(&member.machine);
+        member.crash();
+        member.machine.reveal_held_history();
+        let from = member.machine.compact_revision();
+        prop_assert!(from <= released, "pruned to {}, released {}", from, released);
+        events.retain(|event| event.kv.mod_revision > from);
+        prop_assert_eq!(events_from(&member.machine, from + 1), events);
     }
 
     #[test]

@@ -583,7 +583,7 @@ proptest! {
         listen_from in 0_usize..20,
         options in prop::sample::select(vec![
             options(),
-            Options { cache_bytes: 40, events_max: 5, events_bytes_max: 2000, quota_bytes: 0 },
+            Options { cache_bytes: 40, events_max: 5, events_bytes_max: 2000, ..options() },
         ]),
     ) {
         let engine = Arc::new(MemoryEngine::default());
