@@ -104,26 +104,32 @@ impl Distribution {
     }
 }
 
+/// How long a sync says something about the disk. An idle member must not stay marked as slow.
+const SYNC_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// Write-ahead log metrics.
 #[derive(Debug)]
 pub(crate) struct LogMetrics {
     pub(crate) sync: Histogram,
     /// Total size of the appended records.
     pub(crate) bytes: AtomicU64,
-    recent_syncs: Mutex<[Option<Duration>; 3]>,
+    /// When the last few syncs ended, and how long they took.
+    recent_syncs: Mutex<[Option<(Instant, Duration)>; 3]>,
 }
 
 impl LogMetrics {
     /// Records a sync that had entries to write.
     pub(crate) fn record_sync(&self, time: Duration) {
         let mut recent = self.recent_syncs.lock();
-        *recent = [recent[1], recent[2], Some(time)];
+        *recent = [recent[1], recent[2], Some((Instant::now(), time))];
     }
 
     /// Returns the shortest of the last few syncs, so that one outlier does not count. It is `None`
-    /// until there have been that many.
+    /// until there have been that many, and once the last one is older than [`SYNC_AGE_MAX`].
     pub(crate) fn sync_time(&self) -> Option<Duration> {
-        self.recent_syncs.lock().iter().copied().min().flatten()
+        let recent = *self.recent_syncs.lock();
+        recent[2].filter(|(at, _)| at.elapsed() < SYNC_AGE_MAX)?;
+        recent.iter().map(|sync| sync.map(|(_, time)| time)).min().flatten()
     }
 }
 
