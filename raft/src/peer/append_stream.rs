@@ -30,7 +30,7 @@ use crate::{
         link::{LinkError, Pipeline, malformed},
         wire::{self, AppendRequest, transfer_time},
     },
-    types::{LogId, Payload, TypeConfig},
+    types::{LogId, NodeId, Payload, TypeConfig},
 };
 
 /// Minimum round-trip time at which requests are pipelined.
@@ -48,8 +48,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 pub(crate) type AppendResponses<'s> =
     BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// A request that awaits its response.
-struct InFlight {
+/// The part of the log that an append or a heartbeat is about.
+#[derive(Clone, Copy)]
+pub(super) struct Span {
     /// The entry that precedes the request's first entry.
     prev: Option<LogId>,
     /// The request's last entry, or `prev` if it is empty.
@@ -59,6 +60,49 @@ struct InFlight {
     /// Whether the peer had acknowledged `prev` before this was sent. Later acknowledgments do not
     /// count, because heartbeats use another connection and can be overtaken.
     is_prev_acknowledged: bool,
+}
+
+impl Span {
+    /// Must be called before `request` is sent to `peer`.
+    pub(super) fn new(request: &AppendRequest, peer: &PeerMetrics) -> Self {
+        let (prev, term) = (request.prev_log_id, request.vote.leader_id.term);
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        let is_prev_acknowledged = (peer.acknowledged.lock().zip(prev))
+            .is_some_and(|(known, prev)| known.0 == term && prev.index <= known.1);
+        Self { prev, last, term, is_prev_acknowledged }
+    }
+
+    /// Reports a peer that has lost an entry which it acknowledged. It still catches up, but writes
+    /// that were committed with its help may be on fewer members than a quorum until then.
+    pub(super) fn check_reversion(
+        self,
+        response: &AppendEntriesResponse<TypeConfig>,
+        id: NodeId,
+        peer: &PeerMetrics,
+    ) {
+        let mut acknowledged = peer.acknowledged.lock();
+        match (response, self.prev, self.last) {
+            (AppendEntriesResponse::Success, _, Some(last)) if last.leader_id.term == self.term => {
+                *acknowledged = (*acknowledged).max(Some((self.term, last.index)));
+            }
+            (AppendEntriesResponse::Conflict, Some(prev), _)
+                if self.is_prev_acknowledged && acknowledged.take().is_some() =>
+            {
+                tracing::warn!(
+                    member_id = format!("{id:x}"),
+                    index = prev.index,
+                    "a member has lost log entries that it acknowledged; if its data directory was \
+                     restored from a snapshot of its machine, replace the member"
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A request that awaits its response.
+struct InFlight {
+    span: Span,
     sent_at: Instant,
     bytes: usize,
 }
@@ -131,7 +175,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             // A commit-only request suppresses the response before it (see `is_ambiguous`), so do
             // not send one when that response is about to arrive.
             let sent =
-                self.in_flight.back().and_then(|last| last.last).map_or(0, |last| last.index);
+                self.in_flight.back().and_then(|last| last.span.last).map_or(0, |last| last.index);
             let (has_more, due) = (
                 self.last_log_index.load(Ordering::Relaxed) > sent,
                 first.sent_at + round_trip / 2,
@@ -177,31 +221,19 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
     /// request too, and a read could then trust a deposed leader. The later response supersedes
     /// this one.
     fn is_ambiguous(&self, matched: Option<&LogId>) -> bool {
-        self.in_flight.front().is_some_and(|next| next.last.as_ref() <= matched)
+        self.in_flight.front().is_some_and(|next| next.span.last.as_ref() <= matched)
     }
 
     async fn send(&mut self, request: AppendRequest) -> Result<(), RPCError<TypeConfig>> {
-        let (prev, sent_at) = (request.prev_log_id, Instant::now());
-        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        let (span, sent_at) = (Span::new(&request, &self.metrics), Instant::now());
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
             Payload::Normal(batch) => batch.bytes().len(),
             _ => 0,
         });
         let bytes = bytes.sum();
         let deadline = sent_at + self.timeout + transfer_time(self.bytes_in_flight() + bytes);
-        let (term, acknowledged) = (request.vote.leader_id.term, *self.metrics.acknowledged.lock());
-        let is_prev_acknowledged = acknowledged
-            .zip(prev)
-            .is_some_and(|(known, prev)| known.0 == term && prev.index <= known.1);
         self.pipeline.send(|id| wire::encode_append(id, &request), deadline).await?;
-        self.in_flight.push_back(InFlight {
-            prev,
-            last,
-            term,
-            is_prev_acknowledged,
-            sent_at,
-            bytes,
-        });
+        self.in_flight.push_back(InFlight { span, sent_at, bytes });
         Ok(())
     }
 
@@ -209,35 +241,14 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         self.in_flight.iter().map(|request| request.bytes).sum()
     }
 
-    /// Reports a peer that has lost an entry which it acknowledged. It still catches up, but writes
-    /// that were committed with its help may be on fewer members than a quorum until then.
-    fn check_reversion(&self, request: &InFlight, response: &AppendEntriesResponse<TypeConfig>) {
-        let InFlight { prev, last, term, is_prev_acknowledged, .. } = *request;
-        let mut acknowledged = self.metrics.acknowledged.lock();
-        match (response, prev, last) {
-            (AppendEntriesResponse::Success, _, Some(last)) if last.leader_id.term == term => {
-                *acknowledged = (*acknowledged).max(Some((term, last.index)));
-            }
-            (AppendEntriesResponse::Conflict, Some(prev), _)
-                if is_prev_acknowledged && acknowledged.take().is_some() =>
-            {
-                tracing::warn!(
-                    member_id = format!("{:x}", self.pipeline.target()),
-                    index = prev.index,
-                    "a member has lost log entries that it acknowledged; if its data directory was \
-                     restored from a snapshot of its machine, replace the member"
-                );
-            }
-            _ => {}
-        }
-    }
-
     /// Matches a response to the oldest in-flight request.
     fn handle_response(
         &mut self,
         response: Result<bytes::Bytes, LinkError>,
     ) -> (Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool) {
-        let Some(request @ InFlight { prev, last, .. }) = self.in_flight.pop_front() else {
+        let Some(InFlight { span: span @ Span { prev, last, .. }, .. }) =
+            self.in_flight.pop_front()
+        else {
             return (Err(self.pipeline.abort("unsolicited response").into()), false);
         };
         self.responded_at = Instant::now();
@@ -248,7 +259,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             Ok(response) => response,
             Err(error) => return (Err(error), false),
         };
-        self.check_reversion(&request, &response);
+        span.check_reversion(&response, self.pipeline.target(), &self.metrics);
         // After a partial success, the requests that follow no longer match the peer's log.
         let is_complete = !matches!(&response, AppendEntriesResponse::PartialSuccess(matched) if *matched != last);
         let result = response.into_stream_result(prev, last);

@@ -33,7 +33,7 @@ use crate::{
     },
     peer::{
         addresses::Addresses,
-        append_stream::{AppendResponses, AppendStream},
+        append_stream::{AppendResponses, AppendStream, Span},
         info::ClusterInfo,
         link::{Dialer, ExclusiveLink, SharedLink, malformed},
         transport::Lane,
@@ -260,10 +260,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
         self.pending_heartbeat = control
             .response_count()
             .map(|response_count| PendingHeartbeat { sent, response_count });
+        let peer = self.network.dialer.counters.peers.get(self.target);
+        let span = Span::new(&request, &peer);
         let encode = |id| wire::encode_append(id, &request);
         let reply = control.request(encode, sent + option.hard_ttl()).await?;
         self.pending_heartbeat = None;
-        codec::decode(&reply).map_err(|error| malformed(&error))
+        let response = codec::decode(&reply).map_err(|error| malformed(&error))?;
+        span.check_reversion(&response, self.target, &peer);
+        Ok(response)
     }
 
     fn stream_append<'s, S>(
