@@ -52,7 +52,7 @@ use crate::{
         route::{Route, Routes},
         shared_state::SharedState,
     },
-    types::{Batch, LogId, NodeId, Peer, Vote, voters},
+    types::{Batch, NodeId, Peer, Vote, voters},
 };
 
 /// Maximum number of inbound peer connections. Each member of a seven-member cluster needs about
@@ -252,7 +252,7 @@ impl PeerServer {
         match hello.lane {
             Lane::Append => self.serve_append(hello.from, reader, writer).await,
             Lane::Control | Lane::Forward => self.serve_requests(hello.from, reader, writer).await,
-            Lane::Snapshot => self.serve_snapshots(reader, writer).await,
+            Lane::Snapshot => self.serve_snapshots(hello.from, reader, writer).await,
             Lane::Info => self.serve_info(writer).await,
             Lane::FetchSnapshot => self.serve_fetch(hello.from, writer).await,
         }
@@ -367,8 +367,10 @@ impl PeerServer {
     async fn append(self: &Arc<Self>, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
         let request = wire::decode_append(frame.body)?;
         let last = request.entries.last().map(|entry| entry.log_id);
-        let log_ids = [request.prev_log_id, last, request.leader_commit];
-        if !self.check_history(request.vote, log_ids).await {
+        self.check_not_wiped(from, last.max(request.prev_log_id).max(request.leader_commit))
+            .await?;
+        let bounds = [request.prev_log_id, request.leader_commit];
+        if !self.check_history(request.vote, bounds, &request.entries).await {
             return Ok(None);
         }
         let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
@@ -451,7 +453,7 @@ impl PeerServer {
         let reply = match frame.kind {
             kind::VOTE | kind::PRE_VOTE => {
                 let request = wire::decode_vote(&body)?;
-                self.check_candidate(from, request.last_log_id).await?;
+                self.check_not_wiped(from, request.last_log_id).await?;
                 let response = match frame.kind {
                     kind::VOTE => self.raft.vote(request).await,
                     _ => self.raft.pre_vote(request).await,
@@ -479,35 +481,6 @@ impl PeerServer {
             other => return Err(unexpected(other)),
         };
         Ok(Some(reply))
-    }
-
-    /// Prevents a member that has lost its data from voting.
-    ///
-    /// With an empty log it would grant any vote, and could elect a leader that lacks acknowledged
-    /// writes. It therefore first checks whether the candidate's cluster has seen it run.
-    async fn check_candidate(&self, candidate: NodeId, last: Option<LogId>) -> io::Result<()> {
-        // Entry 0 is the initial membership.
-        if !self.is_new.load(Ordering::SeqCst) || last.is_none_or(|last| last.index == 0) {
-            return Ok(());
-        }
-        if self.raft.metrics().borrow_watched().last_log_index.is_some_and(|index| index > 0) {
-            // This member has already received entries from the cluster.
-            self.is_new.store(false, Ordering::SeqCst);
-            return Ok(());
-        }
-        let info = self.network.fetch_info(candidate).await?;
-        if info.members.get(&self.node_id).is_some_and(|member| !member.name.is_empty()) {
-            let message = format!(
-                "member {id:x} has already been bootstrapped but its data is missing: \
-                 restore the data directory, or remove the member with 'member remove \
-                 {id:x}' and add it again",
-                id = self.node_id
-            );
-            self.fatal.report_message(&message);
-            return Err(io::Error::other(message));
-        }
-        self.is_new.store(false, Ordering::SeqCst);
-        Ok(())
     }
 
     /// Proposes a forwarded batch if this member is the leader.

@@ -16,7 +16,12 @@
 //! so the members still converge. Nor is a reused term, if the leader cannot be dialed. A leader of
 //! the previous release cannot be asked, so only the first check applies to it.
 
-use std::{cmp::Ordering, sync::Arc, time::Duration};
+use std::{
+    cmp::Ordering,
+    io,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
@@ -33,7 +38,7 @@ use crate::{
         wire::{self, CallReply, kind},
     },
     request::route::Route,
-    types::{LogId, NodeId, Payload, Vote},
+    types::{Entry, LogId, NodeId, Payload, Vote},
 };
 
 /// The kind of the leader call that returns an [`EntryAt`]. Applications use lower numbers.
@@ -95,12 +100,46 @@ fn differs(committed: LogId, local: EntryAt, leader: EntryAt) -> bool {
 }
 
 impl PeerServer {
-    /// Returns whether a request may go to openraft. `log_ids` are from the log of the leader that
-    /// `vote` names. Stops the member if they show that its history has diverged.
+    /// Stops a member that has lost its data, before it votes or accepts entries. `last` is from the
+    /// log of `peer`.
+    ///
+    /// With an empty or partial log, it could elect a leader that lacks acknowledged writes. It
+    /// therefore first checks whether the cluster of `peer` has seen it run.
+    pub(super) async fn check_not_wiped(
+        &self,
+        peer: NodeId,
+        last: Option<LogId>,
+    ) -> io::Result<()> {
+        // Entry 0 is the initial membership.
+        if !self.is_new.load(SeqCst) || last.is_none_or(|last| last.index == 0) {
+            return Ok(());
+        }
+        if self.log.has_only_initial_entry() {
+            let info = self.network.fetch_info(peer).await?;
+            let has_run = info.members.get(&self.node_id).is_some_and(|it| !it.name.is_empty());
+            // It may have received entries and published its name meanwhile.
+            if has_run && self.log.has_only_initial_entry() {
+                let message = format!(
+                    "member {id:x} has already been bootstrapped but its data is missing: \
+                     restore the data directory, or remove the member with 'member remove \
+                     {id:x}' and add it again",
+                    id = self.node_id
+                );
+                self.fatal.report_message(&message);
+                return Err(io::Error::other(message));
+            }
+        }
+        self.is_new.store(false, SeqCst);
+        Ok(())
+    }
+
+    /// Returns whether a request may go to openraft. `log_ids` and `entries` are from the log of the
+    /// leader that `vote` names. Stops the member if they show that its history has diverged.
     pub(super) async fn check_history(
         self: &Arc<Self>,
         vote: Vote,
-        log_ids: [Option<LogId>; 3],
+        log_ids: [Option<LogId>; 2],
+        entries: &[Entry],
     ) -> bool {
         let (local_vote, committed) = self.vote_and_committed();
         // A deposed leader may lack entries, and openraft rejects its requests.
@@ -121,7 +160,8 @@ impl PeerServer {
         if order.is_none() && is_led() {
             return false;
         }
-        if log_ids.into_iter().flatten().any(|log_id| are_incompatible(log_id, committed)) {
+        let ids = || log_ids.into_iter().flatten().chain(entries.iter().map(|entry| entry.log_id));
+        if ids().any(|log_id| are_incompatible(log_id, committed)) {
             self.stop_diverged(vote, committed);
             return false;
         }

@@ -96,6 +96,7 @@ impl PeerServer {
     /// Receives snapshots from the leader, one at a time.
     pub(super) async fn serve_snapshots(
         self: &Arc<Self>,
+        from: NodeId,
         mut reader: Reader,
         mut writer: Writer,
     ) -> io::Result<()> {
@@ -105,7 +106,8 @@ impl PeerServer {
             }
             let begin: SnapshotBegin = decode(&frame.body)?;
             wire::check_bounds(Some(&begin.vote), [begin.meta.last_log_id])?;
-            if !self.check_history(begin.vote, [begin.meta.last_log_id, None, None]).await {
+            self.check_not_wiped(from, begin.meta.last_log_id).await?;
+            if !self.check_history(begin.vote, [begin.meta.last_log_id, None], &[]).await {
                 return Ok(());
             }
             let Ok(_permit) = self.incoming.try_acquire() else {
