@@ -24,6 +24,7 @@ for bug in "${bugs[@]}"; do
   grep --quiet "^bug $bug:" "$patch" || { echo "there is no bug '$bug' in $patch" >&2; exit 2; }
   PLANTED_BUG=$bug "$dir/simulation/tripod-simulator" 1 "$seeds_max" --stop >"$dir/$bug.log" || true
   if read -r _ seed _ finding < <(grep --max-count=1 '^seed [0-9]* violation:' "$dir/$bug.log"); then
+    "$dir/simulation/tripod-simulator" "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }
     printf '%-24s seed %4d  %.100s\n' "$bug" "$seed" "$finding"
   else
     printf '%-24s not found in %d seeds\n' "$bug" "$seeds_max"

@@ -15,7 +15,7 @@ const USAGE: &str = "usage: scripts/simulate.sh FIRST COUNT [--log] [--stop] [--
   --stop    stop at the first violation
   --stats   print the totals of operations and faults
   --jobs=N  run N seeds at once; by default, one per core";
-/// Selects one of the bugs in `planted.patch`. It has no effect on an unpatched tree.
+/// Selects bugs in `planted.patch`. It has no effect on an unpatched tree.
 const PLANTED_BUG: &str = "PLANTED_BUG";
 /// A batch of this many seeds fails unless every kind of fault has taken effect.
 const COVERAGE_SEEDS_MIN: u64 = 100;

@@ -91,6 +91,7 @@ pub(crate) fn start(random: &mut Random) {
             }
             if workload.has_leases {
                 spawn_local(use_leases(session()));
+                spawn_local(keep_lease(session()));
             }
             for _ in 0..usize::from(workload.has_locks) * 3 / centers {
                 spawn_local(use_lock(session()));
@@ -310,26 +311,36 @@ async fn watch_once(session: &mut Session, next: &mut (u64, i64)) -> Result<()> 
     Ok(())
 }
 
-/// Attaches a key to a short lease, renews it for a while and lets it expire.
+/// Renews short leases for a while, at any time before they expire, and then lets them expire.
 async fn use_leases(mut session: Session) {
     loop {
-        session.pause(2 * SECOND).await;
-        let ttl_s = session.random.between(2, 6);
-        let Ok(mut held) = session.grant(ttl_s).await else {
-            session.switch().await;
-            continue;
-        };
-        let key = format!("lease/{:x}", held.lease).into();
-        let put = pb::PutRequest { key, lease: held.lease, ..Default::default() };
-        let _ = session.client().kv().put(put).await;
-        for _ in 0..session.random.below(8) {
-            os::sleep(session.random.bits() % (ttl_s.unsigned_abs() * SECOND)).await;
-            if world::with(|world| world.is_quiet) || !session.renew(&mut held).await {
-                break;
-            }
-        }
-        world::with(|world| world.record.leases.push(held));
+        let renewals = session.random.below(8);
+        hold_lease(&mut session, renewals, 1).await;
     }
+}
+
+/// Keeps a lease for as long as it can, as the primary of a database does.
+async fn keep_lease(mut session: Session) {
+    loop {
+        hold_lease(&mut session, usize::MAX, 2).await;
+    }
+}
+
+/// Attaches a key to a new lease, and renews it at least `per_ttl` times within each TTL.
+async fn hold_lease(session: &mut Session, renewals: usize, per_ttl: u64) {
+    session.pause(2 * SECOND).await;
+    let ttl_s = session.random.between(2, 6 * per_ttl.cast_signed());
+    let Ok(mut held) = session.grant(ttl_s).await else { return session.switch().await };
+    let key = format!("lease/{:x}", held.lease).into();
+    let put = pb::PutRequest { key, lease: held.lease, ..Default::default() };
+    let _ = session.client().kv().put(put).await;
+    for _ in 0..renewals {
+        os::sleep(session.random.bits() % (ttl_s.unsigned_abs() * SECOND / per_ttl)).await;
+        if world::with(|world| world.is_quiet) || !session.renew(&mut held).await {
+            break;
+        }
+    }
+    world::with(|world| world.record.leases.push(held));
 }
 
 /// Competes for one lock, and holds it for as long as its lease is certain to last.

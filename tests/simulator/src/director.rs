@@ -2,8 +2,9 @@
 //!
 //! 1. The cluster and its clients start.
 //! 2. Faults of any kind overlap, on any number of members.
-//! 3. Faults remain on a minority, and the others must serve. If the primary site is then lost too,
-//!    a majority of the remote members must take over.
+//! 3. Faults remain on a minority, and the others must serve. This may repeat with other faults.
+//!    Meanwhile, a new leader may be added; or the primary site is lost too, and a majority of the
+//!    remote members must take over.
 //! 4. All faults end, and the operator follows `status` until it is healthy.
 //! 5. All machines lose power, and the members must come back with the same data.
 
@@ -18,27 +19,32 @@ use crate::{
     health, member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
     safety,
-    scenario::{Scenario, each},
+    scenario::{REMOTE_CENTER, Scenario, each},
     world::{self, note, scenario, violation},
 };
 
-/// The faults that can remain on a minority without an operator's doing.
-const LASTING: [Kind; 14] = [
-    Kind::Partition,
-    Kind::OneWay,
-    Kind::Partial,
-    Kind::Delay,
-    Kind::Loss,
-    Kind::Resets,
-    Kind::Narrow,
-    Kind::Kill,
-    Kind::Pause,
-    Kind::PowerCut,
-    Kind::SlowDisk,
-    Kind::HungDisk,
-    Kind::FullDisk,
-    Kind::DiskErrors,
+/// The faults that can remain on a minority without an operator's doing, with their weights. Most of
+/// them look like a dead member, so the others are chosen more often.
+const LASTING: [(Kind, usize); 14] = [
+    (Kind::Partition, 2),
+    (Kind::OneWay, 2),
+    (Kind::Partial, 2),
+    (Kind::Delay, 1),
+    (Kind::Loss, 1),
+    (Kind::Resets, 1),
+    (Kind::Narrow, 5),
+    (Kind::Kill, 1),
+    (Kind::Pause, 1),
+    (Kind::PowerCut, 1),
+    (Kind::SlowDisk, 5),
+    (Kind::HungDisk, 1),
+    (Kind::FullDisk, 2),
+    (Kind::DiskErrors, 1),
 ];
+/// Faults that take members away for a while.
+const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
+/// The duration of a fault that lasts until [`Faults::end`].
+const UNTIL_END: Time = 1_000 * SECOND;
 /// No phase waits this long, so the simulator itself is stuck.
 const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 
@@ -73,13 +79,13 @@ async fn direct(mut random: Random) {
     let mut faults = Faults::default();
     inject_freely(&mut faults, &mut random).await;
     faults.end().await;
-    if lasting.chance(60) {
+    for remaining in (0..lasting.weighted(&[20, 60, 20])).rev() {
         // A site that has just started needs the remote members, which may be the faulty ones.
         if world::with(|world| world.needs_operator) || scenario().centers > 1 || lasting.chance(50)
         {
             operator::repair(&mut operator).await;
         }
-        inject_on_minority(&mut faults, &mut lasting).await;
+        inject_on_minority(&mut faults, remaining == 0, &mut lasting).await;
         faults.end().await;
     }
     world::with(|world| world.is_quiet = true);
@@ -106,13 +112,31 @@ struct Faults {
 impl Faults {
     /// Injects a fault that lasts for `time`, or until [`Faults::end`].
     fn start(&mut self, kind: Kind, targets: Machines, time: Time, random: Random) {
-        self.count += 1;
-        let (fault, mut ended) =
-            (Fault { id: self.count, kind, targets, random }, self.ended.subscribe());
-        let end = async move {
-            let _ = tokio::time::timeout(Duration::from_nanos(time), ended.changed()).await;
+        self.start_then(kind, targets, time, None, random);
+    }
+
+    /// Like [`Faults::start`]. The moment that the fault ends, `then` hits all the other members.
+    fn start_then(
+        &mut self,
+        kind: Kind,
+        targets: Machines,
+        time: Time,
+        then: Option<(Kind, Time)>,
+        mut random: Random,
+    ) {
+        let (id, ended) = (self.count + 1, self.ended.subscribe());
+        self.count += 1 + usize::from(then.is_some());
+        let end = move |time| {
+            let mut ended = ended.clone();
+            async move { drop(tokio::time::timeout(Duration::from_nanos(time), ended.changed()).await) }
         };
-        self.tasks.spawn_local(fault.run(end));
+        self.tasks.spawn_local(async move {
+            let hit = Fault { id, kind, targets, random: random.fork() }.run(end(time)).await;
+            let targets = member::wanted() & !hit;
+            if let Some((kind, time)) = then.filter(|_| targets != 0) {
+                Fault { id: id + 1, kind, targets, random }.run(end(time)).await;
+            }
+        });
         world::count("faults injected");
     }
 
@@ -127,23 +151,37 @@ async fn inject_freely(faults: &mut Faults, random: &mut Random) {
     let kinds = &scenario().faults;
     let end = os::now() + log_uniform(random, 10 * SECOND, 50 * SECOND);
     let interval = *random.pick(&[1, 3, 6]) * SECOND;
+    // These do nothing unless all members serve, which is rare later on.
+    let mut openings = kinds.clone();
+    openings.retain(|kind| kind.is_damage() || matches!(kind, Kind::Membership | Kind::SiteLoss));
+    openings.extend(kinds.iter().filter(|kind| **kind == Kind::BitFlip));
+    let mut opening = (!openings.is_empty() && random.chance(70)).then(|| *random.pick(&openings));
     let mut site_losses = 0;
     while os::now() < end && !kinds.is_empty() {
         os::sleep(random.bits() % interval).await;
-        let (kind, mut random) = (*random.pick(kinds), random.fork());
+        let kind = opening.take().unwrap_or_else(|| *random.pick(kinds));
+        let mut random = random.fork();
         let mut time = log_uniform(&mut random, 100 * MILLISECOND, 16 * SECOND);
         if kind == Kind::SiteLoss {
             site_losses += 1;
             time += 4 * SECOND;
         }
+        // Members that have just recovered must then do without the others.
+        let then = (*random.pick(&OUTAGES), 2 * SECOND + random.bits() % (6 * SECOND));
+        let percent = if kind == Kind::Rollback { 70 } else { 15 };
+        let then = Some(then).filter(|_| kind != Kind::SiteLoss && random.chance(percent));
         if kind != Kind::SiteLoss || site_losses <= 2 {
-            faults.start(kind, faults::any_targets(&mut random), time, random);
+            faults.start_then(kind, faults::any_targets(&mut random), time, then, random);
         }
     }
     os::sleep(2 * SECOND).await;
 }
 
-async fn inject_on_minority(faults: &mut Faults, random: &mut Random) {
+fn any_lasting(random: &mut Random) -> Kind {
+    LASTING[random.weighted(&LASTING.map(|(_, weight)| weight))].0
+}
+
+async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Random) {
     let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
     let voters = |machines: Machines| each(machines & member::wanted()).filter(is_voter).count();
     let is_minority = |machines| 2 * voters(machines) < voters(Machines::MAX);
@@ -151,33 +189,50 @@ async fn inject_on_minority(faults: &mut Faults, random: &mut Random) {
     let Some(faulty) = choices.find(|targets| *targets != 0 && is_minority(*targets)) else {
         return;
     };
-    let kinds: Vec<Kind> = (0..=random.below(2)).map(|_| *random.pick(&LASTING)).collect();
+    let kinds: Vec<Kind> = (0..=random.weighted(&[70, 30])).map(|_| any_lasting(random)).collect();
     for kind in &kinds {
-        faults.start(*kind, faulty, 1_000 * SECOND, random.fork());
+        faults.start(*kind, faulty, UNTIL_END, random.fork());
     }
     os::sleep(MILLISECOND).await;
-    health::check_degraded(faulty, &kinds).await;
+    health::check_degraded(faulty, &kinds, random).await;
+    if !is_last {
+        return;
+    }
+    if !scenario().is_managed && !world::with(|world| world.has_damage) && random.chance(80) {
+        faults.start(*random.pick(&OUTAGES), faulty, UNTIL_END, random.fork());
+        os::sleep(3 * SECOND).await;
+        let _ = operator::add_leader(member::wanted() & !faulty).await;
+    }
     let remote = scenario().remote_site() & scenario().all_members();
     let can_promote = 2 * (faulty & remote).count_ones() < remote.count_ones();
     // `promote` keeps waiting for a member whose link works now and then.
     let is_flaky = faulty & remote != 0 && kinds.contains(&Kind::Resets);
-    if can_promote && !is_flaky && !world::with(|world| world.has_damage) && random.chance(50) {
+    if can_promote && !is_flaky && !world::with(|world| world.has_damage) && random.chance(70) {
         world::with(|world| world.needs_operator = true);
-        faults.start(
-            Kind::PowerCut,
-            scenario().all_members() & !remote,
-            1_000 * SECOND,
-            random.fork(),
-        );
+        let (kind, primary) = match random.chance(50) {
+            true => (Kind::Partition, scenario().in_centers(|center| center != REMOTE_CENTER)),
+            false => (Kind::PowerCut, scenario().all_members() & !remote),
+        };
+        faults.start(kind, primary, UNTIL_END, random.fork());
+        if random.chance(40) {
+            faults.start(Kind::PowerCut, remote, SECOND, random.fork());
+            os::sleep(2 * SECOND).await;
+        }
         // A member that fails only now may have the best log.
-        if faulty & remote == 0 && remote.count_ones() >= 3 && random.chance(60) {
-            let kinds = [Kind::Partition, Kind::FullDisk, *random.pick(&LASTING)];
+        if faulty & remote == 0 && remote.count_ones() >= 3 && random.chance(70) {
+            let kinds = [Kind::Partition, Kind::FullDisk, Kind::FullDisk, any_lasting(random)];
             let (kind, member) =
                 (*random.pick(&kinds), *random.pick(&each(remote).collect::<Vec<_>>()));
             if kind != Kind::Resets {
-                faults.start(kind, 1 << member, 1_000 * SECOND, random.fork());
+                faults.start(kind, 1 << member, UNTIL_END, random.fork());
             }
         }
+        operator::run_killed(operator::Command::Promote, random.below(2), random).await;
         operator::promote_or_fail().await;
+        // The old site carries on, and its leases run out.
+        for _ in 0..if kind == Kind::Partition { 3 } else { 0 } {
+            os::sleep(random.bits() % (6 * SECOND)).await;
+            let _ = operator::maintain(Kind::Compact, random).await;
+        }
     }
 }

@@ -14,6 +14,9 @@ use crate::{
     world::{self, note, scenario},
 };
 
+/// The bytes per second of narrow links, in ascending order.
+pub(crate) const NARROW_RATES: [u64; 3] = [250_000, 250_000, 1_250_000];
+
 macro_rules! kinds {
     ($($kind:ident = $effect:literal,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +71,16 @@ pub(crate) fn effects() -> impl Iterator<Item = &'static str> {
         "failback",
         "snapshots installed",
         "permissions checked",
+        "leaders added during a fault",
     ];
     Kind::ALL.iter().map(|kind| kind.effect()).chain(others)
+}
+
+impl Kind {
+    /// Returns whether it destroys synced data.
+    pub(crate) fn is_damage(self) -> bool {
+        matches!(self, Self::BitFlip | Self::Wipe | Self::Rollback | Self::ForeignDisk)
+    }
 }
 
 /// One fault.
@@ -104,8 +115,8 @@ pub(crate) fn any_targets(random: &mut Random) -> Machines {
 }
 
 impl Fault {
-    /// Injects the fault, and removes it once `end` has resolved.
-    pub(crate) async fn run(mut self, end: impl Future<Output = ()>) {
+    /// Injects the fault, and removes it once `end` has resolved. Returns the machines that it hit.
+    pub(crate) async fn run(mut self, end: impl Future<Output = ()>) -> Machines {
         let random = &mut self.random;
         match self.kind {
             Kind::Partition | Kind::OneWay | Kind::Partial => {
@@ -124,11 +135,11 @@ impl Fault {
                 self.link(LinkFaultKind::Resets(percent), end).await;
             }
             Kind::Narrow => {
-                let rate = *random.pick(&[250_000, 1_250_000, 5_000_000]);
+                let rate = *random.pick(&NARROW_RATES);
                 self.link(LinkFaultKind::Narrow(rate), end).await;
             }
             Kind::SlowDisk => {
-                let delay = *random.pick(&[30, 150, 800, 800]) * MILLISECOND;
+                let delay = *random.pick(&[30, 150, 800, 800, 800]) * MILLISECOND;
                 self.disk(DiskFault::Slow(delay), end).await;
             }
             Kind::HungDisk => self.disk(DiskFault::Hung, end).await,
@@ -163,6 +174,7 @@ impl Fault {
             }
             Kind::SiteLoss => self.lose_site(end).await,
         }
+        self.targets
     }
 
     fn members(&self) -> impl Iterator<Item = MachineId> + use<> {
@@ -281,6 +293,9 @@ impl Fault {
         self.targets &= member::wanted();
         if self.kind != Kind::Rollback || self.targets == 0 {
             self.targets = 1 << any_member(&mut self.random);
+        } else if self.random.chance(60) {
+            // One member keeps the history that the others lose.
+            self.targets = member::wanted() & !(1 << any_member(&mut self.random));
         }
         let others: Vec<_> = each(member::wanted() & !self.targets).collect();
         let mut copies = Vec::new();
@@ -294,13 +309,17 @@ impl Fault {
         end.await;
         world::with(|it| it.has_amnesia = matches!(self.kind, Kind::Rollback | Kind::ForeignDisk));
         for (id, source, copy) in copies {
-            member::kill(id);
+            let was_serving = member::kill(id) && member::with(id, |it| it.serving.is_some());
             let detail = os::with(|kernel| {
                 let disk = &mut kernel.machines[id].disk;
                 match self.kind {
+                    // After a power cut, a corrupt last record cannot be told from a torn one.
+                    Kind::BitFlip if !was_serving => None,
                     Kind::BitFlip => {
+                        disk.write_back();
                         let dirs = ["/data/member/wal", "/data/member/store"];
-                        let dirs = *self.random.pick(&[&dirs[..1], &dirs[1..], &dirs[..]]);
+                        let dirs = [&dirs[..1], &dirs[1..], &dirs[..]]
+                            [self.random.weighted(&[60, 25, 15])];
                         let flip = |dir: &&str| {
                             let (name, at) = disk.flip_bit(dir, &mut self.random)?;
                             Some(format!("in {dir}/{name} at {at} "))
@@ -343,11 +362,15 @@ impl Fault {
         let outage =
             Self { id: self.id, kind: Kind::PowerCut, targets: remote, random: random.fork() };
         let promote = async {
-            if random.chance(30) {
+            if random.chance(45) {
                 Box::pin(outage.run(os::sleep(SECOND))).await;
             }
             os::sleep(log_uniform(&mut random, 500 * MILLISECOND, 6 * SECOND)).await;
-            operator::run_killed(operator::Command::Promote, &mut random).await;
+            operator::run_killed(operator::Command::Promote, 1 + random.below(3), &mut random)
+                .await;
+            if random.chance(50) {
+                let _ = operator::maintain(Kind::Compact, &mut random).await;
+            }
             end.await;
         };
         match self.kind {
@@ -356,7 +379,8 @@ impl Fault {
         }
         if random.chance(60) {
             os::sleep(log_uniform(&mut random, 500 * MILLISECOND, 6 * SECOND)).await;
-            operator::run_killed(operator::Command::Failback, &mut random).await;
+            operator::run_killed(operator::Command::Failback, 1 + random.below(3), &mut random)
+                .await;
         }
     }
 }

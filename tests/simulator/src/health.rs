@@ -8,10 +8,11 @@ use tripod::{
     deployment::{Health, MemberState},
     etcd::proto::etcdserverpb as pb,
 };
+use tripod_test_support::random::Random;
 
 use crate::{
     clients,
-    faults::Kind,
+    faults::{Kind, NARROW_RATES},
     member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time},
     scenario::each,
@@ -28,6 +29,8 @@ const WRITE_TIME_MAX: Duration = Duration::from_millis(700);
 const DETECTION_TIME: Time = 15 * SECOND;
 /// How long members get to converge once the clients have stopped.
 const CONVERGENCE_TIME_MAX: Time = 40 * SECOND;
+/// What is written at once while a member is slow.
+const BURST_BYTES: usize = 3_000_000;
 /// Bytes per second that a member may receive from its peers without any writes.
 const IDLE_BYTES_PER_S: u64 = 60_000;
 /// How often a member may receive the data: forwarded, appended, in a snapshot, and once more.
@@ -35,8 +38,13 @@ const COPIES_MAX: u64 = 4;
 /// Connection attempts per second and member, including those of clients.
 const CONNECTS_PER_S_MAX: u64 = 40;
 
+/// Returns whether a link is poor. A leader behind it keeps its role for as long as it works at all.
+fn is_poor(faults: &[Kind]) -> bool {
+    faults.iter().any(|it| matches!(it, Kind::Delay | Kind::Loss | Kind::Resets | Kind::Narrow))
+}
+
 /// Checks a cluster in which `faults` remain on the members `faulty`, and a quorum is healthy.
-pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind]) {
+pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &mut Random) {
     let (started, before) = (os::now(), traffic());
     let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
     // As in etcd, a member that is cut off from the leader alone cannot serve.
@@ -45,12 +53,8 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind]) {
         partial.fold(0, |machines, fault| machines | fault.to)
     });
     let healthy: Vec<_> = each(member::wanted() & !faulty & !cut_off).filter(is_voter).collect();
-    // A leader on a poor link keeps its role for as long as the link works at all.
-    let is_poor = faults
-        .iter()
-        .any(|it| matches!(it, Kind::Delay | Kind::Loss | Kind::Resets | Kind::Narrow));
     let (stable_time, limit) =
-        if is_poor { (0, 10 * WRITE_TIME_MAX) } else { (STABLE_TIME, WRITE_TIME_MAX) };
+        if is_poor(faults) { (0, 10 * WRITE_TIME_MAX) } else { (STABLE_TIME, WRITE_TIME_MAX) };
     let clients: Vec<_> = healthy.iter().map(|id| clients::connect(*id, limit)).collect();
     let (mut stable_since, mut revision) = (started, 0);
     for (id, client) in healthy.iter().zip(&clients).cycle() {
@@ -69,6 +73,16 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind]) {
         os::sleep(250 * MILLISECOND).await;
     }
     note("the healthy quorum accepts writes");
+    let is_slow = faults.iter().all(|kind| matches!(kind, Kind::Narrow | Kind::SlowDisk));
+    if is_slow {
+        let value = vec![1; *random.pick(&[100_000, 1_000_000])];
+        let put = |number| {
+            let client = &clients[number % clients.len()];
+            clients::put_at_quorum(client, format!("bulk/{}", number % 8), value.clone())
+        };
+        futures::future::join_all((0..BURST_BYTES / value.len()).map(put)).await;
+    }
+    let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
     os::sleep(DETECTION_TIME).await;
     if scenario().is_managed {
         check_status(faulty, faults, revision).await;
@@ -76,6 +90,17 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind]) {
     // Repeated resets and timeouts make it necessary to send data again.
     if !faults.iter().any(|kind| matches!(kind, Kind::Resets | Kind::DiskErrors | Kind::FullDisk)) {
         check_waste(&before, os::now() - started);
+    }
+    // A slow member may take as long as the data needs on the narrowest link.
+    while let behind @ 1.. =
+        member::select(|it| is_slow && it.is_wanted && Some(it.revision) < newest)
+    {
+        check_waste(&before, os::now() - started);
+        let bytes = world::with(|world| world.record.bytes_written) * scenario().members as u64;
+        if (os::now() - started) / SECOND > 60 + COPIES_MAX * bytes / NARROW_RATES[0] {
+            violation("liveness", format_args!("{} do not catch up", scenario().names(behind)));
+        }
+        os::sleep(SECOND).await;
     }
 }
 
@@ -92,9 +117,7 @@ async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) {
             format_args!("it is healthy, but {names} have lacked a write for 15 s"),
         );
     }
-    if matches!(status.health, Health::Unavailable | Health::SplitBrain)
-        && !faults.iter().any(|it| matches!(it, Kind::Resets | Kind::Delay | Kind::Loss))
-    {
+    if matches!(status.health, Health::Unavailable | Health::SplitBrain) && !is_poor(faults) {
         violation(
             "status",
             format_args!("it is {:?}, but writes succeed: {summary}", status.health),

@@ -49,6 +49,8 @@ pub(crate) struct Member {
     pub(crate) is_leader: bool,
     /// When its process last ended with an error, or 0.
     pub(crate) failed_at: Time,
+    /// The epoch for which it has acknowledged a fence during the current promotion, or 0.
+    pub(crate) promised_epoch: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use tokio::sync::watch;
 use tripod::{
     Tls,
-    centers::planning::deploy::{CA_FILE, PEER_PORT},
-    deployment::{Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Values},
+    centers::planning::deploy::{self, CA_FILE, PEER_PORT},
+    deployment::{
+        Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _, Progress,
+        Values,
+    },
     etcd::proto::etcdserverpb as pb,
 };
 use tripod_test_support::{client::Client, random::Random};
@@ -15,10 +19,10 @@ use crate::{
     clients,
     faults::{self, Kind},
     member,
-    os::{self, MILLISECOND, MachineId, SECOND, Time, log_uniform},
+    os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
     safety,
     scenario::{REMOTE_CENTER, certificate_files, each},
-    world::{self, note, scenario, violation},
+    world::{self, World, note, scenario, violation},
 };
 
 /// How long a cluster gets to recover by itself, before the operator acts on its advice.
@@ -46,23 +50,30 @@ impl Command {
     }
 }
 
-fn coordinator() -> Coordinator {
-    let members = if scenario().manifest.tls {
-        let (cert, key) = certificate_files("operator");
-        HttpMembers::with_tls(Tls::from_files(cert, key).trust_file(CA_FILE))
-            .expect("it is installed")
-    } else {
-        HttpMembers::plaintext()
-    };
-    Coordinator::new(&scenario().manifest, members)
+fn members() -> HttpMembers {
+    if !scenario().manifest.tls {
+        return HttpMembers::plaintext();
+    }
+    let (cert, key) = certificate_files("operator");
+    HttpMembers::with_tls(Tls::from_files(cert, key).trust_file(CA_FILE)).expect("it is installed")
 }
 
 pub(crate) async fn status() -> Assessment {
-    coordinator().status().await
+    Coordinator::new(&scenario().manifest, members()).status().await
 }
 
-async fn execute(command: Command) -> Result<()> {
-    let coordinator = coordinator();
+/// Counts the steps that it has completed in `steps`.
+async fn execute(command: Command, steps: watch::Sender<usize>) -> Result<()> {
+    let coordinator = Coordinator::new(&scenario().manifest, members()).on_progress(move |step| {
+        tracing::info!("{step}");
+        if let Progress::Fenced { members, epoch } = step {
+            let is_fenced = |id: &MachineId| members.contains(&scenario().hosts[*id].name);
+            for id in each(scenario().all_members()).filter(is_fenced) {
+                member::with(id, |member| member.promised_epoch = *epoch);
+            }
+        }
+        steps.send_modify(|steps| *steps += usize::from(!matches!(step, Progress::Waiting { .. })));
+    });
     if command == Command::StartWithoutRemote {
         coordinator.start_without_remote().await?;
         return Ok(());
@@ -72,66 +83,136 @@ async fn execute(command: Command) -> Result<()> {
         os::with(|kernel| kernel.record_effect(Kind::SiteLoss.effect()));
         return Ok(());
     }
+    // It may abandon an undecided promotion.
+    each(scenario().all_members()).for_each(|id| member::with(id, |it| it.promised_epoch = 0));
     let plan = coordinator.plan_failback(&[]).await?;
     let keep = |write: LostWrite| {
-        world::with(|world| world.record.reported_lost.insert((write.key, write.revision.get())));
+        world::with(|world| {
+            world.record.reported_lost.insert((write.key, write.revision.get()), write.is_uncertain)
+        });
         Ok(())
     };
     for reason in plan.lost_writes(Values::Omit, keep).await?.incomplete {
         note(format_args!("the divergence report is incomplete: {reason}"));
         world::count("incomplete divergence reports");
-        world::with(|world| world.record.is_report_incomplete = true);
+        world::with(|World { record, .. }| {
+            let is_compacted = reason.contains("compacted");
+            record.is_report_incomplete |= if is_compacted {
+                record.may_lack_history
+            } else {
+                !reason.contains("users or roles")
+            };
+        });
     }
     plan.run().await?;
     world::count("failback");
     Ok(())
 }
 
-/// Runs `command` in a process of its own, and kills it after `limit`. Returns whether it succeeded.
-pub(crate) async fn run(command: Command, machine: MachineId, limit: Time) -> bool {
+/// Runs `command` in a process of its own, and kills it after `limit` or after `steps_max` steps.
+/// Returns whether it succeeded.
+async fn run(command: Command, machine: MachineId, limit: Time, steps_max: usize) -> bool {
     note(format_args!("{command:?} starts on {}", scenario().hosts[machine].name));
     let (done, succeeded) = tokio::sync::oneshot::channel();
+    let (step, mut steps) = watch::channel(0);
     let process = os::spawn(machine, async move || {
-        let result = execute(command).await;
+        let result = execute(command, step).await;
         note(format_args!("{command:?}: {:?}", result.as_ref().map_err(ToString::to_string)));
         let _ = done.send(result.is_ok());
     });
-    let Ok(result) = tokio::time::timeout(Duration::from_nanos(limit), succeeded).await else {
-        os::with(|kernel| kernel.kill(process));
-        note(format_args!("{command:?} is killed"));
-        world::count("killed command");
-        return false;
-    };
-    result.unwrap_or(false)
+    tokio::select! {
+        biased;
+        result = succeeded => return result.unwrap_or(false),
+        Ok(_) = steps.wait_for(|steps| *steps >= steps_max) => {}
+        () = os::sleep(limit) => {}
+    }
+    os::with(|kernel| kernel.kill(process));
+    note(format_args!("{command:?} is killed"));
+    world::count("killed command");
+    false
 }
 
-/// Runs `command` up to three times, and kills it at any step.
-pub(crate) async fn run_killed(command: Command, random: &mut Random) {
-    for _ in 0..3 {
+/// Runs `command` up to `attempts` times, and kills it at any step. The remote site may restart
+/// after each.
+pub(crate) async fn run_killed(command: Command, attempts: usize, random: &mut Random) {
+    for _ in 0..attempts {
         // From the remote site, a partitioned primary site looks lost.
         let is_remote = command == Command::Promote && random.chance(70);
         let machine =
             if is_remote { scenario().members + REMOTE_CENTER } else { scenario().operator() };
-        let limit = if random.chance(50) {
-            log_uniform(random, SECOND / 2, 8 * SECOND)
-        } else {
-            COMMAND_TIME_MAX
+        let (limit, steps_max) = match random.weighted(&[45, 15, 40]) {
+            0 => (COMMAND_TIME_MAX, usize::MAX),
+            1 => (log_uniform(random, SECOND / 2, 8 * SECOND), usize::MAX),
+            _ if command == Command::Promote => (COMMAND_TIME_MAX, 1 + random.below(4)),
+            _ => (COMMAND_TIME_MAX, 1 + random.below(12)),
         };
-        if run(command, machine, limit).await && random.chance(80) {
-            return;
+        if run(command, machine, limit, steps_max).await {
+            if random.chance(80) {
+                return;
+            }
+        } else if random.chance(50) {
+            note("the remote site restarts");
+            let running = each(scenario().remote_site() & scenario().all_members());
+            let running = running.filter(|id| member::process(*id).is_some());
+            for id in running.collect::<Vec<_>>() {
+                os::with(|kernel| {
+                    kernel.cut_power(1 << id);
+                    kernel.machines[id].is_on = true;
+                });
+            }
+            os::sleep(SECOND).await;
+            check_promises().await;
         }
     }
 }
 
-/// Promotes the remote site, a majority of which is healthy. The primary site must be down.
+/// Checks that no member has forgotten a fence.
+async fn check_promises() {
+    for (id, member) in deploy::center_members(&scenario().manifest).iter().enumerate() {
+        let promised = || member::with(id, |member| member.promised_epoch);
+        let epoch = promised();
+        if epoch > 0
+            && let Ok(report) = members().report(member, Duration::from_millis(500)).await
+            && report.fenced_epoch < epoch.min(promised())
+            && !world::with(|world| world.has_damage)
+        {
+            violation(
+                "fencing",
+                format_args!("{} forgot its promise of epoch {epoch}", member.name),
+            );
+        }
+    }
+}
+
+/// Promotes the remote site, a majority of which is healthy. The primary site must be down or cut
+/// off.
 pub(crate) async fn promote_or_fail() {
+    let machine = scenario().members + REMOTE_CENTER;
     for _ in 0..3 {
         os::sleep(2 * SECOND).await;
-        if run(Command::Promote, scenario().operator(), REPAIR_TIME_MAX).await {
+        if run(Command::Promote, machine, REPAIR_TIME_MAX, usize::MAX).await {
             return world::count("promotions with a faulty member");
         }
     }
     violation("liveness", "promote fails, although a majority of the remote site is healthy");
+}
+
+/// Adds a spare machine through a member that is `healthy`, and makes it the leader.
+pub(crate) async fn add_leader(healthy: Machines) -> Result<()> {
+    let spare = each(scenario().all_members() & !member::wanted()).next().context("no spare")?;
+    let client = |id: Option<MachineId>| {
+        id.map(|id| clients::connect(id, Duration::from_secs(5))).context("no such member")
+    };
+    world::with(|world| world.needs_operator = true);
+    member::with(spare, |member| member.is_wanted = true);
+    change_membership(&client(each(healthy).next())?).await?;
+    os::sleep(3 * SECOND).await;
+    let target_id = member::with(spare, |member| member.serving).context("not serving")?.member_id;
+    let leader = client(each(healthy & member::select(|member| member.is_leader)).next())?;
+    note(format_args!("moving the leader to {}", scenario().hosts[spare].name));
+    leader.maintenance().move_leader(pb::MoveLeaderRequest { target_id }).await?;
+    world::count("leaders added during a fault");
+    Ok(())
 }
 
 /// Makes one request of an administrator.
@@ -349,7 +430,7 @@ pub(crate) async fn repair(random: &mut Random) {
                     format_args!("the cluster asks for an operator: {last} {advice}"),
                 );
             }
-            run(command, scenario().operator(), REPAIR_TIME_MAX / 2).await;
+            run(command, scenario().operator(), REPAIR_TIME_MAX / 2, usize::MAX).await;
         }
         acted = os::now();
     }

@@ -3,7 +3,7 @@
 //! A promotion starts a cluster with a new ID, whose history shares a prefix with the old one's.
 //! Each such history must be linearizable by itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tripod_storage::apply::REVISION_JUMP;
 use tripod_test_support::{
@@ -28,9 +28,11 @@ pub(crate) struct Record {
     /// The highest revision that was asked to be compacted.
     pub(crate) compacted: i64,
     pub(crate) bytes_written: u64,
-    /// The keys and revisions in divergence reports.
-    pub(crate) reported_lost: BTreeSet<(String, i64)>,
-    /// Whether a divergence report said that it is incomplete.
+    /// The keys and revisions in divergence reports, and whether the new epoch may have them.
+    pub(crate) reported_lost: BTreeMap<(String, i64), bool>,
+    /// Whether the primary site installed a snapshot after a compaction, which lacks that history.
+    pub(crate) may_lack_history: bool,
+    /// Whether a divergence report said that it is incomplete, and had reason to.
     pub(crate) is_report_incomplete: bool,
     /// In the order in which they were first seen.
     clusters: Vec<Cluster>,
@@ -186,7 +188,8 @@ pub(crate) fn check(cluster_id: u64) {
         let parent = record.clusters.iter().find(|cluster| cluster.forks == earlier);
         let inherited = parent.iter().flat_map(|parent| parent.revisions.range(..=fork));
         // The parent may have replaced entries that were uncommitted when they were taken over.
-        let is_lost = |it: &Change| record.reported_lost.contains(&(it.key.clone(), it.revision));
+        let is_lost =
+            |it: &Change| record.reported_lost.contains_key(&(it.key.clone(), it.revision));
         let inherited = inherited.take_while(|(_, (changes, _))| !changes.iter().any(is_lost));
         let inherited: Vec<_> = inherited.map(|(revision, it)| (*revision, it.clone())).collect();
         record.clusters[index].revisions.extend(inherited);
@@ -275,6 +278,11 @@ fn check_leases(record: &Record, cluster: &Cluster) {
         if let Some((_, at)) = deleted.filter(|(_, at)| *at < held.until) {
             violation("lease", format_args!("{held:?} expired early, at {at}"));
         }
+        // Its key has the form of a lock's, whose holder may have moved to the promoted site.
+        let mut later = record.clusters.iter().skip_while(|it| it.id != cluster.id).skip(1);
+        if held.is_confirmed && deleted.is_some() && later.any(|it| it.since < held.until) {
+            violation("lock", format_args!("{held:?} expired after a promotion"));
+        }
         world::count("leases checked");
     }
 }
@@ -297,6 +305,18 @@ fn check_locks(record: &Record) {
 
 /// A write that the remaining cluster lacks must not be a `site` write, and must be reported.
 fn check_lost_writes(record: &Record, last: &Cluster) {
+    for old in record.clusters.iter().filter(|it| last.forks.starts_with(&it.forks)) {
+        let Some(fork) = last.forks.get(old.forks.len()) else { continue };
+        let is_missing = |change: &&Change| {
+            change.revision > *fork
+                && !record.reported_lost.contains_key(&(change.key.clone(), change.revision))
+        };
+        if let Some(change) =
+            old.changes().find(is_missing).filter(|_| !record.is_report_incomplete)
+        {
+            violation("divergence report", format_args!("it lacks {change:?}"));
+        }
+    }
     for Request { operation, served_by } in &record.requests {
         let (Some(serving), Outcome::Completed { revision, observed }) =
             (served_by, &operation.outcome)
@@ -315,10 +335,16 @@ fn check_lost_writes(record: &Record, last: &Cluster) {
         if last.revisions.get(revision).is_some_and(|(changes, _)| changes.iter().any(is_it)) {
             continue;
         }
+        let reported = record.reported_lost.get(&(key.to_owned(), *revision));
+        if reported == Some(&true) {
+            // The promotion took over its revision, but compacted it before a member showed it.
+            world::count("uncertain writes reported");
+            continue;
+        }
         if scenario().confirms_writes() && !serving.is_promoted {
             violation("site durability", format_args!("a promotion lost {operation:?}"));
         }
-        if record.reported_lost.contains(&(key.to_owned(), *revision)) {
+        if reported.is_some() {
             world::count("lost quorum writes reported");
         } else if !record.is_report_incomplete {
             violation("divergence report", format_args!("it lacks {operation:?}"));

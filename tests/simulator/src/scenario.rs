@@ -18,12 +18,13 @@ use crate::{
 };
 
 /// The voters and learners of each center. The third one is in the remote site.
-const LAYOUTS: [&[(usize, usize)]; 8] = [
+const LAYOUTS: [&[(usize, usize)]; 9] = [
     &[(1, 0)],
     &[(3, 0)],
     &[(3, 0)],
     &[(5, 0)],
     &[(1, 0), (1, 0), (1, 0)],
+    &[(1, 0), (1, 0), (1, 2)],
     &[(1, 0), (1, 0), (1, 2)],
     &[(2, 0), (2, 0), (1, 2)],
     &[(2, 0), (2, 0), (1, 2)],
@@ -80,16 +81,16 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub(crate) fn new(random: &mut Random) -> Self {
         let layout = *random.pick(&LAYOUTS);
-        let is_managed = layout.len() > 1 || random.chance(40);
+        let is_managed = layout.len() > 1 || random.chance(35);
         let between_sites_ms = *random.pick(&[4, 30, 30, 80]);
         let mut text = format!(
             "cluster: sim\ntls: {}\nround-trip-ms: {{ within-center: 0.2, within-site: 1, \
              between-sites: {between_sites_ms} }}\n",
-            random.chance(35)
+            random.chance(50)
         );
         if layout.len() > 1 {
-            let durability = random.pick(&["site", "site", "quorum"]);
-            let when_lost = random.pick(&["fail", "fail", "block", "fall-back"]);
+            let durability = random.pick(&["site", "site", "site", "quorum"]);
+            let when_lost = random.pick(&["fail", "fail", "block", "block", "fall-back"]);
             let _ = writeln!(text, "durability: {durability}\nwhen-site-lost: {when_lost}");
         }
         text += "centers:\n";
@@ -125,14 +126,14 @@ impl Scenario {
             clients: 2 + random.below(5),
             think_time: *random.pick(&[40, 150, 150, 600]) * MILLISECOND,
             bulk_bytes: *random.pick(&[0, 0, 5_000, 100_000, 1_000_000]),
-            has_leases: random.chance(70),
+            has_leases: random.chance(80),
             has_locks: random.chance(70),
             has_users: random.chance(60) && manifest.tls,
         };
         // A run with few kinds of fault goes deeper into each of them.
         let percent = *random.pick(&[15, 30, 60]);
         let percent = |kind| match kind {
-            Kind::SiteLoss if layout.len() > 1 => 50,
+            Kind::SiteLoss if layout.len() > 1 => 60,
             Kind::SiteLoss => 0,
             _ => percent,
         };
@@ -236,6 +237,7 @@ impl Scenario {
         config.wal_segment_bytes = tuning.wal_segment_bytes;
         config.store_options = tuning.store_options;
         config.corrupt_check_time = tuning.corrupt_check_time;
+        config.strict_reconfig_check = self.is_managed || tuning.strict_reconfig_check;
         config.complete();
         config.validate().expect("the configuration is valid");
         config
@@ -320,6 +322,7 @@ fn tuning(random: &mut Random) -> Config {
         compaction_batch_limit: *random.pick(&[2, 1_000]),
         watch_progress_notify_interval: Duration::from_millis(*random.pick(&[300, 5_000])),
         lease_checkpoint: random.chance(50),
+        strict_reconfig_check: random.chance(40),
         corrupt_check_time: Duration::from_secs(*random.pick(&[7, 3_600])),
         wal_segment_bytes: *random.pick(&[32 << 10, 256 << 10, 2 << 20]),
         store_options: DiskOptions {

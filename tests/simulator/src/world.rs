@@ -175,6 +175,11 @@ impl tracing::Subscriber for Log {
                 count(figure);
             }
         }
+        let is_primary =
+            scenario().remote_site() >> os::with(|kernel| kernel.machine_id()) & 1 == 0;
+        if text.starts_with(" applied snapshot") && is_primary {
+            with(|world| world.record.may_lack_history |= world.record.compacted > 1);
+        }
         let has_amnesia = with(|world| world.has_amnesia);
         if !has_amnesia && SYMPTOMS.iter().any(|symptom| text.contains(symptom)) {
             violation("durability", format_args!("{}:{text}", host_name()));

@@ -50,6 +50,8 @@ pub(super) struct Inode {
     cached: Contents,
     durable: Contents,
     dirty: BTreeSet<u64>,
+    /// Where the last write of anything but zeros ended. A recycled file has stale data after it.
+    written_to: u64,
 }
 
 impl Inode {
@@ -78,6 +80,9 @@ impl Inode {
 
     /// Returns the number of bytes written, which is lower only if the disk `is_full`.
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64, is_full: bool) -> usize {
+        if bytes.iter().any(|byte| *byte != 0) {
+            self.written_to = offset + bytes.len() as u64;
+        }
         for (number, start, range) in split(offset, bytes.len()) {
             if is_full && !self.cached.pages.contains_key(&number) {
                 return range.start;
@@ -180,23 +185,24 @@ impl Disk {
     pub(crate) fn flip_bit(&mut self, dir: &str, random: &mut Random) -> Option<(String, u64)> {
         let files = self.entries(self.find(ROOT, dir).ok()?);
         let files = files.filter(|(name, _)| name.ends_with(".wal"));
-        let mut candidates = Vec::new();
-        for (name, inode) in files {
-            let pages = self.inodes[inode].durable.pages.iter();
-            let used = pages.filter(|(_, page)| ***page != **ZEROS);
-            candidates.extend(used.map(|(number, _)| (name.to_owned(), inode, *number)));
-        }
+        let files: Vec<_> = files.map(|(name, inode)| (name.to_owned(), inode)).collect();
         // The tail is the hardest to tell from a torn write.
-        let chosen =
-            if random.chance(50) { candidates.len() } else { 1 + random.below(candidates.len()) };
-        let (name, inode, number) = candidates.get(chosen.checked_sub(1)?)?.clone();
-        let Inode { cached, durable, .. } = &mut self.inodes[inode];
-        let used = durable.pages[&number].iter().rposition(|byte| *byte != 0)?;
-        let (offset, bit) = (random.below(used + 1), random.below(8));
+        let chosen = if random.chance(70) { files.len() } else { 1 + random.below(files.len()) };
+        let (name, inode) = files.get(chosen.checked_sub(1)?)?.clone();
+        let Inode { cached, durable, written_to, .. } = &mut self.inodes[inode];
+        let at = written_to.checked_sub(log_uniform(random, 16, (*written_to).max(16)))?;
+        let ((number, offset), bit) = (locate(at), random.below(8));
         for page in [cached, durable].into_iter().filter_map(|it| it.pages.get_mut(&number)) {
             Arc::make_mut(page)[offset] ^= 1 << bit;
         }
-        Some((name, number * PAGE_BYTES as u64 + offset as u64))
+        Some((name, at))
+    }
+
+    /// Makes all data durable, as Linux does by itself after a while.
+    pub(crate) fn write_back(&mut self) {
+        for inode in &mut self.inodes {
+            (inode.durable, inode.dirty) = (inode.cached.clone(), BTreeSet::new());
+        }
     }
 
     /// Returns whether any data was lost.
@@ -337,7 +343,7 @@ pub(super) fn sync(id: InodeId) -> Result<(), Errno> {
     with(|kernel| {
         let result = kernel.check_disk();
         let disk = &mut kernel.machine().disk;
-        let Inode { is_dir, cached, durable, dirty } = &mut disk.inodes[id];
+        let Inode { is_dir, cached, durable, dirty, .. } = &mut disk.inodes[id];
         for (number, page) in pages {
             if cached.pages.get(&number).is_some_and(|current| Arc::ptr_eq(current, &page)) {
                 dirty.remove(&number);
