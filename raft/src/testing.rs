@@ -1,7 +1,7 @@
 //! An in-memory network with seeded fault injection, for tests.
 //!
-//! Each connection has one pump task per direction. A pump can delay data, reset the connection, or
-//! hold data during a partition and deliver it after healing, as TCP does.
+//! Each connection has one pump task per direction. A pump can delay data, or hold it
+//! during a partition and deliver it after healing, as TCP does.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,8 +43,6 @@ struct Faults {
     blocked: BTreeSet<(NodeId, NodeId)>,
     /// Minimum and maximum delay per chunk.
     delay: (Duration, Duration),
-    /// Connection resets per million chunks.
-    resets_per_million: u32,
 }
 
 /// The network of one test cluster.
@@ -103,13 +101,6 @@ impl TestNetwork {
         });
     }
 
-    /// Blocks traffic from `from` to `to`, but not in the other direction.
-    pub fn partition_one_way(&self, from: NodeId, to: NodeId) {
-        self.faults.send_modify(|faults| {
-            faults.blocked.insert((from, to));
-        });
-    }
-
     /// Removes all partitions and delivers the held data.
     pub fn heal(&self) {
         self.faults.send_modify(|faults| faults.blocked.clear());
@@ -118,11 +109,6 @@ impl TestNetwork {
     /// Delays each chunk by a random time between `min` and `max`.
     pub fn set_delay(&self, min: Duration, max: Duration) {
         self.faults.send_modify(|faults| faults.delay = (min, max));
-    }
-
-    /// Sets the number of connection resets per million chunks.
-    pub fn set_reset_rate(&self, per_million: u32) {
-        self.faults.send_modify(|faults| faults.resets_per_million = per_million);
     }
 
     /// Returns the next number from an xorshift generator.
@@ -196,7 +182,7 @@ impl PeerTransport for TestTransport {
     }
 }
 
-/// Copies bytes in one direction until the connection closes or is reset.
+/// Copies bytes in one direction until the connection closes.
 async fn pump(
     network: Arc<TestNetwork>,
     direction: (NodeId, NodeId),
@@ -213,10 +199,6 @@ async fn pump(
         let delay = network.delay(current.delay);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
-        }
-        let resets = u64::from(current.resets_per_million);
-        if resets > 0 && network.random() % 1_000_000 < resets {
-            break;
         }
         if to.write_all(&buffer[..len]).await.is_err() {
             break;

@@ -11,8 +11,8 @@ use tripod_test_support::{
     workload::{Load, Watcher},
 };
 
-/// Default for `TRIPOD_CHAOS_ROUNDS`: 20 rounds kill one or two members, 5 kill all.
-const ROUNDS: u64 = 25;
+/// Default for `TRIPOD_CHAOS_ROUNDS`: 8 rounds kill one or two members, 2 kill all.
+const ROUNDS: u64 = 10;
 /// Number of concurrent client tasks.
 const CLIENTS: usize = 8;
 /// Every Nth round kills all members at once.

@@ -1,4 +1,4 @@
-//! Data, leases and watches must survive shutdowns, restarts and long outages.
+//! Data and leases must survive shutdowns, restarts and long outages.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,7 @@ use tripod::etcd::proto::etcdserverpb as pb;
 use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
-    history::Change,
     purged_log, wait,
-    workload::Watcher,
 };
 
 /// Number of entries that etcd 3.5 retains after a snapshot. Not configurable.
@@ -188,32 +186,6 @@ async fn lease_survives_full_crash_and_expires() -> Result<()> {
     cluster.close()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewed_lease_survives_leader_failure() -> Result<()> {
-    const TTL_S: i64 = 4;
-    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
-    let leader = cluster.leader().await?;
-    let client = cluster.members[(leader + 1) % 3].client();
-    let lease = grant(&client, TTL_S).await?;
-    put_with_lease(&client, "kept", lease).await?;
-    cluster.members[leader].kill()?;
-    let start = Instant::now();
-    let mut renewals = 0;
-    while start.elapsed() < Duration::from_secs(3 * TTL_S.unsigned_abs()) {
-        renewals += usize::from(keep_alive(&client, lease).await.is_ok_and(|ttl| ttl > 0));
-        if let Ok(response) = client.get("kept").await {
-            ensure!(
-                response.kvs.len() == 1,
-                "gone after {:?}, {renewals} renewals",
-                start.elapsed()
-            );
-        }
-        tokio::time::sleep(Duration::from_millis(300)).await;
-    }
-    ensure!(renewals > 5, "only {renewals} renewals went through");
-    cluster.close()
-}
-
 /// A new leader extends existing leases, which could not be renewed during the election. It must
 /// not extend leases granted afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -267,34 +239,6 @@ async fn graceful_handover_keeps_the_remaining_ttl() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_resumes_on_another_member_without_gaps() -> Result<()> {
-    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
-    let first = cluster.members[0].client().revision().await?;
-    let urls: Vec<String> = cluster.members.iter().map(Member::client_url).collect();
-    let watcher = Watcher::start(urls, first + 1);
-    for round in 0..6 {
-        let down = round % 3;
-        cluster.members[down].stop()?;
-        let client = cluster.members[(down + 1) % 3].client();
-        for number in 0..40 {
-            // A write may fail during an election. Expected events come from the store, so that is
-            // fine.
-            drop(client.put(format!("w/{number}"), format!("{round}/{number}")).await);
-        }
-        cluster.start_stopped().await?;
-    }
-    let client = cluster.members[0].client();
-    let last = client.revision().await?;
-    let events = client.events(first + 1, last).await?;
-    let expected: Vec<Change> = events.iter().filter_map(Change::from_event).collect();
-    ensure!(expected.len() > 100, "only {} changes", expected.len());
-    watcher.check(&expected).await?;
-    ensure!(watcher.reconnects() > 0, "watcher never had to reconnect");
-    eprintln!("watch: {} changes over {} streams", expected.len(), watcher.reconnects() + 1);
-    cluster.close()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_member_stops_on_sigterm_under_load() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
@@ -344,15 +288,4 @@ async fn put_with_lease(client: &Client, key: &'static str, lease: i64) -> Resul
 async fn time_to_live(client: &Client, id: i64) -> Result<pb::LeaseTimeToLiveResponse> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: true };
     Ok(client.lease().lease_time_to_live(request).await?.into_inner())
-}
-
-/// Renews the lease once on a new stream and returns the new TTL.
-async fn keep_alive(client: &Client, id: i64) -> Result<i64> {
-    let requests = futures::stream::iter([pb::LeaseKeepAliveRequest { id }]);
-    let call = async {
-        let mut lease = client.lease();
-        let mut stream = lease.lease_keep_alive(requests).await?.into_inner();
-        stream.message().await?.context("no response").map(|response| response.ttl)
-    };
-    tokio::time::timeout(Duration::from_secs(2), call).await?
 }

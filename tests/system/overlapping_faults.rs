@@ -13,7 +13,6 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use tripod_test_support::{
-    checker::Summary,
     cluster::Member,
     consistency::{compact, verify},
     namespaces,
@@ -26,8 +25,11 @@ use tripod_test_support::{
 
 use crate::power_loss::DiskCluster;
 
-/// Default for `TRIPOD_CHAOS_SECONDS`, the duration of the run.
-const SECONDS: u64 = 300;
+/// Default for `TRIPOD_CHAOS_SECONDS`, the shortest duration of the run.
+const SECONDS: u64 = 60;
+/// How much longer it may run until every fault has been injected and enough operations checked.
+const EXTENSION_MAX: Duration = Duration::from_secs(400);
+const OPERATIONS_MIN: usize = 1_000;
 /// Duration of fault injection between verifications.
 const ROUND: Duration = Duration::from_secs(20);
 /// Ranges for the duration of a fault and of the idle time before it, in ms.
@@ -162,8 +164,7 @@ async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
     let first = fixture.cluster.members[0].client().revision().await?;
     let load = Load::start(urls.clone(), CLIENTS, &mut random);
     let watcher = Watcher::start(urls, first + 1);
-    let (mut changes, mut counts, mut summary) =
-        (Vec::new(), FaultCounts::new(), Summary::default());
+    let (mut changes, mut counts) = (Vec::new(), FaultCounts::new());
     let mut slowest = Duration::ZERO;
     let end = Instant::now() + Duration::from_secs(seconds);
     for round in 1.. {
@@ -176,22 +177,26 @@ async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
         slowest = slowest.max(healed_at.elapsed());
         let guard = load.quiesce().await;
         let checked = verify(&fixture.cluster, first, &mut changes, &load, &mut random).await;
-        summary = checked.with_context(context)?;
+        let summary = checked.with_context(context)?;
         watcher.check(&changes).await.with_context(context)?;
         if random.chance(40) {
             compact(&fixture.cluster, &changes, &mut random).await.with_context(context)?;
         }
         drop(guard);
         eprintln!("faults: round {round}: {summary:?}");
-        if Instant::now() >= end {
+        let is_enough =
+            counts.len() == FAULTS.len() + LOSSES.len() && summary.completed >= OPERATIONS_MIN;
+        if is_enough && Instant::now() >= end {
             break;
         }
+        ensure!(
+            Instant::now() < end + EXTENSION_MAX,
+            "too little to prove anything: {counts:?}, {summary:?}"
+        );
     }
     load.finish().await?;
     eprintln!(
         "faults: {counts:?}; all healthy at most {slowest:?} after the last fault of a round"
     );
-    ensure!(counts.len() == FAULTS.len() + LOSSES.len(), "too short to prove anything: {counts:?}");
-    ensure!(summary.completed > 1_000, "too little load to prove anything: {summary:?}");
     fixture.cluster.close()
 }
