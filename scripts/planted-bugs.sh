@@ -10,18 +10,20 @@ dir=$PWD/target/planted
 seeds_max=${SEEDS:-1000}
 [ $# -gt 0 ] || mapfile -t bugs < <(sed -n 's/^bug \([^:]*\):.*/\1/p' "$patch")
 [ $# -eq 0 ] || bugs=("$@")
+for bug in "${bugs[@]}"; do
+  grep --quiet "^bug $bug:" "$patch" || { echo "there is no bug '$bug' in $patch" >&2; exit 2; }
+done
 
 # The copy has its own build directory, so that no planted bug can end up in another binary.
 rm -rf "$dir/tree"
 mkdir -p "$dir/tree"
-git ls-files -z | xargs -0 cp --parents --preserve=timestamps --target-directory="$dir/tree"
+git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents --preserve=timestamps --target-directory="$dir/tree"
 cd "$dir/tree"
 patch --quiet --strip=1 <"$patch"
 cargo build --locked --profile simulation --package tripod-simulator --target-dir "$dir"
 
 missed=0
 for bug in "${bugs[@]}"; do
-  grep --quiet "^bug $bug:" "$patch" || { echo "there is no bug '$bug' in $patch" >&2; exit 2; }
   PLANTED_BUG=$bug "$dir/simulation/tripod-simulator" 1 "$seeds_max" --stop >"$dir/$bug.log" || true
   if read -r _ seed _ finding < <(grep --max-count=1 '^seed [0-9]* violation:' "$dir/$bug.log"); then
     "$dir/simulation/tripod-simulator" "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }

@@ -4,4 +4,4 @@
 # Usage: scripts/simulate.sh FIRST COUNT [--log] [--stop] [--stats] [--jobs=N]
 set -euo pipefail
 cd "$(dirname "$0")/.."
-exec cargo run --quiet --locked --profile simulation --package tripod-simulator -- "$@"
+exec cargo run --locked --profile simulation --package tripod-simulator -- "$@"

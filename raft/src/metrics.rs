@@ -407,6 +407,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn sync_time_is_forgotten_while_idle() {
+        let (metrics, slow) = (LogMetrics::default(), Duration::from_millis(800));
+        (0..3).for_each(|_| metrics.record_sync(slow));
+        assert_eq!(metrics.sync_time(), Some(slow));
+        metrics.recent_syncs.lock().iter_mut().flatten().for_each(|(at, _)| *at -= SYNC_AGE_MAX);
+        assert_eq!(metrics.sync_time(), None);
+    }
+
+    #[test]
     fn upper_bounds_are_inclusive() {
         let histogram = Histogram::new(10, 3); // Buckets: 10, 20, 40 and overflow.
         for value in [0, 1, 10, 11, 20, 21, 40, 41, u64::MAX / 2] {

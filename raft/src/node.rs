@@ -293,7 +293,7 @@ impl RaftNode {
         self.inner.flusher.sync().await.is_some() || !self.is_stopped()
     }
 
-    /// Waits until compacted history has been removed from memory and the engine.
+    /// Waits until compacted history has been removed from memory and the engine, unless it is held.
     pub async fn wait_compacted(&self) {
         self.inner.flusher.wait_pruned().await;
     }

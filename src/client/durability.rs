@@ -193,7 +193,8 @@ impl Client {
                 state.size_in_use_bytes() < quota_bytes.map_or(HELD_BYTES_MAX, |it| it / 2);
             let index = state.last_applied().map_or(0, |applied| applied.index);
             let is_needed = has_room && state.promoted_site().is_none();
-            (index, state.revision(), is_needed, !state.remote_members().is_empty())
+            let is_lost = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
+            (index, state.revision(), is_needed, !is_lost && !state.remote_members().is_empty())
         };
         let is_confirmed = async {
             let response = self.node.call_leader(CALL_SITE, index.to_le_bytes().to_vec().into());

@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::mpsc, time::Instant};
 use tripod_raft::{MemberStatus, RaftNode, Submitter};
 use tripod_storage::{
     LeaseId, Rejected,
@@ -39,9 +39,8 @@ const CHECKPOINTS_MAX: usize = 1000;
 const ID_ATTEMPTS_MAX: usize = 8;
 /// How long a renewal waits for an expired lease to be revoked.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long the expiry of a lock waits for the remote site, and so delays that of other leases.
-const LOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between warnings about expired locks that are kept.
+const KEPT_LOCKS_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Leader RPC IDs (see [`RaftNode::call_leader`]).
 const CALL_RENEW: u8 = 1;
@@ -102,14 +101,16 @@ impl LeaseService {
     }
 
     /// Revokes expired leases whenever this member is the leader, until it stops. `client` has the
-    /// default durability.
+    /// default durability. Must run on a `LocalSet`.
     pub async fn run(self: Arc<Self>, client: Client) {
         let mut ticks = tokio::time::interval(EXPIRY_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (locks, expired_locks) = mpsc::channel(1);
+        tokio::task::spawn_local(Arc::clone(&self).revoke_locks(client.clone(), expired_locks));
         while !self.node.is_stopped() {
             ticks.tick().await;
             if self.sync_lessor() && self.has_quorum() {
-                self.revoke_expired(&client).await;
+                self.revoke_expired(&client, &locks).await;
                 if self.checkpoint {
                     self.checkpoint_ttls().await;
                 }
@@ -165,25 +166,46 @@ impl LeaseService {
         self.lessor.lock().leader_term().unwrap_or_default()
     }
 
-    async fn revoke_expired(&self, client: &Client) {
+    async fn revoke_expired(&self, client: &Client, locks: &mpsc::Sender<Vec<LeaseId>>) {
         let expired = self.lessor.lock().expired(self.now_ms(), EXPIRED_MAX);
         let term = self.term();
         let is_guarded = |id: &LeaseId| {
             client.confirms_renewals() && self.node.state().read().lease_has_lock_key(*id)
         };
         let (guarded, others): (Vec<_>, Vec<_>) = expired.into_iter().partition(is_guarded);
-        self.revoke(others, term).await;
-        // A waiter that only watches takes the lock as soon as the key is gone, although the holder
-        // may be renewing its lease at a promoted site.
         if !guarded.is_empty() {
-            match tokio::time::timeout(LOCK_CONFIRM_TIMEOUT, client.confirm_renewal()).await {
-                Ok(Ok(())) => self.revoke(guarded, term).await,
-                _ => tracing::warn!(
-                    leases = guarded.len(),
-                    "keeping expired locks until the remote site confirms that it has not been \
-                     promoted; revoke their leases to release them now"
-                ),
+            // If the queue is full, the lessor reports them again later.
+            let _ = locks.try_send(guarded);
+        }
+        self.revoke(others, term).await;
+    }
+
+    /// Revokes the expired leases of locks, once the remote site has confirmed that it has not been
+    /// promoted. Their holders could be renewing them there, and a waiter that only watches takes a
+    /// lock as soon as its key is gone.
+    async fn revoke_locks(
+        self: Arc<Self>,
+        client: Client,
+        mut queue: mpsc::Receiver<Vec<LeaseId>>,
+    ) {
+        let mut warned_at: Option<Instant> = None;
+        while let Some(mut expired) = queue.recv().await {
+            let (term, asked_ms) = (self.term(), self.now_ms());
+            if let Err(error) = client.confirm_renewal().await {
+                if warned_at.is_none_or(|at| at.elapsed() >= KEPT_LOCKS_WARNING_INTERVAL) {
+                    warned_at = Some(Instant::now());
+                    tracing::warn!(
+                        %error,
+                        first_lease = format!("{:x}", expired[0]),
+                        "keeping expired locks, because the remote site may have been promoted; if \
+                         it has not, or their holders have stopped, revoke their leases"
+                    );
+                }
+                continue;
             }
+            // An ID may have been granted again meanwhile.
+            expired.retain(|id| self.lessor.lock().is_expired(*id, asked_ms));
+            self.revoke(expired, term).await;
         }
     }
 

@@ -254,6 +254,50 @@ async fn wiped_member_does_not_elect_stale_leader() -> Result<()> {
     cluster.close()
 }
 
+/// The leader would refill it under its old ID, and it could vote before it has the whole log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_member_that_starts_alone_accepts_no_entries() -> Result<()> {
+    // The leader must keep its role, because a candidate would make the member check anyway.
+    let options = Options::candidate(3)?.flag("--election-timeout=5000");
+    let mut cluster = Cluster::start(options).await?;
+    let leader = cluster.leader().await?;
+    let (wiped, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.members[wiped].kill()?;
+    cluster.members[wiped].wipe()?;
+    [leader, other].iter().try_for_each(|index| cluster.members[*index].pause())?;
+    cluster.members[wiped].start()?;
+    wait::eventually("it bootstraps again", START_TIMEOUT, || async {
+        ensure!(cluster.members[wiped].data_dir.join("member/wal").exists());
+        Ok(())
+    })
+    .await?;
+    [leader, other].iter().try_for_each(|index| cluster.members[*index].resume())?;
+    cluster.members[wiped].wait_exit(START_TIMEOUT)?;
+    let log = cluster.members[wiped].log();
+    ensure!(log.contains("has already been bootstrapped"), "{log}");
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn initial_member_that_starts_late_follows_an_added_leader() -> Result<()> {
+    let options = Options::candidate(3)?.flag("--strict-reconfig-check=false");
+    let mut cluster = Cluster::prepare(options)?;
+    cluster.members[..2].iter_mut().try_for_each(Member::start)?;
+    cluster.members[0].wait_healthy(START_TIMEOUT).await?;
+    let added = cluster.prepare_member()?;
+    let url = cluster.members[added].peer_url();
+    let target_id = add_with_retry(&cluster.members[0], url, false).await?.id;
+    cluster.members[added].start()?;
+    cluster.members[added].wait_healthy(START_TIMEOUT).await?;
+    wait::eventually("the added member leads", START_TIMEOUT, || async {
+        let leader = cluster.members[cluster.leader().await?].client();
+        Ok(leader.maintenance().move_leader(MoveLeaderRequest { target_id }).await?)
+    })
+    .await?;
+    cluster.start_stopped().await?;
+    cluster.close()
+}
+
 /// Follows etcd's procedure: update the peer URL first, then restart the member at the new address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_is_healthy_after_peer_url_update() -> Result<()> {

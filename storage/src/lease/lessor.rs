@@ -167,6 +167,12 @@ impl Lessor {
         Renewal::Renewed { ttl_s, clear_checkpoint: deadline.checkpointed }
     }
 
+    /// Returns whether the lease exists and had expired by `now_ms`.
+    #[must_use]
+    pub fn is_expired(&self, id: LeaseId, now_ms: u64) -> bool {
+        self.deadlines.get(&id).is_some_and(|deadline| deadline.expires_ms <= now_ms)
+    }
+
     /// Returns the remaining TTL rounded down to seconds (0 if expired), or `None` for an unknown
     /// lease.
     #[must_use]

@@ -24,12 +24,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tripod_storage::codec;
 
-use super::{CallHandler, PeerServer};
+use super::{CallHandler, ClusterInfo, PeerServer};
 use crate::{
     fatal::{Divergence, Failure},
     log::log_store::LogStore,
@@ -115,7 +116,7 @@ impl PeerServer {
             return Ok(());
         }
         if self.log.has_only_initial_entry() {
-            let info = self.network.fetch_info(peer).await?;
+            let info = self.fetch_informed(peer).await?;
             let has_run = info.members.get(&self.node_id).is_some_and(|it| !it.name.is_empty());
             // It may have received entries and published its name meanwhile.
             if has_run && self.log.has_only_initial_entry() {
@@ -131,6 +132,30 @@ impl PeerServer {
         }
         self.is_new.store(false, SeqCst);
         Ok(())
+    }
+
+    /// Returns what `peer` knows of the cluster. If it has joined or moved since the cluster began,
+    /// it cannot be dialed yet, and any initial member that has applied entries answers instead.
+    async fn fetch_informed(&self, peer: NodeId) -> io::Result<ClusterInfo> {
+        if let Ok(info) = self.network.fetch_info(peer).await {
+            return Ok(info);
+        }
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let ids =
+            membership.nodes().map(|(id, _)| *id).filter(|id| ![self.node_id, peer].contains(id));
+        let mut infos: FuturesUnordered<_> = ids.map(|id| self.network.fetch_info(id)).collect();
+        while let Some(info) = infos.next().await {
+            if let Ok(info) = info
+                && info.cluster_id == self.cluster_id
+                && info.members.values().any(|member| !member.name.is_empty())
+            {
+                return Ok(info);
+            }
+        }
+        Err(io::Error::other(
+            "cannot check whether this empty member has run before: no member of --initial-cluster \
+             answers; start one, or remove this member and add it again",
+        ))
     }
 
     /// Returns whether a request may go to openraft. `log_ids` and `entries` are from the log of the
