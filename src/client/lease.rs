@@ -170,7 +170,7 @@ impl LeaseService {
         let expired = self.lessor.lock().expired(self.now_ms(), EXPIRED_MAX);
         let term = self.term();
         let is_guarded = |id: &LeaseId| {
-            client.confirms_renewals() && self.node.state().read().lease_has_lock_key(*id)
+            client.confirms_renewals() && self.node.state().read().lease_holds_lock(*id)
         };
         let (guarded, others): (Vec<_>, Vec<_>) = expired.into_iter().partition(is_guarded);
         if !guarded.is_empty() {

@@ -280,10 +280,11 @@ fn lock_does_not_expire_while_the_remote_site_is_unreachable() -> Result<()> {
         let granted = sites.ctl("p1", &format!("lease grant {ttl_s}"))?;
         Ok(granted.split(' ').nth(1).context("no lease ID")?.to_owned())
     };
-    let (lock, other) = (grant(15)?, grant(18)?);
+    let (lock, waiter) = (grant(15)?, grant(18)?);
     let lock_key = format!("mutex/{}", lock.trim_start_matches('0'));
     sites.ctl("p1", &format!("put {lock_key} held --lease {lock}"))?;
-    sites.ctl("p1", &format!("put other value --lease {other}"))?;
+    let waiter_key = format!("mutex/{}", waiter.trim_start_matches('0'));
+    sites.ctl("p1", &format!("put {waiter_key} waiting --lease {waiter}"))?;
     sites.kill(&WEST)?;
     let wait_gone = |sites: &Sites, key: &str| {
         eventually_blocking("the lease expires", TIMEOUT, || {
@@ -291,7 +292,7 @@ fn lock_does_not_expire_while_the_remote_site_is_unreachable() -> Result<()> {
             Ok(())
         })
     };
-    wait_gone(&sites, "other")?;
+    wait_gone(&sites, &waiter_key)?;
     ensure!(sites.get("p1", &lock_key)? == "held");
     sites.start(&WEST)?;
     wait_gone(&sites, &lock_key)

@@ -47,7 +47,8 @@ pub enum ProblemKind {
     Layout,
     /// The log syncs of members are much slower than those of others.
     SlowDisk,
-    /// Members are in contact with the leader, but have lacked committed writes for seconds.
+    /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
+    /// not confirm `site` writes yet.
     Lagging,
     /// A certificate that a member or the operator presents has expired.
     Certificate,
@@ -70,7 +71,22 @@ pub(super) fn find(view: &View<'_>) -> Vec<Problem> {
     let mut problems: Vec<Problem> =
         found.map(|(kind, message)| Problem { kind, message }).collect();
     problems.sort_by_key(|problem| problem.kind);
+    // Any other problem explains this one.
+    if problems.is_empty() {
+        problems.extend(incomplete_ack_set(view));
+    }
     problems
+}
+
+/// The ack set grows by one member at a time. Until it is complete, losing one remote member may stop
+/// `site` writes and prevent a promotion.
+fn incomplete_ack_set(view: &View<'_>) -> Option<Problem> {
+    let ack_set = Some(&view.raft()?.ack_set).filter(|ids| !ids.is_empty())?;
+    let confirming = view.replicas(ack_set);
+    let names = view.at_remote_site().map(|member| member.name.as_str());
+    let missing: Vec<_> = names.filter(|name| !confirming.iter().any(|it| it == name)).collect();
+    let message = format!("Not yet confirming site writes: {}.", missing.join(", "));
+    (!missing.is_empty()).then_some(Problem { kind: ProblemKind::Lagging, message })
 }
 
 /// Returns the members that accept writes which the current cluster will never have.

@@ -324,6 +324,14 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
 
 const ALL: &str = "p1 p2 d1 d2 r1 r2 r3";
 
+#[test]
+fn remote_members_outside_the_ack_set_are_a_problem() {
+    let problems =
+        |ids: &[u64]| assess(&healthy().raft(ALL, |raft| raft.ack_set = ids.to_vec())).problems;
+    assert_eq!(problems(&[5])[0].message, "Not yet confirming site writes: r2, r3.");
+    assert_eq!(problems(&[5, 6, 7]), []);
+}
+
 /// A cluster at version 2 that runs a build which does not report itself, seen from a newer one.
 fn before_upgrade() -> Observations {
     let build = Some(Build { version: "0.10.0".into(), format_version: 3 });

@@ -186,12 +186,27 @@ impl StateMachine {
         self.store.leases.has_prefix(id, prefix.as_bytes())
     }
 
-    /// Returns whether a key attached to the lease ends in a slash and the lease's ID in hexadecimal,
-    /// as those of etcd's locks and elections do. Cost: O(keys).
+    /// Returns whether the lease holds one of etcd's locks or elections: it has a key that ends in a
+    /// slash and its ID in hexadecimal, and no key under that prefix is older. A key that cannot be
+    /// read counts as held. Cost: O(keys of the lease and under those prefixes).
     #[must_use]
-    pub fn lease_has_lock_key(&self, id: LeaseId) -> bool {
-        let suffix = format!("/{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs());
-        self.store.leases.keys(id).any(|key| key.ends_with(suffix.as_bytes()))
+    pub fn lease_holds_lock(&self, id: LeaseId) -> bool {
+        let name = format!("{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs());
+        let first = |range: Range| {
+            let range = Range { limit: 1, keys_only: true, ..range };
+            self.range(&range).ok()?.ok()?.kvs.pop()
+        };
+        self.store.leases.keys(id).any(|key| {
+            let prefix = key.strip_suffix(name.as_bytes()).filter(|it| it.ends_with(b"/"));
+            let Some(prefix) = prefix.map(Bytes::copy_from_slice) else { return false };
+            let own = first(Range { key: Bytes::copy_from_slice(key), ..Range::default() });
+            let Some(max_create_revision) = own.map(|kv| kv.create_revision - 1) else {
+                return true;
+            };
+            let range_end = crate::prefix_end(&prefix);
+            first(Range { key: prefix, range_end, max_create_revision, ..Range::default() })
+                .is_none()
+        })
     }
 
     /// Returns all leases, sorted by ID.

@@ -331,7 +331,7 @@ async fn hold_lease(session: &mut Session, renewals: usize, per_ttl: u64) {
     session.pause(2 * SECOND).await;
     let ttl_s = session.random.between(2, 6 * per_ttl.cast_signed());
     let Ok(mut held) = session.grant(ttl_s).await else { return session.switch().await };
-    let key = format!("lease/{:x}", held.lease).into();
+    let key = format!("lease/{0:x}/{0:x}", held.lease).into();
     let put = pb::PutRequest { key, lease: held.lease, ..Default::default() };
     let _ = session.client().kv().put(put).await;
     for _ in 0..renewals {

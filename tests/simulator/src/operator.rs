@@ -262,9 +262,11 @@ pub(crate) async fn maintain(kind: Kind, random: &mut Random) -> Result<()> {
         _ if scenario().is_managed => {
             ensure!(scenario().members >= 3 && !world::with(|world| world.needs_operator));
             world::with(|world| world.needs_operator = true);
-            if scenario().hosts[other].is_learner {
-                note(format_args!("promoting the learner {other_name}"));
-                client.cluster().member_promote(pb::MemberPromoteRequest { id: other_id }).await?;
+            let learner = scenario().hosts.iter().position(|host| host.is_learner);
+            if let Some(learner) = learner.filter(|_| random.chance(60)) {
+                note(format_args!("promoting the learner {}", scenario().hosts[learner].name));
+                let id = member::with(learner, |it| it.serving).context("not serving")?.member_id;
+                client.cluster().member_promote(pb::MemberPromoteRequest { id }).await?;
             } else {
                 note(format_args!("removing {other_name}"));
                 client.cluster().member_remove(pb::MemberRemoveRequest { id: other_id }).await?;

@@ -272,7 +272,7 @@ fn check_watches(record: &Record, cluster: &Cluster) {
 
 fn check_leases(record: &Record, cluster: &Cluster) {
     for held in record.leases.iter().filter(|held| held.cluster_id == cluster.id) {
-        let key = format!("lease/{:x}", held.lease);
+        let key = format!("lease/{0:x}/{0:x}", held.lease);
         let deletes = |change: &Change| change.key == key && change.pair.is_none();
         let deleted = cluster.revisions.values().find(|(changes, _)| changes.iter().any(deletes));
         if let Some((_, at)) = deleted.filter(|(_, at)| *at < held.until) {
