@@ -448,8 +448,7 @@ impl Client {
         let command = Command::Compact(Compact { revision });
         let (header, _) = self.propose(command).await?;
         if physical {
-            self.release_history().await;
-            self.node.wait_compacted().await;
+            self.wait_pruned().await;
         }
         Ok((header, ()))
     }

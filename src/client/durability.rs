@@ -19,6 +19,8 @@ use crate::{
 /// Backoff between leader RPCs when writes block indefinitely.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How long a request waits for the remote site before it leaves compacted history in place.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of a store without a quota up to which it holds history for the remote site.
 const HELD_BYTES_MAX: u64 = 1 << 30;
 
@@ -205,6 +207,13 @@ impl Client {
             self.node.state().write().release_history(revision);
         }
         may_prune
+    }
+
+    /// Waits until this member has pruned its compacted history, except what it must hold.
+    pub(super) async fn wait_pruned(&self) {
+        // A remote site that has just been lost must not use up the client's deadline.
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.release_history()).await;
+        self.node.wait_compacted().await;
     }
 
     fn is_single_site(&self) -> bool {

@@ -185,8 +185,7 @@ impl Client {
         self.check_permission(&AccessRequest::Admin)?;
         let start = Instant::now();
         let in_flight = InFlightGuard::new(&self.maintenance_metrics().defragmenting);
-        self.release_history().await;
-        self.node.wait_compacted().await;
+        self.wait_pruned().await;
         let mut previous = usize::MAX;
         loop {
             if !self.node.flush().await {

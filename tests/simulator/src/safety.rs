@@ -184,9 +184,13 @@ pub(crate) fn check(cluster_id: u64) {
     }
     // A promotion compacts the history that it takes over.
     for index in 0..record.clusters.len() {
-        let Some((fork, earlier)) = record.clusters[index].forks.split_last() else { continue };
-        let parent = record.clusters.iter().find(|cluster| cluster.forks == earlier);
-        let inherited = parent.iter().flat_map(|parent| parent.revisions.range(..=fork));
+        // No member may have been seen to serve in the epochs in between.
+        let forks = &record.clusters[index].forks;
+        let parent = (0..forks.len()).rev().find_map(|depth| {
+            let parent = record.clusters.iter().find(|cluster| cluster.forks == forks[..depth])?;
+            Some((parent, forks[depth]))
+        });
+        let inherited = parent.iter().flat_map(|(parent, fork)| parent.revisions.range(..=fork));
         // The parent may have replaced entries that were uncommitted when they were taken over.
         let is_lost =
             |it: &Change| record.reported_lost.contains_key(&(it.key.clone(), it.revision));
