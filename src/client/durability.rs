@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tripod_raft::CallError;
 use tripod_storage::{
     Rejected, Revision,
-    apply::Promotion,
+    apply::{Promotion, StateMachine},
     command::{AlarmKind, Command, Txn},
 };
 
@@ -52,6 +52,10 @@ pub(super) fn may_acknowledge_retry(rejected: &Rejected) -> bool {
             | Rejected::RoleNotGranted
             | Rejected::PermissionNotGranted
     )
+}
+
+fn is_remote_lost(state: &StateMachine) -> bool {
+    state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote)
 }
 
 impl Client {
@@ -118,7 +122,7 @@ impl Client {
         }
         let state = self.node.state().read();
         let is_ready = !state.remote_members().is_empty();
-        let is_lost = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
+        let is_lost = is_remote_lost(&state);
         match self.site_policy.when_lost {
             WhenSiteLost::Fail if !is_ready => Err(Error::RemoteSiteNotReady),
             WhenSiteLost::Fail if is_lost => Err(Error::RemoteSiteLost),
@@ -195,8 +199,8 @@ impl Client {
                 state.size_in_use_bytes() < quota_bytes.map_or(HELD_BYTES_MAX, |it| it / 2);
             let index = state.last_applied().map_or(0, |applied| applied.index);
             let is_needed = has_room && state.promoted_site().is_none();
-            let is_lost = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
-            (index, state.revision(), is_needed, !is_lost && !state.remote_members().is_empty())
+            let is_ready = !is_remote_lost(&state) && !state.remote_members().is_empty();
+            (index, state.revision(), is_needed, is_ready)
         };
         let is_confirmed = async {
             let response = self.node.call_leader(CALL_SITE, index.to_le_bytes().to_vec().into());

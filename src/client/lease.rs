@@ -197,8 +197,8 @@ impl LeaseService {
                     tracing::warn!(
                         %error,
                         first_lease = format!("{:x}", expired[0]),
-                        "keeping expired locks, because the remote site may have been promoted; if \
-                         it has not, or their holders have stopped, revoke their leases"
+                        "keeping expired locks, because the remote site may have been promoted; \
+                         revoke their leases only if it has not"
                     );
                 }
                 continue;

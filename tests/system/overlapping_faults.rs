@@ -185,7 +185,7 @@ async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
         drop(guard);
         eprintln!("faults: round {round}: {summary:?}");
         let is_enough =
-            counts.len() == FAULTS.len() + LOSSES.len() && summary.completed >= OPERATIONS_MIN;
+            counts.len() == FAULTS.len() + LOSSES.len() && summary.completed > OPERATIONS_MIN;
         if is_enough && Instant::now() >= end {
             break;
         }

@@ -74,6 +74,7 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     }
     note("the healthy quorum accepts writes");
     let is_slow = faults.iter().all(|kind| matches!(kind, Kind::Narrow | Kind::SlowDisk));
+    let leaders = member::select(|member| member.is_leader);
     if is_slow {
         let value = vec![1; *random.pick(&[100_000, 1_000_000])];
         let put = |number| {
@@ -85,7 +86,7 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
     os::sleep(DETECTION_TIME).await;
     if scenario().is_managed {
-        check_status(faulty, faults, revision).await;
+        check_status(faulty, faults, revision, leaders).await;
     }
     // Repeated resets and timeouts make it necessary to send data again.
     if !faults.iter().any(|kind| matches!(kind, Kind::Resets | Kind::DiskErrors | Kind::FullDisk)) {
@@ -104,8 +105,8 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     }
 }
 
-/// `revision` was committed [`DETECTION_TIME`] ago.
-async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) {
+/// `revision` was committed [`DETECTION_TIME`] ago, while `leaders` led.
+async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders: Machines) {
     let lacks = |member: &member::Member| member.revision < revision;
     let status = operator::status().await;
     let (behind, summary) = (member::select(lacks), format!("{:?}", status.problems));
@@ -117,7 +118,13 @@ async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) {
             format_args!("it is healthy, but {names} have lacked a write for 15 s"),
         );
     }
-    if matches!(status.health, Health::Unavailable | Health::SplitBrain) && !is_poor(faults) {
+    // A burst of writes stalls a leader behind a narrow link, and then the cluster is unavailable.
+    let is_stalled = faults.contains(&Kind::Narrow)
+        && (leaders | member::select(|member| member.is_leader)) & faulty != 0;
+    if matches!(status.health, Health::Unavailable | Health::SplitBrain)
+        && !is_stalled
+        && !faults.iter().any(|it| matches!(it, Kind::Resets | Kind::Delay | Kind::Loss))
+    {
         violation(
             "status",
             format_args!("it is {:?}, but writes succeed: {summary}", status.health),

@@ -340,7 +340,9 @@ fn check_lost_writes(record: &Record, last: &Cluster) {
             continue;
         }
         let reported = record.reported_lost.get(&(key.to_owned(), *revision));
-        if reported == Some(&true) {
+        let old = record.clusters.iter().find(|cluster| cluster.id == serving.cluster_id);
+        let fork = old.and_then(|old| last.forks.get(old.forks.len()));
+        if reported == Some(&true) && fork.is_some_and(|fork| revision <= fork) {
             // The promotion took over its revision, but compacted it before a member showed it.
             world::count("uncertain writes reported");
             continue;
