@@ -57,7 +57,7 @@ const TICK: Duration = Duration::from_millis(20);
 
 /// Number of ticks after a stall during which incoming requests may be a stale backlog. Unlike a
 /// fixed time, they stretch while this thread is busy with that backlog.
-const STALE_TICKS: u8 = 5;
+const STALE_TICKS: u8 = 3;
 
 /// Maximum number of forwarded batches in flight: one in the leader's current round and one for the
 /// next.
