@@ -18,8 +18,13 @@ done
 rm -rf "$dir/tree"
 mkdir -p "$dir/tree"
 git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents --preserve=timestamps --target-directory="$dir/tree"
+patch --quiet --strip=1 --directory="$dir/tree" <"$patch"
+# Cargo rebuilds by modification time, so a patched file is as old as the newer of its two sources.
+sed -n 's|^+++ b/||p' "$patch" | while read -r file; do
+  [ "$file" -nt "$patch" ] && newer=$file || newer=$patch
+  touch --reference="$newer" "$dir/tree/$file"
+done
 cd "$dir/tree"
-patch --quiet --strip=1 <"$patch"
 cargo build --locked --profile simulation --package tripod-simulator --target-dir "$dir"
 
 missed=0
