@@ -5,7 +5,7 @@ use std::{sync::atomic::AtomicU64, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::metrics::{Histogram, Peers};
+use crate::metrics::{Histogram, Latencies, LogMetrics, Peers, RecentTimes};
 
 /// Counters and histograms shared by a member's tasks.
 #[derive(Debug)]
@@ -29,6 +29,17 @@ pub(crate) struct Counters {
     pub(crate) slow_reads: AtomicU64,
     pub(crate) failed_reads: AtomicU64,
     pub(crate) peers: Peers,
+    /// How long it took a quorum to answer this member's probes.
+    pub(crate) quorum_round_trips: RecentTimes,
+}
+
+impl Counters {
+    pub(crate) fn latencies(&self, log: &LogMetrics) -> Latencies {
+        Latencies {
+            sync_time: log.recent_syncs.shortest(),
+            quorum_round_trip: self.quorum_round_trips.shortest(),
+        }
+    }
 }
 
 impl Default for Counters {
@@ -54,6 +65,7 @@ impl Default for Counters {
             slow_reads: ZERO,
             failed_reads: ZERO,
             peers: Peers::default(),
+            quorum_round_trips: RecentTimes::default(),
         }
     }
 }

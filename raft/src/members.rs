@@ -480,10 +480,11 @@ impl Worker {
         }
         self.paused.store(true, Ordering::SeqCst);
         let _paused = PauseGuard(&self.paused);
-        // The writes in flight may each wait for a slow disk.
-        let deadline = Instant::now()
-            + self.limits.election_timeout
-            + 4 * self.log.metrics().sync_time().unwrap_or_default();
+        // The writes in flight may each wait for a slow disk and a slow link.
+        let own = self.shared.counters.latencies(self.log.metrics());
+        let write_time =
+            own.sync_time.unwrap_or_default() + own.quorum_round_trip.unwrap_or_default();
+        let deadline = Instant::now() + self.limits.election_timeout + 4 * write_time;
         let mut confirmations = 0;
         // Require two consecutive checks, because the metrics may lag the Raft core by one
         // iteration.

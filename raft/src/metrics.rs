@@ -104,8 +104,34 @@ impl Distribution {
     }
 }
 
-/// How long a sync says something about the disk. An idle member must not stay marked as slow.
-const SYNC_AGE_MAX: Duration = Duration::from_secs(30);
+/// How long a measurement says something. An idle member must not stay marked as slow.
+const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// When an operation ended the last few times, and how long it took.
+#[derive(Debug, Default)]
+pub(crate) struct RecentTimes(Mutex<[Option<(Instant, Duration)>; 3]>);
+
+impl RecentTimes {
+    pub(crate) fn record(&self, time: Duration) {
+        let mut recent = self.0.lock();
+        *recent = [recent[1], recent[2], Some((Instant::now(), time))];
+    }
+
+    /// Returns the shortest time, so that one outlier does not count. It is `None` until there have
+    /// been enough, and once the last one is older than [`MEASUREMENT_AGE_MAX`].
+    pub(crate) fn shortest(&self) -> Option<Duration> {
+        let recent = *self.0.lock();
+        recent[2].filter(|(at, _)| at.elapsed() < MEASUREMENT_AGE_MAX)?;
+        recent.iter().map(|entry| entry.map(|(_, time)| time)).min().flatten()
+    }
+}
+
+/// What a write would wait for if a member were the leader. The response to a probe.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Latencies {
+    pub(crate) sync_time: Option<Duration>,
+    pub(crate) quorum_round_trip: Option<Duration>,
+}
 
 /// Write-ahead log metrics.
 #[derive(Debug)]
@@ -113,24 +139,8 @@ pub(crate) struct LogMetrics {
     pub(crate) sync: Histogram,
     /// Total size of the appended records.
     pub(crate) bytes: AtomicU64,
-    /// When the last few syncs ended, and how long they took.
-    recent_syncs: Mutex<[Option<(Instant, Duration)>; 3]>,
-}
-
-impl LogMetrics {
-    /// Records a sync that had entries to write.
-    pub(crate) fn record_sync(&self, time: Duration) {
-        let mut recent = self.recent_syncs.lock();
-        *recent = [recent[1], recent[2], Some((Instant::now(), time))];
-    }
-
-    /// Returns the shortest of the last few syncs, so that one outlier does not count. It is `None`
-    /// until there have been that many, and once the last one is older than [`SYNC_AGE_MAX`].
-    pub(crate) fn sync_time(&self) -> Option<Duration> {
-        let recent = *self.recent_syncs.lock();
-        recent[2].filter(|(at, _)| at.elapsed() < SYNC_AGE_MAX)?;
-        recent.iter().map(|sync| sync.map(|(_, time)| time)).min().flatten()
-    }
+    /// The syncs that had entries to write.
+    pub(crate) recent_syncs: RecentTimes,
 }
 
 impl Default for LogMetrics {
@@ -139,7 +149,7 @@ impl Default for LogMetrics {
         Self {
             sync: Histogram::for_durations(Duration::from_nanos(62_500), 18),
             bytes: 0.into(),
-            recent_syncs: Mutex::default(),
+            recent_syncs: RecentTimes::default(),
         }
     }
 }
@@ -160,8 +170,8 @@ pub(crate) struct PeerMetrics {
     created_at: Instant,
     /// The highest format version in the peer's last handshake; 0 if there was none.
     format_version_max: AtomicU16,
-    /// The [`LogMetrics::sync_time`] in the peer's last response to a probe.
-    pub(crate) sync_time: Mutex<Option<Duration>>,
+    /// The peer's last response to a probe.
+    pub(crate) latencies: Mutex<Latencies>,
     /// The term and index of the last entry that it acknowledged to the leader that created it.
     pub(crate) acknowledged: Mutex<Option<(u64, u64)>>,
 }
@@ -184,7 +194,7 @@ impl Default for PeerMetrics {
             leader_contact_ms: 0.into(),
             created_at: Instant::now(),
             format_version_max: 0.into(),
-            sync_time: Mutex::default(),
+            latencies: Mutex::default(),
             acknowledged: Mutex::default(),
         }
     }
@@ -408,11 +418,11 @@ mod tests {
 
     #[test]
     fn sync_time_is_forgotten_while_idle() {
-        let (metrics, slow) = (LogMetrics::default(), Duration::from_millis(800));
-        (0..3).for_each(|_| metrics.record_sync(slow));
-        assert_eq!(metrics.sync_time(), Some(slow));
-        metrics.recent_syncs.lock().iter_mut().flatten().for_each(|(at, _)| *at -= SYNC_AGE_MAX);
-        assert_eq!(metrics.sync_time(), None);
+        let (syncs, slow) = (RecentTimes::default(), Duration::from_millis(800));
+        (0..3).for_each(|_| syncs.record(slow));
+        assert_eq!(syncs.shortest(), Some(slow));
+        syncs.0.lock().iter_mut().flatten().for_each(|(at, _)| *at -= MEASUREMENT_AGE_MAX);
+        assert_eq!(syncs.shortest(), None);
     }
 
     #[test]

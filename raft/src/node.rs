@@ -233,15 +233,18 @@ impl RaftNode {
                 .heartbeat
                 .as_ref()
                 .and_then(|by_member| by_member.get(id).copied().flatten());
+            let counters = &self.inner.shared.counters;
+            let latencies = match *id == self.inner.config.node_id {
+                true => counters.latencies(self.inner.log.metrics()),
+                false => *counters.peers.get(*id).latencies.lock(),
+            };
             let status = MemberStatus {
                 peer: peer.clone(),
                 is_learner: !voters.contains(id),
                 match_index: matched.flatten().index(),
                 since_last_ack: acked.map(|acked| acked.elapsed()),
-                sync_time: match *id == self.inner.config.node_id {
-                    true => self.inner.log.metrics().sync_time(),
-                    false => *self.inner.shared.counters.peers.get(*id).sync_time.lock(),
-                },
+                sync_time: latencies.sync_time,
+                quorum_round_trip: latencies.quorum_round_trip,
             };
             (*id, status)
         };

@@ -44,24 +44,42 @@ pub struct MemberStatus {
     pub since_last_ack: Option<Duration>,
     /// How long its recent log syncs took, if it has said so.
     pub sync_time: Option<Duration>,
+    /// How long it recently took a quorum to answer it, if it has said so.
+    pub quorum_round_trip: Option<Duration>,
 }
 
 /// Syncs that take less than this are never slow. etcd warns of a slow apply at the same duration.
 const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
-/// How many times longer than another member's syncs slow ones take.
-const SLOW_SYNC_FACTOR: u32 = 5;
+/// Round trips that take less than this are never slow, so that a distant center can be preferred.
+const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(200);
+/// How many times longer than another member a slow one takes.
+const SLOW_FACTOR: u32 = 5;
 
 impl Status {
     /// Returns whether the log syncs of member `id` are much slower than those of some voter. Such a
     /// member delays every write while it leads, because its syncs block its consensus thread.
     #[must_use]
     pub fn has_slow_disk(&self, id: NodeId) -> bool {
-        let voters = self.members.values().filter(|member| !member.is_learner);
-        let fastest = voters.filter_map(|member| member.sync_time).min();
-        let own = self.members.get(&id).and_then(|member| member.sync_time);
-        own.zip(fastest).is_some_and(|(own, fastest)| {
-            own >= SLOW_SYNC_MIN.max(fastest.saturating_mul(SLOW_SYNC_FACTOR))
-        })
+        self.is_slow(id, SLOW_SYNC_MIN, |member| member.sync_time)
+    }
+
+    /// Returns whether member `id` takes much longer than some voter to reach a quorum.
+    #[must_use]
+    pub fn has_slow_link(&self, id: NodeId) -> bool {
+        self.is_slow(id, SLOW_ROUND_TRIP_MIN, |member| member.quorum_round_trip)
+    }
+
+    fn is_slow(
+        &self,
+        id: NodeId,
+        time_min: Duration,
+        time: fn(&MemberStatus) -> Option<Duration>,
+    ) -> bool {
+        let fastest =
+            self.members.values().filter(|member| !member.is_learner).filter_map(time).min();
+        let own = self.members.get(&id).and_then(time);
+        own.zip(fastest)
+            .is_some_and(|(own, fastest)| own >= time_min.max(fastest.saturating_mul(SLOW_FACTOR)))
     }
 }
 

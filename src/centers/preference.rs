@@ -148,8 +148,8 @@ impl StabilityTracker {
                 is_connected.then(|| now - *self.connected_since.entry(*id).or_insert(now))
             };
             let (center, is_remote) = (member.peer.center.clone(), links.ack_set.contains(id));
-            let has_slow_disk = status.has_slow_disk(*id);
-            Candidate { id: *id, center, stable_for, is_remote, has_slow_disk, reaches_remote_for }
+            let is_slow = status.has_slow_disk(*id) || status.has_slow_link(*id);
+            Candidate { id: *id, center, stable_for, is_remote, is_slow, reaches_remote_for }
         };
         others.map(candidate).collect()
     }

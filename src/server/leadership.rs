@@ -1,39 +1,51 @@
 //! Leadership transfers before a shutdown, which spares the cluster an election timeout, and away
-//! from a slow disk.
+//! from a slow member.
 
 use std::{cmp::Reverse, time::Duration};
 
-use tripod_raft::{RaftNode, Status};
+use tripod_raft::{MemberStatus, RaftNode, Status};
 
 use super::Member;
 use crate::centers::{planning::preference::rank, reachability::keeping_remote_site};
 
-/// Interval between the leader's checks of its disk.
-const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the leader's comparisons with the other voters.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Hands leadership over whenever this member's disk is much slower than another voter's. Runs until
-/// the member stops. `order` lists the centers from most to least preferred.
-pub(super) async fn avoid_slow_disk(node: RaftNode, order: Vec<String>) {
+/// Hands leadership over whenever this member's disk or link is much slower than another voter's. Runs
+/// until the member stops. `order` lists the centers from most to least preferred.
+pub(super) async fn hand_over_if_slow(node: RaftNode, order: Vec<String>) {
     while !node.is_stopped() {
-        tokio::time::sleep(DISK_CHECK_INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let status = node.status();
-        if status.leader != Some(status.node_id) || !status.has_slow_disk(status.node_id) {
+        let has_slow_disk = status.has_slow_disk(status.node_id);
+        let is_slow = has_slow_disk || status.has_slow_link(status.node_id);
+        if status.leader != Some(status.node_id) || !is_slow {
             continue;
         }
-        let sync_time = status.members.get(&status.node_id).and_then(|member| member.sync_time);
+        let MemberStatus { sync_time, quorum_round_trip, .. } = status.members[&status.node_id];
         // Its own syncs delay the responses that it sees.
         let silence_max = node.config().election_timeout() + 2 * sync_time.unwrap_or_default();
-        let is_fast =
-            |id: &u64| status.members[id].sync_time.is_some() && !status.has_slow_disk(*id);
-        let fast = successors(&status, silence_max, &order).into_iter().filter(is_fast).collect();
-        if let Some(&successor) = keeping_remote_site(&node, fast).await.first() {
+        // The disk takes precedence, so that two slow members do not take turns.
+        let is_faster = |id: &u64| {
+            let member = &status.members[id];
+            !status.has_slow_disk(*id)
+                && match has_slow_disk {
+                    true => member.sync_time.is_some(),
+                    false => member.quorum_round_trip.is_some() && !status.has_slow_link(*id),
+                }
+        };
+        let faster =
+            successors(&status, silence_max, &order).into_iter().filter(is_faster).collect();
+        if let Some(&successor) = keeping_remote_site(&node, faster).await.first() {
             let result = node.transfer_leader(successor).await;
             let successor = format!("{successor:x}");
+            let cause = if has_slow_disk { "log syncs" } else { "round trips to a quorum" };
             tracing::warn!(
                 ?sync_time,
+                ?quorum_round_trip,
                 successor,
                 ?result,
-                "log syncs are slow; transferring leadership"
+                "{cause} are slow; transferring leadership"
             );
         }
     }

@@ -148,7 +148,8 @@ impl StartingMember {
         let sampler = has_ui.then(|| history.clone().record(node.clone()));
         let backups = Scheduler::new(&node, config, client.identity().cluster_id);
         let backup_monitor = backups.monitor();
-        let handover = leadership::avoid_slow_disk(node.clone(), config.leader_preference.clone());
+        let handover =
+            leadership::hand_over_if_slow(node.clone(), config.leader_preference.clone());
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {
             Box::pin(async move {

@@ -232,7 +232,7 @@ impl LogStore {
             let time = started.elapsed();
             self.shared.metrics.sync.observe_time(time);
             if inner.needs_sync || !inner.callbacks.is_empty() {
-                self.shared.metrics.record_sync(time);
+                self.shared.metrics.recent_syncs.record(time);
             }
             inner.needs_sync &= result.is_err();
             (result, std::mem::take(&mut inner.callbacks))

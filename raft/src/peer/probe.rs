@@ -2,11 +2,12 @@
 //!
 //! Probes do not affect elections or quorums. Unlike heartbeats, they run on every member. Each
 //! probe also carries the sender's advertised URLs, in case the membership's are stale. The
-//! response says how long the peer's log syncs take.
+//! response says how long the peer's log syncs take, and its round trips to a quorum.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
 use tripod_storage::codec;
@@ -19,7 +20,7 @@ use crate::{
         wire::{self, kind},
     },
     request::shared_state::SharedState,
-    types::Peer,
+    types::{Peer, voters},
 };
 
 /// Interval between probes, similar to etcd's.
@@ -39,43 +40,52 @@ pub(crate) async fn run(
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let peers: Vec<(u64, Peer)> = {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let nodes = metrics.membership_config.membership().nodes();
-            nodes
-                .filter(|(id, _)| **id != shared.node_id)
-                .map(|(id, peer)| (*id, peer.clone()))
-                .collect()
-        };
-        for (id, peer) in peers {
-            tokio::spawn(probe(shared.clone(), network.clone(), id, peer, advertised_urls.clone()));
+        let membership = raft.metrics().borrow_watched().membership_config.clone();
+        let voters = voters(membership.membership());
+        let probes = membership.membership().nodes().map(|(&id, peer)| {
+            let (shared, network, urls, voters) = (&shared, &network, &advertised_urls, &voters);
+            async move {
+                let round_trip = match id == shared.node_id {
+                    true => Some(Duration::ZERO),
+                    false => probe(shared, network, id, peer, urls).await,
+                };
+                round_trip.filter(|_| voters.contains(&id))
+            }
+        });
+        let mut round_trips: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        round_trips.sort_unstable();
+        if let Some(time) = round_trips.get(voters.len() / 2) {
+            shared.counters.quorum_round_trips.record(*time);
         }
     }
 }
 
+/// Returns the round-trip time, or `None` if the peer has not responded.
 async fn probe(
-    shared: std::sync::Arc<SharedState>,
-    network: Network,
+    shared: &SharedState,
+    network: &Network,
     id: u64,
-    peer: Peer,
-    advertised_urls: Bytes,
-) {
+    peer: &Peer,
+    advertised_urls: &Bytes,
+) -> Option<Duration> {
     let sent = Instant::now();
     let link = network.shared(id, Lane::Control);
-    let encode = |request| wire::encode_frame(kind::PROBE, request, &[&advertised_urls]);
+    let encode = |request| wire::encode_frame(kind::PROBE, request, &[advertised_urls]);
     let response = link.request(encode, sent + TIMEOUT).await;
     let metrics = shared.counters.peers.get(id);
     // The previous release responds with an empty body.
-    if let Some(time) = response.as_ref().ok().and_then(|body| codec::decode(body).ok()) {
-        *metrics.sync_time.lock() = time;
+    match response.as_ref().ok().and_then(|body| codec::decode(body).ok()) {
+        Some(latencies) => *metrics.latencies.lock() = latencies,
+        // The quorum that it was close to may have been lost with it.
+        None => metrics.latencies.lock().quorum_round_trip = None,
     }
-    if !metrics.record_probe(response.is_ok().then(|| sent.elapsed())) {
-        return;
+    let round_trip = response.is_ok().then(|| sent.elapsed());
+    if metrics.record_probe(round_trip) {
+        let (member_id, urls) = (format!("{id:x}"), peer.peer_urls.join(","));
+        match response {
+            Ok(_) => tracing::info!(member_id, urls, "peer is reachable again"),
+            Err(error) => tracing::warn!(member_id, urls, %error, "peer is unreachable"),
+        }
     }
-    let (member_id, urls) = (format!("{id:x}"), peer.peer_urls.join(","));
-    match response {
-        Ok(_) => tracing::info!(member_id, urls, "peer is reachable again"),
-        Err(error) => tracing::warn!(member_id, urls, %error, "peer is unreachable"),
-    }
+    round_trip
 }

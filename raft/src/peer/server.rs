@@ -476,7 +476,7 @@ impl PeerServer {
             kind::MEMBER => reply_frame(id, &self.members.change_locally(decode(&body)?).await)?,
             kind::PROBE => {
                 self.record_advertised_urls(from, decode(&body)?);
-                reply_frame(id, &self.log.metrics().sync_time())?
+                reply_frame(id, &self.shared.counters.latencies(self.log.metrics()))?
             }
             other => return Err(unexpected(other)),
         };

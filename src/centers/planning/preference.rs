@@ -29,8 +29,8 @@ pub struct Candidate {
     pub stable_for: Duration,
     /// Whether the member is outside the primary site.
     pub is_remote: bool,
-    /// Whether its log syncs are much slower than another voter's.
-    pub has_slow_disk: bool,
+    /// Whether its disk or its link is much slower than another voter's.
+    pub is_slow: bool,
     /// How long the member has continuously reached the remote site, or `None` if it does not.
     /// [`Duration::MAX`] if there is no remote site.
     pub reaches_remote_for: Option<Duration>,
@@ -75,7 +75,7 @@ pub fn successor(order: &[String], leader: Incumbent<'_>, candidates: &[Candidat
         let is_connected = candidate.reaches_remote_for.is_some_and(|time| time >= STABLE_MIN);
         rank(order, &candidate.center) < rank(order, leader.center)
             && (is_connected || is_remote_lost)
-            && !candidate.has_slow_disk
+            && !candidate.is_slow
     });
     preferred.min_by_key(priority).map(|best| best.id)
 }
@@ -96,14 +96,14 @@ mod tests {
             center: center.to_owned(),
             stable_for: stable_s * SECOND,
             is_remote: center == "remote",
-            has_slow_disk: false,
+            is_slow: false,
             reaches_remote_for: Some(Duration::MAX),
         }
     }
 
     #[test]
-    fn slow_disk_takes_over_only_to_reach_the_remote_site() {
-        let slow = [Candidate { has_slow_disk: true, ..candidate(3, "production", 9) }];
+    fn slow_member_takes_over_only_to_reach_the_remote_site() {
+        let slow = [Candidate { is_slow: true, ..candidate(3, "production", 9) }];
         let leader = Incumbent { center: "recovery", ..Incumbent::default() };
         assert_eq!(successor(&order(), leader, &slow), None);
         let leader = Incumbent { remote_lost_for: REMOTE_LOST_MIN, ..leader };
