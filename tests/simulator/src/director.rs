@@ -29,7 +29,7 @@ const LASTING: [(Kind, usize); 14] = [
     (Kind::Partition, 2),
     (Kind::OneWay, 2),
     (Kind::Partial, 2),
-    (Kind::Delay, 1),
+    (Kind::Delay, 4),
     (Kind::Loss, 1),
     (Kind::Resets, 1),
     (Kind::Narrow, 5),
@@ -87,6 +87,11 @@ async fn direct(mut random: Random) {
         }
         inject_on_minority(&mut faults, remaining == 0, &mut lasting).await;
         faults.end().await;
+    }
+    // A mistake that no other problem draws attention to.
+    if scenario().is_managed && lasting.chance(25) {
+        operator::repair(&mut operator).await;
+        let _ = operator::maintain(Kind::Membership, &mut lasting).await;
     }
     world::with(|world| world.is_quiet = true);
     operator::repair(&mut operator).await;

@@ -16,6 +16,9 @@ use crate::{
 
 /// The bytes per second of narrow links, in ascending order.
 pub(crate) const NARROW_RATES: [u64; 3] = [250_000, 250_000, 1_250_000];
+/// Too short to cause an election, but five times as long as the longest link without a fault.
+pub(crate) const STEADY_DELAY: LinkFaultKind =
+    LinkFaultKind::Delay(240 * MILLISECOND, 10 * MILLISECOND);
 
 macro_rules! kinds {
     ($($kind:ident = $effect:literal,)*) => {
@@ -123,8 +126,9 @@ impl Fault {
                 self.link(LinkFaultKind::Down, end).await
             }
             Kind::Delay => {
-                let delay = log_uniform(random, 10 * MILLISECOND, 1_500 * MILLISECOND);
-                self.link(LinkFaultKind::Delay(delay), end).await;
+                let jitter = log_uniform(random, 10 * MILLISECOND, 1_500 * MILLISECOND);
+                let delay = *random.pick(&[LinkFaultKind::Delay(0, jitter), STEADY_DELAY]);
+                self.link(delay, end).await;
             }
             Kind::Loss => {
                 let percent = *random.pick(&[2, 10, 30]);

@@ -12,7 +12,7 @@ use tripod_test_support::random::Random;
 
 use crate::{
     clients,
-    faults::{Kind, NARROW_RATES},
+    faults::{Kind, NARROW_RATES, STEADY_DELAY},
     member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time},
     scenario::each,
@@ -38,9 +38,14 @@ const COPIES_MAX: u64 = 4;
 /// Connection attempts per second and member, including those of clients.
 const CONNECTS_PER_S_MAX: u64 = 40;
 
-/// Returns whether a link is poor. A leader behind it keeps its role for as long as it works at all.
+/// Returns whether a link is poor at times. A leader behind it may keep its role.
 fn is_poor(faults: &[Kind]) -> bool {
-    faults.iter().any(|it| matches!(it, Kind::Delay | Kind::Loss | Kind::Resets | Kind::Narrow))
+    let is_steady = faults == [Kind::Delay]
+        && os::with(|kernel| kernel.net.faults.values().all(|it| it.kind == STEADY_DELAY));
+    !is_steady
+        && faults
+            .iter()
+            .any(|it| matches!(it, Kind::Delay | Kind::Loss | Kind::Resets | Kind::Narrow))
 }
 
 /// Checks a cluster in which `faults` remain on the members `faulty`, and a quorum is healthy.

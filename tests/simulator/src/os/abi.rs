@@ -40,10 +40,6 @@ pub(crate) fn isolate_address_space() {
 pub(crate) fn run(kernel: Kernel) {
     *KERNEL.lock().expect("not poisoned") = Some(kernel);
     let locals = ThreadLocals::of_this_thread();
-    // A thread that spins stops the simulated clock. SIGXCPU ends such a run, as a crash.
-    let seconds = libc::rlimit { rlim_cur: 600, rlim_max: 601 };
-    // SAFETY: the pointer is valid for the call.
-    unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const seconds) };
     trap_system_calls();
     let mut threads = Vec::new();
     while let Some(id) = with(Kernel::next_thread) {

@@ -37,8 +37,8 @@ pub(crate) struct LinkFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkFaultKind {
     Down,
-    /// Each segment takes up to this much longer.
-    Delay(Time),
+    /// Each segment takes longer by the first time, plus up to the second.
+    Delay(Time, Time),
     /// This percentage of transmissions is lost.
     Loss(usize),
     /// This percentage of segments resets its connection.
@@ -450,7 +450,7 @@ impl Kernel {
         let (mut sent_at, mut delay) = (self.now, latency + self.random.bits() % (latency / 8 + 1));
         for fault in self.net.faults.values_mut().filter(|fault| fault.affects(from, to)) {
             match fault.kind {
-                LinkFaultKind::Delay(time) => delay += self.random.bits() % time,
+                LinkFaultKind::Delay(time, jitter) => delay += time + self.random.bits() % jitter,
                 LinkFaultKind::Loss(percent) if self.random.chance(percent) => {
                     delay += RETRANSMISSION.0 << u8::from(self.random.chance(percent));
                 }
