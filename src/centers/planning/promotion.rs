@@ -18,6 +18,8 @@ use crate::centers::recovery::{Decision, MemberReport, Voter};
 
 /// Upper bound for epochs, which leaves room for further promotions.
 const EPOCH_MAX: u64 = u32::MAX as u64;
+/// With the default election timeout, a vote request times out after this long.
+const ROUND_TRIP_US_MAX: u64 = 350_000;
 
 /// The sites of a deployment, from its manifest.
 #[derive(Clone, Copy, Debug)]
@@ -250,10 +252,15 @@ fn remote_ids(sites: Sites<'_>, members: &[MemberReport]) -> Vec<u64> {
 }
 
 /// Returns whether `name` is a remote member that reaches no other one, while a majority of them do.
+/// A link counts only if it is fast enough for an election.
 #[must_use]
 pub fn is_cut_off(sites: Sites<'_>, name: &str, members: &[MemberReport]) -> bool {
     let remote = || members.iter().filter(|member| sites.is_remote(member));
-    let is_linked = |member: &&MemberReport| remote().any(|other| member.reaches(&other.name));
+    let is_linked = |member: &&MemberReport| {
+        let mut fast =
+            member.peers.iter().filter(|peer| peer.round_trip_us <= Some(ROUND_TRIP_US_MAX));
+        fast.any(|peer| peer.is_reachable && remote().any(|other| other.name == peer.name))
+    };
     remote().any(|member| member.name == name && !is_linked(&member))
         && remote().filter(is_linked).count() >= majority(sites.remote_members)
 }

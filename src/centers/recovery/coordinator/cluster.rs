@@ -91,26 +91,32 @@ impl<'a> Cluster<'a> {
 
     /// Has the `stale` members set their data aside and join as learners. Returns once they serve.
     pub(super) async fn rejoin(&mut self, stale: &[MemberReport]) -> Result<(), Cause> {
-        let (coordinator, epoch, cluster_id) =
-            (self.coordinator, self.leader.epoch, self.leader.cluster_id);
-        for MemberReport { name, member_id, peer_urls, center, site, .. } in stale {
-            let (peer_urls, center, site) = (peer_urls.clone(), center.clone(), site.clone());
-            let add = Action::AddLearner { previous_id: *member_id, peer_urls, center, site };
-            let step = format!("add {name} as a learner");
-            let added = self.act(&step, add).await?;
-            let ActionResult::MemberId(member_id) = added else {
-                return Err(unexpected(&step, &added));
-            };
-            let rejoin = Action::Rejoin { epoch, cluster_id, member_id };
-            let rejoined = coordinator.act(coordinator.member(name)?, &rejoin).await;
-            rejoined
-                .map_err(|error| Cause::Request { step: format!("make {name} rejoin"), error })?;
-            coordinator.progress(&Progress::Rejoining { member: name.clone() });
+        for member in stale {
+            self.begin_rejoin(member).await?;
         }
         for member in stale {
             self.wait_until_serving(&member.name).await?;
-            coordinator.progress(&Progress::CaughtUp { member: member.name.clone() });
+            self.coordinator.progress(&Progress::CaughtUp { member: member.name.clone() });
         }
+        Ok(())
+    }
+
+    /// Like [`Cluster::rejoin`], but does not wait for the member to catch up.
+    pub(super) async fn begin_rejoin(&mut self, stale: &MemberReport) -> Result<(), Cause> {
+        let (coordinator, epoch, cluster_id) =
+            (self.coordinator, self.leader.epoch, self.leader.cluster_id);
+        let MemberReport { name, member_id, peer_urls, center, site, .. } = stale;
+        let (peer_urls, center, site) = (peer_urls.clone(), center.clone(), site.clone());
+        let add = Action::AddLearner { previous_id: *member_id, peer_urls, center, site };
+        let step = format!("add {name} as a learner");
+        let added = self.act(&step, add).await?;
+        let ActionResult::MemberId(member_id) = added else {
+            return Err(unexpected(&step, &added));
+        };
+        let rejoin = Action::Rejoin { epoch, cluster_id, member_id };
+        let rejoined = coordinator.act(coordinator.member(name)?, &rejoin).await;
+        rejoined.map_err(|error| Cause::Request { step: format!("make {name} rejoin"), error })?;
+        coordinator.progress(&Progress::Rejoining { member: name.clone() });
         Ok(())
     }
 
