@@ -14,7 +14,9 @@ use tripod_raft::{RaftNode, Status};
 
 use crate::centers::{
     durability,
-    planning::preference::{CHECK_INTERVAL, Candidate, Incumbent, rank, successor},
+    planning::preference::{
+        CHECK_INTERVAL, Candidate, Incumbent, TRANSFER_COOLDOWN, rank, successor,
+    },
     reachability,
 };
 
@@ -110,6 +112,9 @@ struct StabilityTracker {
     healthy_since: BTreeMap<u64, Instant>,
     /// Since when each voter has reached the remote site.
     connected_since: BTreeMap<u64, Instant>,
+    /// When each member last had a slow link, within [`TRANSFER_COOLDOWN`]. One fast probe does not
+    /// show that it has recovered.
+    slow_link_at: BTreeMap<u64, Instant>,
     /// Since when the leader has not reached the remote site.
     remote_lost_since: Option<Instant>,
 }
@@ -125,6 +130,13 @@ impl StabilityTracker {
         self.remote_lost_since =
             links.is_leader_partitioned.then(|| self.remote_lost_since.unwrap_or(now));
         self.connected_since.retain(|id, _| links.connected.contains(id));
+        // A slow disk delays probes too.
+        let slow = status
+            .members
+            .keys()
+            .filter(|id| status.has_slow_link(**id) && !status.has_slow_disk(**id));
+        self.slow_link_at.extend(slow.map(|id| (*id, now)));
+        self.slow_link_at.retain(|_, at| now - *at < TRANSFER_COOLDOWN);
         let is_healthy = |id: &u64| {
             let member = status.members.get(id);
             member.is_some_and(|member| {
@@ -148,7 +160,7 @@ impl StabilityTracker {
                 is_connected.then(|| now - *self.connected_since.entry(*id).or_insert(now))
             };
             let (center, is_remote) = (member.peer.center.clone(), links.ack_set.contains(id));
-            let is_slow = status.has_slow_disk(*id) || status.has_slow_link(*id);
+            let is_slow = status.has_slow_disk(*id) || self.slow_link_at.contains_key(id);
             Candidate { id: *id, center, stable_for, is_remote, is_slow, reaches_remote_for }
         };
         others.map(candidate).collect()
@@ -160,6 +172,26 @@ mod tests {
     use tripod_raft::{MemberStatus, Peer};
 
     use super::*;
+
+    #[test]
+    fn link_stays_slow_until_it_has_been_fast_for_the_cooldown() {
+        let member = |round_trip_ms| MemberStatus {
+            match_index: Some(0),
+            since_last_ack: Some(Duration::ZERO),
+            quorum_round_trip: Some(Duration::from_millis(round_trip_ms)),
+            ..MemberStatus::default()
+        };
+        let (mut tracker, start) = (StabilityTracker::default(), Instant::now());
+        for (at_s, round_trip_ms, want) in
+            [(0, 190, false), (1, 210, true), (30, 190, true), (31, 190, false)]
+        {
+            let members = [(1, member(1)), (2, member(round_trip_ms))].into();
+            let status = Status { node_id: 1, members, ..Status::default() };
+            let now = start + Duration::from_secs(at_s);
+            let candidates = tracker.observe(&status, &RemoteLinks::default(), CHECK_INTERVAL, now);
+            assert_eq!(candidates[0].is_slow, want, "after {at_s} s");
+        }
+    }
 
     #[test]
     fn lag_resets_stability() {

@@ -3,6 +3,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
+use tokio::time::Instant;
 use tripod_raft::{MemberStatus, RaftNode, Status};
 
 use super::Member;
@@ -10,15 +11,26 @@ use crate::centers::{planning::preference::rank, reachability::keeping_remote_si
 
 /// Interval between the leader's comparisons with the other voters.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a failed handover, which has paused the writes.
+const RETRY_BACKOFF: Duration = Duration::from_secs(3);
+/// How long round trips to the former quorum may be reported after the voters have changed.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
 
 /// Hands leadership over whenever this member's disk or link is much slower than another voter's. Runs
 /// until the member stops. `order` lists the centers from most to least preferred.
 pub(super) async fn hand_over_if_slow(node: RaftNode, order: Vec<String>) {
+    let (mut voters, mut changed_at) = (0, Instant::now());
     while !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let status = node.status();
+        let count = status.members.values().filter(|member| !member.is_learner).count();
+        if std::mem::replace(&mut voters, count) != count {
+            changed_at = Instant::now();
+        }
+        let has_slow_link =
+            changed_at.elapsed() >= SETTLING_TIME && status.has_slow_link(status.node_id);
         let has_slow_disk = status.has_slow_disk(status.node_id);
-        let is_slow = has_slow_disk || status.has_slow_link(status.node_id);
+        let is_slow = has_slow_disk || has_slow_link;
         if status.leader != Some(status.node_id) || !is_slow {
             continue;
         }
@@ -47,6 +59,9 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, order: Vec<String>) {
                 ?result,
                 "{cause} are slow; transferring leadership"
             );
+            if result.is_err() {
+                tokio::time::sleep(RETRY_BACKOFF).await;
+            }
         }
     }
 }
@@ -82,14 +97,17 @@ impl Member {
     }
 }
 
-/// Returns the responsive voters, ordered by leader preference and then by replication progress.
+/// Returns the responsive voters, slow ones last, and then by leader preference and progress.
 fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> Vec<u64> {
     let others = status.members.iter().filter(|(id, member)| {
         let is_responsive = member.since_last_ack.is_some_and(|ago| ago < election_timeout);
         **id != status.node_id && !member.is_learner && is_responsive
     });
     let mut others: Vec<_> = others
-        .map(|(id, member)| (rank(order, &member.peer.center), Reverse(member.match_index), *id))
+        .map(|(id, member)| {
+            let is_slow = status.has_slow_disk(*id) || status.has_slow_link(*id);
+            (is_slow, rank(order, &member.peer.center), Reverse(member.match_index), *id)
+        })
         .collect();
     others.sort_unstable();
     others.into_iter().map(|(.., id)| id).collect()
