@@ -221,7 +221,7 @@ impl Config {
     /// every response would be late and the leader would lose its lease. The interval is therefore
     /// set to its maximum, and the `heartbeats` module triggers additional heartbeats.
     pub(crate) fn to_openraft(&self) -> Result<Arc<openraft::Config>, Error> {
-        let campaign_min = (self.election_timeout_ms * 7 / 20).max(self.heartbeat_interval_ms + 1);
+        let campaign_min = self.vote_timeout_ms();
         let config = openraft::Config {
             cluster_name: format!("{:016x}", self.cluster_id),
             heartbeat_interval: campaign_min - 1,
@@ -246,6 +246,12 @@ impl Config {
         };
         let config = config.validate().map_err(|error| Error::Config(error.to_string()))?;
         Ok(Arc::new(config))
+    }
+
+    /// Returns how long a candidate waits for a vote, in milliseconds.
+    #[must_use]
+    pub fn vote_timeout_ms(&self) -> u64 {
+        (self.election_timeout_ms * 7 / 20).max(self.heartbeat_interval_ms + 1)
     }
 }
 

@@ -242,6 +242,11 @@ impl PeerMetrics {
         Duration::from_micros(self.last_round_trip_us.load(Ordering::Relaxed))
     }
 
+    /// Returns whether the last probe succeeded.
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.last_probe.load(Ordering::Relaxed) == PROBE_OK
+    }
+
     /// Records a probe's round-trip time, or `None` for a failure. Returns whether reachability
     /// changed.
     pub(crate) fn record_probe(&self, round_trip: Option<Duration>) -> bool {
@@ -281,7 +286,7 @@ impl Peers {
             received_bytes: get(&peer.received_bytes),
             send_failures: get(&peer.send_failures),
             round_trip: peer.round_trip.read(),
-            reachable: peer.last_probe.load(Ordering::Relaxed) == PROBE_OK,
+            reachable: peer.is_reachable(),
         };
         self.0.read().iter().filter(|(id, _)| include(**id)).map(read).collect()
     }

@@ -69,6 +69,20 @@ impl Status {
         self.is_slow(id, SLOW_ROUND_TRIP_MIN, |member| member.quorum_round_trip)
     }
 
+    /// Returns the voters whose links take longer than `vote_timeout` to reach a quorum. They cannot
+    /// win an election, or help to win one.
+    #[must_use]
+    pub fn unelectable_voters(&self, vote_timeout: Duration) -> Vec<NodeId> {
+        // Syncs delay probes on both sides, and that is not the link's fault.
+        let sync_time = self.members.values().filter_map(|member| member.sync_time).max();
+        let limit = vote_timeout.max(sync_time.unwrap_or_default().saturating_mul(SLOW_FACTOR));
+        let slow = self
+            .members
+            .iter()
+            .filter(|(_, it)| !it.is_learner && it.quorum_round_trip > Some(limit));
+        slow.map(|(id, _)| *id).collect()
+    }
+
     fn is_slow(
         &self,
         id: NodeId,

@@ -14,6 +14,7 @@ use tripod_storage::codec;
 
 use crate::{
     lifecycle::Raft,
+    metrics::Latencies,
     peer::{
         network::Network,
         transport::Lane,
@@ -76,8 +77,9 @@ async fn probe(
     // The previous release responds with an empty body.
     match response.as_ref().ok().and_then(|body| codec::decode(body).ok()) {
         Some(latencies) => *metrics.latencies.lock() = latencies,
-        // The quorum that it was close to may have been lost with it.
-        None => metrics.latencies.lock().quorum_round_trip = None,
+        // A slow disk can delay one probe that long. After two, its report is outdated.
+        None if metrics.is_reachable() => {}
+        None => *metrics.latencies.lock() = Latencies::default(),
     }
     let round_trip = response.is_ok().then(|| sent.elapsed());
     if metrics.record_probe(round_trip) {

@@ -64,6 +64,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::SlowDisk => {
                 Some(step("Look for other users of the slow members' disks.", "iostat -x 1"))
             }
+            ProblemKind::SlowLink => Some(step(
+                "Repair the slow links, or raise round-trip-ms in the manifest and deploy it. Then check again.",
+                center_command(view, "status"),
+            )),
             ProblemKind::Lagging => Some(step(
                 "Check the bandwidth to the lagging members, and their disks. Then check again.",
                 center_command(view, "status"),

@@ -47,6 +47,8 @@ pub enum ProblemKind {
     Layout,
     /// The log syncs of members are much slower than those of others.
     SlowDisk,
+    /// The round trips of voters to a quorum are too long for an election.
+    SlowLink,
     /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
     /// not confirm `site` writes yet.
     Lagging,
@@ -165,6 +167,11 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
             ProblemKind::SlowDisk,
             "Log syncs are much slower than on other members",
             view.replicas(raft.map_or(&[], |raft| &raft.slow_disks)),
+        ),
+        (
+            ProblemKind::SlowLink,
+            "Round trips to the other voters are too long for an election",
+            view.replicas(raft.map_or(&[], |raft| &raft.slow_links)),
         ),
         (
             ProblemKind::Lagging,

@@ -314,6 +314,11 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
     check(&layout(&["r2", "r3"]), Health::Healthy, ALL_UP, "");
     for (observations, command, detail) in [
         (healthy().raft("p1", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
+        (
+            healthy().raft("p1", |raft| raft.slow_links = vec![2]),
+            "tripod center status",
+            "election: p2.",
+        ),
         (healthy().raft("p1", |raft| raft.lagging = vec![5]), "tripod center status", ": r1."),
         (layout(&["r1", "r3"]), "tripod center failback", ": r1 votes, r2 does not vote."),
     ] {

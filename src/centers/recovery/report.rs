@@ -174,6 +174,8 @@ pub struct RaftReport {
     pub lagging: Vec<u64>,
     /// The members whose log syncs are much slower than another voter's.
     pub slow_disks: Vec<u64>,
+    /// The voters whose round trips to a quorum are too long for an election.
+    pub slow_links: Vec<u64>,
     /// The size of its keys and values, with their history.
     pub store_bytes: Option<u64>,
 }

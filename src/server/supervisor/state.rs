@@ -431,6 +431,8 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         members: status.members.iter().map(member).collect(),
         lagging,
         store_bytes: Some(state.size_in_use_bytes()),
+        slow_links: status
+            .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
         slow_disks: status.members.keys().copied().filter(|id| status.has_slow_disk(*id)).collect(),
     }
 }
