@@ -105,7 +105,7 @@ fn report(totals: &Totals, has_stats: bool) -> ExitCode {
     for (name, total) in totals.figures.iter().filter(|_| has_stats) {
         println!("{total:>12} {name}");
     }
-    let is_missing = |effect: &&str| !totals.figures.contains_key(*effect);
+    let is_missing = |effect: &&str| totals.figures.get(*effect).is_none_or(|total| *total == 0);
     let missing: Vec<&str> = faults::effects().filter(is_missing).collect();
     let is_covered = missing.is_empty() || totals.seeds < COVERAGE_SEEDS_MIN;
     if !is_covered {

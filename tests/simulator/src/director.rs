@@ -16,7 +16,8 @@ use tripod_test_support::random::Random;
 use crate::{
     clients,
     faults::{self, Fault, Kind},
-    health, member, operator,
+    health::{self, Write},
+    member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
     safety,
     scenario::{REMOTE_CENTER, Scenario, each},
@@ -95,6 +96,7 @@ async fn direct(mut random: Random) {
     }
     world::with(|world| world.is_quiet = true);
     operator::repair(&mut operator).await;
+    health::check_writes(member::wanted(), Write::Default, "in a healthy cluster").await;
     health::check_converged().await;
     note("all machines lose power");
     os::with(|kernel| {
@@ -199,7 +201,15 @@ async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Ran
         faults.start(*kind, faulty, UNTIL_END, random.fork());
     }
     os::sleep(MILLISECOND).await;
-    health::check_degraded(faulty, &kinds, random).await;
+    if health::check_degraded(faulty, &kinds, random).await && scenario().centers > 1 {
+        // `plan` promises this of every layout here.
+        let leader = each(member::select(|member| member.is_leader)).next().unwrap_or(0);
+        let lost = scenario().in_centers(|center| center == scenario().hosts[leader].center);
+        faults.start(Kind::PowerCut, lost, UNTIL_END, random.fork());
+        os::sleep(MILLISECOND).await;
+        let when = "after the loss of a center, although `status` was healthy";
+        return health::check_writes(member::wanted() & !lost, Write::Quorum, when).await;
+    }
     if !is_last {
         return;
     }
@@ -210,9 +220,7 @@ async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Ran
     }
     let remote = scenario().remote_site() & scenario().all_members();
     let can_promote = 2 * (faulty & remote).count_ones() < remote.count_ones();
-    // `promote` keeps waiting for a member whose link works now and then.
-    let is_flaky = faulty & remote != 0 && kinds.contains(&Kind::Resets);
-    if can_promote && !is_flaky && !world::with(|world| world.has_damage) && random.chance(70) {
+    if can_promote && !world::with(|world| world.has_damage) && random.chance(70) {
         world::with(|world| world.needs_operator = true);
         let (kind, primary) = match random.chance(50) {
             true => (Kind::Partition, scenario().in_centers(|center| center != REMOTE_CENTER)),
@@ -225,15 +233,21 @@ async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Ran
         }
         // A member that fails only now may have the best log.
         if faulty & remote == 0 && remote.count_ones() >= 3 && random.chance(70) {
-            let kinds = [Kind::Partition, Kind::FullDisk, Kind::FullDisk, any_lasting(random)];
+            let kinds = [
+                Kind::Partition,
+                Kind::FullDisk,
+                Kind::FullDisk,
+                Kind::Delay,
+                Kind::Resets,
+                any_lasting(random),
+            ];
             let (kind, member) =
                 (*random.pick(&kinds), *random.pick(&each(remote).collect::<Vec<_>>()));
-            if kind != Kind::Resets {
-                faults.start(kind, 1 << member, UNTIL_END, random.fork());
-            }
+            faults.start(kind, 1 << member, UNTIL_END, random.fork());
         }
         operator::run_killed(operator::Command::Promote, random.below(2), random).await;
         operator::promote_or_fail().await;
+        health::check_writes(remote, Write::Default, "after a promotion").await;
         // The old site carries on, and its leases run out.
         for _ in 0..if kind == Kind::Partition { 3 } else { 0 } {
             os::sleep(random.bits() % (6 * SECOND)).await;

@@ -74,6 +74,10 @@ pub(crate) fn effects() -> impl Iterator<Item = &'static str> {
         "failback",
         "snapshots installed",
         "permissions checked",
+        "operations checked",
+        "watch events checked",
+        "leases checked",
+        "locks checked",
         "leaders added during a fault",
     ];
     Kind::ALL.iter().map(|kind| kind.effect()).chain(others)
@@ -311,7 +315,7 @@ impl Fault {
             copies.push((id, source, copy));
         }
         end.await;
-        world::with(|it| it.has_amnesia = matches!(self.kind, Kind::Rollback | Kind::ForeignDisk));
+        world::with(|it| it.has_amnesia = self.kind == Kind::Rollback);
         for (id, source, copy) in copies {
             let was_serving = member::kill(id) && member::with(id, |it| it.serving.is_some());
             let detail = os::with(|kernel| {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use tripod::{
     centers::planning::deploy::PEER_PORT,
-    deployment::{Health, MemberState},
+    deployment::{Health, MemberState, ProblemKind},
     etcd::proto::etcdserverpb as pb,
 };
 use tripod_test_support::random::Random;
@@ -49,7 +49,8 @@ fn is_poor(faults: &[Kind]) -> bool {
 }
 
 /// Checks a cluster in which `faults` remain on the members `faulty`, and a quorum is healthy.
-pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &mut Random) {
+/// Returns whether `status` has promised that it would survive the loss of a center too.
+pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &mut Random) -> bool {
     let (started, before) = (os::now(), traffic());
     let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
     // As in etcd, a member that is cut off from the leader alone cannot serve.
@@ -90,28 +91,64 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     }
     let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
     os::sleep(DETECTION_TIME).await;
-    if scenario().is_managed {
-        check_status(faulty, faults, revision, leaders).await;
-    }
+    let is_healthy = scenario().is_managed && check_status(faulty, faults, revision, leaders).await;
     // Repeated resets and timeouts make it necessary to send data again.
     if !faults.iter().any(|kind| matches!(kind, Kind::Resets | Kind::DiskErrors | Kind::FullDisk)) {
-        check_waste(&before, os::now() - started);
+        check_waste(&before);
     }
+    check_connections(&before);
     // A slow member may take as long as the data needs on the narrowest link.
     while let behind @ 1.. =
         member::select(|it| is_slow && it.is_wanted && Some(it.revision) < newest)
     {
-        check_waste(&before, os::now() - started);
+        check_waste(&before);
         let bytes = world::with(|world| world.record.bytes_written) * scenario().members as u64;
         if (os::now() - started) / SECOND > 60 + COPIES_MAX * bytes / NARROW_RATES[0] {
             violation("liveness", format_args!("{} do not catch up", scenario().names(behind)));
         }
         os::sleep(SECOND).await;
     }
+    let remote = scenario().remote_site() & scenario().all_members();
+    if 2 * (faulty & remote).count_ones() < remote.count_ones() && !is_poor(faults) {
+        check_writes(member::wanted(), Write::Default, "with a majority of the remote site").await;
+    }
+    // No member can know that its next write will fail.
+    let is_latent = faults.iter().any(|kind| matches!(kind, Kind::DiskErrors | Kind::FullDisk));
+    is_healthy && !is_latent && !is_poor(faults)
 }
 
-/// `revision` was committed [`DETECTION_TIME`] ago, while `leaders` led.
-async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders: Machines) {
+/// The durability of a write.
+#[derive(Clone, Copy)]
+pub(crate) enum Write {
+    /// That of the manifest.
+    Default,
+    Quorum,
+}
+
+/// Checks that one of `members` accepts a write in time. `when` completes the violation's message.
+pub(crate) async fn check_writes(members: Machines, write: Write, when: &str) {
+    let started = os::now();
+    let write_through = async |id| loop {
+        let client = clients::connect(id, 10 * WRITE_TIME_MAX);
+        let is_written = match write {
+            Write::Default => client.put("probe", "").await.is_ok(),
+            Write::Quorum => {
+                clients::put_at_quorum(&client, "probe".to_owned(), Vec::new()).await.is_ok()
+            }
+        };
+        if is_written {
+            return;
+        }
+        if os::now() - started > RECOVERY_TIME_MAX {
+            violation("liveness", format_args!("no write succeeds {when}"));
+        }
+        os::sleep(SECOND).await;
+    };
+    futures::future::select_all(each(members).map(|id| Box::pin(write_through(id)))).await;
+}
+
+/// Returns whether it is healthy. `revision` was committed [`DETECTION_TIME`] ago, while `leaders` led.
+async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders: Machines) -> bool {
     let lacks = |member: &member::Member| member.revision < revision;
     let status = operator::status().await;
     let (behind, summary) = (member::select(lacks), format!("{:?}", status.problems));
@@ -149,29 +186,64 @@ async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders:
     if is_remote_well && status.alarms.iter().any(|alarm| alarm == "REMOTE") {
         violation("status", format_args!("it blames the healthy remote site: {summary}"));
     }
+    for problem in &status.problems {
+        let guilty = match problem.kind {
+            ProblemKind::SlowDisk if faults.contains(&Kind::SlowDisk) => faulty,
+            ProblemKind::SlowLink if faults.iter().any(is_link) => faulty,
+            ProblemKind::SlowDisk | ProblemKind::SlowLink => 0,
+            // A member behind a poor link may be the leader, for which the others wait.
+            ProblemKind::Lagging if !faults.iter().any(is_link) => faulty,
+            _ => continue,
+        };
+        let mut others =
+            each(scenario().all_members() & !guilty).map(|id| &scenario().hosts[id].name);
+        if let Some(name) = others.find(|name| problem.message.contains(*name)) {
+            violation("status", format_args!("it blames {name} wrongly: {summary}"));
+        }
+    }
     world::count("status checks under faults");
+    status.health == Health::Healthy
 }
 
-/// Returns the bytes that each member has received from peers, and the connection attempts.
-fn traffic() -> (Vec<u64>, u64) {
+/// The totals at one time.
+struct Traffic {
+    at: Time,
+    /// The bytes that each member has received from peers.
+    received: Vec<u64>,
+    /// The bytes that clients have written.
+    written: u64,
+    connects: u64,
+}
+
+fn traffic() -> Traffic {
+    let written = world::with(|world| world.record.bytes_written);
     os::with(|kernel| {
         let received =
             |machine: &os::Machine| machine.received.get(&PEER_PORT).copied().unwrap_or(0);
-        (kernel.machines.iter().map(received).collect(), kernel.net.connects)
+        let received = kernel.machines.iter().map(received).collect();
+        Traffic { at: kernel.now, received, written, connects: kernel.net.connects }
     })
 }
 
-fn check_waste((received_before, connects_before): &(Vec<u64>, u64), time: Time) {
-    let ((received, connects), seconds) = (traffic(), time / SECOND);
-    let written = world::with(|world| world.record.bytes_written);
+fn check_waste(before: &Traffic) {
+    let now = traffic();
+    let (written, seconds) = (now.written - before.written, (now.at - before.at) / SECOND);
     for id in each(member::wanted()) {
-        let bytes = received[id] - received_before[id];
-        if bytes > COPIES_MAX * written + IDLE_BYTES_PER_S * seconds {
-            let name = &scenario().hosts[id].name;
-            violation("waste", format_args!("{name} received {bytes} bytes for {written} written"));
+        let bytes = now.received[id] - before.received[id];
+        // Earlier data may be in a snapshot, which a new leader sends again.
+        if bytes > COPIES_MAX * written + 2 * before.written + IDLE_BYTES_PER_S * seconds {
+            let (name, earlier) = (&scenario().hosts[id].name, before.written);
+            violation(
+                "waste",
+                format_args!("{name} received {bytes} bytes for {written} written after {earlier}"),
+            );
         }
     }
-    let connects = connects - connects_before;
+}
+
+fn check_connections(before: &Traffic) {
+    let now = traffic();
+    let (connects, seconds) = (now.connects - before.connects, (now.at - before.at) / SECOND);
     if connects > CONNECTS_PER_S_MAX * seconds * (scenario().members as u64 + 2) {
         violation("waste", format_args!("{connects} connection attempts in {seconds} s"));
     }

@@ -103,7 +103,8 @@ pub(crate) async fn supervise() {
                 let process = os::spawn(id, move || serve(id, stopped));
                 // Dropping the old sender would wake the dead process, which is a system call.
                 std::mem::forget(with(id, |member| {
-                    (member.process, member.serving) = (Some(process), None);
+                    (member.process, member.serving, member.is_leader) =
+                        (Some(process), None, false);
                     member.stop.replace(stop)
                 }));
             }

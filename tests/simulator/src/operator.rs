@@ -426,7 +426,10 @@ pub(crate) async fn repair(random: &mut Random) {
         }
         let _ = replace_failed_members(acted, random).await;
         if let Some(command) = command {
-            if !may_act {
+            // A remote site that has never served looks like a promoted one that has lost its disks.
+            let is_undecidable = command == Command::StartWithoutRemote
+                && member::select(|it| it.revision > 0) & scenario().remote_site() == 0;
+            if !may_act && !is_undecidable {
                 violation(
                     "recovery",
                     format_args!("the cluster asks for an operator: {last} {advice}"),
@@ -438,8 +441,27 @@ pub(crate) async fn repair(random: &mut Random) {
     }
 }
 
+/// The last step of the runbook for a diverged member.
+async fn disarm_corrupt_alarms() -> Result<()> {
+    let leader = each(member::select(|it| it.is_leader)).next().context("no leader")?;
+    let mut maintenance = clients::connect(leader, Duration::from_secs(2)).maintenance();
+    let alarms = maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
+    for pb::AlarmMember { member_id, alarm } in alarms {
+        if alarm == pb::AlarmType::Corrupt as i32 {
+            let action = pb::alarm_request::AlarmAction::Deactivate.into();
+            maintenance.alarm(pb::AlarmRequest { action, member_id, alarm }).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the cluster's problems and the advised command, unless it is healthy.
 async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
+    let is_replaced =
+        member::select(|it| it.is_wanted && (it.error.is_some() || it.serving.is_none())) == 0;
+    if is_replaced && world::with(|world| world.has_amnesia) {
+        let _ = disarm_corrupt_alarms().await;
+    }
     if scenario().is_managed {
         let Assessment { health, problems, next, epoch, .. } = status().await;
         if health == Health::Healthy {
