@@ -27,16 +27,38 @@ done
 cd "$dir/tree"
 cargo build --locked --profile simulation --package tripod-simulator --target-dir "$dir"
 
-missed=0
-for bug in "${bugs[@]}"; do
-  PLANTED_BUG=$bug "$dir/simulation/tripod-simulator" 1 "$seeds_max" --stop >"$dir/$bug.log" || true
-  if read -r _ seed _ finding < <(grep --max-count=1 '^seed [0-9]* violation:' "$dir/$bug.log"); then
-    "$dir/simulation/tripod-simulator" "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }
-    printf '%-24s seed %4d  %.100s\n' "$bug" "$seed" "$finding"
-  else
-    printf '%-24s not found in %d seeds\n' "$bug" "$seeds_max"
-    missed=$((missed + 1))
-  fi
+simulator=$dir/simulation/tripod-simulator
+rm -f "$dir"/*.log
+
+# Usage: simulate FIRST COUNT BUG...
+simulate() { PLANTED_BUG=$(IFS=,; echo "${*:3}") "$simulator" "$1" "$2" --stop; }
+
+# Reports each of the bugs that makes the seed fail by itself. Usage: bisect SEED BUG...
+bisect() {
+  local seed=$1 output
+  shift
+  if [ $# = 0 ] || output=$(simulate "$seed" 1 "$@"); then return; fi
+  [ $# = 1 ] || { bisect_halves "$seed" "$@"; return; }
+  echo "$output" >"$dir/$1.log"
+  printf '%-26s seed %4d  %.100s\n' "$1" "$seed" "$(sed -n 's/^seed [0-9]* violation: //p' <<<"$output")"
+}
+bisect_halves() {
+  local half=$(($# / 2))
+  bisect "$1" "${@:2:half}" &
+  bisect "$1" "${@:2+half}"
+  wait
+}
+
+# Most seeds reach none of the bugs that are left, so one search runs with all of them.
+total=${#bugs[@]}
+seed=0
+while [ ${#bugs[@]} -gt 0 ]; do
+  output=$(simulate $((seed + 1)) $((seeds_max - seed)) "${bugs[@]}") || true
+  read -r _ seed _ < <(grep --max-count=1 '^seed [0-9]* violation:' <<<"$output") || break
+  simulate "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }
+  bisect_halves "$seed" "${bugs[@]}"
+  mapfile -t bugs < <(for bug in "${bugs[@]}"; do [ -e "$dir/$bug.log" ] || echo "$bug"; done)
 done
-echo "${#bugs[@]} planted bugs, $missed not found"
-[ $missed = 0 ]
+for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" "$seeds_max"; done
+echo "$total planted bugs, ${#bugs[@]} not found"
+[ ${#bugs[@]} = 0 ]
