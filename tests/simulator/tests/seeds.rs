@@ -18,20 +18,27 @@ fn seed_gives_the_same_trace_in_another_process() {
     let trace = |seed| simulate(seed).split_whitespace().nth(3).unwrap().to_owned();
     let first = trace(1);
     assert_eq!(first, trace(1));
-    assert_ne!(first, trace(39));
+    assert_ne!(first, trace(4));
 }
 
-/// Seeds that have found a fault, or that find it again when `planted.patch` puts it back. Each takes
-/// a minute or more without optimization.
-#[test]
-fn regression_seeds_pass() {
-    for (seed, fault) in [
-        (16, "a leader with a slow disk keeps its role"),
-        (152, "status is healthy while the ack set is incomplete"),
-    ] {
-        eprintln!("seed {seed}: {fault}");
-        simulate(seed);
-    }
+/// Seeds that have found a fault, or that find it again when `planted.patch` puts it back.
+macro_rules! regressions {
+    ($($name:ident = $seed:literal,)*) => {$(
+        #[test]
+        fn $name() {
+            simulate($seed);
+        }
+    )*};
+}
+
+regressions! {
+    members_catch_up_over_a_narrow_link = 3,
+    member_accepts_a_leader_that_joined_while_it_was_down = 5,
+    corrupt_log_is_recovered_from_peers = 6,
+    diverged_member_stops = 9,
+    leader_with_a_slow_disk_hands_over = 23,
+    status_reports_a_promoted_learner = 31,
+    writes_resume_once_a_diverged_member_is_replaced = 202_040,
 }
 
 #[test]
