@@ -113,7 +113,7 @@ def stateful_set_keeps_names_and_order(kube):
         "metadata": {"name": "db", "annotations": {"kubernetes.io/change-cause": "the first"}},
         "spec": {"serviceName": "db", "replicas": 3, "selector": label_selector("db"), "template": template("db")},
     })
-    assert_contains(kube("rollout", "status", "statefulset/db", "--timeout=60s"), "3 pods")
+    assert_contains(kube("rollout", "status", "statefulset/db", "--timeout=60s"), "complete: 3 new pods")
     assert_contains(kube("rollout", "history", "statefulset/db"), "the first")
     pods = kube("get", "pods", "-l", "app=db", "--sort-by=.metadata.creationTimestamp", "-o", "name").split()
     assert sorted(pods) == ["pod/db-0", "pod/db-1", "pod/db-2"], pods
