@@ -15,6 +15,7 @@ mod progress;
 mod promote;
 #[cfg(test)]
 mod tests;
+mod voters;
 
 use std::{collections::BTreeMap, fmt, path::Path, sync::Arc, time::Duration};
 
