@@ -219,7 +219,7 @@ impl PeerMetrics {
     /// `true` unless the last probe failed.
     pub(crate) fn is_live_leader(&self, timeout: Duration) -> bool {
         match self.leader_contact_ms.load(Ordering::Relaxed) {
-            0 => self.last_probe.load(Ordering::Relaxed) != PROBE_FAILED,
+            0 => !self.has_failed_probe(),
             leader_contact_ms => {
                 self.created_at.elapsed() <= Duration::from_millis(leader_contact_ms) + timeout
             }
@@ -245,6 +245,11 @@ impl PeerMetrics {
     /// Returns whether the last probe succeeded.
     pub(crate) fn is_reachable(&self) -> bool {
         self.last_probe.load(Ordering::Relaxed) == PROBE_OK
+    }
+
+    /// Returns whether there has been a probe, and the last one failed.
+    pub(crate) fn has_failed_probe(&self) -> bool {
+        self.last_probe.load(Ordering::Relaxed) == PROBE_FAILED
     }
 
     /// Records a probe's round-trip time, or `None` for a failure. Returns whether reachability

@@ -21,8 +21,9 @@ impl RaftNode {
             let shared = &self.inner.shared;
             let peer = shared.counters.peers.get(leader);
             // During a snapshot installation, the leader's messages are handled only once it
-            // completes.
-            let is_live = shared.is_installing() || peer.is_live_leader(timeout);
+            // completes. That may take minutes, so the probes decide meanwhile.
+            let is_live =
+                shared.is_installing() && !peer.has_failed_probe() || peer.is_live_leader(timeout);
             return is_live.then_some(leader);
         }
         let metrics = self.inner.raft.metrics();
