@@ -7,16 +7,13 @@ use tripod_raft::RaftNode;
 /// Interval between membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Retries until the membership has this center and site for the member, or the member stops. Does
-/// nothing if they already match.
+/// Keeps this center and site in the membership until the member stops. A match is not final,
+/// because a new leader may discard the uncommitted change that made it.
 pub(super) async fn publish(node: RaftNode, member_id: u64, center: String, site: String) {
     let mut has_logged = false;
     while !node.is_stopped() {
         let current = node.status().members.get(&member_id).map(|member| member.peer.clone());
-        if let Some(peer) = current {
-            if peer.center == center && peer.site == site {
-                return;
-            }
+        if current.is_some_and(|peer| peer.center != center || peer.site != site) {
             match node.set_location(member_id, center.clone(), site.clone()).await {
                 Ok(()) => {
                     tracing::info!(%center, %site, "published member location")
