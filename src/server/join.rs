@@ -187,13 +187,15 @@ async fn join(
             let addresses = Addresses::resolve(config, &responses.infos).await;
             result = match_any_response(config, &responses, &addresses);
         }
+        let own_id = identity::derive_member_id(config, &config.initial_advertise_peer_urls);
+        let was_removed = responses.infos.iter().any(|info| info.removed.contains(&own_id));
         match result {
             Err(JoinError::AlreadyBootstrapped { .. } | JoinError::ClusterIdMismatch { .. }) => {
                 return result;
             }
             Err(_) if Instant::now() < deadline => sleep(RETRY_BACKOFF).await,
-            // A configured learner often starts before the leader has added it.
-            Err(error) if config.is_initial_learner() => {
+            // A configured learner often starts before the leader has added it, which it does once.
+            Err(error) if config.is_initial_learner() && !was_removed => {
                 tracing::info!(%error, "waiting to be added by the leader");
                 state.send_replace(State::WaitingToJoin { reason: error.to_string() });
                 sleep(LEARNER_RETRY_BACKOFF).await;

@@ -75,6 +75,8 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
+            // A learner that was removed waits until it is added again.
+            ProblemKind::Starting if problems.iter().any(|it| it.kind == ProblemKind::Layout) => None,
             ProblemKind::Starting => Some(read_log(MemberState::Starting)),
             ProblemKind::Leaderless => Some(read_log(MemberState::Leaderless)),
         })
