@@ -103,7 +103,10 @@ pub(crate) struct LogStore {
 
 #[derive(Debug)]
 struct Shared {
+    /// Held during disk I/O, so status requests must not take it.
     inner: Mutex<LogRecords>,
+    lag_tracker: Arc<Mutex<LagTracker>>,
+    size_bytes: AtomicU64,
     /// Whether to sync after other ready tasks have run, instead of inside `append`.
     deferred: AtomicBool,
     /// Set when there are no peers, so entries may be reported as flushed before they are synced.
@@ -175,9 +178,11 @@ impl LogStore {
             purged,
             callbacks: Vec::new(),
             needs_sync: false,
-            lag_tracker: LagTracker::default(),
+            lag_tracker: Arc::default(),
         };
         let shared = Shared {
+            lag_tracker: Arc::clone(&inner.lag_tracker),
+            size_bytes: inner.size_bytes().into(),
             inner: Mutex::new(inner),
             deferred: AtomicBool::new(false),
             single_member: AtomicBool::new(false),
@@ -234,6 +239,7 @@ impl LogStore {
             if inner.needs_sync || !inner.callbacks.is_empty() {
                 self.shared.metrics.recent_syncs.record(time);
             }
+            self.shared.size_bytes.store(inner.size_bytes(), Ordering::Relaxed);
             inner.needs_sync &= result.is_err();
             (result, std::mem::take(&mut inner.callbacks))
         };
@@ -280,12 +286,12 @@ impl LogStore {
 
     /// Returns the lag of a replica at index `from` relative to index `to`.
     pub(crate) fn lag(&self, from: u64, to: u64) -> ReplicationLag {
-        self.shared.inner.lock().lag_tracker.lag(from, to, Instant::now())
+        self.shared.lag_tracker.lock().lag(from, to, Instant::now())
     }
 
-    /// Returns the size of the log on disk.
+    /// Returns the size of the log on disk at its last sync.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.shared.inner.lock().wal.as_ref().map_or(0, Wal::size_bytes)
+        self.shared.size_bytes.load(Ordering::Relaxed)
     }
 
     /// Marks a new log as owned by this member. Fails if another member owns it.

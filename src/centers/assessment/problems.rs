@@ -41,12 +41,12 @@ pub enum ProblemKind {
     LostData,
     /// Members are in this state: [`MemberState::Starting`].
     Starting,
+    /// The log syncs of members are much slower than those of others.
+    SlowDisk,
     /// Members are in this state, although there is a leader: [`MemberState::Leaderless`].
     Leaderless,
     /// The voters and learners differ from the manifest, so its failure plan does not hold.
     Layout,
-    /// The log syncs of members are much slower than those of others.
-    SlowDisk,
     /// The round trips of voters to a quorum are too long for an election.
     SlowLink,
     /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
@@ -166,7 +166,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (
             ProblemKind::SlowDisk,
             "Log syncs are much slower than on other members",
-            view.replicas(raft.map_or(&[], |raft| &raft.slow_disks)),
+            slow_disks(view),
         ),
         (
             ProblemKind::SlowLink,
@@ -202,6 +202,15 @@ fn diverged(view: &View<'_>) -> Vec<String> {
     };
     ids.extend(view.reports().filter(differs).map(|report| report.member_id));
     view.replicas(&ids)
+}
+
+/// Asks the members themselves too, because a very slow one does not answer the leader's probes.
+fn slow_disks(view: &View<'_>) -> Vec<String> {
+    let slow = view.reachable().filter(|(_, report)| {
+        let mut sources = report.raft.iter().chain(view.raft());
+        report.raft.is_some() && sources.any(|raft| raft.slow_disks.contains(&report.member_id))
+    });
+    slow.map(|(member, _)| member.name.clone()).collect()
 }
 
 fn lost_data(view: &View<'_>) -> Vec<String> {

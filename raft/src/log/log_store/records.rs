@@ -1,9 +1,10 @@
 //! Log contents: all entries as write-ahead log records, and an in-memory cache of the newest.
 
-use std::{collections::VecDeque, fmt::Debug, io};
+use std::{collections::VecDeque, fmt::Debug, io, sync::Arc};
 
 use bytes::Bytes;
 use openraft::{entry::RaftEntry, storage::IOFlushed};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tripod_storage::log::Wal;
 
@@ -30,8 +31,8 @@ pub(super) struct LogRecords {
     pub(super) callbacks: Vec<IOFlushed<TypeConfig>>,
     /// Set when entries were reported as flushed before they were synced.
     pub(super) needs_sync: bool,
-    /// Append history since startup.
-    pub(super) lag_tracker: LagTracker,
+    /// Append history since startup. Its readers do not wait for the disk.
+    pub(super) lag_tracker: Arc<Mutex<LagTracker>>,
 }
 
 impl Debug for LogRecords {
@@ -127,9 +128,18 @@ impl LogRecords {
         }
         self.wal()?.write()?;
         if let Some(last) = self.last {
-            self.lag_tracker.record_append(last.index, writes, written.bytes, Instant::now());
+            self.lag_tracker.lock().record_append(
+                last.index,
+                writes,
+                written.bytes,
+                Instant::now(),
+            );
         }
         Ok(written)
+    }
+
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.wal.as_ref().map_or(0, Wal::size_bytes)
     }
 
     /// Purges records up to `log_id`, except those that are not yet durable in the engine.
