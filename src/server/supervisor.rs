@@ -68,7 +68,7 @@ impl Supervisor {
     pub(super) fn new(config: Config, dependencies: Dependencies) -> Result<Self, StartError> {
         super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
-        let recovery = Arc::new(Recovery::load(config)?);
+        let recovery = Arc::new(Recovery::load(config, dependencies.state.subscribe())?);
         let polling = peers::poll(&recovery)?;
         Ok(Self { dependencies, recovery, standby: None, force_new_cluster, _polling: polling })
     }

@@ -248,7 +248,8 @@ pub fn check_fence(
 
 fn remote_ids(sites: Sites<'_>, members: &[MemberReport]) -> Vec<u64> {
     let counted = members.iter().filter(|member| sites.is_remote(member) && member.has_data);
-    counted.map(|member| member.member_id).collect()
+    let is_readable = |member: &&MemberReport| member.error.is_none() || member.raft.is_some();
+    counted.filter(is_readable).map(|member| member.member_id).collect()
 }
 
 /// Returns whether `name` is a remote member that reaches no other one, while a majority of them do.

@@ -101,7 +101,7 @@ pub struct MemberReport {
     pub raft: Option<RaftReport>,
     /// Its log, once it is fenced and has read it.
     pub log: Option<LogSummary>,
-    /// Why a fenced member failed to read its data, or why a starting one lacks its encryption key.
+    /// Why it cannot read its data, or, while Raft runs, why it lacks its encryption key.
     pub error: Option<String>,
     /// Why it cannot join its cluster, if it has no data.
     pub join_error: Option<String>,

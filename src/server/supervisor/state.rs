@@ -24,7 +24,7 @@ use crate::{
     },
     config::{CenterMember, Config},
     encryption::Encryption,
-    server::{MEMBER_DIR, StartError, certificates::Certificates, dirs, identity},
+    server::{MEMBER_DIR, StartError, certificates::Certificates, dirs, identity, lifecycle},
 };
 
 /// Name of the file in the data directory. It is outside the member directory, so it stays when
@@ -117,6 +117,7 @@ pub(in crate::server) struct Recovery {
     /// That of the member that started last.
     pub(in crate::server) encryption: Mutex<Arc<Encryption>>,
     state: watch::Sender<State>,
+    lifecycle: watch::Receiver<lifecycle::State>,
     /// Serializes updates. Readers never wait for the disk.
     writer: Mutex<()>,
     running: Mutex<Option<Running>>,
@@ -128,7 +129,10 @@ pub(in crate::server) struct Recovery {
 }
 
 impl Recovery {
-    pub(super) fn load(config: Config) -> Result<Self, StartError> {
+    pub(super) fn load(
+        config: Config,
+        lifecycle: watch::Receiver<lifecycle::State>,
+    ) -> Result<Self, StartError> {
         let member_dir = config.data_dir.join(MEMBER_DIR);
         identity::recover(&config, &member_dir, Arc::new(tripod_raft::SystemPlatform))?;
         identity::check_owner(&config, &member_dir)?;
@@ -143,6 +147,7 @@ impl Recovery {
             config,
             encryption: Mutex::default(),
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
+            lifecycle,
             writer: Mutex::default(),
             running: Mutex::default(),
             join_error: Mutex::default(),
@@ -327,6 +332,9 @@ impl Recovery {
         let key_error = key_error.filter(|_| node.is_some());
         let key_error =
             key_error.map(|reason| format!("cannot start the Kubernetes API: {reason}"));
+        let is_damaged =
+            node.is_none() && *self.lifecycle.borrow() == lifecycle::State::WaitingForRepair;
+        let damage = is_damaged.then(|| lifecycle::State::WaitingForRepair.to_string());
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
@@ -350,7 +358,7 @@ impl Recovery {
             decision: promise.decision,
             raft: node.as_ref().map(|node| self.raft_report(node)),
             log: summary.clone().and_then(Result::ok).flatten(),
-            error: summary.and_then(Result::err).or(key_error),
+            error: summary.and_then(Result::err).or(key_error).or(damage),
             join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
             archives,
             certificates: tls.certificates,
