@@ -55,6 +55,14 @@ impl RaftNode {
         !is_voter && membership.get_node(&id).is_some_and(|peer| peer.promote)
     }
 
+    /// Returns whether this member's last probe of the peer port of member `id` has failed. The
+    /// result reflects a change within five seconds.
+    pub fn has_failed_probe(&self, id: NodeId) -> bool {
+        let membership = self.inner.raft.metrics().borrow_watched().membership_config.clone();
+        membership.membership().get_node(&id).is_some()
+            && self.inner.shared.counters.peers.get(id).has_failed_probe()
+    }
+
     /// Returns whether `id` belongs to a removed member. IDs are never reused.
     pub fn was_removed(&self, id: NodeId) -> bool {
         self.inner.shared.is_removed(id)

@@ -72,6 +72,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Check the bandwidth to the lagging members, and their disks. Then check again.",
                 center_command(view, "status"),
             )),
+            ProblemKind::PeerLink => Some(step(
+                "Open the peer port in both directions; the members' logs give the errors. Then check again.",
+                center_command(view, "status"),
+            )),
             ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),

@@ -52,6 +52,8 @@ pub enum ProblemKind {
     /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
     /// not confirm `site` writes yet.
     Lagging,
+    /// Members reach each other's client ports, but not their peer ports.
+    PeerLink,
     /// A certificate that a member or the operator presents has expired.
     Certificate,
 }
@@ -178,6 +180,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
             "More than five seconds behind the leader",
             view.replicas(raft.map_or(&[], |raft| &raft.lagging)),
         ),
+        (ProblemKind::PeerLink, "Requests to the peer port fail", failed_peer_links(view)),
     ];
     let found = found.into_iter().filter(|(.., details)| !details.is_empty());
     found.map(|(kind, description, details)| {
@@ -211,6 +214,18 @@ fn slow_disks(view: &View<'_>) -> Vec<String> {
         report.raft.is_some() && sources.any(|raft| raft.slow_disks.contains(&report.member_id))
     });
     slow.map(|(member, _)| member.name.clone()).collect()
+}
+
+/// Only the leader's links are in use, but the next leader depends on the others.
+fn failed_peer_links(view: &View<'_>) -> Vec<String> {
+    // Syncs delay probes on both sides, and that is not the link's fault.
+    let slow = slow_disks(view);
+    let links = view.reachable().filter_map(|(member, report)| {
+        let mut targets = report.raft.as_ref()?.unreachable_peers.clone();
+        targets.retain(|name| !slow.contains(name) && !slow.contains(&member.name));
+        (!targets.is_empty()).then(|| format!("from {} to {}", member.name, targets.join(" and ")))
+    });
+    links.collect()
 }
 
 fn lost_data(view: &View<'_>) -> Vec<String> {

@@ -320,6 +320,12 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
             "election: p2.",
         ),
         (healthy().raft("p1", |raft| raft.lagging = vec![5]), "tripod center status", ": r1."),
+        (healthy().raft("p2", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
+        (
+            healthy().raft("r2", |raft| raft.unreachable_peers = vec!["r3".into()]),
+            "tripod center status",
+            ": from r2 to r3.",
+        ),
         (layout(&["r1", "r3"]), "tripod center failback", ": r1 votes, r2 does not vote."),
     ] {
         let problems = check(&observations, Health::Degraded, ALL_UP, command).problems;

@@ -39,6 +39,8 @@ const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
 /// How long a member may lack a committed entry. A `site` write times out sooner.
 const LAG_MAX: Duration = Duration::from_secs(5);
+/// For this long after a peer has returned, its last failed probe may be from before.
+const PROBE_AGE_MAX: Duration = Duration::from_secs(6);
 
 /// The contents of [`FILE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +97,8 @@ pub(super) struct Running {
 #[derive(Debug, Default)]
 struct Polled {
     is_reachable: bool,
+    /// Since when every poll has found its Raft running.
+    running_since: Option<Instant>,
     /// The last report, its arrival time and its round-trip time.
     last: Option<(MemberReport, Instant, Duration)>,
 }
@@ -287,6 +291,9 @@ impl Recovery {
         let mut peers = self.peers.lock();
         let polled = peers.entry(name.to_owned()).or_default();
         polled.is_reachable = result.is_some();
+        let is_running = result.as_ref().is_some_and(|(report, _)| report.raft.is_some());
+        polled.running_since =
+            is_running.then(|| polled.running_since.unwrap_or_else(Instant::now));
         if let Some((report, round_trip)) = result {
             polled.last = Some((report, Instant::now(), round_trip));
         }
@@ -382,6 +389,13 @@ impl Recovery {
         if peers.values().filter_map(|polled| polled.recent(age_max)).any(is_deposed) {
             report.leader = None;
         }
+        let settled = peers.values().filter(|polled| {
+            polled.running_since.is_some_and(|since| since.elapsed() > PROBE_AGE_MAX)
+        });
+        let unreachable = settled
+            .filter_map(|polled| polled.recent(age_max))
+            .filter(|peer| node.has_failed_probe(peer.member_id));
+        report.unreachable_peers = unreachable.map(|peer| peer.name.clone()).collect();
         report
     }
 
@@ -438,6 +452,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         promotions: state.promotions().to_vec(),
         members: status.members.iter().map(member).collect(),
         lagging,
+        unreachable_peers: Vec::new(),
         store_bytes: Some(state.size_in_use_bytes()),
         slow_links: status
             .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
