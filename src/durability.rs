@@ -1,6 +1,7 @@
 //! Write durability levels, shared by the client API, the configuration and the wire protocols.
 
 use serde::{Deserialize, Serialize};
+use serde_json::to_value;
 
 /// The replicas that must persist a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,17 @@ pub enum WhenSiteLost {
     Block,
     /// Writes succeed with quorum durability, and the response does not confirm site durability.
     FallBack,
+}
+
+/// Returns the lines of a member's configuration file that select this behavior.
+pub(crate) fn settings(default: Durability, when_site_lost: WhenSiteLost) -> Vec<String> {
+    let values =
+        [("default-durability", to_value(default)), ("when-site-lost", to_value(when_site_lost))];
+    values
+        .map(|(key, value)| {
+            format!("{key}: {}", value.unwrap_or_default().as_str().unwrap_or_default())
+        })
+        .into()
 }
 
 impl Durability {

@@ -45,6 +45,8 @@ pub struct Observations {
     pub format_version: Option<FormatVersion>,
     /// The members that the manifest makes learners, if there is a manifest.
     pub learners: Option<Vec<String>>,
+    /// The expected [`MemberReport::durability_settings`]. Empty if any will do.
+    pub durability_settings: Vec<String>,
     /// Every expected member, in display order.
     pub members: Vec<Observation>,
     /// The hash of each member's data at one revision, by member ID. Empty if it was not computed.

@@ -102,6 +102,7 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
     Observations {
         cluster: local.cluster.clone(),
         primary_site,
+        durability_settings: local.durability_settings.clone(),
         learners: Some(recovery.learners()),
         members: members.collect(),
         time: jiff::Timestamp::now(),

@@ -61,6 +61,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 center_command(view, "failback"),
             )),
             ProblemKind::Layout => Some(restore_layout(view)),
+            ProblemKind::Settings => Some(step(
+                "Install the rendered configuration where it is outdated, and restart one member at a time.",
+                "systemctl restart tripod",
+            )),
             ProblemKind::SlowDisk => {
                 Some(step("Look for other users of the slow members' disks.", "iostat -x 1"))
             }

@@ -47,6 +47,8 @@ pub enum ProblemKind {
     Leaderless,
     /// The voters and learners differ from the manifest, so its failure plan does not hold.
     Layout,
+    /// Members acknowledge writes by other rules than the manifest has.
+    Settings,
     /// The round trips of voters to a quorum are too long for an election.
     SlowLink,
     /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
@@ -166,6 +168,11 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (ProblemKind::LostData, "Without data, and unable to join", lost_data(view)),
         (ProblemKind::Layout, "The membership differs from the manifest", layout_differences(view)),
         (
+            ProblemKind::Settings,
+            "Durability settings differ from the manifest or between members",
+            other_settings(view),
+        ),
+        (
             ProblemKind::SlowDisk,
             "Log syncs are much slower than on other members",
             slow_disks(view),
@@ -226,6 +233,15 @@ fn failed_peer_links(view: &View<'_>) -> Vec<String> {
         (!targets.is_empty()).then(|| format!("from {} to {}", member.name, targets.join(" and ")))
     });
     links.collect()
+}
+
+fn other_settings(view: &View<'_>) -> Vec<String> {
+    let differences = view.reachable().flat_map(|(member, report)| {
+        let lines = report.durability_settings.iter().zip(&view.observations.durability_settings);
+        let differing = lines.filter(|(line, expected)| line != expected);
+        differing.map(|(line, _)| format!("{} has '{line}'", member.name))
+    });
+    differences.collect()
 }
 
 fn lost_data(view: &View<'_>) -> Vec<String> {

@@ -311,6 +311,10 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
         learners: Some(learners.iter().map(|name| (*name).to_owned()).collect()),
         ..healthy()
     };
+    let settings = |level| crate::durability::settings(level, crate::WhenSiteLost::Fail);
+    let outdated =
+        Observations { durability_settings: settings(crate::Durability::Site), ..healthy() }
+            .edit("p2", |report| report.durability_settings = settings(crate::Durability::Quorum));
     check(&layout(&["r2", "r3"]), Health::Healthy, ALL_UP, "");
     for (observations, command, detail) in [
         (healthy().raft("p1", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
@@ -326,6 +330,7 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
             "tripod center status",
             ": from r2 to r3.",
         ),
+        (outdated, "systemctl restart tripod", ": p2 has 'default-durability: quorum'."),
         (layout(&["r1", "r3"]), "tripod center failback", ": r1 votes, r2 does not vote."),
     ] {
         let problems = check(&observations, Health::Degraded, ALL_UP, command).problems;

@@ -157,6 +157,14 @@ pub fn peers(manifest: &Manifest, are_learners: bool) -> String {
     peers.collect::<Vec<_>>().join(",")
 }
 
+/// Returns the lines of every member's configuration on which the plan's RPO depends.
+pub(crate) fn durability_settings(manifest: &Manifest) -> Vec<String> {
+    match manifest.sites().len() {
+        1 => Vec::new(),
+        _ => crate::durability::settings(manifest.durability(), manifest.when_site_lost),
+    }
+}
+
 /// Renders the configuration file of `member`.
 pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     let (client, peer) = (client_url(manifest, member), url(manifest, member, PEER_PORT));
@@ -209,13 +217,7 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
         text += &format!("initial-learners: {learners}\n");
     }
     text += &backup::config_section(manifest);
-    if manifest.sites().len() > 1 {
-        text += &format!(
-            "default-durability: {}\nwhen-site-lost: {}\n",
-            variant_name(&manifest.durability()),
-            variant_name(&manifest.when_site_lost)
-        );
-    }
+    text.extend(durability_settings(manifest).into_iter().map(|line| line + "\n"));
     if manifest.kubernetes {
         let listen = SocketAddr::new(member.address, KUBERNETES_PORT);
         let level = variant_name(&manifest.pod_security);

@@ -234,6 +234,7 @@ impl Coordinator {
             format_version: version_max.or(Some(tripod_storage::version::FORMAT_VERSION_MAX)),
             primary_site: self.primary_site().to_owned(),
             learners: Some(learners.map(|(_, member)| member.name.clone()).collect()),
+            durability_settings: deploy::durability_settings(&self.manifest),
             hashes: self.hashes(&members).await.unwrap_or_default(),
             members,
             time,

@@ -78,6 +78,9 @@ pub struct MemberReport {
     pub build: Option<Build>,
     /// The highest format version that its build supports and its configuration allows.
     pub format_version_max: FormatVersion,
+    /// Its `default-durability` and `when-site-lost`, as lines of a configuration file. Earlier
+    /// builds report none.
+    pub durability_settings: Vec<String>,
     /// Its phase.
     pub phase: Phase,
     /// The cluster ID, or 0 before the first start.

@@ -345,6 +345,10 @@ impl Recovery {
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
+            durability_settings: crate::durability::settings(
+                config.default_durability,
+                config.when_site_lost,
+            ),
             cluster: config.initial_cluster_token.clone(),
             name: config.name.clone(),
             center: config.center.clone(),
