@@ -38,9 +38,9 @@ pub enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(
     "the history of member {member_id:x} has diverged: it has committed entry {} of term {}, \
-     which leader {leader_id:x} of term {leader_term} does not have. Another member's data \
+     and conflicts with leader {leader_id:x} of term {leader_term}. Another member's data \
      directory probably went back in time, as after a machine snapshot is restored, so the \
-     cluster has lost acknowledged writes. This member keeps them and does not serve. To read \
+     cluster may lack acknowledged writes. This member keeps them and does not serve. To read \
      them, start a copy of its data with --force-new-cluster on other ports; to rejoin, move its \
      data aside, remove the member and add it again (docs/runbooks/diverged-member.md)",
     committed.index,
@@ -51,7 +51,7 @@ pub struct Divergence {
     pub member_id: NodeId,
     /// Its last committed entry.
     pub committed: LogPosition,
-    /// The leader that lacks that entry.
+    /// The leader that lacks that entry, or has won a term that another leader had.
     pub leader_id: NodeId,
     /// That leader's term.
     pub leader_term: u64,

@@ -186,7 +186,9 @@ impl PeerServer {
             return false;
         }
         let ids = || log_ids.into_iter().flatten().chain(entries.iter().map(|entry| entry.log_id));
-        if ids().any(|log_id| are_incompatible(log_id, committed)) {
+        // Otherwise this member cannot follow the other one: it may have different entries with the
+        // same IDs, even if its committed ones agree.
+        if order.is_none() || ids().any(|log_id| are_incompatible(log_id, committed)) {
             self.stop_diverged(vote, committed);
             return false;
         }
@@ -195,7 +197,7 @@ impl PeerServer {
             let comparison = tokio::spawn(Arc::clone(self).compare_or_warn(vote, committed));
             let _ = timeout(HOLD_MAX, comparison).await;
         }
-        order.is_some() && !self.fatal.has_failed()
+        !self.fatal.has_failed()
     }
 
     /// Returns the lowest read index that `leader` can give if it has this member's history, or `None`
