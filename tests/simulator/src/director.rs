@@ -17,7 +17,7 @@ use crate::{
     clients,
     faults::{self, Fault, Kind},
     health::{self, Write},
-    member, operator,
+    latent, member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
     safety,
     scenario::{REMOTE_CENTER, Scenario, each},
@@ -93,6 +93,9 @@ async fn direct(mut random: Random) {
     if scenario().is_managed && lasting.chance(25) {
         operator::repair(&mut operator).await;
         let _ = operator::maintain(Kind::Membership, &mut lasting).await;
+    } else if scenario().is_managed && scenario().members >= 3 && lasting.chance(25) {
+        operator::repair(&mut operator).await;
+        latent::check(&mut lasting).await;
     }
     world::with(|world| world.is_quiet = true);
     operator::repair(&mut operator).await;

@@ -79,6 +79,7 @@ pub(crate) fn effects() -> impl Iterator<Item = &'static str> {
         "leases checked",
         "locks checked",
         "leaders added during a fault",
+        crate::latent::EFFECT,
     ];
     Kind::ALL.iter().map(|kind| kind.effect()).chain(others)
 }

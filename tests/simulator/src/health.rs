@@ -26,7 +26,7 @@ const STABLE_TIME: Time = 5 * SECOND;
 /// The longest that such a write may take: several round trips, but not a slow member's sync.
 const WRITE_TIME_MAX: Duration = Duration::from_millis(700);
 /// How long a fault may last before `status` must show it.
-const DETECTION_TIME: Time = 15 * SECOND;
+pub(crate) const DETECTION_TIME: Time = 15 * SECOND;
 /// How long members get to converge once the clients have stopped.
 const CONVERGENCE_TIME_MAX: Time = 40 * SECOND;
 /// What is written at once while a member is slow.

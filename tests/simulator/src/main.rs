@@ -12,7 +12,7 @@
 //! | `director` | the phases of a run |
 //! | `member`, `clients`, `operator` | the simulated processes |
 //! | `faults` | what goes wrong |
-//! | `safety`, `health` | the checks |
+//! | `safety`, `health`, `latent` | the checks |
 
 use std::process::ExitCode;
 
@@ -27,6 +27,8 @@ mod director;
 mod faults;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod health;
+#[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
+mod latent;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod member;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]

@@ -4,6 +4,7 @@ use std::{error::Error as _, fmt::Write as _, time::Duration};
 
 use tokio::{sync::oneshot, task::JoinHandle};
 use tripod::{
+    Durability,
     centers::planning::deploy::PEER_PORT,
     client::{
         Client,
@@ -35,6 +36,8 @@ pub(crate) struct Member {
     pub(crate) holds: u32,
     /// Its `initial-cluster`, if it was added to a running cluster.
     pub(crate) joins: Option<String>,
+    /// Whether its configuration has another durability than the manifest.
+    pub(crate) is_outdated: bool,
     /// Changes when it moves to another address.
     pub(crate) peer_port: u16,
     pub(crate) process: Option<ProcessId>,
@@ -115,7 +118,13 @@ pub(crate) async fn supervise() {
 
 async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
     let (peer_port, joins) = with(id, |member| (member.peer_port, member.joins.clone()));
-    let config = scenario().config(id, peer_port, joins.as_deref());
+    let mut config = scenario().config(id, peer_port, joins.as_deref());
+    if with(id, |member| member.is_outdated) {
+        config.default_durability = match config.default_durability {
+            Durability::Site => Durability::Quorum,
+            _ => Durability::Site,
+        };
+    }
     let mut observer = Observer { id, task: None };
     let stop = async { drop(stopped.await) };
     let Err(error) = lifecycle::run(config, Dependencies::default(), &mut observer, stop).await

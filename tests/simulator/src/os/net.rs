@@ -37,6 +37,8 @@ pub(crate) struct LinkFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkFaultKind {
     Down,
+    /// Attempts to connect to this port get no response.
+    Blocked(u16),
     /// Each segment takes longer by the first time, plus up to the second.
     Delay(Time, Time),
     /// This percentage of transmissions is lost.
@@ -328,7 +330,11 @@ impl Kernel {
         let socket = &self.net.sockets[id];
         let (State::Connecting, Some(address)) = (socket.state, socket.remote) else { return };
         let (from, local, waited) = (socket.machine, socket.local, socket.retransmission);
-        let to = self.machine_at(address);
+        let blocked = LinkFaultKind::Blocked(address.port());
+        let is_open = |to: &MachineId| {
+            !self.net.faults.values().any(|it| it.kind == blocked && it.affects(from, *to))
+        };
+        let to = self.machine_at(address).filter(is_open);
         let Some(to) = to.filter(|to| !self.is_down(from, *to) && !self.is_down(*to, from)) else {
             self.net.sockets[id].retransmission = (waited * 2).max(SECOND);
             return self.after((waited * 2).max(SECOND), Event::Syn(id));
