@@ -3,7 +3,7 @@
 
 use std::{io, sync::Arc};
 
-use openraft::async_runtime::WatchReceiver;
+use openraft::{async_runtime::WatchReceiver, raft::AppendEntriesRequest};
 use tokio::{io::AsyncRead, time::Instant};
 use tripod_storage::snapshot::Header;
 
@@ -20,7 +20,7 @@ use crate::{
         transport::Lane,
         wire::{self, Frame, FrameReader, kind},
     },
-    types::{NodeId, SnapshotMeta},
+    types::{NodeId, SnapshotMeta, Vote, log_id},
 };
 
 /// Verifies and writes a snapshot chunk, or a part of one, off the consensus thread.
@@ -179,10 +179,8 @@ impl PeerServer {
             return send(writer, &reply_frame(first_id, &Reply::HigherVote(local_vote))?).await;
         }
         if let Some((received, meta)) = self.fetch_nearby(&begin).await {
-            let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(received) };
-            let done = self.raft.install_full_snapshot(begin.vote, snapshot).await;
-            let Ok(done) = done else { return Ok(()) };
-            return send(writer, &reply_frame(first_id, &Reply::Done(done.vote))?).await;
+            let Some(vote) = self.install(begin.vote, meta, received).await else { return Ok(()) };
+            return send(writer, &reply_frame(first_id, &Reply::Done(vote))?).await;
         }
         tracing::info!(log_id = ?begin.meta.last_log_id, "receiving snapshot");
         let dir = self.snapshots.clone();
@@ -207,14 +205,39 @@ impl PeerServer {
                             "snapshot does not match the announced log position",
                         ));
                     }
-                    let data = SnapshotData::Received(received);
-                    let snapshot = openraft::Snapshot { meta: begin.meta, snapshot: data };
-                    let done = self.raft.install_full_snapshot(begin.vote, snapshot).await;
-                    let Ok(done) = done else { return Ok(()) };
-                    return send(writer, &reply_frame(frame.id, &Reply::Done(done.vote))?).await;
+                    let Some(vote) = self.install(begin.vote, begin.meta, received).await else {
+                        return Ok(());
+                    };
+                    return send(writer, &reply_frame(frame.id, &Reply::Done(vote))?).await;
                 }
                 other => return Err(unexpected(other)),
             }
         }
+    }
+
+    /// Installs a snapshot under the leader's `vote`. Returns this member's vote, or `None` if Raft
+    /// has stopped.
+    async fn install(&self, vote: Vote, meta: SnapshotMeta, received: Received) -> Option<Vote> {
+        // A shorter log may end with uncommitted entries of a later term than the snapshot's (Raft,
+        // figure 8). openraft and the log expect a purge to raise the last log ID, so those entries
+        // go first, as they would with a conflicting append.
+        let term_at = |index| self.log.term_at(index).ok().flatten();
+        if let Some((last, snapshot)) = self.log.last_log_id().zip(meta.last_log_id)
+            && last.index < snapshot.index
+            && let term = snapshot.leader_id.term
+            && let Some(first) =
+                (0..=last.index).rev().take_while(|it| term_at(*it) > Some(term)).last()
+        {
+            let prev_log_id = Some(log_id(term, first));
+            let conflict = AppendEntriesRequest {
+                vote,
+                prev_log_id,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
+            self.raft.append_entries(conflict).await.ok()?;
+        }
+        let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(received) };
+        Some(self.raft.install_full_snapshot(vote, snapshot).await.ok()?.vote)
     }
 }
