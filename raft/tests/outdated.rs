@@ -86,6 +86,42 @@ async fn member_stops_if_the_leader_lacks_its_committed_entries() {
     }
 }
 
+/// A forgotten vote gives one term two leaders, whose committed entries are the same so far.
+async fn check_second_leader() {
+    let mut cluster = Cluster::new(3, 1).await;
+    let first = cluster.leader().await;
+    let (reverted, survivor) = (first % 3 + 1, (first + 1) % 3 + 1);
+    write(&cluster, first, "common", 1).await;
+    let has = |cluster: &Cluster, id, key| get(&cluster.node(id), key).map(drop);
+    eventually("all have the prefix", || (1..=3).try_for_each(|id| has(&cluster, id, "common0")))
+        .await;
+    cluster.kill(reverted).await;
+    let copy = cluster.copy_log(reverted);
+    cluster.kill(first).await;
+    cluster.start(reverted);
+    cluster.leader().await;
+    cluster.remove(survivor).await;
+    cluster.kill(reverted).await;
+    cluster.restore_log(reverted, &copy);
+    cluster.start(first);
+    cluster.start(reverted);
+    write(&cluster, first, "kept", 1).await;
+    cluster.start(survivor);
+    // There is no conflict if the same member has won both times.
+    eventually("it follows, or a conflict is reported", || {
+        (1..=3).find_map(|id| cluster.failure(id)).map(drop).or(has(&cluster, survivor, "kept0"))
+    })
+    .await;
+    for id in 1..=3 {
+        cluster.remove(id).await;
+    }
+}
+
+#[tokio::test]
+async fn member_does_not_ignore_a_second_leader_of_its_term() {
+    futures_util::future::join_all((0..4).map(|_| check_second_leader())).await;
+}
+
 /// The others cannot dial the old leader, so no request of theirs makes it compare the histories.
 #[tokio::test]
 async fn member_with_another_history_serves_no_linearizable_read() {
