@@ -460,6 +460,7 @@ impl Member {
             observe::Diagnostics { recovery: recovery.clone(), ..self.diagnostics.clone() };
         let (slow_request, grpc_gateway, ui) =
             (config.warning_unary_request_duration, config.enable_grpc_gateway, config.enable_ui);
+        let has_recovery_api = recovery.is_some();
         let factory = Arc::new(move || {
             let client = thread_local_client(&base);
             let options = grpc::Options {
@@ -492,7 +493,11 @@ impl Member {
             };
             Handlers { services, http: audit::with_audit(&source.audit_log, http), connections }
         });
-        let handle = frontend.with_preferred_thread(consensus_executor(&self.node)).run(factory)?;
+        // A slow disk blocks the consensus thread, and the recovery API must be able to report it.
+        let handle = match has_recovery_api {
+            true => frontend.run(factory)?,
+            false => frontend.with_preferred_thread(consensus_executor(&self.node)).run(factory)?,
+        };
         self.client_addrs = handle.addresses().to_vec();
         self.frontends.push(handle);
         Ok(self)
