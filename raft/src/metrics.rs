@@ -9,7 +9,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -168,6 +168,7 @@ pub(crate) struct PeerMetrics {
     /// was none.
     leader_contact_ms: AtomicU64,
     created_at: Instant,
+    has_failed_twice: AtomicBool,
     /// The highest format version in the peer's last handshake; 0 if there was none.
     format_version_max: AtomicU16,
     /// The peer's last response to a probe.
@@ -193,6 +194,7 @@ impl Default for PeerMetrics {
             last_round_trip_us: 0.into(),
             leader_contact_ms: 0.into(),
             created_at: Instant::now(),
+            has_failed_twice: false.into(),
             format_version_max: 0.into(),
             latencies: Mutex::default(),
             acknowledged: Mutex::default(),
@@ -219,7 +221,7 @@ impl PeerMetrics {
     /// `true` unless the last probe failed.
     pub(crate) fn is_live_leader(&self, timeout: Duration) -> bool {
         match self.leader_contact_ms.load(Ordering::Relaxed) {
-            0 => !self.has_failed_probe(),
+            0 => self.last_probe.load(Ordering::Relaxed) != PROBE_FAILED,
             leader_contact_ms => {
                 self.created_at.elapsed() <= Duration::from_millis(leader_contact_ms) + timeout
             }
@@ -247,9 +249,9 @@ impl PeerMetrics {
         self.last_probe.load(Ordering::Relaxed) == PROBE_OK
     }
 
-    /// Returns whether there has been a probe, and the last one failed.
-    pub(crate) fn has_failed_probe(&self) -> bool {
-        self.last_probe.load(Ordering::Relaxed) == PROBE_FAILED
+    /// Returns whether the last two probes failed. One stall on either side can fail one.
+    pub(crate) fn fails_probes(&self) -> bool {
+        self.has_failed_twice.load(Ordering::Relaxed)
     }
 
     /// Records a probe's round-trip time, or `None` for a failure. Returns whether reachability
@@ -257,6 +259,7 @@ impl PeerMetrics {
     pub(crate) fn record_probe(&self, round_trip: Option<Duration>) -> bool {
         let outcome = if round_trip.is_some() { PROBE_OK } else { PROBE_FAILED };
         let previous = self.last_probe.swap(outcome, Ordering::Relaxed);
+        self.has_failed_twice.store([previous, outcome] == [PROBE_FAILED; 2], Ordering::Relaxed);
         if let Some(round_trip) = round_trip {
             self.round_trip.observe_time(round_trip);
             let micros = u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX);

@@ -23,7 +23,7 @@ impl RaftNode {
             // During a snapshot installation, the leader's messages are handled only once it
             // completes. That may take minutes, so the probes decide meanwhile.
             let is_live =
-                shared.is_installing() && !peer.has_failed_probe() || peer.is_live_leader(timeout);
+                shared.is_installing() && !peer.fails_probes() || peer.is_live_leader(timeout);
             return is_live.then_some(leader);
         }
         let metrics = self.inner.raft.metrics();
@@ -55,12 +55,12 @@ impl RaftNode {
         !is_voter && membership.get_node(&id).is_some_and(|peer| peer.promote)
     }
 
-    /// Returns whether this member's last probe of the peer port of member `id` has failed. The
-    /// result reflects a change within five seconds.
-    pub fn has_failed_probe(&self, id: NodeId) -> bool {
+    /// Returns whether this member's last two probes of the peer port of member `id` have failed.
+    /// That takes up to eight seconds, and a recovery shows within five.
+    pub fn fails_probes(&self, id: NodeId) -> bool {
         let membership = self.inner.raft.metrics().borrow_watched().membership_config.clone();
         membership.membership().get_node(&id).is_some()
-            && self.inner.shared.counters.peers.get(id).has_failed_probe()
+            && self.inner.shared.counters.peers.get(id).fails_probes()
     }
 
     /// Returns whether `id` belongs to a removed member. IDs are never reused.

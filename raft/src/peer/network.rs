@@ -250,7 +250,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         // partition, sending more would only keep the followers from electing a reachable leader.
         // The same holds if the quorum's responses come too late to renew this leader's lease.
         let quorum_round_trips = &self.network.dialer.counters.quorum_round_trips;
-        let is_quorum_late = || quorum_round_trips.shortest() >= Some(option.soft_ttl());
+        let is_quorum_late = || quorum_round_trips.shortest() >= Some(option.hard_ttl());
         if let Some(last) = self.pending_heartbeat
             && last.sent.elapsed() < self.network.append_timeout
             && (control.response_count() == Some(last.response_count) || is_quorum_late())

@@ -1,8 +1,9 @@
 //! Periodically measures the reachability and round-trip time of every peer.
 //!
-//! Probes do not affect elections or quorums. Unlike heartbeats, they run on every member. Each
+//! Probes do not count toward a quorum. Unlike heartbeats, they run on every member. Each
 //! probe also carries the sender's advertised URLs, in case the membership's are stale. The
-//! response says how long the peer's log syncs take, and its round trips to a quorum.
+//! response says how long the peer's log syncs take, and its round trips to a quorum. A slow
+//! leader uses both to make way for another.
 
 use std::time::Duration;
 

@@ -398,7 +398,7 @@ impl Recovery {
         });
         let unreachable = settled
             .filter_map(|polled| polled.recent(age_max))
-            .filter(|peer| node.has_failed_probe(peer.member_id));
+            .filter(|peer| node.fails_probes(peer.member_id));
         report.unreachable_peers = unreachable.map(|peer| peer.name.clone()).collect();
         report
     }
