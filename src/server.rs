@@ -517,7 +517,10 @@ async fn lock_data_dir(
             lock.await
         }
     };
-    state.send_replace(State::Loading);
+    // Another attempt at a repair must not make the data look intact meanwhile.
+    if *state.borrow() != State::WaitingForRepair {
+        state.send_replace(State::Loading);
+    }
     locked
 }
 
