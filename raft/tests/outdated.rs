@@ -109,7 +109,8 @@ async fn check_second_leader() {
     cluster.start(survivor);
     // There is no conflict if the same member has won both times.
     eventually("it follows, or a conflict is reported", || {
-        (1..=3).find_map(|id| cluster.failure(id)).map(drop).or(has(&cluster, survivor, "kept0"))
+        let has_diverged = |id: &NodeId| matches!(cluster.failure(*id), Some(Failure::Diverged(_)));
+        (1..=3).find(has_diverged).map(drop).or(has(&cluster, survivor, "kept0"))
     })
     .await;
     for id in 1..=3 {

@@ -9,6 +9,8 @@
 //! - a new leader is asked for its entry at that index. A forgotten vote can give two leaders the
 //!   same term, and their entries then have equal IDs but different contents.
 //!
+//! A member also stops if its own leader is gone, and another one has won the same term.
+//!
 //! A linearizable read also waits for the second check. This member may have learned of the leader
 //! from a response, and would otherwise take its read index for one of its own history.
 //!
