@@ -46,11 +46,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "tripod ctl endpoint hashkv --cluster",
             )),
             ProblemKind::NoLeader => Some(restore_quorum(view)),
-            // The old leader is still in charge, so the fenced members have to rejoin it.
-            ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(step(
-                "Rejoin the fenced members to the running cluster.",
-                center_command(view, "failback"),
-            )),
+            ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(unfence(view)),
             ProblemKind::Promoted => Some(fail_back(view, problems)),
             ProblemKind::Alarm => clear_alarm(view),
             ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
@@ -104,6 +100,26 @@ fn stop(names: &[&str]) -> NextStep {
     let names = names.join(", ");
     let reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
     step(reason, "systemctl stop tripod")
+}
+
+/// Returns the step for members that are fenced while the cluster has a leader.
+fn unfence(view: &View<'_>) -> NextStep {
+    // A decided epoch may have started on a member that is down, so `failback` cannot abandon it.
+    let decided = view.reachable().find_map(|(member, report)| {
+        let decision = report.decision.as_ref().filter(|it| Some(it.epoch) > view.epoch)?;
+        (member.state == MemberState::Fenced).then_some(&decision.site)
+    });
+    match decided {
+        Some(site) => step(
+            "The promotion is decided. Unless it is still running, resume it, and then fail back. \
+             Until then, the quorum writes that the old leader accepts will be lost.",
+            center_command(view, &format!("promote {site}")),
+        ),
+        None => step(
+            "Rejoin the fenced members to the running cluster.",
+            center_command(view, "failback"),
+        ),
+    }
 }
 
 fn restore_layout(view: &View<'_>) -> NextStep {
