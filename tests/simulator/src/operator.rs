@@ -62,8 +62,8 @@ pub(crate) async fn status() -> Assessment {
     Coordinator::new(&scenario().manifest, members()).status().await
 }
 
-/// Counts the steps that it has completed in `steps`.
-async fn execute(command: Command, steps: watch::Sender<usize>) -> Result<()> {
+/// Counts the steps that it has completed in `steps`. It is killed after `steps_max`.
+async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize) -> Result<()> {
     let coordinator = Coordinator::new(&scenario().manifest, members()).on_progress(move |step| {
         tracing::info!("{step}");
         if let Progress::Fenced { members, epoch } = step {
@@ -73,6 +73,10 @@ async fn execute(command: Command, steps: watch::Sender<usize>) -> Result<()> {
             }
         }
         steps.send_modify(|steps| *steps += usize::from(!matches!(step, Progress::Waiting { .. })));
+        // Otherwise the requests of the next step leave before the kill.
+        if *steps.borrow() >= steps_max && Random::new(os::now()).fork().chance(50) {
+            std::thread::sleep(Duration::from_secs(1));
+        }
     });
     if command == Command::StartWithoutRemote {
         coordinator.start_without_remote().await?;
@@ -116,7 +120,7 @@ async fn run(command: Command, machine: MachineId, limit: Time, steps_max: usize
     let (done, succeeded) = tokio::sync::oneshot::channel();
     let (step, mut steps) = watch::channel(0);
     let process = os::spawn(machine, async move || {
-        let result = execute(command, step).await;
+        let result = execute(command, step, steps_max).await;
         note(format_args!("{command:?}: {:?}", result.as_ref().map_err(ToString::to_string)));
         let _ = done.send(result.is_ok());
     });
