@@ -207,6 +207,38 @@ fn does_not_suggest_promotion_while_the_primary_site_may_serve() {
 }
 
 #[test]
+fn only_an_undecided_promotion_is_abandoned() {
+    let states = "leader follower follower follower fenced fenced fenced";
+    let fenced = healthy().fence(REMOTE, 0);
+    check(&fenced, Health::Degraded, states, "tripod center failback");
+    let decision =
+        crate::centers::recovery::Decision { epoch: 1, site: "west".into(), ..Default::default() };
+    let decided = fenced.edit("r2", |report| report.decision = Some(decision.clone()));
+    check(&decided, Health::Degraded, states, "tripod center promote west");
+}
+
+#[test]
+fn damaged_member_does_not_keep_site_writes() {
+    let lost = healthy().down("p1 p2 d1 d2 r1").leaderless();
+    let reason = |observations| assess(&observations).next.unwrap().reason;
+    assert!(reason(lost.clone()).contains("site writes are kept"));
+    let damaged = lost.edit("r2", |report| {
+        (report.phase, report.raft, report.error) = (Phase::Starting, None, Some("corrupt".into()));
+    });
+    assert!(reason(damaged).contains("site writes may be lost"));
+}
+
+#[test]
+fn removed_learner_needs_a_failback() {
+    let removed = Observations { learners: Some(vec!["r2".into(), "r3".into()]), ..healthy() }
+        .raft(ALL, |raft| raft.members.retain(|member| member.name != "r3"))
+        .edit("r3", |report| {
+            (report.phase, report.raft, report.member_id) = (Phase::Starting, None, 0)
+        });
+    assert_eq!(assess(&removed).next.unwrap().command, "tripod center failback");
+}
+
+#[test]
 fn follows_promotion_and_failback() {
     let (promote, failback) = ("tripod center promote remote", "tripod center failback");
     let interrupted = healthy().down(PRIMARY).fence(REMOTE, 0);

@@ -38,7 +38,13 @@ regressions! {
     diverged_member_stops = 9,
     leader_with_a_slow_disk_hands_over = 23,
     status_reports_a_promoted_learner = 31,
+    leader_with_late_heartbeats_is_replaced = 108,
     writes_resume_once_a_diverged_member_is_replaced = 202_040,
+    removed_learner_is_added_again = 300_021,
+    discarded_location_is_published_again = 300_061,
+    snapshot_replaces_entries_of_a_later_term = 302_203,
+    member_with_a_very_slow_disk_reports_it = 302_484,
+    decided_promotion_is_resumed = 303_269,
 }
 
 #[test]
