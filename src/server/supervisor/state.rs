@@ -520,7 +520,7 @@ mod tests {
     #[test]
     fn report_of_an_unreachable_peer_expires() {
         let last = Some((MemberReport::default(), Instant::now(), Duration::ZERO));
-        let mut polled = Polled { is_reachable: false, last };
+        let mut polled = Polled { last, ..Polled::default() };
         assert!(polled.recent(Duration::from_secs(3600)).is_some());
         assert!(polled.recent(Duration::ZERO).is_none());
         polled.is_reachable = true;
