@@ -2,10 +2,14 @@
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
+use openraft::{Instant as _, RaftMetrics};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::metrics::{Histogram, Latencies, LogMetrics, Peers, RecentTimes};
+use crate::{
+    metrics::{Histogram, Latencies, LogMetrics, Peers, RecentTimes},
+    types::TypeConfig,
+};
 
 /// Counters and histograms shared by a member's tasks.
 #[derive(Debug)]
@@ -34,6 +38,15 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
+    /// Returns the time since this member, as the leader, last heard from a quorum.
+    pub(crate) fn since_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> Duration {
+        match metrics.last_quorum_acked {
+            Some(acked) => acked.elapsed(),
+            // No heartbeat is acknowledged yet, so the election was the last contact with a quorum.
+            None => self.leader_changed_at.lock().elapsed(),
+        }
+    }
+
     pub(crate) fn latencies(&self, log: &LogMetrics) -> Latencies {
         Latencies {
             sync_time: log.recent_syncs.shortest(),

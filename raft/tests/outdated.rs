@@ -87,7 +87,7 @@ async fn member_stops_if_the_leader_lacks_its_committed_entries() {
 }
 
 /// A forgotten vote gives one term two leaders, whose committed entries are the same so far.
-async fn check_second_leader() {
+async fn check_second_leader(restarts: bool) {
     let mut cluster = Cluster::new(3, 1).await;
     let first = cluster.leader().await;
     let (reverted, survivor) = (first % 3 + 1, (first + 1) % 3 + 1);
@@ -100,13 +100,16 @@ async fn check_second_leader() {
     cluster.kill(first).await;
     cluster.start(reverted);
     cluster.leader().await;
-    cluster.remove(survivor).await;
+    cluster.network.partition(&[survivor], &[first, reverted]);
     cluster.kill(reverted).await;
     cluster.restore_log(reverted, &copy);
     cluster.start(first);
     cluster.start(reverted);
     write(&cluster, first, "kept", 1).await;
-    cluster.start(survivor);
+    if restarts {
+        cluster.restart(survivor).await;
+    }
+    cluster.network.heal();
     // There is no conflict if the same member has won both times.
     eventually("it follows, or a conflict is reported", || {
         let has_diverged = |id: &NodeId| matches!(cluster.failure(*id), Some(Failure::Diverged(_)));
@@ -120,7 +123,7 @@ async fn check_second_leader() {
 
 #[tokio::test]
 async fn member_does_not_ignore_a_second_leader_of_its_term() {
-    futures_util::future::join_all((0..4).map(|_| check_second_leader())).await;
+    futures_util::future::join_all((0..6).map(|run| check_second_leader(run < 2))).await;
 }
 
 /// The others cannot dial the old leader, so no request of theirs makes it compare the histories.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use openraft::{Instant as _, async_runtime::WatchReceiver};
+use openraft::async_runtime::WatchReceiver;
 
 use super::{Inner, RaftNode};
 use crate::{
@@ -29,11 +29,7 @@ impl RaftNode {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_sole_voter = voters(metrics.membership_config.membership()).len() < 2;
-        let since_quorum = match metrics.last_quorum_acked {
-            Some(acked) => acked.elapsed(),
-            // No heartbeat is acknowledged yet, so the election was the last contact with a quorum.
-            None => self.inner.shared.counters.leader_changed_at.lock().elapsed(),
-        };
+        let since_quorum = self.inner.shared.counters.since_quorum(&metrics);
         (is_sole_voter || since_quorum <= timeout).then_some(leader)
     }
 

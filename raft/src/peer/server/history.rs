@@ -179,10 +179,14 @@ impl PeerServer {
         };
         // Two leaders share a term. The one that this member follows is right while it is there.
         let is_led = || {
-            let followed = self.shared.counters.peers.get(local_vote.leader_id.voted_for);
+            let counters = &self.shared.counters;
+            if *self.routes.borrow() == Route::Local {
+                let since_quorum = counters.since_quorum(&self.raft.metrics().borrow_watched());
+                return since_quorum <= 2 * self.election_timeout;
+            }
             // Shorter than it takes to campaign, which this member could win with a longer log.
-            *self.routes.borrow() == Route::Local
-                || followed.leader_silence() < self.election_timeout / 2
+            counters.peers.get(local_vote.leader_id.voted_for).leader_silence()
+                < self.election_timeout / 2
         };
         if order.is_none() && is_led() {
             return false;
