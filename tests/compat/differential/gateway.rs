@@ -353,7 +353,9 @@ impl Side {
         if !step.during.is_empty() {
             let deadline = Instant::now() + CALL_TIMEOUT;
             if request.method == "POST" {
-                messages.extend(next_message(&mut lines, deadline));
+                // Each line is a request, which must take effect before the other steps.
+                let requests = request.body.lines();
+                messages.extend(requests.filter_map(|_| next_message(&mut lines, deadline)));
             } else {
                 // A v2 watch sends nothing but its headers before the first change.
                 lines.read_status(deadline)?;
