@@ -40,6 +40,8 @@ regressions! {
     status_reports_a_promoted_learner = 31,
     leader_with_a_slow_disk_hands_over = 105,
     leader_behind_a_slow_link_is_replaced = 108,
+    promotion_avoids_a_member_with_a_slow_link = 522,
+    leader_with_late_heartbeats_is_replaced = 834,
     writes_resume_once_a_diverged_member_is_replaced = 202_040,
     removed_learner_is_added_again = 300_021,
     discarded_location_is_published_again = 300_061,
