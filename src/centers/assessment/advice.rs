@@ -144,7 +144,10 @@ fn check_network(view: &View<'_>) -> NextStep {
 
 fn check_unreachable(view: &View<'_>) -> Option<NextStep> {
     let names = view.names(MemberState::Unreachable).join(", ");
-    let reason = format!("Check the machine, the network and the service of {names}.");
+    let reason = format!(
+        "Check the machine, the network and the service of {names}. If a member's log says that \
+         it was removed, move its data directory aside, start it and check again."
+    );
     (!names.is_empty()).then(|| step(reason, "systemctl status tripod"))
 }
 

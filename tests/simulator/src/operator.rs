@@ -368,7 +368,7 @@ fn move_data_aside(id: MachineId) {
 }
 
 /// Follows the runbook for each member that does not start. Only lost data or a removal may cause it.
-async fn replace_failed_members(since: Time, random: &mut Random) -> Result<()> {
+async fn replace_failed_members(advice: &str, since: Time, random: &mut Random) -> Result<()> {
     let keeps_failing = |it: &member::Member| !it.is_enabled || it.failed_at > since + SECOND;
     for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
         let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
@@ -377,6 +377,11 @@ async fn replace_failed_members(since: Time, random: &mut Random) -> Result<()> 
                 "recovery",
                 format_args!("{name} does not start: {}", error.unwrap_or_default()),
             );
+        }
+        // The service of a removed member does not fail, so checking it is not enough.
+        let is_removed = !member::with(id, |member| member.is_enabled);
+        if is_removed && advice.starts_with("systemctl status") && !advice.contains("aside") {
+            continue;
         }
         note(format_args!("replacing {name}"));
         if scenario().is_managed {
@@ -428,7 +433,7 @@ pub(crate) async fn repair(random: &mut Random) {
             world::count("runs ended by a reported conflict");
             world::pass();
         }
-        let _ = replace_failed_members(acted, random).await;
+        let _ = replace_failed_members(&advice, acted, random).await;
         if let Some(command) = command {
             // A remote site that has never served looks like a promoted one that has lost its disks.
             let is_undecidable = command == Command::StartWithoutRemote
@@ -472,7 +477,7 @@ async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
             safety::check_epoch(epoch.unwrap_or(0));
         }
         let problems: Vec<_> = problems.into_iter().map(|problem| problem.message).collect();
-        let advice = next.map(|step| step.command).unwrap_or_default();
+        let advice = next.map(|it| format!("{} # {}", it.command, it.reason)).unwrap_or_default();
         return Ok((health != Health::Healthy).then(|| (problems.join(" "), advice)));
     }
     let through = *random.pick(&each(member::select(|it| it.is_enabled)).collect::<Vec<_>>());
