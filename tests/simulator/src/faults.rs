@@ -79,9 +79,8 @@ pub(crate) fn effects() -> impl Iterator<Item = &'static str> {
         "leases checked",
         "locks checked",
         "leaders added during a fault",
-        crate::latent::EFFECT,
     ];
-    Kind::ALL.iter().map(|kind| kind.effect()).chain(others)
+    Kind::ALL.iter().map(|kind| kind.effect()).chain(others).chain(crate::latent::EFFECTS)
 }
 
 impl Kind {

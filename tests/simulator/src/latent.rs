@@ -13,17 +13,29 @@ use crate::{
 
 /// The ID of these faults. Those of the director start at 1.
 const ID: usize = 0;
-/// The figure that counts the checks.
-pub(crate) const EFFECT: &str = "latent faults reported";
+/// The figures that count the checks of each fault. The last one needs several centers.
+pub(crate) const EFFECTS: [&str; 3] =
+    ["blocked ports reported", "long syncs reported", "outdated settings reported"];
 
-/// Injects one fault into a healthy cluster of several members, checks `status`, and removes it.
+/// Checks each fault in turn, in a healthy cluster of several members.
 pub(crate) async fn check(random: &mut Random) {
+    let count = EFFECTS.len() - usize::from(scenario().centers == 1);
     let mut members: Vec<_> = each(member::wanted()).collect();
     let id = members.remove(random.below(members.len()));
+    let first = random.below(count);
+    for fault in (first..count).chain(0..first) {
+        check_fault(fault, id, &members, random).await;
+        world::count(EFFECTS[fault]);
+        operator::repair(random).await;
+    }
+}
+
+/// Injects the fault with this index in [`EFFECTS`], checks `status`, and removes the fault.
+async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: &mut Random) {
     let name = &scenario().hosts[id].name;
-    match random.below(if scenario().centers > 1 { 3 } else { 2 }) {
+    match fault {
         0 => {
-            let source = *random.pick(&members);
+            let source = *random.pick(others);
             let link = format!("from {} to {name}", scenario().hosts[source].name);
             note(format_args!("a firewall blocks the peer port {link}"));
             let (from, to, kind) = (1 << source, 1 << id, LinkFaultKind::Blocked(PEER_PORT));
@@ -67,5 +79,4 @@ async fn expect_problem(text: &str) {
     {
         violation("status", format_args!("it misses the cause, \"{text}\": {problems:?}"));
     }
-    world::count(EFFECT);
 }
