@@ -48,6 +48,7 @@ regressions! {
     snapshot_replaces_entries_of_a_later_term = 302_203,
     member_with_a_very_slow_disk_reports_it = 302_484,
     decided_promotion_is_resumed = 303_269,
+    failback_follows_an_abandoned_second_promotion = 420_030,
 }
 
 #[test]

@@ -91,7 +91,13 @@ impl<'a> Cluster<'a> {
 
     /// Has the `stale` members set their data aside and join as learners. Returns once they serve.
     pub(super) async fn rejoin(&mut self, stale: &[MemberReport]) -> Result<(), Cause> {
-        for member in stale {
+        // While a voter is down, the leader may refuse to add any member but its replacement.
+        let listed = self.leader.raft.iter().flat_map(|raft| &raft.members);
+        let (voters, others): (Vec<_>, Vec<_>) = stale.iter().partition(|member| {
+            let mut voters = listed.clone().filter(|entry| !entry.is_learner);
+            voters.any(|entry| entry.id == member.member_id || entry.name == member.name)
+        });
+        for member in [voters, others].concat() {
             self.begin_rejoin(member).await?;
         }
         for member in stale {

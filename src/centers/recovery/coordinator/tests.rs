@@ -156,6 +156,15 @@ impl World {
             }
             Action::AddLearner { previous_id, peer_urls, .. } => {
                 self.membership.remove(previous_id);
+                // The leader's strict reconfiguration check.
+                let voters = self.voters();
+                let is_active = |it: &&Machine| self.runs(it) && voters.contains(&it.member.name);
+                if self.machines.iter().filter(is_active).count() * 2 <= voters.len() + 1 {
+                    return Err(RequestError::Rejected {
+                        status: 409,
+                        message: "unhealthy".into(),
+                    });
+                }
                 let next = 100 + self.added.len() as u64;
                 let id = *self.added.entry(peer_urls.clone()).or_insert(next);
                 self.membership.entry(id).or_insert(false);
@@ -319,6 +328,18 @@ async fn promotion_and_failback_survive_a_fault_at_every_action() {
     let faults = [Fault::LoseRequest, Fault::LoseResponse, Fault::Kill];
     let cases = (1..=actions).flat_map(|at| faults.map(|fault| Some((at, fault))));
     join_all(cases.map(lose_and_recover)).await;
+}
+
+#[tokio::test]
+async fn failback_replaces_a_fenced_voter_before_it_adds_members() {
+    let (fake, coordinator) = Fake::start();
+    fake.world.lock().set_up(&PRIMARY, false);
+    coordinator.plan_promotion("remote", DataLoss::Refuse).await.unwrap().run().await.unwrap();
+    // A second promotion is abandoned after it has fenced r1.
+    fake.world.lock().machines[4].promise.fence(2).unwrap();
+    fake.world.lock().set_up(&PRIMARY, true);
+    coordinator.plan_failback(&[]).await.unwrap().run().await.unwrap();
+    assert_eq!(fake.world.lock().voters(), ["p1", "p2", "d1", "d2", "r1"]);
 }
 
 #[tokio::test]
