@@ -70,6 +70,8 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
                 break;
             }
             Ok(_) => {}
+            // As in etcd, a concurrent change of permissions rejects a write, and clients retry.
+            Err(error) if error.to_string().contains("revision of auth store is old") => {}
             Err(error) if os::now() - started > RECOVERY_TIME_MAX => {
                 let name = &scenario().hosts[*id].name;
                 violation("liveness", format_args!("a write through {name} fails: {error:#}"));
