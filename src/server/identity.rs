@@ -108,10 +108,7 @@ pub(super) fn recover(
 /// Rejects a copy of another member's data directory, which would start a second member with that
 /// member's ID and votes. A member may be renamed or moved, but not both at once.
 pub(super) fn check_owner(config: &Config, member_dir: &Path) -> Result<(), StartError> {
-    let text = fs::read(member_dir.join(FILE)).unwrap_or_default();
-    // `load_or_create` reports an unreadable file.
-    let stored = serde_json::from_slice::<IdentityFile>(&text).ok().and_then(|file| file.owner);
-    match (stored, Owner::of(config)) {
+    match (load(member_dir)?.and_then(|file| file.owner), Owner::of(config)) {
         (Some(Owner { name, peer_urls }), Some(own))
             if name != own.name && peer_urls != own.peer_urls && !config.force_new_cluster =>
         {
@@ -180,13 +177,15 @@ fn check_moved(file: &Path, old: Option<&Path>, new: Option<&Path>) -> Result<()
 
 /// Returns the stored cluster and member IDs, or `None` before the first start.
 pub(super) fn stored_ids(member_dir: &Path) -> Result<Option<(u64, u64)>, StartError> {
+    Ok(load(member_dir)?.map(|stored| (stored.cluster_id, stored.member_id)))
+}
+
+fn load(member_dir: &Path) -> Result<Option<IdentityFile>, StartError> {
     let path = member_dir.join(FILE);
     match fs::read(&path) {
-        Ok(bytes) => {
-            let stored: IdentityFile = serde_json::from_slice(&bytes)
-                .map_err(|error| StartError::CorruptIdentity { path, detail: error.to_string() })?;
-            Ok(Some((stored.cluster_id, stored.member_id)))
-        }
+        Ok(bytes) => serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|error| StartError::CorruptIdentity { path, detail: error.to_string() }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(StartError::Io { action: format!("read {}", path.display()), source }),
     }
@@ -264,6 +263,14 @@ mod tests {
         assert_eq!((created.identity.cluster_id, created.identity.member_id), (5, 6));
         assert!(created.joined && exists(dir.path()));
         assert_eq!(load_or_create(&config(), &disk(dir.path()), None).unwrap(), created);
+    }
+
+    #[test]
+    fn read_error_does_not_skip_the_owner_check() {
+        let dir = tempfile::tempdir().unwrap();
+        check_owner(&config(), dir.path()).unwrap();
+        fs::create_dir(dir.path().join(FILE)).unwrap();
+        assert!(matches!(check_owner(&config(), dir.path()), Err(StartError::Io { .. })));
     }
 
     #[test]

@@ -49,6 +49,7 @@ regressions! {
     member_with_a_very_slow_disk_reports_it = 302_484,
     decided_promotion_is_resumed = 303_269,
     failback_follows_an_abandoned_second_promotion = 420_030,
+    copied_data_is_refused_despite_read_errors = 440_020,
 }
 
 #[test]
