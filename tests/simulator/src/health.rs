@@ -15,7 +15,7 @@ use crate::{
     faults::{Kind, NARROW_RATES, STEADY_DELAY},
     member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time},
-    scenario::each,
+    scenario::{WAL_SEGMENT_BYTES_MIN, each},
     world::{self, note, scenario, violation},
 };
 
@@ -104,6 +104,14 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
         member::select(|it| is_slow && it.is_wanted && Some(it.revision) < newest)
     {
         check_waste(&before);
+        // Each new segment takes several syncs, so such a log can be slower than the clients.
+        if faults.contains(&Kind::SlowDisk)
+            && scenario().tuning.wal_segment_bytes == WAL_SEGMENT_BYTES_MIN
+            && os::now() - started > 120 * SECOND
+        {
+            world::count("slow disks not awaited");
+            break;
+        }
         let bytes = world::with(|world| world.record.bytes_written) * scenario().members as u64;
         if (os::now() - started) / SECOND > 60 + COPIES_MAX * bytes / NARROW_RATES[0] {
             violation("liveness", format_args!("{} do not catch up", scenario().names(behind)));

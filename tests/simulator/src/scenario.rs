@@ -38,6 +38,8 @@ const CENTERS: [[&str; 4]; 3] = [
 pub(crate) const REMOTE_CENTER: usize = 2;
 /// Machines that can be added to a cluster without a manifest.
 const SPARES: usize = 2;
+/// The smallest log segment. A real one has 64 MiB.
+pub(crate) const WAL_SEGMENT_BYTES_MIN: u64 = 32 << 10;
 /// The most that any clock is too fast or too slow, in parts per million.
 pub(crate) const DRIFT_PPM_MAX: i64 = 2_000;
 
@@ -74,7 +76,7 @@ pub(crate) struct Scenario {
     pub(crate) workload: Workload,
     pub(crate) faults: Vec<Kind>,
     /// Holds the settings that a manifest does not have.
-    tuning: Config,
+    pub(crate) tuning: Config,
     between_sites: Time,
 }
 
@@ -324,7 +326,7 @@ fn tuning(random: &mut Random) -> Config {
         lease_checkpoint: random.chance(50),
         strict_reconfig_check: random.chance(40),
         corrupt_check_time: Duration::from_secs(*random.pick(&[7, 3_600])),
-        wal_segment_bytes: *random.pick(&[32 << 10, 256 << 10, 2 << 20]),
+        wal_segment_bytes: *random.pick(&[WAL_SEGMENT_BYTES_MIN, 256 << 10, 2 << 20]),
         store_options: DiskOptions {
             segment_bytes: *random.pick(&[16 << 10, 128 << 10]),
             has_memory_index: true,
