@@ -3,7 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     process::{Command, ExitCode},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -90,7 +94,14 @@ fn run_one(seed: u64, logs: bool) -> (bool, String) {
     let mut command = Command::new("/proc/self/exe");
     command.env_clear().args(["--run", &seed.to_string()]).args(logs.then_some("--log"));
     command.envs(std::env::vars_os().filter(|(name, _)| name == PLANTED_BUG));
+    let (running, ended) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        while ended.recv_timeout(Duration::from_secs(120)) == Err(RecvTimeoutError::Timeout) {
+            eprintln!("waiting for seed {seed}; the output of later seeds follows it");
+        }
+    });
     let output = command.output().expect("the simulator can start itself");
+    drop(running);
     let mut text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if !matches!(output.status.code(), Some(0 | 1)) {
         text += &format!("seed {seed} violation: crash: {}\n", output.status);
