@@ -127,10 +127,9 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
     }
     let mut observer = Observer { id, task: None };
     let stop = async { drop(stopped.await) };
-    let Err(error) = lifecycle::run(config, Dependencies::default(), &mut observer, stop).await
-    else {
-        return;
-    };
+    let result = lifecycle::run(config, Dependencies::default(), &mut observer, stop).await;
+    with(id, |member| member.is_leader = false);
+    let Err(error) = result else { return };
     let mut message = error.to_string();
     for cause in std::iter::successors(error.source(), |cause| (*cause).source()) {
         let _ = write!(message, ": {cause}");
@@ -166,8 +165,9 @@ impl lifecycle::Host for Observer {
         Ok(())
     }
 
-    async fn stopping(&mut self, _: &State) {
-        if let Some(task) = self.task.take() {
+    async fn stopping(&mut self, next: &State) {
+        // A member that shuts down still answers, so it is observed until its process ends.
+        if let Some(task) = self.task.take().filter(|_| *next != State::Stopped) {
             task.abort();
             let _ = task.await;
         }

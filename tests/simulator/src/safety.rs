@@ -347,12 +347,6 @@ fn check_lost_writes(record: &Record, last: &Cluster) {
             world::count("uncertain writes reported");
             continue;
         }
-        // Members that are stopping still answer, but are no longer observed.
-        let is_unseen = old.is_some_and(|old| old.last() < *revision);
-        if is_unseen && reported.is_none() && fork.is_some_and(|fork| revision <= fork) {
-            world::count("writes taken over unseen");
-            continue;
-        }
         if scenario().confirms_writes() && !serving.is_promoted {
             violation("site durability", format_args!("a promotion lost {operation:?}"));
         }
