@@ -63,6 +63,8 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
         if is_poor(faults) { (0, 10 * WRITE_TIME_MAX) } else { (STABLE_TIME, WRITE_TIME_MAX) };
     let clients: Vec<_> = healthy.iter().map(|id| clients::connect(*id, limit)).collect();
     let (mut stable_since, mut revision) = (started, 0);
+    // As in etcd, a change of permissions rejects the writes that it overtakes.
+    world::with(|world| world.keeps_permissions = true);
     for (id, client) in healthy.iter().zip(&clients).cycle() {
         match clients::put_at_quorum(client, "probe".to_owned(), Vec::new()).await {
             Ok(written) if os::now() - stable_since >= stable_time => {
@@ -70,8 +72,6 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
                 break;
             }
             Ok(_) => {}
-            // As in etcd, a concurrent change of permissions rejects a write, and clients retry.
-            Err(error) if error.to_string().contains("revision of auth store is old") => {}
             Err(error) if os::now() - started > RECOVERY_TIME_MAX => {
                 let name = &scenario().hosts[*id].name;
                 violation("liveness", format_args!("a write through {name} fails: {error:#}"));
@@ -80,6 +80,7 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
         }
         os::sleep(250 * MILLISECOND).await;
     }
+    world::with(|world| world.keeps_permissions = false);
     note("the healthy quorum accepts writes");
     let is_slow = faults.iter().all(|kind| matches!(kind, Kind::Narrow | Kind::SlowDisk));
     let leaders = member::select(|member| member.is_leader);

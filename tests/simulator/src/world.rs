@@ -31,6 +31,8 @@ pub(crate) struct World {
     pub(crate) record: Record,
     /// Set when the clients must not start another operation.
     pub(crate) is_quiet: bool,
+    /// Set when the clients must not start another change of permissions.
+    pub(crate) keeps_permissions: bool,
     /// Whether members have lost data that they had synced. It happens at most once in a run.
     pub(crate) has_damage: bool,
     /// Whether they came back without knowing it, which Raft does not allow for.

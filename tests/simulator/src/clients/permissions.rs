@@ -23,6 +23,9 @@ pub(super) async fn run(mut session: Session) {
     // A change with an unknown outcome may still take effect, so each round has its own key.
     for number in 0.. {
         session.pause(2 * SECOND).await;
+        if world::with(|world| world.keeps_permissions) {
+            continue;
+        }
         let round = async {
             let cluster_id = session.serving().context("not serving")?.cluster_id;
             // A promotion may have lost some of the steps.
