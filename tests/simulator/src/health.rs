@@ -106,18 +106,18 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     {
         check_waste(&before);
         // Each new segment takes several syncs, so such a log can be slower than the clients.
-        if faults.contains(&Kind::SlowDisk)
+        let is_outpaced = faults.contains(&Kind::SlowDisk)
             && scenario().tuning.wal_segment_bytes == WAL_SEGMENT_BYTES_MIN
-            && os::now() - started > 120 * SECOND
-        {
-            world::count("slow disks not awaited");
-            break;
-        }
+            && os::now() - started > 60 * SECOND;
+        world::with(|world| world.is_quiet = is_outpaced);
         let bytes = world::with(|world| world.record.bytes_written) * scenario().members as u64;
         if (os::now() - started) / SECOND > 60 + COPIES_MAX * bytes / NARROW_RATES[0] {
             violation("liveness", format_args!("{} do not catch up", scenario().names(behind)));
         }
         os::sleep(SECOND).await;
+    }
+    if world::with(|world| std::mem::take(&mut world.is_quiet)) {
+        world::count("workloads paused for a slow disk");
     }
     let remote = scenario().remote_site() & scenario().all_members();
     if 2 * (faulty & remote).count_ones() < remote.count_ones() && !is_poor(faults) {
