@@ -367,8 +367,23 @@ fn move_data_aside(id: MachineId) {
     os::with(|kernel| kernel.machines[id].disk.wipe("/data"));
 }
 
-/// Follows the runbook for each member that does not start. Only lost data or a removal may cause it.
-async fn replace_failed_members(advice: &str, since: Time, random: &mut Random) -> Result<()> {
+/// The ways in which an error tells the operator to replace its member.
+const REPLACEMENT_ADVICE: [&str; 5] = [
+    "add it again",
+    "add it as a new member",
+    "add it with 'member add",
+    "replace this member",
+    "restore this member from a peer",
+];
+
+/// Replaces each member that does not start, if `problem` names it and its error says so. Only lost
+/// data or a removal may cause that.
+async fn replace_failed_members(
+    problem: &str,
+    advice: &str,
+    since: Time,
+    random: &mut Random,
+) -> Result<()> {
     let keeps_failing = |it: &member::Member| !it.is_enabled || it.failed_at > since + SECOND;
     for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
         let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
@@ -383,8 +398,14 @@ async fn replace_failed_members(advice: &str, since: Time, random: &mut Random) 
         if is_removed && advice.starts_with("systemctl status") && !advice.contains("aside") {
             continue;
         }
+        let is_advised =
+            error.is_some_and(|it| REPLACEMENT_ADVICE.iter().any(|how| it.contains(how)));
+        if scenario().is_managed && !(problem.contains(name) && is_advised) {
+            continue;
+        }
         note(format_args!("replacing {name}"));
         if scenario().is_managed {
+            world::count("members replaced as advised");
             move_data_aside(id);
             member::with(id, |member| (member.is_enabled, member.error) = (true, None));
         } else {
@@ -433,7 +454,7 @@ pub(crate) async fn repair(random: &mut Random) {
             world::count("runs ended by a reported conflict");
             world::pass();
         }
-        let _ = replace_failed_members(&advice, acted, random).await;
+        let _ = replace_failed_members(&last, &advice, acted, random).await;
         if let Some(command) = command {
             // A remote site that has never served looks like a promoted one that has lost its disks.
             let is_undecidable = command == Command::StartWithoutRemote
