@@ -206,7 +206,9 @@ impl Client {
             let response = self.node.call_leader(CALL_SITE, index.to_le_bytes().to_vec().into());
             response.await.as_deref() == Ok(CONFIRMED)
         };
-        let may_prune = !is_needed || self.is_single_site() || is_ready && is_confirmed.await;
+        // The manifest's remote site can be promoted even if the membership does not show it.
+        let is_alone = self.is_single_site() && !self.site_policy.expects_sites;
+        let may_prune = !is_needed || is_alone || is_ready && is_confirmed.await;
         if may_prune {
             self.node.state().write().release_history(revision);
         }

@@ -1,9 +1,12 @@
-//! Tests of platform injection and socket options.
+//! Tests of platform injection, held history and socket options.
 
 use std::{collections::BTreeMap, io, path::Path, thread::JoinHandle, time::Duration};
 
 use parking_lot::Mutex;
-use tripod_storage::disk::{Disk, FaultDisk};
+use tripod_storage::{
+    command::Put,
+    disk::{Disk, FaultDisk},
+};
 
 use super::*;
 use crate::config::{Url, Urls};
@@ -69,6 +72,35 @@ async fn member_uses_injected_platform() {
         ["format-version", identity::FILE]
     );
     assert_eq!(SystemPlatform.disk(&member_dir).unwrap().list().unwrap(), ["lock"]);
+}
+
+/// The remote member has never published its site, but it can be promoted all the same.
+#[tokio::test]
+async fn history_is_held_for_the_remote_site_of_the_manifest() {
+    for (site, is_held) in [("west", true), ("east", false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let members = ["default=east/p".to_owned(), format!("other={site}/r")];
+        let mut config = Config {
+            data_dir: dir.path().to_owned(),
+            listen_client_urls: Urls::default(),
+            listen_peer_urls: Urls::default(),
+            site: "east".to_owned(),
+            center: "p".to_owned(),
+            leader_preference: vec!["p".to_owned()],
+            center_members: members.map(|it| (it + "@http://127.0.0.1:1").parse().unwrap()).into(),
+            ..Config::default()
+        };
+        config.complete();
+        let member = Member::launch(config, Dependencies::default(), None).await.unwrap();
+        let (client, thread) = member.client().spawn_thread().unwrap();
+        for _ in 0..2 {
+            client.put(Put { key: "k".into(), ..Put::default() }).await.unwrap();
+        }
+        client.compact(3, true).await.unwrap();
+        assert_eq!(member.node.state().read().held_from().is_some(), is_held, "{site}");
+        member.shutdown().await;
+        thread.stop().await;
+    }
 }
 
 #[test]

@@ -50,6 +50,7 @@ regressions! {
     decided_promotion_is_resumed = 303_269,
     failback_follows_an_abandoned_second_promotion = 420_030,
     copied_data_is_refused_despite_read_errors = 440_020,
+    history_is_held_before_the_remote_site_is_published = 470_412,
 }
 
 #[test]
