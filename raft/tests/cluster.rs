@@ -149,6 +149,34 @@ async fn follower_behind_purged_log_catches_up_by_snapshot() {
 }
 
 #[tokio::test]
+async fn lost_leader_is_noticed_during_a_snapshot_installation() {
+    let mut cluster = Cluster::with_config(1, 3, |config| {
+        (config.snapshot_count, config.snapshot_catchup_entries) = (10, 1);
+    })
+    .await;
+    let leader = cluster.node(cluster.leader().await);
+    cluster.start(2);
+    leader.add_learner(2, TestNetwork::peer(2)).await.unwrap();
+    wait_converged(&cluster).await;
+    cluster.network.partition(&[1], &[2]);
+    let cut_at = leader.status().last_log_index;
+    for _ in 0..100 {
+        leader.propose(put("key", "x")).await.unwrap();
+    }
+    eventually("the log is purged", || (leader.status().purged_index > cut_at).then_some(())).await;
+    let (learner, store) = (cluster.node(2), cluster.stall_store(2));
+    cluster.network.heal();
+    let installs_with = |leader| {
+        (learner.is_installing_snapshot() && learner.live_leader() == leader).then_some(())
+    };
+    eventually("the installation starts", || installs_with(Some(1))).await;
+    cluster.network.partition(&[1], &[2]);
+    eventually("the leader is lost", || installs_with(None)).await;
+    store.resume();
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn adds_promotes_and_removes_members() {
     let mut cluster = Cluster::new(1, 4).await;
     let first = cluster.node(1);
