@@ -206,6 +206,12 @@ fn copy_dir(from: &Path, to: &Path) {
 pub struct StallableEngine(MemoryEngine, AtomicBool);
 
 impl StallableEngine {
+    fn wait(&self) {
+        while self.1.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
     pub fn resume(&self) {
         self.1.store(false, Ordering::SeqCst);
     }
@@ -213,9 +219,7 @@ impl StallableEngine {
 
 impl Engine for StallableEngine {
     fn write(&self, batch: WriteBatch) -> Result<(), Error> {
-        while self.1.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        self.wait();
         self.0.write(batch)
     }
 
@@ -248,6 +252,7 @@ impl Engine for StallableEngine {
     }
 
     fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
+        self.wait();
         self.0.stage_replacement()
     }
 }
