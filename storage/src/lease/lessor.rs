@@ -56,6 +56,9 @@ pub struct Lessor {
     deadlines: BTreeMap<LeaseId, Deadline>,
     by_due: BTreeSet<(u64, LeaseId)>,
     by_checkpoint: BTreeSet<(u64, LeaseId)>,
+    /// The leases that [`Lessor::expired`] has returned, and in which term. Their revocation may
+    /// commit at any time in that term, so a reset of the deadlines must not make them renewable.
+    revoking: BTreeMap<LeaseId, Option<u64>>,
 }
 
 impl Lessor {
@@ -80,9 +83,15 @@ impl Lessor {
         changes: Option<Vec<LeaseChange>>,
         leases: impl FnOnce() -> Vec<LeaseInfo>,
     ) {
+        for change in changes.iter().flatten() {
+            if let LeaseChange::Revoked { id } = change {
+                self.revoking.remove(id);
+            }
+        }
+        let previous_term = std::mem::replace(&mut self.leader_term, leader_term);
         if leader_term.is_none() {
             self.clear();
-        } else if leader_term != self.leader_term {
+        } else if leader_term != previous_term {
             self.reload(now_ms, self.extend_ms, leases());
             for change in changes.unwrap_or_default() {
                 // Newly granted leases were not affected by the election and get no grace period.
@@ -97,7 +106,6 @@ impl Lessor {
         } else {
             self.reload(now_ms, 0, leases());
         }
-        self.leader_term = leader_term;
     }
 
     fn apply_change(&mut self, change: LeaseChange, now_ms: u64) {
@@ -123,6 +131,8 @@ impl Lessor {
             let checkpointed = lease.remaining_s < lease.ttl_s;
             self.set(lease.id, lease.ttl_s, now_ms, remaining_ms, checkpointed);
         }
+        self.revoking
+            .retain(|id, term| *term == self.leader_term && self.deadlines.contains_key(id));
     }
 
     fn clear(&mut self) {
@@ -159,7 +169,7 @@ impl Lessor {
     /// Resets a lease to its full TTL.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
         let Some(&deadline) = self.deadlines.get(&id) else { return Renewal::Unknown };
-        if deadline.expires_ms <= now_ms {
+        if deadline.expires_ms <= now_ms || self.revoking.contains_key(&id) {
             return Renewal::Expired;
         }
         let ttl_s = deadline.ttl_s;
@@ -178,6 +188,9 @@ impl Lessor {
     #[must_use]
     pub fn remaining_s(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let remaining_ms = self.deadlines.get(&id)?.expires_ms.saturating_sub(now_ms);
+        if self.revoking.contains_key(&id) {
+            return Some(0);
+        }
         i64::try_from(remaining_ms / 1000).ok()
     }
 
@@ -195,6 +208,7 @@ impl Lessor {
             let retry_ms = now_ms.saturating_add(EXPIRED_RETRY_MS);
             self.by_due.remove(&(time_ms, id));
             self.by_due.insert((retry_ms, id));
+            self.revoking.insert(id, self.leader_term);
             if let Some(deadline) = self.deadlines.get_mut(&id) {
                 deadline.due_ms = retry_ms;
             }
@@ -312,6 +326,31 @@ mod tests {
         assert_eq!(lessor.expired(4501, 10), [3]);
         lessor.sync(None, 4501, None, || panic!("unexpected reload"));
         assert_eq!(lessor.by_expiry(), []);
+    }
+
+    #[test]
+    fn lease_is_not_renewed_while_its_revocation_can_commit() {
+        let table = || vec![lease(1, 2, 2), lease(2, 9, 9)];
+        let renewed = |ttl_s| Renewal::Renewed { ttl_s, clear_checkpoint: false };
+        let regranted = vec![LeaseChange::Revoked { id: 1 }, granted(1, 2)];
+        for loses_quorum in [false, true] {
+            for (term, changes, expected) in [
+                (1, None, Renewal::Expired),
+                (1, Some(Vec::new()), Renewal::Expired),
+                (1, Some(regranted.clone()), renewed(2)),
+                (2, None, renewed(2)),
+            ] {
+                let mut lessor = leader_with([(1, 2), (2, 9)]);
+                assert_eq!(lessor.expired(2000, 9), [1]);
+                if loses_quorum {
+                    lessor.sync(None, 2100, None, Vec::new);
+                }
+                lessor.sync(Some(term), 2200, changes, table);
+                assert_eq!(lessor.remaining_s(1, 2300) == Some(0), expected == Renewal::Expired);
+                assert_eq!(lessor.renew(1, 2300), expected);
+                assert_eq!(lessor.renew(2, 2300), renewed(9));
+            }
+        }
     }
 
     #[test]

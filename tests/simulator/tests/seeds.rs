@@ -51,6 +51,7 @@ regressions! {
     failback_follows_an_abandoned_second_promotion = 420_030,
     copied_data_is_refused_despite_read_errors = 440_020,
     history_is_held_before_the_remote_site_is_published = 470_412,
+    lease_is_not_renewed_during_its_revocation = 481_518,
 }
 
 #[test]
