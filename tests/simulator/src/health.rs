@@ -62,6 +62,13 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     let (stable_time, limit) =
         if is_poor(faults) { (0, 10 * WRITE_TIME_MAX) } else { (STABLE_TIME, WRITE_TIME_MAX) };
     let clients: Vec<_> = healthy.iter().map(|id| clients::connect(*id, limit)).collect();
+    // Heartbeats get through between two resets, but a large entry does not.
+    if let (Some(leader), [Kind::Resets]) =
+        (each(member::select(|member| member.is_leader) & faulty).next(), faults)
+    {
+        let client = clients::connect(leader, WRITE_TIME_MAX);
+        let _ = clients::put_at_quorum(&client, "bulk/0".to_owned(), vec![1; 1_000_000]).await;
+    }
     let (mut stable_since, mut revision) = (started, 0);
     // As in etcd, a change of permissions rejects the writes that it overtakes.
     world::with(|world| world.keeps_permissions = true);
