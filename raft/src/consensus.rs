@@ -33,7 +33,7 @@ use crate::{
     members::{self, Members},
     peer::{
         addresses::Addresses, link::Dialer, network::Network, probe, server::PeerServer,
-        transport::PeerTransport,
+        transport::PeerTransport, unstable,
     },
     request::{
         proposer::Proposer,
@@ -376,6 +376,7 @@ fn spawn_tasks(
         network.clone(),
         config.peer_urls.clone(),
     ));
+    tokio::spawn(unstable::step_aside(raft.clone(), network.clone(), config.election_timeout()));
     let worker = members::Worker {
         node_id: config.node_id,
         raft: raft.clone(),

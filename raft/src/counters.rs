@@ -1,6 +1,9 @@
 //! Counters behind a member's metrics.
 
-use std::{sync::atomic::AtomicU64, time::Duration};
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64},
+    time::Duration,
+};
 
 use openraft::{Instant as _, RaftMetrics};
 use parking_lot::Mutex;
@@ -35,6 +38,8 @@ pub(crate) struct Counters {
     pub(crate) peers: Peers,
     /// How long it took a quorum to answer this member's probes.
     pub(crate) quorum_round_trips: RecentTimes,
+    /// While set, this member sends no heartbeats, entries, snapshots or vote requests.
+    pub(crate) is_silent: AtomicBool,
 }
 
 impl Counters {
@@ -79,6 +84,7 @@ impl Default for Counters {
             failed_reads: ZERO,
             peers: Peers::default(),
             quorum_round_trips: RecentTimes::default(),
+            is_silent: false.into(),
         }
     }
 }

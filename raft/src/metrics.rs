@@ -22,7 +22,11 @@ use tokio::{
 };
 use tripod_storage::version::FormatVersion;
 
-use crate::{peer::transport::PeerStream, types::NodeId, versions::VersionRange};
+use crate::{
+    peer::{transport::PeerStream, unstable::Breaks},
+    types::NodeId,
+    versions::VersionRange,
+};
 
 /// Maximum number of buckets, excluding the overflow bucket.
 const BUCKETS_MAX: usize = 20;
@@ -160,6 +164,7 @@ pub(crate) struct PeerMetrics {
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
     pub(crate) send_failures: AtomicU64,
+    pub(crate) breaks: Breaks,
     round_trip: Histogram,
     last_probe: AtomicU8,
     /// Round-trip time of the last successful probe.
@@ -188,6 +193,7 @@ impl Default for PeerMetrics {
             sent_bytes: 0.into(),
             received_bytes: 0.into(),
             send_failures: 0.into(),
+            breaks: Breaks::default(),
             // Same buckets as etcd.
             round_trip: Histogram::for_durations(Duration::from_micros(100), 14),
             last_probe: AtomicU8::new(NOT_PROBED),

@@ -245,6 +245,13 @@ impl RaftNode {
                 since_last_ack: acked.map(|acked| acked.elapsed()),
                 sync_time: latencies.sync_time,
                 quorum_round_trip: latencies.quorum_round_trip,
+                has_unstable_link: *id != self.inner.config.node_id
+                    && counters
+                        .peers
+                        .get(*id)
+                        .breaks
+                        .unstable_since(tokio::time::Instant::now())
+                        .is_some(),
             };
             (*id, status)
         };

@@ -9,4 +9,5 @@ pub(crate) mod network;
 pub(crate) mod probe;
 pub(crate) mod server;
 pub(crate) mod transport;
+pub(crate) mod unstable;
 pub(crate) mod wire;

@@ -46,6 +46,8 @@ pub struct MemberStatus {
     pub sync_time: Option<Duration>,
     /// How long it recently took a quorum to answer it, if it has said so.
     pub quorum_round_trip: Option<Duration>,
+    /// Whether this member's connections to it have broken five times in the last 15 seconds.
+    pub has_unstable_link: bool,
 }
 
 /// Syncs that take less than this are never slow. etcd warns of a slow apply at the same duration.

@@ -112,8 +112,8 @@ struct StabilityTracker {
     healthy_since: BTreeMap<u64, Instant>,
     /// Since when each voter has reached the remote site.
     connected_since: BTreeMap<u64, Instant>,
-    /// When each member last had a slow link, within [`TRANSFER_COOLDOWN`]. One fast probe does not
-    /// show that it has recovered.
+    /// When each member last had a slow or unstable link, within [`TRANSFER_COOLDOWN`]. One fast
+    /// probe does not show that it has recovered.
     slow_link_at: BTreeMap<u64, Instant>,
     /// Since when the leader has not reached the remote site.
     remote_lost_since: Option<Instant>,
@@ -131,10 +131,10 @@ impl StabilityTracker {
             links.is_leader_partitioned.then(|| self.remote_lost_since.unwrap_or(now));
         self.connected_since.retain(|id, _| links.connected.contains(id));
         // A slow disk delays probes too.
-        let slow = status
-            .members
-            .keys()
-            .filter(|id| status.has_slow_link(**id) && !status.has_slow_disk(**id));
+        let slow = status.members.keys().filter(|id| {
+            status.members[id].has_unstable_link
+                || status.has_slow_link(**id) && !status.has_slow_disk(**id)
+        });
         self.slow_link_at.extend(slow.map(|id| (*id, now)));
         self.slow_link_at.retain(|_, at| now - *at < TRANSFER_COOLDOWN);
         let is_healthy = |id: &u64| {

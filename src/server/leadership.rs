@@ -41,6 +41,7 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, order: Vec<String>) {
         let is_faster = |id: &u64| {
             let member = &status.members[id];
             !status.has_slow_disk(*id)
+                && !member.has_unstable_link
                 && match has_slow_disk {
                     true => member.sync_time.is_some(),
                     false => member.quorum_round_trip.is_some() && !status.has_slow_link(*id),
@@ -105,7 +106,8 @@ fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> 
     });
     let mut others: Vec<_> = others
         .map(|(id, member)| {
-            let is_slow = status.has_slow_disk(*id) || status.has_slow_link(*id);
+            let is_slow =
+                status.has_slow_disk(*id) || status.has_slow_link(*id) || member.has_unstable_link;
             (is_slow, rank(order, &member.peer.center), Reverse(member.match_index), *id)
         })
         .collect();

@@ -27,7 +27,7 @@ use tripod_storage::codec;
 use crate::{
     counters::Counters,
     fatal::{Failure, Fatal},
-    metrics::MeteredStream,
+    metrics::{MeteredStream, PeerMetrics},
     peer::{
         addresses::{Address, Addresses},
         transport::{Lane, PeerStream, PeerTransport},
@@ -94,6 +94,14 @@ pub(crate) type Frames = FrameReader<ReadHalf<Box<dyn PeerStream>>>;
 type Halves = (Frames, WriteHalf<Box<dyn PeerStream>>);
 
 impl Dialer {
+    /// Fails while this member makes way for another leader.
+    pub(super) fn check_not_silent(&self) -> Result<(), LinkError> {
+        match self.counters.is_silent.load(Ordering::Relaxed) {
+            true => Err(LinkError::NotSent("making way for another leader".into())),
+            false => Ok(()),
+        }
+    }
+
     /// Counts a failed request to `target`.
     fn record_failure(&self, target: NodeId) {
         self.counters.peers.get(target).send_failures.fetch_add(1, Ordering::Relaxed);
@@ -280,6 +288,7 @@ impl Pipeline<'_> {
         encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
         deadline: Instant,
     ) -> Result<(), LinkError> {
+        self.link.dialer.check_not_silent()?;
         let (reader, mut writer) = match self.halves.take() {
             Some(halves) => halves,
             None => {
@@ -296,7 +305,7 @@ impl Pipeline<'_> {
         };
         match timeout_at(deadline, sending).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(self.abort(&error.to_string())),
+            Ok(Err(error)) => return Err(self.broken(&error.to_string())),
             Err(_) => return Err(self.abort("deadline exceeded")),
         }
         self.halves = Some((reader, writer));
@@ -313,8 +322,8 @@ impl Pipeline<'_> {
         };
         let reply = match reader.next().await {
             Ok(Some(reply)) => reply,
-            Ok(None) => return Err(self.abort("the peer closed the connection")),
-            Err(error) => return Err(self.abort(&error.to_string())),
+            Ok(None) => return Err(self.broken("the peer closed the connection")),
+            Err(error) => return Err(self.broken(&error.to_string())),
         };
         if reply.kind != wire::kind::REPLY || self.in_flight.pop_front() != Some(reply.id) {
             return Err(self.abort("unexpected response"));
@@ -325,6 +334,12 @@ impl Pipeline<'_> {
             self.link.connection = self.halves.take().map(|halves| (halves, Instant::now()));
         }
         Ok(reply.body)
+    }
+
+    /// Aborts because the network or the peer has ended the connection.
+    fn broken(&mut self, reason: &str) -> LinkError {
+        self.link.dialer.counters.peers.get(self.link.target).breaks.record(Instant::now());
+        self.abort(reason)
     }
 
     /// Closes the connection and abandons all requests in flight.
@@ -482,7 +497,8 @@ impl SharedLink {
         let dialing = tokio::spawn(async move {
             let dial = inner.dialer.dial(inner.target, inner.lane, &mut connection.backoff);
             let (reader, writer) = dial.await?;
-            let open = spawn_connection(reader, writer);
+            let open =
+                spawn_connection(reader, writer, inner.dialer.counters.peers.get(inner.target));
             connection.open = Some(open.clone());
             Ok::<_, LinkError>(open)
         });
@@ -500,7 +516,8 @@ impl SharedLink {
         let mut connection = connection.lock().await;
         connection.is_replacing = false;
         if let Ok((reader, writer)) = dialed {
-            connection.open = Some(spawn_connection(reader, writer));
+            connection.open =
+                Some(spawn_connection(reader, writer, dialer.counters.peers.get(*target)));
             connection.generation = generation;
         }
     }
@@ -523,15 +540,17 @@ impl Drop for RequestGuard<'_> {
 fn spawn_connection(
     mut reader: FrameReader<ReadHalf<Box<dyn PeerStream>>>,
     mut writer: WriteHalf<Box<dyn PeerStream>>,
+    peer: Arc<PeerMetrics>,
 ) -> OpenConnection {
     let (frames, mut queue) = mpsc::channel::<BytesMut>(REQUESTS_MAX);
     let requests = Arc::<Requests>::default();
     let writing = async move {
         while let Some(frame) = queue.recv().await {
             if writer.write_all(&frame).await.is_err() || writer.flush().await.is_err() {
-                break;
+                return true;
             }
         }
+        false
     };
     let reader_requests = requests.clone();
     let reading = async move {
@@ -547,9 +566,12 @@ fn spawn_connection(
     let task_requests = requests.clone();
     tokio::spawn(async move {
         // When either loop exits, the other is dropped and the stream closes.
-        tokio::select! {
-            () = writing => {}
-            () = reading => {}
+        let is_broken = tokio::select! {
+            is_broken = writing => is_broken,
+            () = reading => true,
+        };
+        if is_broken {
+            peer.breaks.record(Instant::now());
         }
         task_requests.fail_all();
     });

@@ -150,6 +150,7 @@ impl Client {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
+        self.network.dialer.check_not_silent()?;
         let body = codec::encode(request);
         let reply = self
             .network
@@ -244,6 +245,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: AppendRequest,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.network.dialer.check_not_silent()?;
         // Entries use `stream_append`, so this is a heartbeat.
         let control = self.network.shared(self.target, Lane::Control);
         // A heartbeat cannot overtake the previous one on the same connection. In a one-way

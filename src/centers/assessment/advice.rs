@@ -73,7 +73,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 center_command(view, "status"),
             )),
             ProblemKind::PeerLink => Some(step(
-                "Open the peer port in both directions; the members' logs give the errors. Then check again.",
+                "Open the peer port in both directions, or find what resets its connections; the members' logs give the errors. Then check again.",
                 center_command(view, "status"),
             )),
             ProblemKind::Certificate => None,

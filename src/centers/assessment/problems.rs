@@ -54,7 +54,8 @@ pub enum ProblemKind {
     /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
     /// not confirm `site` writes yet.
     Lagging,
-    /// Members reach each other's client ports, but not their peer ports.
+    /// Members reach each other's client ports, but not their peer ports, or only with connections
+    /// that keep breaking.
     PeerLink,
     /// A certificate that a member or the operator presents has expired.
     Certificate,
@@ -228,8 +229,12 @@ fn failed_peer_links(view: &View<'_>) -> Vec<String> {
     // Syncs delay probes on both sides, and that is not the link's fault.
     let slow = slow_disks(view);
     let links = view.reachable().filter_map(|(member, report)| {
-        let mut targets = report.raft.as_ref()?.unreachable_peers.clone();
+        let raft = report.raft.as_ref()?;
+        let mut targets = raft.unreachable_peers.clone();
         targets.retain(|name| !slow.contains(name) && !slow.contains(&member.name));
+        targets.extend(view.replicas(&raft.unstable_links));
+        targets.sort_unstable();
+        targets.dedup();
         (!targets.is_empty()).then(|| format!("from {} to {}", member.name, targets.join(" and ")))
     });
     links.collect()

@@ -253,14 +253,16 @@ fn remote_ids(sites: Sites<'_>, members: &[MemberReport]) -> Vec<u64> {
 }
 
 /// Returns whether `name` is a remote member that reaches no other one, while a majority of them do.
-/// A link counts only if it is fast enough for an election.
+/// A link counts only if it is fast enough for an election, and its connections last.
 #[must_use]
 pub fn is_cut_off(sites: Sites<'_>, name: &str, members: &[MemberReport]) -> bool {
     let remote = || members.iter().filter(|member| sites.is_remote(member));
     let is_linked = |member: &&MemberReport| {
         let mut fast =
             member.peers.iter().filter(|peer| peer.round_trip_us <= Some(ROUND_TRIP_US_MAX));
-        fast.any(|peer| peer.is_reachable && remote().any(|other| other.name == peer.name))
+        let unstable = member.raft.as_ref().map_or(&[][..], |raft| &raft.unstable_links);
+        let stable = || remote().filter(|other| !unstable.contains(&other.member_id));
+        fast.any(|peer| peer.is_reachable && stable().any(|other| other.name == peer.name))
     };
     remote().any(|member| member.name == name && !is_linked(&member))
         && remote().filter(is_linked).count() >= majority(sites.remote_members)

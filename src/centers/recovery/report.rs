@@ -179,6 +179,8 @@ pub struct RaftReport {
     pub slow_disks: Vec<u64>,
     /// The voters whose round trips to a quorum are too long for an election.
     pub slow_links: Vec<u64>,
+    /// The members to which its connections keep breaking.
+    pub unstable_links: Vec<u64>,
     /// The names of the running members that answer its polls, but not on their peer port.
     pub unreachable_peers: Vec<String>,
     /// The size of its keys and values, with their history.

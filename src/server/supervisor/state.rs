@@ -460,6 +460,12 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         store_bytes: Some(state.size_in_use_bytes()),
         slow_links: status
             .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
+        unstable_links: status
+            .members
+            .keys()
+            .copied()
+            .filter(|id| status.members[id].has_unstable_link)
+            .collect(),
         slow_disks: status.members.keys().copied().filter(|id| status.has_slow_disk(*id)).collect(),
     }
 }
