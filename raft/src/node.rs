@@ -263,6 +263,7 @@ impl RaftNode {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             purged_index: metrics.purged.index().unwrap_or(0),
             committed_index: metrics.local_committed.index().unwrap_or(0),
+            applied_term: metrics.last_applied.map_or(0, |id| id.leader_id.term),
             applied_index: self.inner.shared.applied_index().unwrap_or(0),
             members: membership.nodes().map(member).collect(),
             log_bytes: self.inner.log.size_bytes(),

@@ -25,6 +25,8 @@ pub struct Status {
     pub committed_index: u64,
     /// Last index applied.
     pub applied_index: u64,
+    /// The term of the last applied entry, or 0 if there is none.
+    pub applied_term: u64,
     /// The effective membership.
     pub members: BTreeMap<NodeId, MemberStatus>,
     /// Bytes of the write-ahead log on disk.

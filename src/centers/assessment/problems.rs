@@ -51,8 +51,8 @@ pub enum ProblemKind {
     Settings,
     /// The round trips of voters to a quorum are too long for an election.
     SlowLink,
-    /// Members are in contact with the leader, but have lacked committed writes for seconds, or do
-    /// not confirm `site` writes yet.
+    /// Members are in contact with the leader, but have lacked committed writes for seconds, have
+    /// applied none of its entries, or do not confirm `site` writes yet.
     Lagging,
     /// Members reach each other's client ports, but not their peer ports, or only with connections
     /// that keep breaking.
@@ -78,11 +78,25 @@ pub(super) fn find(view: &View<'_>) -> Vec<Problem> {
     let mut problems: Vec<Problem> =
         found.map(|(kind, message)| Problem { kind, message }).collect();
     problems.sort_by_key(|problem| problem.kind);
-    // Any other problem explains this one.
+    // Any other problem explains these.
     if problems.is_empty() {
-        problems.extend(incomplete_ack_set(view));
+        problems.extend(incomplete_ack_set(view).or_else(|| unconfirmed_history(view)));
     }
     problems
+}
+
+/// A member can vote for a leader, and answer its heartbeats, with a history that conflicts with it.
+/// Only a hash or an applied entry of that leader rules this out.
+fn unconfirmed_history(view: &View<'_>) -> Option<Problem> {
+    let leader_term = view.raft()?.applied_term?;
+    let unconfirmed = view.reports().filter(|report| {
+        let term = report.raft.as_ref().and_then(|raft| raft.applied_term);
+        term.is_some_and(|term| term < leader_term)
+            && !view.observations.hashes.contains_key(&report.member_id)
+    });
+    let names = view.replicas(&unconfirmed.map(|report| report.member_id).collect::<Vec<_>>());
+    let message = format!("No entry of the current leader is applied yet: {}.", names.join(", "));
+    (!names.is_empty()).then_some(Problem { kind: ProblemKind::Lagging, message })
 }
 
 /// The ack set grows by one member at a time. Until it is complete, losing one remote member may stop

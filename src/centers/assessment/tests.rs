@@ -338,6 +338,26 @@ fn names_the_member_whose_data_differs() {
 }
 
 #[test]
+fn history_is_confirmed_by_an_entry_of_the_leader_or_by_a_hash() {
+    let with_term = |term| {
+        let all = healthy().raft(ALL, |raft| raft.applied_term = Some(2));
+        all.raft("d1", move |raft| raft.applied_term = term)
+    };
+    let problems = assess(&with_term(Some(1))).problems;
+    assert_eq!(problems[0].message, "No entry of the current leader is applied yet: d1.");
+    let hashed = Observations { hashes: (1..=7).map(|id| (id, 0)).collect(), ..with_term(Some(1)) };
+    for observations in [with_term(Some(2)), with_term(None), hashed] {
+        check(&observations, Health::Healthy, ALL_UP, "");
+    }
+}
+
+#[test]
+fn names_links_whose_connections_keep_breaking() {
+    let problems = assess(&healthy().raft("p1", |raft| raft.unstable_links = vec![3])).problems;
+    assert_eq!(problems[0].message, "Requests to the peer port fail: from p1 to d1.");
+}
+
+#[test]
 fn names_slow_and_lagging_members_and_a_changed_layout() {
     let layout = |learners: &[&str]| Observations {
         learners: Some(learners.iter().map(|name| (*name).to_owned()).collect()),

@@ -161,6 +161,8 @@ pub struct RaftReport {
     pub last_log_index: u64,
     /// The index of the last applied entry.
     pub applied_index: u64,
+    /// The term of that entry. Earlier builds do not report this.
+    pub applied_term: Option<u64>,
     /// The store's revision.
     pub revision: Revision,
     /// The applied cluster version.

@@ -448,6 +448,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         has_lost_quorum: Some(status.leader == Some(status.node_id) && leader.is_none()),
         term: status.term,
         last_log_index: status.last_log_index,
+        applied_term: Some(status.applied_term),
         // Read under the same lock as the revision, so that members can be compared.
         applied_index: state.last_applied().map_or(0, |applied| applied.index),
         revision: state.revision(),
