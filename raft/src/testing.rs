@@ -43,6 +43,8 @@ struct Faults {
     blocked: BTreeSet<(NodeId, NodeId)>,
     /// Minimum and maximum delay per chunk.
     delay: (Duration, Duration),
+    /// Members whose connections break when they send a large message.
+    fragile: BTreeSet<NodeId>,
 }
 
 /// The network of one test cluster.
@@ -104,6 +106,11 @@ impl TestNetwork {
     /// Removes all partitions and delivers the held data.
     pub fn heal(&self) {
         self.faults.send_modify(|faults| faults.blocked.clear());
+    }
+
+    /// Breaks a connection whenever member `id` sends 64 KiB on it at once.
+    pub fn break_large_messages(&self, id: NodeId) {
+        self.faults.send_modify(|faults| faults.fragile.extend([id]));
     }
 
     /// Delays each chunk by a random time between `min` and `max`.
@@ -196,6 +203,9 @@ async fn pump(
             Ok(faults) => faults.clone(),
             Err(_) => break,
         };
+        if len == PUMP_BYTES && current.fragile.contains(&direction.0) {
+            break;
+        }
         let delay = network.delay(current.delay);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;

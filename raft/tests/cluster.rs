@@ -177,6 +177,19 @@ async fn lost_leader_is_noticed_during_a_snapshot_installation() {
 }
 
 #[tokio::test]
+async fn leader_whose_connections_keep_breaking_is_replaced() {
+    let cluster = Cluster::new(3, 5).await;
+    let old = cluster.leader().await;
+    wait_converged(&cluster).await;
+    cluster.network.break_large_messages(old);
+    cluster.node(old).propose(put("large", &"x".repeat(100_000))).await.unwrap_err();
+    let other = cluster.node(old % 3 + 1);
+    eventually("another member leads", || other.live_leader().filter(|id| *id != old)).await;
+    other.propose(put("small", "x")).await.unwrap();
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn adds_promotes_and_removes_members() {
     let mut cluster = Cluster::new(1, 4).await;
     let first = cluster.node(1);

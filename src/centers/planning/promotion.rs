@@ -359,7 +359,7 @@ mod tests {
     use tripod_raft::LogPosition;
 
     use super::*;
-    use crate::centers::recovery::RaftReport;
+    use crate::centers::recovery::{PeerContact, RaftReport};
 
     const SITES: Sites<'_> = Sites { primary: "east", remote_members: 3 };
 
@@ -390,6 +390,23 @@ mod tests {
         assert!(!is_enough(&[2, 3], &[&[1, 2], &[1, 2, 3]], true), "the change may be uncommitted");
         assert!(!is_enough(&[2, 3], &[&[3]], false), "another leader may have chosen member 1");
         assert!(is_enough(&[1, 2, 3], &[], false));
+    }
+
+    #[test]
+    fn member_is_cut_off_if_all_its_links_are_unstable() {
+        let contact = |id: u64| PeerContact {
+            name: id.to_string(),
+            is_reachable: true,
+            ..PeerContact::default()
+        };
+        let mut members = [1, 2, 3].map(|id| MemberReport {
+            peers: (1..=3).filter(|other| *other != id).map(contact).collect(),
+            ..member(id)
+        });
+        for (unstable_links, want) in [(vec![], false), (vec![1], false), (vec![1, 2], true)] {
+            members[2].raft = Some(RaftReport { unstable_links, ..RaftReport::default() });
+            assert_eq!(is_cut_off(SITES, "3", &members), want);
+        }
     }
 
     #[test]

@@ -52,6 +52,8 @@ regressions! {
     copied_data_is_refused_despite_read_errors = 440_020,
     history_is_held_before_the_remote_site_is_published = 470_412,
     lease_is_not_renewed_during_its_revocation = 481_518,
+    promotion_avoids_a_member_with_connection_resets = 481_661,
+    leader_with_connection_resets_is_replaced = 482_243,
 }
 
 #[test]
