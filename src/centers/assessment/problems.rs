@@ -88,7 +88,7 @@ pub(super) fn find(view: &View<'_>) -> Vec<Problem> {
 /// A member can vote for a leader, and answer its heartbeats, with a history that conflicts with it.
 /// Only a hash or an applied entry of that leader rules this out.
 fn unconfirmed_history(view: &View<'_>) -> Option<Problem> {
-    let leader_term = view.raft()?.applied_term?;
+    let leader_term = view.raft()?.term;
     let unconfirmed = view.reports().filter(|report| {
         let term = report.raft.as_ref().and_then(|raft| raft.applied_term);
         term.is_some_and(|term| term < leader_term)

@@ -340,7 +340,7 @@ fn names_the_member_whose_data_differs() {
 #[test]
 fn history_is_confirmed_by_an_entry_of_the_leader_or_by_a_hash() {
     let with_term = |term| {
-        let all = healthy().raft(ALL, |raft| raft.applied_term = Some(2));
+        let all = healthy().raft(ALL, |raft| (raft.term, raft.applied_term) = (2, Some(2)));
         all.raft("d1", move |raft| raft.applied_term = term)
     };
     let problems = assess(&with_term(Some(1))).problems;
