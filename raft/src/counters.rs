@@ -14,6 +14,9 @@ use crate::{
     types::TypeConfig,
 };
 
+/// How long a member that has stepped aside says so. Its links may break only while it leads.
+const STEPPED_ASIDE_TIME: Duration = Duration::from_secs(300);
+
 /// Counters and histograms shared by a member's tasks.
 #[derive(Debug)]
 pub(crate) struct Counters {
@@ -40,6 +43,8 @@ pub(crate) struct Counters {
     pub(crate) quorum_round_trips: RecentTimes,
     /// While set, this member sends no heartbeats, entries, snapshots or vote requests.
     pub(crate) is_silent: AtomicBool,
+    /// When it last fell silent.
+    pub(crate) stepped_aside_at: Mutex<Option<Instant>>,
 }
 
 impl Counters {
@@ -56,6 +61,10 @@ impl Counters {
         Latencies {
             sync_time: log.recent_syncs.shortest(),
             quorum_round_trip: self.quorum_round_trips.shortest(),
+            has_stepped_aside: self
+                .stepped_aside_at
+                .lock()
+                .is_some_and(|at| at.elapsed() < STEPPED_ASIDE_TIME),
         }
     }
 }
@@ -85,6 +94,7 @@ impl Default for Counters {
             peers: Peers::default(),
             quorum_round_trips: RecentTimes::default(),
             is_silent: false.into(),
+            stepped_aside_at: Mutex::default(),
         }
     }
 }

@@ -135,6 +135,7 @@ impl RecentTimes {
 pub(crate) struct Latencies {
     pub(crate) sync_time: Option<Duration>,
     pub(crate) quorum_round_trip: Option<Duration>,
+    pub(crate) has_stepped_aside: bool,
 }
 
 /// Write-ahead log metrics.

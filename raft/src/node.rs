@@ -245,6 +245,7 @@ impl RaftNode {
                 since_last_ack: acked.map(|acked| acked.elapsed()),
                 sync_time: latencies.sync_time,
                 quorum_round_trip: latencies.quorum_round_trip,
+                has_stepped_aside: latencies.has_stepped_aside,
                 has_unstable_link: *id != self.inner.config.node_id
                     && counters
                         .peers

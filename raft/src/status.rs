@@ -50,6 +50,8 @@ pub struct MemberStatus {
     pub quorum_round_trip: Option<Duration>,
     /// Whether this member's connections to it have broken five times in the last 15 seconds.
     pub has_unstable_link: bool,
+    /// Whether it has said that such breaks made it give up leadership in the last five minutes.
+    pub has_stepped_aside: bool,
 }
 
 /// Syncs that take less than this are never slow. etcd warns of a slow apply at the same duration.

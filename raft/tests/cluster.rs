@@ -186,6 +186,8 @@ async fn leader_whose_connections_keep_breaking_is_replaced() {
     let other = cluster.node(old % 3 + 1);
     eventually("another member leads", || other.live_leader().filter(|id| *id != old)).await;
     other.propose(put("small", "x")).await.unwrap();
+    eventually("it says why", || other.status().members[&old].has_stepped_aside.then_some(()))
+        .await;
     cluster.shutdown().await;
 }
 

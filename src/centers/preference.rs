@@ -133,6 +133,7 @@ impl StabilityTracker {
         // A slow disk delays probes too.
         let slow = status.members.keys().filter(|id| {
             status.members[id].has_unstable_link
+                || status.members[id].has_stepped_aside
                 || status.has_slow_link(**id) && !status.has_slow_disk(**id)
         });
         self.slow_link_at.extend(slow.map(|id| (*id, now)));
@@ -190,6 +191,23 @@ mod tests {
             let now = start + Duration::from_secs(at_s);
             let candidates = tracker.observe(&status, &RemoteLinks::default(), CHECK_INTERVAL, now);
             assert_eq!(candidates[0].is_slow, want, "after {at_s} s");
+        }
+    }
+
+    #[test]
+    fn member_whose_connections_break_counts_as_slow() {
+        for (has_unstable_link, has_stepped_aside) in [(true, false), (false, true)] {
+            let (match_index, since_last_ack) = (Some(0), Some(Duration::ZERO));
+            let member = MemberStatus {
+                match_index,
+                since_last_ack,
+                has_unstable_link,
+                has_stepped_aside,
+                ..MemberStatus::default()
+            };
+            let status = Status { node_id: 1, members: [(2, member)].into(), ..Status::default() };
+            let (mut tracker, links) = (StabilityTracker::default(), RemoteLinks::default());
+            assert!(tracker.observe(&status, &links, CHECK_INTERVAL, Instant::now())[0].is_slow);
         }
     }
 

@@ -6,11 +6,15 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use openraft::async_runtime::WatchReceiver;
+use openraft::{LogIdOptionExt, RaftMetrics, async_runtime::WatchReceiver};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::{lifecycle::Raft, peer::network::Network, types::voters};
+use crate::{
+    lifecycle::Raft,
+    peer::network::Network,
+    types::{TypeConfig, voters},
+};
 
 /// A link is unstable after this many breaks within [`WINDOW`]. One restart of the peer causes fewer,
 /// even if each lane notices it at another time.
@@ -18,7 +22,7 @@ const BREAKS_MIN: usize = 5;
 const WINDOW: Duration = Duration::from_secs(15);
 /// Connections that break within this time count as one break.
 const BREAK_TIME: Duration = Duration::from_millis(500);
-/// How long a leader stays silent: enough for its lease to end, and for a split vote.
+/// How long a leader stays silent at most: enough for its lease to end, and for a split vote.
 const SILENT_ELECTION_TIMEOUTS: u32 = 5;
 
 /// When established connections to a peer last broke, oldest first. Timeouts do not count.
@@ -40,33 +44,45 @@ impl Breaks {
     }
 }
 
-/// Silences this member whenever it leads, and has unstable links to enough voters to elect another.
-/// Runs until dropped.
+/// Silences this member whenever it leads, has unstable links to enough voters to elect another, and
+/// they hold up its entries or heartbeats. Runs until dropped.
 pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: Duration) {
     let (counters, node_id) = (&network.dialer().counters, network.dialer().node_id);
-    let silence = SILENT_ELECTION_TIMEOUTS * election_timeout;
-    loop {
-        sleep(2 * BREAK_TIME).await;
-        let metrics = raft.server_metrics().borrow_watched().clone();
+    let (interval, silence) = (election_timeout / 2, SILENT_ELECTION_TIMEOUTS * election_timeout);
+    let mut last_index = None;
+    let mut must_step_aside = |metrics: &RaftMetrics<TypeConfig>| {
+        let previous_index = std::mem::replace(&mut last_index, metrics.last_log_index);
+        // A proxy that ends every connection after a few seconds must not cause elections.
+        let is_held_up = metrics.local_committed.index() < previous_index
+            || counters.since_quorum(metrics) > interval;
         let voters = voters(metrics.membership_config.membership());
         let elected_at = *counters.leader_changed_at.lock();
         let unstable = voters.iter().filter(|id| {
             **id != node_id
                 && counters.peers.get(**id).breaks.unstable_since(Instant::now()) > Some(elected_at)
         });
-        if metrics.current_leader == Some(node_id) && 2 * unstable.count() > voters.len() {
-            tracing::warn!(
-                ?silence,
-                "connections to a majority of the voters keep breaking; pausing heartbeats so that \
-                 they elect another leader; check this member's network"
-            );
-            counters.is_silent.store(true, Ordering::Relaxed);
-            sleep(silence).await;
-            counters.is_silent.store(false, Ordering::Relaxed);
-            // If no other member could be elected, a poor leader is better than none.
-            if *counters.leader_changed_at.lock() == elected_at {
-                sleep(3 * silence).await;
-            }
+        metrics.current_leader == Some(node_id) && is_held_up && 2 * unstable.count() > voters.len()
+    };
+    loop {
+        sleep(interval).await;
+        if !must_step_aside(&raft.metrics().borrow_watched()) {
+            continue;
+        }
+        tracing::warn!(
+            ?silence,
+            "connections to a majority of the voters keep breaking; pausing heartbeats so that they \
+             elect another leader; check this member's network"
+        );
+        *counters.stepped_aside_at.lock() = Some(Instant::now());
+        counters.is_silent.store(true, Ordering::Relaxed);
+        let is_replaced = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.current_leader.is_some_and(|id| id != node_id)
+        };
+        let replaced = raft.wait(Some(silence)).metrics(is_replaced, "another leader").await;
+        counters.is_silent.store(false, Ordering::Relaxed);
+        // If no other member could be elected, a poor leader is better than none.
+        if replaced.is_err() {
+            sleep(3 * silence).await;
         }
     }
 }
