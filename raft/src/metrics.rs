@@ -23,7 +23,7 @@ use tokio::{
 use tripod_storage::version::FormatVersion;
 
 use crate::{
-    peer::{transport::PeerStream, unstable::Breaks},
+    peer::{breaks::Breaks, transport::PeerStream},
     types::NodeId,
     versions::VersionRange,
 };

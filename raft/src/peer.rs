@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod append_stream;
+pub(crate) mod breaks;
 pub(crate) mod identity;
 pub(crate) mod info;
 pub(crate) mod link;
