@@ -118,7 +118,8 @@ def describe_node(kube):
 def custom_scheduler_binds_pod(kube):
     """The binding subresource assigns a pod to a node only once."""
     kube.create(pod("one", schedulerName="mine"))
-    node = kube("get", "nodes", "-o", "jsonpath={.items[0].metadata.name}")
+    # Other checks create and taint nodes without this label at the same time.
+    node = kube("get", "nodes", "-l", "kubernetes.io/hostname", "-o", "jsonpath={.items[0].metadata.name}")
     binding = {
         "apiVersion": "v1", "kind": "Binding", "metadata": {"name": "one"},
         "target": {"apiVersion": "v1", "kind": "Node", "name": node},
