@@ -108,6 +108,7 @@ async fn direct(mut random: Random) {
     });
     operator::repair(&mut operator).await;
     safety::check(health::check_converged().await);
+    health::check_busy_loops();
     world::pass();
 }
 

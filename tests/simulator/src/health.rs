@@ -37,6 +37,9 @@ const IDLE_BYTES_PER_S: u64 = 60_000;
 const COPIES_MAX: u64 = 4;
 /// Connection attempts per second and member, including those of clients.
 const CONNECTS_PER_S_MAX: u64 = 40;
+/// Polls per second and member that find nothing and do not wait. Each log sync makes one, and a
+/// busy loop makes this many in 10 ms.
+const BUSY_POLLS_PER_S_MAX: u64 = 10_000;
 
 /// Returns whether a link is poor at times. A leader behind it may keep its role.
 fn is_poor(faults: &[Kind]) -> bool {
@@ -264,6 +267,18 @@ fn check_connections(before: &Traffic) {
     let (connects, seconds) = (now.connects - before.connects, (now.at - before.at) / SECOND);
     if connects > CONNECTS_PER_S_MAX * seconds * (scenario().members as u64 + 2) {
         violation("waste", format_args!("{connects} connection attempts in {seconds} s"));
+    }
+}
+
+/// Checks that no member has been in a loop that retries without a delay.
+pub(crate) fn check_busy_loops() {
+    for id in each(scenario().all_members()) {
+        let polls = os::with(|kernel| kernel.machines[id].busy_polls.clone());
+        let busiest = polls.into_iter().max_by_key(|(_, count)| *count);
+        if let Some((second, count)) = busiest.filter(|(_, count)| *count > BUSY_POLLS_PER_S_MAX) {
+            let name = &scenario().hosts[id].name;
+            violation("waste", format_args!("{name} polled {count} times in second {second}"));
+        }
     }
 }
 

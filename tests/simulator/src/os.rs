@@ -93,6 +93,8 @@ pub(crate) struct Machine {
     pub(crate) power_cut_after: Option<(usize, Machines)>,
     /// Bytes that it has been sent on each port.
     pub(crate) received: BTreeMap<u16, u64>,
+    /// How often its threads polled in vain without waiting, by simulated second.
+    pub(crate) busy_polls: BTreeMap<u64, u64>,
 }
 
 impl Machine {
@@ -104,6 +106,7 @@ impl Machine {
             sync_time: MILLISECOND,
             cores: 1,
             drift_ppm: 0,
+            busy_polls: BTreeMap::new(),
             wall_offset: 0,
             power_cut_after: None,
             received: BTreeMap::new(),

@@ -199,6 +199,12 @@ fn epoll_wait(fd: Fd, events: &mut [libc::epoll_event], timeout_ms: i32) -> Outc
     if count > 0 {
         return Ok(count);
     }
+    if timeout_ms == 0 {
+        with(|kernel| {
+            let second = kernel.now / crate::os::SECOND;
+            *kernel.machine().busy_polls.entry(second).or_default() += 1;
+        });
+    }
     // Even without a timeout, so that a thread that polls in a loop does not keep the others out.
     wait_locally(Time::try_from(timeout_ms).ok().map(|ms| ms * MILLISECOND));
     with(|kernel| kernel.take_events(fd, events, false))
