@@ -192,6 +192,15 @@ async fn leader_whose_connections_keep_breaking_is_replaced() {
 }
 
 #[tokio::test]
+async fn call_that_waits_for_a_leader_ends_when_the_member_stops() {
+    let mut cluster = Cluster::new(1, 6).await;
+    cluster.start(2);
+    let outsider = cluster.node(2);
+    let (result, ()) = tokio::join!(outsider.call_leader(1, Vec::new().into()), cluster.shutdown());
+    assert_eq!(result, Err(tripod_raft::CallError::Stopped));
+}
+
+#[tokio::test]
 async fn adds_promotes_and_removes_members() {
     let mut cluster = Cluster::new(1, 4).await;
     let first = cluster.node(1);

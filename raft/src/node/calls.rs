@@ -59,7 +59,9 @@ impl RaftNode {
             if Instant::now() >= deadline {
                 return Err(CallError::NoLeader);
             }
-            let _ = tokio::time::timeout(RETRY_BACKOFF, routes.changed()).await;
+            if let Ok(Err(_)) = tokio::time::timeout(RETRY_BACKOFF, routes.changed()).await {
+                return Err(CallError::Stopped);
+            }
         }
     }
 
@@ -163,7 +165,9 @@ impl RaftNode {
                 return result;
             }
             may_be_applied |= route != Route::None;
-            let _ = tokio::time::timeout(RETRY_BACKOFF, routes.changed()).await;
+            if let Ok(Err(_)) = tokio::time::timeout(RETRY_BACKOFF, routes.changed()).await {
+                return Err(MemberError::Stopped);
+            }
         }
     }
 }

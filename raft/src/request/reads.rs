@@ -95,7 +95,9 @@ impl Reads {
                 return Err((dests, error));
             }
             // Retry after the backoff, or as soon as the leader changes.
-            let _ = tokio::time::timeout(RETRY_BACKOFF, self.routes.changed()).await;
+            if let Ok(Err(_)) = tokio::time::timeout(RETRY_BACKOFF, self.routes.changed()).await {
+                return Err((dests, ReadError::Stopped));
+            }
         }
     }
 

@@ -54,6 +54,7 @@ regressions! {
     lease_is_not_renewed_during_its_revocation = 481_518,
     promotion_avoids_a_member_with_connection_resets = 481_661,
     leader_with_connection_resets_is_replaced = 482_243,
+    stopping_member_does_not_spin = 531_043,
 }
 
 #[test]
