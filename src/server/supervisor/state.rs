@@ -393,6 +393,17 @@ impl Recovery {
         if peers.values().filter_map(|polled| polled.recent(age_max)).any(is_deposed) {
             report.leader = None;
         }
+        // A new leader takes several round trips to find where a log matches its own. Until then,
+        // the member knows better how far it is.
+        for peer in peers.values().filter_map(|polled| polled.recent(age_max)) {
+            if let Some(raft) = &peer.raft
+                && report.lagging.contains(&peer.member_id)
+                && raft.applied_term.is_some_and(|term| term < report.term)
+                && node.lag(raft.applied_index, report.applied_index).age <= LAG_MAX
+            {
+                report.lagging.retain(|id| *id != peer.member_id);
+            }
+        }
         let settled = peers.values().filter(|polled| {
             polled.running_since.is_some_and(|since| since.elapsed() > PROBE_AGE_MAX)
         });

@@ -55,6 +55,7 @@ regressions! {
     promotion_avoids_a_member_with_connection_resets = 481_661,
     leader_with_connection_resets_is_replaced = 482_243,
     stopping_member_does_not_spin = 531_043,
+    new_leader_reports_no_false_lag = 540_013,
 }
 
 #[test]
