@@ -34,7 +34,7 @@ struct Builder {
 }
 
 /// Stops the flush thread when the test ends.
-struct Guard(Flusher, #[expect(dead_code, reason = "removed on drop")] TempDir);
+struct Guard(Flusher, TempDir);
 
 impl Drop for Guard {
     fn drop(&mut self) {
@@ -115,6 +115,17 @@ async fn deferred_append_is_acknowledged_only_after_sync() {
     log.sync_now().unwrap();
     assert!(matches!(flushed.try_recv(), Ok(Ok(()))));
     assert_eq!(log.syncs(), 1);
+}
+
+#[tokio::test]
+async fn append_starts_at_most_one_segment() {
+    let (guard, mut log, _) = Builder { cache_bytes: 1 }.build().await.unwrap();
+    let entries =
+        (0..10_000).map(|index| Entry { log_id: log_id(1, index), payload: Payload::Blank });
+    log.append(entries, IOFlushed::noop()).await.unwrap();
+    let files = std::fs::read_dir(Config::new(1, 1, guard.1.path()).wal_dir()).unwrap();
+    let paths = files.map(|file| file.unwrap().path());
+    assert_eq!(paths.filter(|path| path.extension().is_some_and(|it| it == "wal")).count(), 2);
 }
 
 /// Appends `payload` at `index`. Returns whether it was acknowledged immediately, and the sync

@@ -69,6 +69,8 @@ const META_SYNCED: u8 = u8::MAX;
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// Buffer capacity retained between batches.
 const BUFFER_CAPACITY: usize = 1 << 20;
+/// Keeps the offsets in a segment from [`Wal::reserve`] within 32 bits.
+const RESERVE_BYTES_MAX: usize = 1 << 30;
 
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
@@ -216,6 +218,17 @@ impl Wal {
         let (offset, end) = self.put(Kind::Entry, 0, index, parts)?;
         self.contents.segments.push(index, offset, end);
         Ok(Position { segment: self.current()?.sequence, offset: payload_offset(offset) })
+    }
+
+    /// Makes room in one segment for records with payloads of these sizes in bytes, up to 1 GiB in
+    /// total. Starting a segment takes several syncs, so a batch should not start many.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if a new segment cannot be created, or the log has already failed.
+    pub fn reserve(&mut self, payloads: impl IntoIterator<Item = usize>) -> Result<(), Error> {
+        self.check_not_failed()?;
+        let bytes: usize = payloads.into_iter().map(record_bytes).sum();
+        self.make_room(bytes.min(RESERVE_BYTES_MAX))
     }
 
     /// Sets a meta record, such as the vote or commit index. The last write wins and survives
@@ -384,7 +397,12 @@ impl Wal {
         index: u64,
         parts: &[&[u8]],
     ) -> Result<(u32, u32), Error> {
-        let bytes = record_bytes(parts.iter().map(|part| part.len()).sum());
+        self.make_room(record_bytes(parts.iter().map(|part| part.len()).sum()))?;
+        self.encode(kind, arg, index, parts)
+    }
+
+    /// Prepares the segment and the buffer for `bytes` of records.
+    fn make_room(&mut self, bytes: usize) -> Result<(), Error> {
         let end = self.written + (self.buffer.len() + bytes + record_bytes(0)) as u64;
         if end > self.current()?.file_bytes {
             self.seal_segment()?;
@@ -395,7 +413,7 @@ impl Wal {
         } else if self.buffer.len() >= BUFFER_BYTES_MAX {
             self.write()?;
         }
-        self.encode(kind, arg, index, parts)
+        Ok(())
     }
 
     fn encode(
@@ -424,7 +442,7 @@ impl Wal {
         self.check_io("sync", result)
     }
 
-    /// Starts a segment that can hold a record of size `bytes`, and writes its preamble: the base,
+    /// Starts a segment that can hold `bytes` of records, and writes its preamble: the base,
     /// purge and meta records that recovery needs once older segments are gone.
     fn start_segment(&mut self, bytes: usize) -> Result<(), Error> {
         let meta = self.contents.meta.clone();

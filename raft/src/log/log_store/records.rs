@@ -110,13 +110,17 @@ impl LogRecords {
         &mut self,
         entries: impl IntoIterator<Item = Entry>,
     ) -> Result<AppendSummary, tripod_storage::Error> {
-        if let Some(committed) = self.committed {
-            self.wal()?.set_meta(META_COMMITTED, &log_id_record(committed))?;
+        let entries: Vec<_> =
+            entries.into_iter().map(|entry| (record::encode(&entry), entry)).collect();
+        let committed = self.committed.map(log_id_record);
+        let sizes = entries.iter().map(|(record, _)| record.len());
+        self.wal()?.reserve(sizes.chain(committed.as_ref().map(Bytes::len)))?;
+        if let Some(committed) = committed {
+            self.wal()?.set_meta(META_COMMITTED, &committed)?;
         }
         let mut written = AppendSummary::default();
         let mut writes = 0;
-        for entry in entries {
-            let record = record::encode(&entry);
+        for (record, entry) in entries {
             written.bytes += record.len() as u64;
             if let Payload::Normal(batch) = &entry.payload {
                 writes += batch.len() as u64;

@@ -12,6 +12,7 @@ enum Step {
         entries: u8,
         bytes: usize,
     },
+    Reserve(usize),
     Truncate {
         entries: u64,
     },
@@ -51,6 +52,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => (1..8_u8, 0..1500_usize).prop_map(|(entries, bytes)| Step::Append { entries, bytes }),
         1 => (20_000..60_000_usize).prop_map(|bytes| Step::Append { entries: 1, bytes }),
+        1 => (0..40_000_usize).prop_map(Step::Reserve),
         3 => (0..12_u64).prop_map(|entries| Step::Truncate { entries }),
         3 => (0..40_u64).prop_map(|entries| Step::Purge { entries }),
         3 => (0..3_u8, any::<u8>()).prop_map(|(kind, value)| Step::Meta { kind, value }),
@@ -203,6 +205,7 @@ impl Harness {
                 state.meta.insert(kind, vec![value; usize::from(value)]);
                 self.call(state, |wal| wal.set_meta(kind, &vec![value; usize::from(value)]));
             }
+            Step::Reserve(bytes) => self.call(state, |wal| wal.reserve([bytes])),
             Step::Write => self.call(state, Wal::write),
             Step::Sync => {
                 let failures = self.fault_counts[0];
