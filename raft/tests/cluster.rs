@@ -283,6 +283,27 @@ async fn retry_until_ok<F: Future<Output = Result<(), MemberError>>>(
 }
 
 #[tokio::test]
+async fn large_write_backs_off_while_a_transfer_waits() {
+    let mut cluster = Cluster::new(3, 5).await;
+    let id = cluster.leader().await;
+    let (leader, follower, target) = (cluster.node(id), cluster.node(id % 3 + 1), (id + 1) % 3 + 1);
+    cluster.node(target).propose(put("a", "1")).await.unwrap();
+    // The target still counts as responsive, but never receives the next entry.
+    cluster.kill(target).await;
+    leader.propose(put("a", "2")).await.unwrap();
+    let started = tokio::time::Instant::now();
+    let write = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        follower.propose(put("large", &"x".repeat(100_000))).await.unwrap();
+    };
+    let (transfer, ()) = tokio::join!(leader.transfer_leader(target), write);
+    assert!(matches!(transfer, Err(MemberError::TransfereeNotReady(_))), "{transfer:?}");
+    let sent = follower.metrics().forwarded;
+    assert!(sent <= 1 + started.elapsed().as_secs(), "sent {sent} times");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn leadership_transfers_only_to_ready_voter() {
     let mut cluster = Cluster::new(3, 5).await;
     let leader = cluster.leader().await;

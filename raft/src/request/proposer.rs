@@ -90,6 +90,17 @@ struct Attempt {
     batch: Batch,
     sequence: u64,
     deadline: Instant,
+    /// The route on which a peer last rejected the batch, and when.
+    rejected: Option<(Route, Instant)>,
+}
+
+impl Attempt {
+    /// Returns whether it is too early to send the batch on `route` again. A leader rejects batches
+    /// throughout a transfer, and repeating a large one on every tick would fill the link.
+    fn is_backing_off(&self, route: Route, delay_max: Duration) -> bool {
+        let delay = wire::transfer_time(self.batch.bytes().len()).min(delay_max);
+        self.rejected.is_some_and(|(on, at)| on == route && at.elapsed() < delay)
+    }
 }
 
 pub(crate) struct Proposer {
@@ -190,6 +201,11 @@ impl Proposer {
                     for attempt in std::mem::take(&mut retry) {
                         if attempt.deadline <= Instant::now() + TICK {
                             self.fail(attempt.sequence, &ProposeError::NoLeader);
+                        } else if !retry.is_empty()
+                            || attempt.is_backing_off(route, self.stall_threshold)
+                        {
+                            // Later batches wait too, so that they keep their order.
+                            retry.push_back(attempt);
                         } else {
                             let started = self.start(attempt, route, &mut retry, &mut ledger);
                             in_flight.extend(started.await);
@@ -210,7 +226,7 @@ impl Proposer {
         self.shared.counters.batch_commands.observe(chunk.dests.len() as u64);
         self.shared.register_batch(sequence, chunk.dests, deadline);
         self.shared.counters.batches.fetch_add(1, Ordering::Relaxed);
-        Attempt { batch, sequence, deadline }
+        Attempt { batch, sequence, deadline, rejected: None }
     }
 
     /// Returns the batch to append: `batch`, with a rejection in place of each write over the quota.
@@ -271,7 +287,7 @@ impl Proposer {
                             return AttemptOutcome::NotAppended(attempt);
                         }
                     }
-                    forward(&link, attempt).await
+                    forward(&link, route, attempt).await
                 }))
             }
         }
@@ -368,7 +384,7 @@ fn reject(forwarded: Forwarded) {
 }
 
 /// Sends a batch to the leader.
-async fn forward(link: &SharedLink, attempt: Attempt) -> AttemptOutcome {
+async fn forward(link: &SharedLink, route: Route, attempt: Attempt) -> AttemptOutcome {
     let bytes = attempt.batch.bytes().clone();
     let reply =
         link.request(|id| wire::encode_frame(kind::FORWARD, id, &[&bytes]), attempt.deadline).await;
@@ -379,7 +395,10 @@ async fn forward(link: &SharedLink, attempt: Attempt) -> AttemptOutcome {
         Err(LinkError::NoResponse(_)) => AttemptOutcome::Done,
         Ok(body) => match codec::decode(&body) {
             Ok(ForwardReply::Applied(index)) => AttemptOutcome::AppliedByLeader(sequence, index),
-            Ok(ForwardReply::NotLeader) => AttemptOutcome::NotAppended(attempt),
+            Ok(ForwardReply::NotLeader) => {
+                let rejected = Some((route, Instant::now()));
+                AttemptOutcome::NotAppended(Attempt { rejected, ..attempt })
+            }
             Ok(ForwardReply::LeaderLost) => AttemptOutcome::LeaderLost(sequence),
             Ok(ForwardReply::Invalid) => AttemptOutcome::Rejected(sequence),
             Ok(ForwardReply::Stopped) | Err(_) => AttemptOutcome::Done,

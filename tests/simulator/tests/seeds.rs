@@ -56,6 +56,8 @@ regressions! {
     leader_with_connection_resets_is_replaced = 482_243,
     stopping_member_does_not_spin = 531_043,
     new_leader_reports_no_false_lag = 540_013,
+    rejected_forward_backs_off = 561_016,
+    slow_disk_catches_up_with_small_segments = 561_044,
 }
 
 #[test]
