@@ -198,13 +198,14 @@ impl Proposer {
                     if paused || route != Route::Local {
                         self.shared.queues.take_forwarded().into_iter().for_each(reject);
                     }
+                    // They wait together, or a small batch would change places with a large one.
+                    let is_held =
+                        retry.iter().any(|it| it.is_backing_off(route, self.stall_threshold));
+                    retry.make_contiguous().sort_by_key(|attempt| attempt.sequence);
                     for attempt in std::mem::take(&mut retry) {
                         if attempt.deadline <= Instant::now() + TICK {
                             self.fail(attempt.sequence, &ProposeError::NoLeader);
-                        } else if !retry.is_empty()
-                            || attempt.is_backing_off(route, self.stall_threshold)
-                        {
-                            // Later batches wait too, so that they keep their order.
+                        } else if is_held {
                             retry.push_back(attempt);
                         } else {
                             let started = self.start(attempt, route, &mut retry, &mut ledger);
