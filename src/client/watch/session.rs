@@ -476,7 +476,10 @@ impl Session {
                 let canceled = Message::Canceled { watch_id, revision: 0, compact_revision };
                 self.outbox.push_back(canceled);
             }
-            Err(error) => self.node.fail(&error),
+            Err(error) => {
+                watcher.position = Position::Ended;
+                self.node.fail(&error);
+            }
         }
     }
 

@@ -58,6 +58,7 @@ regressions! {
     new_leader_reports_no_false_lag = 540_013,
     rejected_forward_backs_off = 561_016,
     slow_disk_catches_up_with_small_segments = 561_044,
+    watch_does_not_repeat_a_failed_read = 580_759,
 }
 
 #[test]
