@@ -190,7 +190,7 @@ impl Client {
     /// A report lists what the remote site lacks. That is worth half of the quota, but not an outage.
     pub(crate) async fn release_history(&self) -> bool {
         let quota_bytes = u64::try_from(self.limits.quota_bytes).ok().filter(|bytes| *bytes > 0);
-        let (index, revision, is_needed, is_ready) = {
+        let (index, revision, has_room, is_ready) = {
             let state = self.node.state().read();
             if state.held_from().is_none() {
                 return true;
@@ -198,10 +198,10 @@ impl Client {
             let has_room =
                 state.size_in_use_bytes() < quota_bytes.map_or(HELD_BYTES_MAX, |it| it / 2);
             let index = state.last_applied().map_or(0, |applied| applied.index);
-            let is_needed = has_room && state.promoted_site().is_none();
             let is_ready = !is_remote_lost(&state) && !state.remote_members().is_empty();
-            (index, state.revision(), is_needed, is_ready)
+            (index, state.revision(), has_room, is_ready)
         };
+        let is_needed = has_room && !self.is_promoted_site_alone();
         let is_confirmed = async {
             let response = self.node.call_leader(CALL_SITE, index.to_le_bytes().to_vec().into());
             response.await.as_deref() == Ok(CONFIRMED)
@@ -220,6 +220,16 @@ impl Client {
         // A remote site that has just been lost must not use up the client's deadline.
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.release_history()).await;
         self.node.wait_compacted().await;
+    }
+
+    /// Returns whether a promoted site has all the voters. That ends before the promotion does: in
+    /// the last steps of a failback, the primary site already commits by itself.
+    fn is_promoted_site_alone(&self) -> bool {
+        self.promoted_site().is_some_and(|site| {
+            let mut voters = self.node.status().members.into_values().filter(|it| !it.is_learner);
+            // A failback adds members with their site, so one without it was promoted.
+            voters.all(|voter| voter.peer.site == site || voter.peer.site.is_empty())
+        })
     }
 
     fn is_single_site(&self) -> bool {

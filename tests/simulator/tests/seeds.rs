@@ -59,6 +59,7 @@ regressions! {
     rejected_forward_backs_off = 561_016,
     slow_disk_catches_up_with_small_segments = 561_044,
     watch_does_not_repeat_a_failed_read = 580_759,
+    history_is_held_during_a_failback = 580_780,
 }
 
 #[test]
