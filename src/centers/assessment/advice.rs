@@ -13,7 +13,7 @@ use super::{
 use crate::centers::{
     planning::{
         durability::majority,
-        promotion::{Sites, check_majority},
+        promotion::{Shortfall, Sites, check_remote},
     },
     recovery::MemberReport,
 };
@@ -194,13 +194,14 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
     let confirming = view.reachable().filter(|(member, report)| {
         member.site != view.observations.primary_site && is_own(member.state) && report.has_data
     });
-    let confirming = confirming.count();
+    // Whether every majority that could have decided a promotion has a member that would say so.
+    let has_witness = confirming.count() + majority(remote_members) > remote_members;
     let is_gated = !view.names(MemberState::Waiting).is_empty()
         && view.names(MemberState::Fenced).is_empty()
-        && confirming + majority(remote_members) <= remote_members;
+        && !has_witness;
     match promote {
         Some(command) if view.pending_epoch().is_some() => {
-            step("Unless the promotion is still running, resume it.", command)
+            end_promotion(view, command, has_witness)
         }
         Some(command) if view.is_primary_site_lost() && view.promoted_site().is_none() => {
             step(promotion_reason(view), command)
@@ -226,12 +227,45 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
     }
 }
 
-fn promotion_reason(view: &View<'_>) -> String {
+/// Returns the step for an interrupted promotion, while the old cluster has no leader.
+fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextStep {
+    let resume = "Unless the promotion is still running, resume it.";
+    let Err(shortfall) = check_promotion(view) else { return step(resume, promote) };
+    let unreachable = view.names(MemberState::Unreachable).join(", ");
+    let knows_decision =
+        |report: &MemberReport| report.decision.is_some() || Some(report.newest_epoch) > view.epoch;
+    let has_primary = |state| view.at_primary_site().any(|member| member.state == state);
+    if unreachable.is_empty()
+        && has_witness
+        && !view.reachable().any(|(_, report)| knows_decision(report))
+        && has_primary(MemberState::Waiting)
+        && !has_primary(MemberState::Fenced)
+    {
+        let reason = format!(
+            "The promotion cannot finish safely, because {shortfall}. Unless it is still running, \
+             abandon it: start the primary site, and then fail back."
+        );
+        return step(reason, center_command(view, "start --without-remote"));
+    }
+    let mut reason = format!("{resume} Even site writes may be lost, because {shortfall}.");
+    if !unreachable.is_empty() {
+        reason += &format!(" First start those of {unreachable} that are not lost for good.");
+    }
+    step(reason, promote)
+}
+
+/// Returns why `promote` would refuse to run without accepting the loss of data.
+fn check_promotion(view: &View<'_>) -> Result<(), Shortfall> {
     let site = &view.observations.primary_site;
     let sites = Sites { primary: site, remote_members: view.at_remote_site().count() };
     let own = view.reachable().filter(|(member, _)| member.state != MemberState::Foreign);
     let reports: Vec<MemberReport> = own.map(|(_, report)| report.clone()).collect();
-    let cost = match check_majority(sites, &reports) {
+    check_remote(sites, &reports)
+}
+
+fn promotion_reason(view: &View<'_>) -> String {
+    let site = &view.observations.primary_site;
+    let cost = match check_promotion(view) {
         Ok(()) => {
             "Confirmed site writes are kept; an unknown number of quorum writes is lost.".into()
         }

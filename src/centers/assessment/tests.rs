@@ -218,9 +218,30 @@ fn only_an_undecided_promotion_is_abandoned() {
 }
 
 #[test]
+fn promotion_that_cannot_finish_is_abandoned() {
+    let next = |observations| assess(&observations).next.unwrap().command;
+    let interrupted = healthy()
+        .edit(PRIMARY, |report| (report.phase, report.raft) = (Phase::Waiting, None))
+        .fence(REMOTE, 0)
+        .edit("r1 r3", |report| report.log = Some(tripod_raft::LogSummary::default()));
+    let promote = "tripod center promote remote";
+    assert_eq!(next(interrupted.clone()), promote);
+    assert_eq!(next(interrupted.clone().down("r2")), promote, "r2 may have a decision");
+    let stuck = interrupted.edit("r2", |report| report.has_data = false);
+    assert_eq!(next(stuck.clone()), "tripod center start --without-remote");
+    let forgotten = stuck.clone().edit("r1", |report| report.has_data = false);
+    assert_eq!(next(forgotten), promote, "r1 and r2 may have served");
+    assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));
+    let decision = crate::centers::recovery::Decision { epoch: 1, ..Default::default() };
+    assert_eq!(next(stuck.edit("r1", |report| report.decision = Some(decision.clone()))), promote);
+}
+
+#[test]
 fn damaged_member_does_not_keep_site_writes() {
     let lost = healthy().down("p1 p2 d1 d2 r1").leaderless();
     let reason = |observations| assess(&observations).next.unwrap().reason;
+    assert!(reason(lost.clone()).contains("2 of the 3 required"), "no ack set is known");
+    let lost = lost.raft(REMOTE, |raft| raft.ack_set = vec![5, 6, 7]);
     assert!(reason(lost.clone()).contains("site writes are kept"));
     let damaged = lost.edit("r2", |report| {
         (report.phase, report.raft, report.error) = (Phase::Starting, None, Some("corrupt".into()));

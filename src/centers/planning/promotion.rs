@@ -11,7 +11,7 @@
 //! See `docs/decisions/0020-site-promotion.md` for the arguments.
 
 use serde::{Deserialize, Serialize};
-use tripod_raft::LogSummary;
+use tripod_raft::{LogPosition, LogSummary};
 
 use super::durability::majority;
 use crate::centers::recovery::{Decision, MemberReport, Voter};
@@ -246,6 +246,32 @@ pub fn check_fence(
     )
 }
 
+/// Predicts [`check_fence`] from what the remote ones among `members` report, fenced or not.
+pub(crate) fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Shortfall> {
+    let remote = members.iter().filter(|member| sites.is_remote(member) && member.has_data);
+    match remote.filter_map(expected_log).max_by_key(|log| (log.epoch, log.last)) {
+        Some(log) => check_fence(sites, members, &log),
+        None => check_majority(sites, members),
+    }
+}
+
+/// Returns the member's frozen log, or else what it is likely to be.
+pub(crate) fn expected_log(member: &MemberReport) -> Option<LogSummary> {
+    member.log.clone().or_else(|| {
+        let raft = member.raft.as_ref()?;
+        let ack_set = Some(raft.ack_set.clone()).filter(|ids| !ids.is_empty());
+        Some(LogSummary {
+            epoch: raft.promotions.last().map_or(0, |promotion| promotion.epoch),
+            is_promoted: raft.promoted_site().is_some(),
+            last: LogPosition { term: raft.term, index: raft.last_log_index },
+            revision: raft.revision,
+            is_ack_set_applied: ack_set.is_some(),
+            ack_sets: ack_set.into_iter().collect(),
+            ..LogSummary::default()
+        })
+    })
+}
+
 fn remote_ids(sites: Sites<'_>, members: &[MemberReport]) -> Vec<u64> {
     let counted = members.iter().filter(|member| sites.is_remote(member) && member.has_data);
     let is_readable = |member: &&MemberReport| member.error.is_none() || member.raft.is_some();
@@ -356,8 +382,6 @@ pub fn may_start(sites: Sites<'_>, local: &MemberReport, peers: &[MemberReport])
 
 #[cfg(test)]
 mod tests {
-    use tripod_raft::LogPosition;
-
     use super::*;
     use crate::centers::recovery::{PeerContact, RaftReport};
 

@@ -60,6 +60,7 @@ regressions! {
     slow_disk_catches_up_with_small_segments = 561_044,
     watch_does_not_repeat_a_failed_read = 580_759,
     history_is_held_during_a_failback = 580_780,
+    promotion_that_cannot_finish_is_abandoned = 610_730,
 }
 
 #[test]

@@ -10,7 +10,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 use tokio::time::{Instant, sleep, timeout};
-use tripod_raft::{LogPosition, LogSummary};
+use tripod_raft::LogPosition;
 
 use super::{
     Cause, Coordinator, Goal,
@@ -24,7 +24,7 @@ use crate::{
     centers::{
         planning::{
             deploy,
-            promotion::{self, Shortfall, Sites},
+            promotion::{self, Shortfall, Sites, expected_log},
         },
         recovery::{Action, Decision, MemberReport, Phase, RequestError},
     },
@@ -349,23 +349,50 @@ impl PromotionPlan<'_> {
     /// those whose frozen logs can be used.
     async fn fence(&self, epoch: u64) -> Result<Vec<MemberReport>, Cause> {
         let (coordinator, reports) = (self.coordinator, &self.survey.reports[..]);
-        let (sites, mut fenced) = (coordinator.sites(), Vec::new());
-        for is_remote in [true, false] {
+        let sites = coordinator.sites();
+        let fence_site = |is_remote: bool| async move {
             let mut members = reports.to_vec();
             members.retain(|member| sites.is_remote(member) == is_remote);
             let ignore_leader = !is_remote || promotion::is_irrevocable(sites, reports);
             let fence = Action::Fence { epoch, ignore_leader };
             let (done, rejection) = self.act_on_all(members, &fence, "fence").await?;
-            rejection.map_or(Ok(()), Err)?;
-            fenced.extend(done);
+            rejection.map_or(Ok(done), Err)
+        };
+        let mut fenced = fence_site(true).await?;
+        fenced.first().ok_or(Cause::NoRemoteMember)?;
+        let (started, mut frozen) = (Instant::now(), Vec::new());
+        self.collect_logs(&fenced, epoch, STRAGGLER_TIMEOUT, &mut frozen).await?;
+        // Without its survivors, the old cluster may never have a quorum again. So they are fenced
+        // only if the promotion can finish.
+        if self.data_loss == DataLoss::Accept || has_every_site_write(sites, &frozen) {
+            // They have as much data to load as the remote members had.
+            let patience = started.elapsed() + STRAGGLER_TIMEOUT;
+            let survivors = fence_site(false).await?;
+            self.collect_logs(&survivors, epoch, patience, &mut frozen).await?;
+            fenced.extend(survivors);
         }
-        let (mut stopped, mut frozen) = (FuturesUnordered::new(), Vec::new());
-        for MemberReport { name, .. } in &fenced {
+        coordinator.progress(&Progress::Fenced { members: names(&fenced), epoch });
+        Ok(frozen)
+    }
+
+    /// Waits until the `fenced` members have stopped, and adds those with a usable log to `frozen`.
+    /// Once that has enough logs, waits at most `patience` for each further one.
+    async fn collect_logs(
+        &self,
+        fenced: &[MemberReport],
+        epoch: u64,
+        patience: Duration,
+        frozen: &mut Vec<MemberReport>,
+    ) -> Result<(), Cause> {
+        let (coordinator, reports) = (self.coordinator, &self.survey.reports[..]);
+        let sites = coordinator.sites();
+        let mut stopped = FuturesUnordered::new();
+        for MemberReport { name, .. } in fenced {
             stopped.push(async move { (name.clone(), coordinator.wait_until_stopped(name).await) });
         }
         loop {
-            let is_enough = has_every_site_write(sites, &frozen);
-            let limit = if is_enough { STRAGGLER_TIMEOUT } else { Duration::MAX };
+            let is_enough = has_every_site_write(sites, frozen);
+            let limit = if is_enough { patience } else { Duration::MAX };
             let Ok(Some((member, report))) = timeout(limit, stopped.next()).await else { break };
             match report {
                 Ok(report) if report.fenced_epoch != epoch => {
@@ -381,8 +408,7 @@ impl PromotionPlan<'_> {
             }
         }
         frozen.sort_by(|a, b| a.name.cmp(&b.name));
-        coordinator.progress(&Progress::Fenced { members: names(&fenced), epoch });
-        Ok(frozen)
+        Ok(())
     }
 
     /// Returns the members that performed `action`, and the first rejection. `verb` describes the
@@ -473,29 +499,7 @@ fn check(
             return Err(Cause::DifferentClusters { members, ids });
         }
     }
-    data_loss.allow(
-        match remote().filter_map(expected_log).max_by_key(|log| (log.epoch, log.last)) {
-            Some(log) => promotion::check_fence(sites, reports, &log),
-            None => promotion::check_majority(sites, reports),
-        },
-    )
-}
-
-/// Returns the member's frozen log, or else what it is likely to be.
-fn expected_log(member: &MemberReport) -> Option<LogSummary> {
-    member.log.clone().or_else(|| {
-        let raft = member.raft.as_ref()?;
-        let ack_set = Some(raft.ack_set.clone()).filter(|ids| !ids.is_empty());
-        Some(LogSummary {
-            epoch: raft.promotions.last().map_or(0, |promotion| promotion.epoch),
-            is_promoted: raft.promoted_site().is_some(),
-            last: LogPosition { term: raft.term, index: raft.last_log_index },
-            revision: raft.revision,
-            is_ack_set_applied: ack_set.is_some(),
-            ack_sets: ack_set.into_iter().collect(),
-            ..LogSummary::default()
-        })
-    })
+    data_loss.allow(promotion::check_remote(sites, reports))
 }
 
 /// Returns why the log of a fenced member cannot be the seed. `before` has the reports from before

@@ -343,6 +343,20 @@ async fn failback_replaces_a_fenced_voter_before_it_adds_members() {
 }
 
 #[tokio::test]
+async fn survivor_is_fenced_only_if_the_promotion_can_finish() {
+    let check = async |lost: usize| {
+        let (fake, coordinator) = Fake::start();
+        fake.world.lock().set_up(&["p1", "d1", "d2"], false);
+        let plan = coordinator.plan_promotion("remote", DataLoss::Refuse).await.unwrap();
+        fake.world.lock().set_up(&["r1", "r2", "r3"][..lost], false);
+        let result = plan.run().await;
+        let is_fenced = fake.world.lock().machines[1].promise.fenced_epoch > 0;
+        assert_eq!((result.is_ok(), is_fenced), (lost < 2, lost < 2), "{lost}: {result:?}");
+    };
+    join_all((0..=3).map(check)).await;
+}
+
+#[tokio::test]
 async fn refusals_are_typed_and_change_nothing() {
     let check = async |down: &[&str], center: &str, is_expected: fn(&Cause) -> bool| {
         let (fake, coordinator) = Fake::start();
