@@ -365,7 +365,7 @@ impl PeerServer {
 
     /// Handles an AppendEntries request or heartbeat. Returns `None` if Raft has stopped.
     async fn append(self: &Arc<Self>, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
-        let request = wire::decode_append(frame.body)?;
+        let mut request = wire::decode_append(frame.body)?;
         let last = request.entries.last().map(|entry| entry.log_id);
         self.check_not_wiped(from, last.max(request.prev_log_id).max(request.leader_commit))
             .await?;
@@ -373,6 +373,15 @@ impl PeerServer {
         if !self.check_history(request.vote, bounds, &request.entries).await {
             return Ok(None);
         }
+        // openraft keeps the commit index of a former leader, even beyond the end of its log. If
+        // disks went back in time, that entry never arrives, and those before it would be skipped.
+        // So a new leader must neither use that index, as it would for any request, nor pass it on.
+        let (term, local) = (request.vote.leader_id.term, self.vote_and_committed().0);
+        if term < local.leader_id.term {
+            let reply = AppendEntriesResponse::<crate::types::TypeConfig>::HigherVote(local);
+            return reply_frame(frame.id, &reply).map(Some);
+        }
+        request.leader_commit.take_if(|committed| committed.leader_id.term < term);
         let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.shared.counters.peers.get(from).record_leader_contact();

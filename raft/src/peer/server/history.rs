@@ -229,7 +229,7 @@ impl PeerServer {
         self.agreeing_leader.lock().take_if(|vote| vote.leader_id.voted_for == peer);
     }
 
-    fn vote_and_committed(&self) -> (Vote, Option<LogId>) {
+    pub(super) fn vote_and_committed(&self) -> (Vote, Option<LogId>) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         (metrics.vote, metrics.local_committed)
