@@ -7,7 +7,8 @@
 //!   truncated because they were never committed;
 //! - after a crash at any point, the member is either repaired or restarts the repair.
 //!
-//! Any peer can serve the snapshot, because applied entries are always committed.
+//! Any peer can serve the snapshot, because applied entries are always committed. The exception is
+//! one whose history a later term has replaced, because other members' disks went back in time.
 //!
 //! A lost log held acknowledgments and votes. The member therefore stays stopped until the others
 //! have committed a new entry without it, and takes a snapshot that includes this barrier:
@@ -82,7 +83,8 @@ pub fn fetch_snapshot(
         return Err(Error::NoPeers);
     }
     let index_min = log.purged().map_or(0, |purged| purged.index);
-    let fetcher = Fetcher { config, peers, transport, snapshots: SnapshotDir::open(config)? };
+    let (snapshots, committed) = (SnapshotDir::open(config)?, log.term_and_committed().1);
+    let fetcher = Fetcher { config, peers, transport, snapshots, committed };
     let (received, applied) = fetcher.run(Some(index_min))?;
     // Commit the snapshot before purging the entries that it replaces.
     received.commit()?;
@@ -128,7 +130,8 @@ pub fn replace_log(
                 .into(),
         ));
     }
-    let fetcher = Fetcher { config, peers, transport, snapshots: SnapshotDir::open(config)? };
+    let snapshots = SnapshotDir::open(config)?;
+    let fetcher = Fetcher { config, peers, transport, snapshots, committed: None };
     let (received, applied) = fetcher.run(None)?;
     received.commit()?;
     set_log_aside(config)?;
@@ -178,6 +181,8 @@ struct Fetcher<'a> {
     peers: BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
     snapshots: SnapshotDir,
+    /// The last committed entry of the log that is kept.
+    committed: Option<LogId>,
 }
 
 impl Fetcher<'_> {
@@ -278,6 +283,11 @@ impl Fetcher<'_> {
             let message =
                 format!("peer has only applied up to {applied}, not to index {index_min}");
             return Err(io::Error::other(message));
+        }
+        if let Some(own) = self.committed.filter(|it| applied < *it && applied.index >= it.index) {
+            return Err(io::Error::other(format!(
+                "peer has applied {applied}, which conflicts with the committed entry {own}"
+            )));
         }
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))
