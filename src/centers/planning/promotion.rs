@@ -10,6 +10,8 @@
 //!
 //! See `docs/decisions/0020-site-promotion.md` for the arguments.
 
+use std::cmp::Reverse;
+
 use serde::{Deserialize, Serialize};
 use tripod_raft::{LogPosition, LogSummary};
 
@@ -248,9 +250,11 @@ pub fn check_fence(
 
 /// Predicts [`check_fence`] from what the remote ones among `members` report, fenced or not.
 pub(crate) fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Shortfall> {
-    let remote = members.iter().filter(|member| sites.is_remote(member) && member.has_data);
-    match remote.filter_map(expected_log).max_by_key(|log| (log.epoch, log.last)) {
-        Some(log) => check_fence(sites, members, &log),
+    let remote = members.iter().filter(|member| sites.is_remote(member));
+    let frozen: Vec<_> =
+        remote.map(|member| MemberReport { log: expected_log(member), ..member.clone() }).collect();
+    match choose_seed(sites, &frozen) {
+        Some((_, log)) => check_fence(sites, members, log),
         None => check_majority(sites, members),
     }
 }
@@ -296,7 +300,8 @@ pub fn is_cut_off(sites: Sites<'_>, name: &str, members: &[MemberReport]) -> boo
 
 /// Returns the member with the most up-to-date frozen log, preferring a remote one among equals.
 ///
-/// The log's epoch comes first, because a lost site may have gone on to higher terms.
+/// The log's epoch comes first, because a lost site may have gone on to higher terms. Of two equal
+/// logs, the one that has applied more of its ack sets needs fewer members in [`check_fence`].
 #[must_use]
 pub fn choose_seed<'a>(
     sites: Sites<'_>,
@@ -305,7 +310,8 @@ pub fn choose_seed<'a>(
     let logs = members.iter().filter(|member| member.has_data);
     let logs = logs.filter_map(|member| Some((member, member.log.as_ref()?)));
     logs.max_by_key(|(member, log)| {
-        (log.epoch, log.last, sites.is_remote(member), std::cmp::Reverse(member.member_id))
+        let settled = (log.is_ack_set_applied, Reverse(log.ack_sets.len()));
+        (log.epoch, log.last, sites.is_remote(member), settled, Reverse(member.member_id))
     })
 }
 
