@@ -235,7 +235,7 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
     let knows_decision =
         |report: &MemberReport| report.decision.is_some() || Some(report.newest_epoch) > view.epoch;
     let has_primary = |state| view.at_primary_site().any(|member| member.state == state);
-    if unreachable.is_empty()
+    if view.reachable().count() == view.members.len()
         && has_witness
         && !view.reachable().any(|(_, report)| knows_decision(report))
         && has_primary(MemberState::Waiting)
