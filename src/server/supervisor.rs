@@ -46,6 +46,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before an empty member tries again to join.
 const JOIN_BACKOFF: Duration = Duration::from_secs(2);
+/// Delay before a fenced member tries again to read its data. Its disk may have recovered.
+const READ_BACKOFF: Duration = Duration::from_secs(5);
 /// How long the threads of a stopped member may take to release its store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -168,6 +170,7 @@ impl Supervisor {
     async fn wait_until_startable(&self) -> Result<(), StartError> {
         let recovery = &self.recovery;
         let mut reminded = tokio::time::Instant::now();
+        let mut read_at = reminded;
         let (mut has_logged_fence, mut has_logged_rejoin) = (false, false);
         loop {
             let state = recovery.state();
@@ -187,8 +190,10 @@ impl Supervisor {
                          'tripod center promote' or 'tripod center failback' includes it"
                     );
                 }
-                if recovery.needs_summary() {
+                let has_failed = matches!(state.summary, Some(Err(_)));
+                if recovery.needs_summary() || has_failed && read_at.elapsed() >= READ_BACKOFF {
                     recovery.blocking(data::load_summary).await?;
+                    read_at = tokio::time::Instant::now();
                 }
             } else if let Some(cause) = self.must_rejoin() {
                 let reason = format!(

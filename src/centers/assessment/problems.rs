@@ -160,7 +160,7 @@ fn member_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
             "In another cluster, as after a restore or --force-new-cluster",
         ),
         (State::StaleEpoch, Kind::StaleEpoch, "Still running in an earlier epoch"),
-        (State::Fenced, Kind::Fenced, "Fenced by a promotion, with data intact"),
+        (State::Fenced, Kind::Fenced, "Fenced by a promotion"),
         (State::Waiting, Kind::Waiting, "Waiting for the remote site before starting"),
         (State::Unreachable, Kind::Unreachable, "Unreachable"),
         (State::Unknown, Kind::Unreachable, "Unreachable from here, but not from other members"),
@@ -180,6 +180,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
     let raft = view.raft().filter(|_| view.leader.is_some());
     let found = [
         (ProblemKind::Diverged, "The data differs from that of other members", diverged(view)),
+        (ProblemKind::Fenced, "Fenced, and unable to read the data", unreadable(view)),
         (ProblemKind::LostData, "Without data, and unable to join", lost_data(view)),
         (ProblemKind::Layout, "The membership differs from the manifest", layout_differences(view)),
         (
@@ -266,6 +267,13 @@ fn other_settings(view: &View<'_>) -> Vec<String> {
 fn lost_data(view: &View<'_>) -> Vec<String> {
     let lost = view.reachable().filter(|(_, report)| report.join_error.is_some());
     lost.filter(|_| view.leader.is_some()).map(|(member, _)| member.name.clone()).collect()
+}
+
+fn unreadable(view: &View<'_>) -> Vec<String> {
+    let fenced = view.reachable().filter(|(member, _)| member.state == MemberState::Fenced);
+    fenced
+        .filter_map(|(member, it)| Some(format!("{} ({})", member.name, it.error.as_ref()?)))
+        .collect()
 }
 
 /// Returns the IDs of the members that the manifest does not have.
