@@ -121,11 +121,15 @@ impl RecentTimes {
         *recent = [recent[1], recent[2], Some((Instant::now(), time))];
     }
 
+    /// Returns whether an operation has ended in the last `age_max`.
+    pub(crate) fn has_any_within(&self, age_max: Duration) -> bool {
+        self.0.lock()[2].is_some_and(|(at, _)| at.elapsed() < age_max)
+    }
+
     /// Returns the shortest time, so that one outlier does not count. It is `None` until there have
     /// been enough, and once the last one is older than [`MEASUREMENT_AGE_MAX`].
     pub(crate) fn shortest(&self) -> Option<Duration> {
-        let recent = *self.0.lock();
-        recent[2].filter(|(at, _)| at.elapsed() < MEASUREMENT_AGE_MAX)?;
+        let recent = self.has_any_within(MEASUREMENT_AGE_MAX).then(|| *self.0.lock())?;
         recent.iter().map(|entry| entry.map(|(_, time)| time)).min().flatten()
     }
 }

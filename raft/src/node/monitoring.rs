@@ -59,6 +59,11 @@ impl RaftNode {
             && self.inner.shared.counters.peers.get(id).fails_probes()
     }
 
+    /// Returns whether this member has synced new data to its log in the last `age_max`.
+    pub fn has_synced_within(&self, age_max: std::time::Duration) -> bool {
+        self.inner.log.metrics().recent_syncs.has_any_within(age_max)
+    }
+
     /// Returns whether `id` belongs to a removed member. IDs are never reused.
     pub fn was_removed(&self, id: NodeId) -> bool {
         self.inner.shared.is_removed(id)

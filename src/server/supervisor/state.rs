@@ -41,6 +41,8 @@ const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// For this long after a peer has returned, its last failed probe may be from before.
 const PROBE_AGE_MAX: Duration = Duration::from_secs(6);
+/// For this long after its last log sync, a member without a leader may blame its disk.
+const SYNC_AGE_MAX: Duration = Duration::from_secs(12);
 
 /// The contents of [`FILE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,7 +260,7 @@ impl Recovery {
 
     pub(super) fn set_summary(&self, summary: Summary) {
         if let Err(error) = &summary {
-            tracing::error!(error, "failed to read the data of the fenced member");
+            tracing::error!(error, "failed to read the data of the fenced member; retrying");
         }
         // Nothing is written, so this cannot fail.
         let _ = self.update(|state| {
@@ -447,6 +449,9 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
             && node.lag(member.match_index.unwrap_or(0), status.committed_index).age > LAG_MAX
     };
     let lagging = status.members.iter().filter(lags).map(|(id, _)| *id).collect();
+    // A member that is cut off writes nothing, and so does not notice that its disk has recovered.
+    let is_measured = leader.is_some() || node.has_synced_within(SYNC_AGE_MAX);
+    let is_slow = |id: &u64| status.has_slow_disk(*id) && (is_measured || *id != status.node_id);
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
         id: *id,
@@ -478,7 +483,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
             .copied()
             .filter(|id| status.members[id].has_unstable_link)
             .collect(),
-        slow_disks: status.members.keys().copied().filter(|id| status.has_slow_disk(*id)).collect(),
+        slow_disks: status.members.keys().copied().filter(is_slow).collect(),
     }
 }
 
