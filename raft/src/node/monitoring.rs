@@ -64,6 +64,12 @@ impl RaftNode {
         self.inner.log.metrics().recent_syncs.has_any_within(age_max)
     }
 
+    /// Connects once to member `id` at `peer_urls`, and stops this member if that one has applied its
+    /// removal. A member that has not received the membership has nobody to ask by itself.
+    pub async fn stop_if_removed(&self, id: NodeId, peer_urls: &[String]) {
+        let _ = self.inner.network.dialer().connect(id, peer_urls, crate::Lane::Control).await;
+    }
+
     /// Returns whether `id` belongs to a removed member. IDs are never reused.
     pub fn was_removed(&self, id: NodeId) -> bool {
         self.inner.shared.is_removed(id)

@@ -142,7 +142,12 @@ impl Dialer {
     }
 
     /// Connects to `target` and performs the handshake.
-    async fn connect(&self, target: NodeId, urls: &[String], lane: Lane) -> io::Result<Halves> {
+    pub(crate) async fn connect(
+        &self,
+        target: NodeId,
+        urls: &[String],
+        lane: Lane,
+    ) -> io::Result<Halves> {
         let attempt = async {
             let stream = self.transport.connect(urls, lane).await?;
             let mut stream = MeteredStream::wrap(stream, self.counters.peers.get(target));

@@ -30,6 +30,14 @@ pub(super) fn poll(recovery: &Arc<Recovery>) -> Result<JoinSet<()>, StartError> 
     Ok(tasks)
 }
 
+/// Returns whether `peer` leads the cluster of `local`, and `local` is not in its membership.
+fn leads_without(peer: &MemberReport, local: &tripod_raft::Config) -> bool {
+    let mut members = peer.raft.iter().flat_map(|raft| &raft.members);
+    peer.is_leader()
+        && peer.cluster_id == local.cluster_id
+        && members.all(|member| member.id != local.node_id)
+}
+
 async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryClient) {
     let timeout = Duration::from_millis(2 * recovery.config.election_timeout_ms);
     loop {
@@ -44,6 +52,9 @@ async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryCl
         // A report is recorded only after its epoch, so the member cannot start in between.
         if let Some(peer) = &report {
             record_epoch(&recovery, peer).await;
+            if let Some(node) = recovery.node().filter(|node| leads_without(peer, node.config())) {
+                node.stop_if_removed(peer.member_id, &peer.peer_urls).await;
+            }
         }
         recovery.record_poll(&name, report.map(|report| (report, round_trip)));
         tokio::time::sleep(POLL_INTERVAL).await;
