@@ -510,5 +510,9 @@ async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
         let read = clients::connect(id, Duration::from_secs(2)).revision().await;
         read.with_context(|| format!("{} does not serve", scenario().hosts[id].name))?;
     }
+    // The last replacement may have started since the attempt above.
+    if world::with(|world| world.has_amnesia) {
+        disarm_corrupt_alarms().await?;
+    }
     Ok(None)
 }
