@@ -61,6 +61,13 @@ regressions! {
     watch_does_not_repeat_a_failed_read = 580_759,
     history_is_held_during_a_failback = 580_780,
     promotion_that_cannot_finish_is_abandoned = 610_730,
+    promotion_prefers_an_applied_ack_set = 621_965,
+    alarm_is_disarmed_after_the_last_replacement = 622_000,
+    fenced_member_reads_its_data_again = 622_756,
+    commit_index_of_a_lost_history_is_ignored = 622_940,
+    cut_off_member_does_not_blame_its_disk = 623_184,
+    store_is_not_repaired_from_a_replaced_history = 623_919,
+    member_without_a_log_learns_of_its_removal = 624_388,
 }
 
 #[test]
