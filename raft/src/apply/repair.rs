@@ -83,8 +83,8 @@ pub fn fetch_snapshot(
         return Err(Error::NoPeers);
     }
     let index_min = log.purged().map_or(0, |purged| purged.index);
-    let (snapshots, committed) = (SnapshotDir::open(config)?, log.term_and_committed().1);
-    let fetcher = Fetcher { config, peers, transport, snapshots, committed };
+    let snapshots = SnapshotDir::open(config)?;
+    let fetcher = Fetcher { config, peers, transport, snapshots, log: Some(&log) };
     let (received, applied) = fetcher.run(Some(index_min))?;
     // Commit the snapshot before purging the entries that it replaces.
     received.commit()?;
@@ -131,7 +131,7 @@ pub fn replace_log(
         ));
     }
     let snapshots = SnapshotDir::open(config)?;
-    let fetcher = Fetcher { config, peers, transport, snapshots, committed: None };
+    let fetcher = Fetcher { config, peers, transport, snapshots, log: None };
     let (received, applied) = fetcher.run(None)?;
     received.commit()?;
     set_log_aside(config)?;
@@ -181,8 +181,8 @@ struct Fetcher<'a> {
     peers: BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
     snapshots: SnapshotDir,
-    /// The last committed entry of the log that is kept.
-    committed: Option<LogId>,
+    /// The log, if it is kept.
+    log: Option<&'a LogStore>,
 }
 
 impl Fetcher<'_> {
@@ -284,14 +284,27 @@ impl Fetcher<'_> {
                 format!("peer has only applied up to {applied}, not to index {index_min}");
             return Err(io::Error::other(message));
         }
-        if let Some(own) = self.committed.filter(|it| applied < *it && applied.index >= it.index) {
-            return Err(io::Error::other(format!(
-                "peer has applied {applied}, which conflicts with the committed entry {own}"
-            )));
-        }
+        self.log.map_or(Ok(()), |log| check_same_history(log, applied))?;
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))
     }
+}
+
+/// Fails if a snapshot up to `applied` contradicts the committed entries of `log`.
+fn check_same_history(log: &LogStore, applied: LogId) -> io::Result<()> {
+    let Some(committed) = log.term_and_committed().1 else { return Ok(()) };
+    let term = applied.leader_id.term;
+    let conflicts = if applied.index <= committed.index {
+        log.term_at(applied.index).map_err(io::Error::other)?.is_some_and(|own| own != term)
+    } else {
+        term < committed.leader_id.term
+    };
+    if conflicts {
+        return Err(io::Error::other(format!(
+            "peer has applied {applied}, which conflicts with the entries committed up to {committed}"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the last log ID that a snapshot covers.
