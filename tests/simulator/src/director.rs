@@ -42,6 +42,8 @@ const LASTING: [(Kind, usize); 14] = [
     (Kind::FullDisk, 2),
     (Kind::DiskErrors, 1),
 ];
+/// From this seed on, runs are [storms](Scenario::is_storm).
+pub(crate) const FIRST_STORM: u64 = 1_000_000_000;
 /// Faults that take members away for a while.
 const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
 /// The duration of a fault that lasts until [`Faults::end`].
@@ -52,7 +54,7 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 /// Simulates `seed`, and exits the process with the result.
 pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
-    world::create(seed, logs, Scenario::new(&mut random));
+    world::create(seed, logs, Scenario::new(seed >= FIRST_STORM, &mut random));
     world::catch_panics();
     let mut kernel = scenario().kernel(&mut random);
     kernel.spawn(scenario().operator(), move || {
@@ -74,13 +76,14 @@ async fn direct(mut random: Random) {
     let (mut operator, mut lasting) = (random.fork(), random.fork());
     tokio::task::spawn_local(member::supervise());
     clients::start(&mut random);
-    if random.chance(85) {
+    if random.chance(if scenario().is_storm { 65 } else { 85 }) {
         operator::repair(&mut operator).await;
     }
     let mut faults = Faults::default();
     inject_freely(&mut faults, &mut random).await;
     faults.end().await;
-    for remaining in (0..lasting.weighted(&[20, 60, 20])).rev() {
+    let rounds = if scenario().is_storm { 0 } else { lasting.weighted(&[20, 60, 20]) };
+    for remaining in (0..rounds).rev() {
         // A site that has just started needs the remote members, which may be the faulty ones.
         if world::with(|world| world.needs_operator) || scenario().centers > 1 || lasting.chance(50)
         {
@@ -90,10 +93,11 @@ async fn direct(mut random: Random) {
         faults.end().await;
     }
     // A mistake that no other problem draws attention to.
-    if scenario().is_managed && lasting.chance(25) {
+    let has_mistakes = scenario().is_managed && !scenario().is_storm;
+    if has_mistakes && lasting.chance(25) {
         operator::repair(&mut operator).await;
         let _ = operator::maintain(Kind::Membership, &mut lasting).await;
-    } else if scenario().is_managed && scenario().members >= 3 && lasting.chance(25) {
+    } else if has_mistakes && scenario().members >= 3 && lasting.chance(25) {
         operator::repair(&mut operator).await;
         latent::check(&mut lasting).await;
     }
@@ -161,7 +165,7 @@ impl Faults {
 async fn inject_freely(faults: &mut Faults, random: &mut Random) {
     let kinds = &scenario().faults;
     let end = os::now() + log_uniform(random, 10 * SECOND, 50 * SECOND);
-    let interval = *random.pick(&[1, 3, 6]) * SECOND;
+    let interval = *random.pick(if scenario().is_storm { &[1, 1, 3] } else { &[1, 3, 6] }) * SECOND;
     // These do nothing unless all members serve, which is rare later on.
     let mut openings = kinds.clone();
     openings.retain(|kind| kind.is_damage() || matches!(kind, Kind::Membership | Kind::SiteLoss));

@@ -66,8 +66,8 @@ kinds! {
     SiteLoss = "promotion",
 }
 
-/// Returns the figures that a batch must have.
-pub(crate) fn effects() -> impl Iterator<Item = &'static str> {
+/// Returns the figures that a batch must have. Storms leave out the phases that some belong to.
+pub(crate) fn effects(has_storms: bool) -> impl Iterator<Item = &'static str> {
     let others = [
         "lost or torn write",
         "killed command",
@@ -78,9 +78,13 @@ pub(crate) fn effects() -> impl Iterator<Item = &'static str> {
         "watch events checked",
         "leases checked",
         "locks checked",
-        "leaders added during a fault",
     ];
-    Kind::ALL.iter().map(|kind| kind.effect()).chain(others).chain(crate::latent::EFFECTS)
+    let later = crate::latent::EFFECTS.into_iter().chain(["leaders added during a fault"]);
+    Kind::ALL
+        .iter()
+        .map(|kind| kind.effect())
+        .chain(others)
+        .chain(later.filter(move |_| !has_storms))
 }
 
 impl Kind {

@@ -70,6 +70,8 @@ pub(crate) struct Scenario {
     pub(crate) manifest: Manifest,
     /// Whether members know the manifest. Otherwise they are configured as etcd's are.
     pub(crate) is_managed: bool,
+    /// Whether the run has dense faults and few requests, and leaves out the lasting faults.
+    pub(crate) is_storm: bool,
     pub(crate) hosts: Vec<Host>,
     pub(crate) members: usize,
     pub(crate) centers: usize,
@@ -81,7 +83,7 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
-    pub(crate) fn new(random: &mut Random) -> Self {
+    pub(crate) fn new(is_storm: bool, random: &mut Random) -> Self {
         let layout = *random.pick(&LAYOUTS);
         let is_managed = layout.len() > 1 || random.chance(35);
         let between_sites_ms = *random.pick(&[4, 30, 30, 80]);
@@ -124,7 +126,7 @@ impl Scenario {
         hosts.extend((0..layout.len()).map(|center| host(format!("client{center}"), center, 100)));
         hosts.push(host("operator".to_owned(), 0, 200));
         let manifest = Manifest::parse(&text).expect("the manifest is valid");
-        let workload = Workload {
+        let mut workload = Workload {
             clients: 2 + random.below(5),
             think_time: *random.pick(&[40, 150, 150, 600]) * MILLISECOND,
             bulk_bytes: *random.pick(&[0, 0, 5_000, 100_000, 1_000_000]),
@@ -132,16 +134,24 @@ impl Scenario {
             has_locks: random.chance(70),
             has_users: random.chance(60) && manifest.tls,
         };
+        if is_storm {
+            (workload.clients, workload.bulk_bytes) = (2, workload.bulk_bytes.min(5_000));
+            workload.think_time = workload.think_time.max(150 * MILLISECOND);
+        }
         // A run with few kinds of fault goes deeper into each of them.
         let percent = *random.pick(&[15, 30, 60]);
         let percent = |kind| match kind {
-            Kind::SiteLoss if layout.len() > 1 => 60,
-            Kind::SiteLoss => 0,
+            Kind::SiteLoss if layout.len() == 1 => 0,
+            Kind::SiteLoss if is_storm => 90,
+            Kind::SiteLoss => 60,
+            Kind::Rollback | Kind::DiskErrors if is_storm => 60,
+            _ if is_storm => percent.max(30),
             _ => percent,
         };
         Self {
             manifest,
             is_managed,
+            is_storm,
             hosts,
             members,
             centers: layout.len(),
