@@ -229,11 +229,20 @@ fn promotion_that_cannot_finish_is_abandoned() {
     assert_eq!(next(interrupted.clone().down("r2")), promote, "r2 may have a decision");
     let stuck = interrupted.edit("r2", |report| report.has_data = false);
     assert_eq!(next(stuck.clone()), "tripod center start --without-remote");
+    assert_eq!(next(stuck.clone().hide("r2")), promote, "r2 may have its data");
     let forgotten = stuck.clone().edit("r1", |report| report.has_data = false);
     assert_eq!(next(forgotten), promote, "r1 and r2 may have served");
     assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));
     let decision = crate::centers::recovery::Decision { epoch: 1, ..Default::default() };
     assert_eq!(next(stuck.edit("r1", |report| report.decision = Some(decision.clone()))), promote);
+}
+
+#[test]
+fn fenced_member_reports_why_it_cannot_read_its_data() {
+    let fenced = healthy().fence(REMOTE, 0).edit("r2", |it| it.error = Some("I/O error".into()));
+    let problems = assess(&fenced).problems;
+    let expected = "Fenced, and unable to read the data: r2 (I/O error).";
+    assert!(problems.iter().any(|problem| problem.message == expected), "{problems:?}");
 }
 
 #[test]
