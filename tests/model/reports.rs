@@ -1,7 +1,7 @@
 //! Builds the inputs of the real promotion rules from the state of a model.
 
 use tripod::centers::{
-    planning::promotion::{Sites, check_fence, choose_seed, decide},
+    planning::promotion::{Sites, check_remote, decide},
     recovery::{Decision, MemberReport},
 };
 use tripod_raft::{LogPosition, LogSummary};
@@ -43,7 +43,6 @@ pub(crate) fn summarize(terms: impl Iterator<Item = u8>, applied: usize) -> LogS
 
 /// Returns the decision of `tripod center promote` for these fenced members, unless it refuses.
 pub(crate) fn promote(sites: Sites<'_>, epoch: u64, fenced: &[MemberReport]) -> Option<Decision> {
-    let (_, log) = choose_seed(sites, fenced)?;
-    check_fence(sites, fenced, log).ok()?;
+    check_remote(sites, fenced).ok()?;
     decide(sites, "", epoch, fenced)
 }

@@ -217,7 +217,7 @@ pub fn check_majority(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), 
 
 /// Checks that the fenced `members` intersect every set that could have confirmed a `site` write.
 ///
-/// `log` is the most up-to-date of their logs. Intersecting the majorities of its ack sets is not
+/// `log` is the most up-to-date remote log. Intersecting the majorities of its ack sets is not
 /// enough: the leader may be one change ahead, and only a majority of a set is certain to intersect
 /// a majority of its successor. The first ack set may be any single remote member.
 ///
@@ -248,8 +248,13 @@ pub fn check_fence(
     )
 }
 
-/// Predicts [`check_fence`] from what the remote ones among `members` report, fenced or not.
-pub(crate) fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Shortfall> {
+/// Applies [`check_fence`] to the best log of the remote `members`. It is a prediction until they are
+/// fenced. A survivor of the primary site may have a better log, but confirms no writes, so fencing
+/// it cannot raise the number of members needed.
+///
+/// # Errors
+/// Returns the first [`Shortfall`].
+pub fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Shortfall> {
     let remote = members.iter().filter(|member| sites.is_remote(member));
     let frozen: Vec<_> =
         remote.map(|member| MemberReport { log: expected_log(member), ..member.clone() }).collect();
@@ -420,6 +425,20 @@ mod tests {
         assert!(!is_enough(&[2, 3], &[&[1, 2], &[1, 2, 3]], true), "the change may be uncommitted");
         assert!(!is_enough(&[2, 3], &[&[3]], false), "another leader may have chosen member 1");
         assert!(is_enough(&[1, 2, 3], &[], false));
+    }
+
+    #[test]
+    fn member_that_has_applied_less_does_not_prevent_a_promotion() {
+        for informed in [1, 2] {
+            let members = [(1, 9), (2, 9), (4, 10)].map(|(id, index)| {
+                let mut member = with_log(id, 0, (1, index));
+                let log = member.log.as_mut().unwrap();
+                (log.ack_sets, log.is_ack_set_applied) = (vec![vec![1]], id == informed);
+                member
+            });
+            assert_eq!(check_remote(SITES, &members), Ok(()));
+            assert_eq!(decide(SITES, "west", 1, &members).unwrap().seed, 4);
+        }
     }
 
     #[test]

@@ -339,7 +339,7 @@ impl PromotionPlan<'_> {
             fenced = linked;
         }
         let (seed, log) = promotion::choose_seed(sites, &fenced).ok_or(Cause::NoLog)?;
-        self.data_loss.allow(promotion::check_fence(sites, &fenced, log))?;
+        self.data_loss.allow(promotion::check_remote(sites, &fenced))?;
         let (member, LogPosition { term, index }) = (seed.name.clone(), log.last);
         self.coordinator.progress(&Progress::LogChosen { member, term, index });
         Ok((promotion::decide(sites, &self.site, epoch, &fenced).ok_or(Cause::NoLog)?, fenced))
@@ -459,8 +459,7 @@ impl PromotionPlan<'_> {
 }
 
 fn has_every_site_write(sites: Sites<'_>, frozen: &[MemberReport]) -> bool {
-    promotion::choose_seed(sites, frozen)
-        .is_some_and(|(_, log)| promotion::check_fence(sites, frozen, log).is_ok())
+    promotion::check_remote(sites, frozen).is_ok()
 }
 
 fn promoted_leader(survey: &Survey) -> Option<&MemberReport> {
