@@ -290,12 +290,13 @@ impl Fetcher<'_> {
     }
 }
 
-/// Fails if a snapshot up to `applied` contradicts the committed entries of `log`.
+/// Fails if committed entries of a later term in `log` contradict a snapshot up to `applied`. The
+/// stored commit index lags by one append, so a conflict with that append alone is not detected.
 fn check_same_history(log: &LogStore, applied: LogId) -> io::Result<()> {
     let Some(committed) = log.term_and_committed().1 else { return Ok(()) };
     let term = applied.leader_id.term;
     let conflicts = if applied.index <= committed.index {
-        log.term_at(applied.index).map_err(io::Error::other)?.is_some_and(|own| own != term)
+        log.term_at(applied.index).map_err(io::Error::other)?.is_some_and(|own| own > term)
     } else {
         term < committed.leader_id.term
     };
