@@ -52,11 +52,14 @@ async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryCl
         // A report is recorded only after its epoch, so the member cannot start in between.
         if let Some(peer) = &report {
             record_epoch(&recovery, peer).await;
-            if let Some(node) = recovery.node().filter(|node| leads_without(peer, node.config())) {
-                node.stop_if_removed(peer.member_id, &peer.peer_urls).await;
-            }
         }
+        let is_left_out =
+            |peer: &&_| recovery.node().is_some_and(|node| leads_without(peer, node.config()));
+        let leader = report.as_ref().filter(is_left_out).cloned();
         recovery.record_poll(&name, report.map(|report| (report, round_trip)));
+        if let Some((leader, node)) = leader.zip(recovery.node()) {
+            node.stop_if_removed(leader.member_id, &leader.peer_urls).await;
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
