@@ -47,7 +47,9 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before an empty member tries again to join.
 const JOIN_BACKOFF: Duration = Duration::from_secs(2);
 /// Delay before a fenced member tries again to read its data. Its disk may have recovered.
-const READ_BACKOFF: Duration = Duration::from_secs(5);
+const READ_BACKOFF_MIN: Duration = Duration::from_secs(5);
+/// That delay grows with the duration of the read, for which a rejoin or a shutdown must wait.
+const READ_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// How long the threads of a stopped member may take to release its store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -170,7 +172,7 @@ impl Supervisor {
     async fn wait_until_startable(&self) -> Result<(), StartError> {
         let recovery = &self.recovery;
         let mut reminded = tokio::time::Instant::now();
-        let mut read_at = reminded;
+        let mut read_at = reminded + READ_BACKOFF_MIN;
         let (mut has_logged_fence, mut has_logged_rejoin) = (false, false);
         loop {
             let state = recovery.state();
@@ -191,9 +193,11 @@ impl Supervisor {
                     );
                 }
                 let has_failed = matches!(state.summary, Some(Err(_)));
-                if recovery.needs_summary() || has_failed && read_at.elapsed() >= READ_BACKOFF {
+                let now = tokio::time::Instant::now();
+                if recovery.needs_summary() || has_failed && now >= read_at {
                     recovery.blocking(data::load_summary).await?;
-                    read_at = tokio::time::Instant::now();
+                    let backoff = (10 * now.elapsed()).clamp(READ_BACKOFF_MIN, READ_BACKOFF_MAX);
+                    read_at = tokio::time::Instant::now() + backoff;
                 }
             } else if let Some(cause) = self.must_rejoin() {
                 let reason = format!(

@@ -67,7 +67,12 @@ pub(super) fn summarize(config: &Config, state: Option<&StateMachine>) -> Summar
 
 pub(super) fn load_summary(recovery: &Recovery) -> Result<(), StartError> {
     let _files = recovery.files.lock();
-    recovery.set_summary(summarize(&recovery.config, None));
+    recovery.set_summary(match summarize(&recovery.config, None) {
+        Ok(None) if recovery.state().ids.is_some() => {
+            Err("the member directory is gone; put it back, or restart the member".to_owned())
+        }
+        summary => summary,
+    });
     Ok(())
 }
 
