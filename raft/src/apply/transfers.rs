@@ -27,7 +27,7 @@ struct State {
     retain_until: Option<Instant>,
 }
 
-/// Guard for a transfer that the peer has accepted.
+/// Guard for a transfer to a peer that responds.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     transfers: Transfers,

@@ -169,14 +169,18 @@ impl Client {
         mut outgoing: Box<Outgoing>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let header = codec::encode(&begin);
-        // The receiver may fetch the snapshot from a closer peer instead.
+        // The receiver may fetch the snapshot from a closer peer before it responds, and needs the
+        // entries that follow it in that case too.
+        let is_reachable = self.network.dialer.counters.peers.get(self.target).is_reachable();
+        let transfer = is_reachable.then(|| outgoing.start_transfer());
         let response =
             self.send_snapshot_message(kind::SNAPSHOT_BEGIN, &header, INSTALL_TIMEOUT).await?;
+        let transfer = transfer.unwrap_or_else(|| outgoing.start_transfer());
         if let Some(done) = response {
+            transfer.complete(Instant::now());
             return Ok(done);
         }
         tracing::info!(target = self.target, log_id = ?begin.meta.last_log_id, "sending snapshot");
-        let transfer = outgoing.start_transfer();
         loop {
             let (remaining, chunk) = outgoing.next().await.map_err(export_error)?;
             outgoing = remaining;
