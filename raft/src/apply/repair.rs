@@ -277,14 +277,17 @@ impl Fetcher<'_> {
         index_min: u64,
     ) -> io::Result<(Received, LogId)> {
         let mut frames = FrameReader::new(self.connect(id, peer, Lane::FetchSnapshot).await?);
-        let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
-        let applied = last_applied(&header)?;
-        if applied.index < index_min {
-            let message =
-                format!("peer has only applied up to {applied}, not to index {index_min}");
-            return Err(io::Error::other(message));
-        }
-        self.log.map_or(Ok(()), |log| check_same_history(log, applied))?;
+        let accept = |header: &Header| {
+            let applied = last_applied(header)?;
+            if applied.index < index_min {
+                let message =
+                    format!("peer has only applied up to {applied}, not to index {index_min}");
+                return Err(io::Error::other(message));
+            }
+            self.log.map_or(Ok(()), |log| check_same_history(log, applied))?;
+            Ok(applied)
+        };
+        let (received, applied) = download_snapshot(&self.snapshots, &mut frames, accept).await?;
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))
     }

@@ -193,7 +193,7 @@ impl Outgoing {
         Self { dir, export, state }
     }
 
-    /// Registers the transfer once the peer has accepted it.
+    /// Retains the log for the receiver. One that is down must not keep it from being purged.
     pub(crate) fn start_transfer(&self) -> Transfer {
         self.dir.transfers.start(Instant::now())
     }
@@ -240,6 +240,11 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
+    /// Returns the header, once the first chunk is complete.
+    pub(crate) fn header(&self) -> Option<&Header> {
+        self.verifier.header()
+    }
+
     /// Buffers a leading part of the next chunk.
     pub(crate) fn write_part(&mut self, part: &[u8]) -> Result<(), Error> {
         if self.parts.len() + part.len() > CHUNK_BYTES_MAX {

@@ -35,6 +35,12 @@ impl Importer {
         Ok(Self { engine, header: None, sequence: 0, rows: 0, bytes: 0, complete: false })
     }
 
+    /// Returns the snapshot's header, once the first chunk has been imported.
+    #[must_use]
+    pub fn header(&self) -> Option<&Header> {
+        self.header.as_ref()
+    }
+
     /// Imports the next chunk.
     ///
     /// # Errors

@@ -39,11 +39,13 @@ async fn write_chunk(
     written.await?.map_err(io::Error::other)
 }
 
-/// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection.
-pub(crate) async fn download_snapshot(
+/// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection, unless `accept` rejects its
+/// header, which comes first.
+pub(crate) async fn download_snapshot<T>(
     snapshots: &SnapshotDir,
     frames: &mut FrameReader<impl AsyncRead + Unpin>,
-) -> io::Result<(Received, Header)> {
+    accept: impl Fn(&Header) -> io::Result<T>,
+) -> io::Result<(Received, T)> {
     let dir = snapshots.clone();
     let incoming = snapshots.run_blocking(move || dir.receive()).await?;
     let mut incoming = incoming.map_err(io::Error::other)?;
@@ -52,14 +54,17 @@ pub(crate) async fn download_snapshot(
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
         match frame.kind {
             kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
+                let is_first = incoming.header().is_none();
                 incoming = write_chunk(snapshots, incoming, frame).await?;
+                incoming.header().filter(|_| is_first).map(&accept).transpose()?;
             }
             kind::SNAPSHOT_END => break,
             other => return Err(unexpected(other)),
         }
     }
     let completed = snapshots.run_blocking(move || incoming.complete()).await?;
-    completed.map_err(io::Error::other)
+    let (received, header) = completed.map_err(io::Error::other)?;
+    Ok((received, accept(&header)?))
 }
 
 impl PeerServer {
@@ -133,23 +138,23 @@ impl PeerServer {
             .nodes()
             .filter(|(id, peer)| **id != self.node_id && peer.center == *center)
             .map(|(id, _)| *id);
+        let accept = |header: &Header| {
+            let applied = AppliedState::from_last_applied(header.last_applied.as_ref());
+            let meta = applied.map_err(io::Error::other)?.meta();
+            if meta.last_log_id < begin.meta.last_log_id {
+                return Err(io::Error::other("peer is behind the leader's snapshot"));
+            }
+            // Entries from a later term cannot be installed under this leader's vote.
+            if meta.last_log_id.is_some_and(|last| last.leader_id.term > begin.vote.leader_id.term)
+            {
+                return Err(io::Error::other("peer already follows a newer leader"));
+            }
+            Ok(meta)
+        };
         for id in nearby {
             let download = async {
                 let mut frames = self.network.dialer().open_stream(id, Lane::FetchSnapshot).await?;
-                let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
-                let applied = AppliedState::from_last_applied(header.last_applied.as_ref());
-                let meta = applied.map_err(io::Error::other)?.meta();
-                if meta.last_log_id < begin.meta.last_log_id {
-                    return Err(io::Error::other("peer is behind the leader's snapshot"));
-                }
-                // Entries from a later term cannot be installed under this leader's vote.
-                if meta
-                    .last_log_id
-                    .is_some_and(|last| last.leader_id.term > begin.vote.leader_id.term)
-                {
-                    return Err(io::Error::other("peer already follows a newer leader"));
-                }
-                Ok((received, meta))
+                download_snapshot(&self.snapshots, &mut frames, accept).await
             };
             match download.await {
                 Ok(fetched) => {
@@ -239,5 +244,25 @@ impl PeerServer {
         }
         let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(received) };
         Some(self.raft.install_full_snapshot(vote, snapshot).await.ok()?.vote)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tripod_storage::{apply::StateMachine, engine::MemoryEngine};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn download_ends_at_a_rejected_header() {
+        let data = tempfile::tempdir().unwrap();
+        let dir = SnapshotDir::open(&crate::Config::new(1, 1, data.path())).unwrap();
+        let engine = Arc::new(MemoryEngine::new());
+        let mut state = StateMachine::open(engine, Default::default()).unwrap();
+        let header = state.export().next_chunk(&state).unwrap().unwrap();
+        let bytes = wire::encode_frame(kind::SNAPSHOT_CHUNK, 0, &[&header]).unwrap();
+        let reject = |_: &Header| Err::<(), _>(io::Error::other("behind"));
+        let result = download_snapshot(&dir, &mut FrameReader::new(&bytes[..]), reject).await;
+        assert_eq!(result.unwrap_err().to_string(), "behind", "it must not wait for the rest");
     }
 }
