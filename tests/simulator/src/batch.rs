@@ -48,7 +48,9 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
         Some(&[first, count]) if flags.is_empty() && first.checked_add(count).is_some() => {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let totals = run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops);
-            report(&totals, has_stats, first + count > director::FIRST_STORM)
+            let has_only_storms =
+                (first..first + count).all(|seed| director::STORMS.contains(&seed));
+            report(&totals, has_stats, has_only_storms)
         }
         _ => {
             eprintln!("{USAGE}");
@@ -113,12 +115,12 @@ fn run_one(seed: u64, logs: bool) -> (bool, String) {
     (output.status.success(), text)
 }
 
-fn report(totals: &Totals, has_stats: bool, has_storms: bool) -> ExitCode {
+fn report(totals: &Totals, has_stats: bool, has_only_storms: bool) -> ExitCode {
     for (name, total) in totals.figures.iter().filter(|_| has_stats) {
         println!("{total:>12} {name}");
     }
     let is_missing = |effect: &&str| totals.figures.get(*effect).is_none_or(|total| *total == 0);
-    let missing: Vec<&str> = faults::effects(has_storms).filter(is_missing).collect();
+    let missing: Vec<&str> = faults::effects(has_only_storms).filter(is_missing).collect();
     let is_covered = missing.is_empty() || totals.seeds < COVERAGE_SEEDS_MIN;
     if !is_covered {
         println!("these faults never took effect: {}", missing.join(", "));

@@ -42,8 +42,8 @@ const LASTING: [(Kind, usize); 14] = [
     (Kind::FullDisk, 2),
     (Kind::DiskErrors, 1),
 ];
-/// From this seed on, runs are [storms](Scenario::is_storm).
-pub(crate) const FIRST_STORM: u64 = 1_000_000_000;
+/// The seeds of [storms](Scenario::is_storm). A timestamp used as a seed must run every phase.
+pub(crate) const STORMS: std::ops::Range<u64> = 1_000_000_000..1_010_000_000;
 /// Faults that take members away for a while.
 const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
 /// The duration of a fault that lasts until [`Faults::end`].
@@ -54,7 +54,7 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 /// Simulates `seed`, and exits the process with the result.
 pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
-    world::create(seed, logs, Scenario::new(seed >= FIRST_STORM, &mut random));
+    world::create(seed, logs, Scenario::new(STORMS.contains(&seed), &mut random));
     world::catch_panics();
     let mut kernel = scenario().kernel(&mut random);
     kernel.spawn(scenario().operator(), move || {

@@ -67,7 +67,7 @@ kinds! {
 }
 
 /// Returns the figures that a batch must have. Storms leave out the phases that some belong to.
-pub(crate) fn effects(has_storms: bool) -> impl Iterator<Item = &'static str> {
+pub(crate) fn effects(has_only_storms: bool) -> impl Iterator<Item = &'static str> {
     let others = [
         "lost or torn write",
         "killed command",
@@ -84,7 +84,7 @@ pub(crate) fn effects(has_storms: bool) -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|kind| kind.effect())
         .chain(others)
-        .chain(later.filter(move |_| !has_storms))
+        .chain(later.filter(move |_| !has_only_storms))
 }
 
 impl Kind {
