@@ -13,7 +13,11 @@ use tripod_kube_api::{
     status::{FieldError, Status},
 };
 
-use super::{Body, RequestContext, target::Target, write::APPLY_CONTENT_TYPE};
+use super::{
+    Body, RequestContext,
+    target::{Target, dry_run},
+    write::APPLY_CONTENT_TYPE,
+};
 
 /// Maximum request body size, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -67,11 +71,22 @@ impl RequestContext {
 
     /// Returns whether the request is a dry run.
     pub(super) fn is_dry_run(&self) -> Result<bool, Status> {
-        match self.query.get("dryRun") {
-            "" => Ok(false),
-            "All" => Ok(true),
-            other => Err(self.invalid_option(&FieldError::unsupported("dryRun", other, &["All"]))),
-        }
+        self.query.dry_run().map_err(|mode| self.invalid_dry_run(mode))
+    }
+
+    /// Returns whether the query or the `DeleteOptions` in the body ask for a dry run.
+    pub(super) fn is_dry_delete(&self, options: &Value) -> Result<bool, Status> {
+        let modes = match &options["dryRun"] {
+            Value::Null => &[][..],
+            Value::Array(modes) => modes,
+            _ => return Err(Status::bad_request("dryRun must be a list of strings")),
+        };
+        let in_body = dry_run(modes.iter().map(|mode| mode.as_str().unwrap_or_default()));
+        Ok(self.is_dry_run()? | in_body.map_err(|mode| self.invalid_dry_run(mode))?)
+    }
+
+    fn invalid_dry_run(&self, mode: &str) -> Status {
+        self.invalid_option(&FieldError::unsupported("dryRun", mode, &["All"]))
     }
 
     fn validation(&self) -> Result<FieldValidation, Status> {

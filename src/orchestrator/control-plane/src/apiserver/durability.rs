@@ -26,7 +26,7 @@ impl ApiServer {
         if [Method::GET, Method::HEAD].contains(&ctx.method)
             || is_review
             || UNSTORED_SUBRESOURCES.contains(&target.subresource.as_str())
-            || !ctx.query.get("dryRun").is_empty()
+            || ctx.is_dry_run()?
         {
             return Ok(WriteDurability::Quorum);
         }

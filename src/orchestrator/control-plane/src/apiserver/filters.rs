@@ -119,7 +119,7 @@ impl RequestInfo {
             Method::DELETE => "DELETE",
             _ => "other",
         };
-        Self { route, verb, is_dry_run: !ctx.query.get("dryRun").is_empty() }
+        Self { route, verb, is_dry_run: ctx.query.dry_run() == Ok(true) }
     }
 
     fn is_read(&self) -> bool {

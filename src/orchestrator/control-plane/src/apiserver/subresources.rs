@@ -175,8 +175,7 @@ impl ApiServer {
             Self::subresource_object(target, &mut ctx, ("policy", "Eviction")).await?;
         let (namespace, name) = (&target.namespace, &target.name);
         let pod = self.registry.get(pods(), namespace, name).await?;
-        let dry_run =
-            ctx.is_dry_run()? || items(&eviction, "deleteOptions.dryRun").next().is_some();
+        let dry_run = ctx.is_dry_delete(&eviction["deleteOptions"])?;
         let writer = self.writer(target, &ctx);
         let attrs = writer.attributes(Operation::Create, pods(), "eviction", namespace, name);
         writer.admit(&Attributes { old: Some(&pod), dry_run, ..attrs }, &mut eviction).await?;

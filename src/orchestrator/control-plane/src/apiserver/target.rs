@@ -132,6 +132,11 @@ fn decode(part: &str) -> Result<String, Status> {
         .ok_or_else(|| Status::bad_request("the path is not UTF-8"))
 }
 
+/// Interprets the values of `dryRun` in a query or in options. Returns the first invalid one.
+pub(super) fn dry_run<'a>(mut modes: impl Iterator<Item = &'a str>) -> Result<bool, &'a str> {
+    modes.try_fold(false, |_, mode| if mode == "All" { Ok(true) } else { Err(mode) })
+}
+
 /// The query parameters of a request, and their encoded form.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Query(Vec<(String, String)>, String);
@@ -161,6 +166,11 @@ impl Query {
     pub(super) fn is_true(&self, key: &str) -> bool {
         let mut values = self.all(key);
         values.next().is_some_and(|value| !value.eq_ignore_ascii_case("false") && value != "0")
+    }
+
+    /// Returns whether the request is a dry run, or the first invalid value of `dryRun`.
+    pub(super) fn dry_run(&self) -> Result<bool, &str> {
+        dry_run(self.all("dryRun"))
     }
 
     /// Parses an optional integer parameter.

@@ -137,6 +137,25 @@ async fn unauthorized_request_does_not_wait_for_its_body() {
 }
 
 #[tokio::test]
+async fn ambiguous_dry_run_deletes_nothing() {
+    let fixture = Fixture::new(FlowControl::default()).await;
+    fixture.api.registry.create(config_maps(), "default", named("a"), false).await.unwrap();
+    for (query, body, status) in [
+        ("dryRun=&dryRun=All", "", 422),
+        ("dryRun=All&dryRun=x", "", 422),
+        ("dryRun=All&dryRun=All", "", 200),
+        ("", r#"{"dryRun": ["all"]}"#, 422),
+        ("", r#"{"dryRun": "All"}"#, 400),
+        ("", r#"{"dryRun": ["All"]}"#, 200),
+    ] {
+        let path = format!("{CONFIG_MAPS}/a?{query}");
+        let delete = request("a", Method::DELETE, &path, full_body(body.into()));
+        assert_eq!(fixture.serve(delete).await.status(), status, "{query} {body}");
+        assert_eq!(fixture.get("a", &path).await.status(), 200, "{query} {body}");
+    }
+}
+
+#[tokio::test]
 async fn stalled_request_times_out() {
     let mut flow_control = FlowControl::default();
     assert_eq!(flow_control.request_timeout, Duration::from_secs(60));

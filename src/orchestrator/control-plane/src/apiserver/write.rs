@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tripod_kube_api::{
     convert,
-    meta::{child_object_mut, items, text},
+    meta::{child_object_mut, text},
     patch,
     schema::Schema,
     status,
@@ -363,6 +363,6 @@ async fn parse_delete_options(
         DeleteOptions { grace_s, propagation: (!propagation.is_empty()).then_some(propagation) };
     let uid = body["preconditions"]["uid"].as_str().map(str::to_owned);
     let revision = text(&body, "preconditions.resourceVersion").parse().ok();
-    let dry_run = ctx.is_dry_run()? || items(&body, "dryRun").any(|mode| mode == "All");
+    let dry_run = ctx.is_dry_delete(&body)?;
     Ok((options, Preconditions { uid, revision }, dry_run))
 }
