@@ -1,13 +1,16 @@
 """One Kubernetes API server, addressed by a kubeconfig file."""
 
 import base64
+import contextlib
 import http.client
 import json
 import pathlib
 import ssl
 import tempfile
+import time
 import urllib.parse
 
+import websocket
 import yaml
 
 TYPES = {
@@ -16,6 +19,16 @@ TYPES = {
     "merge": "application/merge-patch+json",
     "strategic": "application/strategic-merge-patch+json",
 }
+WAIT_S = 60
+
+
+def wait_for(what, probe):
+    """Returns the first true result of `probe`."""
+    deadline = time.monotonic() + WAIT_S
+    while not (result := probe()):
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.1)
+    return result
 
 
 class Server:
@@ -25,7 +38,9 @@ class Server:
         address = urllib.parse.urlsplit(cluster["server"])
         if address.hostname != "127.0.0.1":
             raise SystemExit(f"{address.hostname}: only for throw-away servers on loopback")
-        tls = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
+        authority = base64.b64decode(cluster["certificate-authority-data"]).decode()
+        tls, self.anonymous_tls = (ssl.create_default_context(cadata=authority) for _ in range(2))
+        self.address, self.tls = address.netloc, tls
         self.headers = {"Authorization": f"Bearer {user['token']}"} if "token" in user else {}
         if "client-key-data" in user:
             with tempfile.NamedTemporaryFile(buffering=0) as file:
@@ -47,6 +62,33 @@ class Server:
             self.connection.close()
             return 0, {"message": repr(error)}
         return response.status, json.loads(text) if text.startswith("{") else {"message": text}
+
+    def fetch(self, path, headers=None, method="GET", body=None, as_admin=True):
+        """Sends a request on a connection of its own. Returns the status, the headers and the bytes of the body."""
+        tls, credentials = (self.tls, self.headers) if as_admin else (self.anonymous_tls, {})
+        with contextlib.closing(http.client.HTTPSConnection(self.address, context=tls, timeout=120)) as connection:
+            headers = {**credentials, **({"Content-Type": "application/json"} if body else {}), **(headers or {})}
+            connection.request(method, path, body and json.dumps(body).encode(), headers)
+            response = connection.getresponse()
+            return response.status, response.headers, response.read()
+
+    def websocket(self, path, headers=None, protocols=None, as_admin=True):
+        """Returns the status, the chosen subprotocol, and the messages until the server closes the connection."""
+        tls, credentials = (self.tls, self.headers) if as_admin else (self.anonymous_tls, {})
+        try:
+            socket = websocket.create_connection(f"wss://{self.address}{path}", 120, sslopt={"context": tls},
+                                                 header={**credentials, **(headers or {})}, subprotocols=protocols)
+        except websocket.WebSocketBadStatusException as error:
+            return error.status_code, None, []
+        with contextlib.closing(socket):
+            return 101, socket.getsubprotocol(), list(iter(socket.recv, ""))
+
+    def create(self, obj, namespace=""):
+        """Creates an object that the test depends on, once its kind is served."""
+        path = wait_for(f"the kind {obj['kind']}", lambda: self.collection(obj, namespace))
+        status, created = self.call("POST", path, obj)
+        assert status == 201, created
+        return created
 
     def collection(self, obj, namespace):
         """Returns the collection path for an object, or None if its kind is not served."""

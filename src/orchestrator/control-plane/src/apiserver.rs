@@ -5,14 +5,14 @@
 //! | `filters`, `flow_control`, `seat` | authentication, limits and metrics; per-client fairness |
 //! | `startup` | holds requests back until the watch cache is filled |
 //! | `target` | path and query parsing |
-//! | `body`, `response` | request decoding; encoding of tables, lists and errors |
+//! | `body`, `negotiation`, `response` | request decoding; tables and other formats; encoding |
 //! | `discovery`, `openapi` | groups, resources and versions; OpenAPI documents |
 //! | `monitoring` | health checks and `/metrics` |
 //! | `resource_metrics` | `metrics.k8s.io` and `/metrics/resource` |
 //! | `credentials` | rotation of the CAs and the token key |
 //! | `audit` | attributes for the host's audit log |
 //! | `impersonation` | user impersonation |
-//! | `read`, `watch` | get, list, watch |
+//! | `read`, `watch`, `list_options` | get, list, watch; their options |
 //! | `custom` | conversion of custom resources for lists and watches |
 //! | `write` | create, update, patch, delete |
 //! | `durability` | which requests wait for the remote site |
@@ -36,7 +36,9 @@ mod filters;
 mod flow_control;
 mod forward;
 mod impersonation;
+mod list_options;
 mod monitoring;
+mod negotiation;
 mod network_view;
 mod openapi;
 mod proxy;
@@ -66,8 +68,9 @@ use flow_control::{Flow, FlowControl};
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Method, Request, Response};
+use negotiation::Accepts;
 use openapi::OpenApiCache;
-use response::{Accepts, Format, Reply};
+use response::Reply;
 use target::{Query, Target};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::status::Status;
@@ -163,6 +166,7 @@ struct RequestContext {
     method: Method,
     query: Query,
     headers: hyper::HeaderMap,
+    accepts: Accepts,
     user: User,
     /// `None` if the request is exempt from flow control.
     flow: Option<Arc<Flow>>,
@@ -257,10 +261,12 @@ impl ApiServer {
     }
 
     async fn handle(&self, target: Target, ctx: RequestContext) -> Result<Reply, Status> {
-        if target.resource.is_custom()
-            && Accepts::from_headers(&ctx.headers).format == Format::Protobuf
-        {
-            return Err(Status::not_acceptable());
+        let verb = target.verb(&ctx.method, &ctx.query);
+        if !target.is_stream() {
+            if verb.is_empty() {
+                return Err(Status::method_not_allowed());
+            }
+            ctx.accepts.check(&target.resource)?;
         }
         if target.resource.builtin_kind() == "ComponentStatus" {
             return self.component_statuses(&target, &ctx).await;
@@ -271,11 +277,10 @@ impl ApiServer {
         if !target.subresource.is_empty() {
             return self.subresource(target, ctx).await;
         }
-        let verb = target.action(&ctx.method, &ctx.query).verb;
         match verb {
             "get" => self.get(&target, &ctx).await,
             "list" => self.list(&target, &ctx).await,
-            "watch" => self.watch(&target, &ctx).await,
+            "watch" => self.watch(&target, ctx).await,
             "create" => self.create(&target, ctx).await,
             "update" => self.put(&target, ctx).await,
             "patch" => self.patch(&target, ctx).await,

@@ -16,7 +16,7 @@ use tripod_kube_api::{
 use super::{
     ApiServer, RequestContext,
     response::{Content, Reply},
-    target::verb,
+    target::{split_watch_prefix, verb},
 };
 use crate::{
     aggregation::{GROUP_HEADER, RemoteApi, UID_HEADER, USER_HEADER},
@@ -126,10 +126,7 @@ impl ApiServer {
         if segments.iter().any(|segment| ["", ".", ".."].contains(segment)) {
             return Err(Status::no_such_path());
         }
-        let (is_watch_path, segments) = match &segments[..] {
-            ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
-            all => (false, all),
-        };
+        let (is_watch_path, segments) = split_watch_prefix(&segments);
         let (namespace, rest) = match segments {
             ["namespaces", namespace, rest @ ..] if !rest.is_empty() => (*namespace, rest),
             all => ("", all),
@@ -145,8 +142,7 @@ impl ApiServer {
                 Err(Status::forbidden_path(&ctx.user.name, &verb, path))
             };
         }
-        let verb =
-            if is_watch_path { "watch" } else { verb(&ctx.method, &ctx.query, name, subresource) };
+        let verb = verb(&ctx.method, &ctx.query, name, is_watch_path);
         let field_selector = ctx.query.get("fieldSelector");
         let action = Action {
             verb,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hyper::Method;
 use parking_lot::Mutex;
 
-use super::target::{Query, Target, verb};
+use super::target::{Query, Target};
 use crate::authn::User;
 
 /// A request extension that the API server fills in as it handles the request. The host can read it
@@ -62,7 +62,7 @@ impl Auditor {
         self.record(|attributes| {
             let action = target.action(method, query);
             attributes.target = Some(AuditTarget {
-                verb: verb(method, query, &target.name, &target.subresource),
+                verb: target.verb(method, query),
                 group: action.group.to_owned(),
                 version: target.resource.version.to_string(),
                 resource: action.resource.to_owned(),

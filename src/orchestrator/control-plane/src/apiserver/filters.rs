@@ -23,7 +23,8 @@ use super::{
     audit::Auditor,
     body,
     flow_control::{Charge, Flow, Rejection, flow_name},
-    response::{self, Accepts, Content},
+    negotiation::Accepts,
+    response::{self, Content},
     seat::{MovableSeat, too_many_requests},
     target::{Query, Target},
 };
@@ -57,7 +58,6 @@ const SESSION_BUFFER_BYTES: usize = 1 << 20;
 const PORT_FORWARD_BUFFER_BYTES: usize = 2 << 20;
 /// Size from which a response counts against its flow until it is sent.
 const LARGE_RESPONSE_BYTES: u64 = 64 << 10;
-const STREAMING_SUBRESOURCES: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
 
 const REQUESTS: Family<9> = Family::new(
     "apiserver_request_total",
@@ -100,17 +100,18 @@ struct RequestInfo {
 
 impl RequestInfo {
     fn new(route: Route, ctx: &RequestContext) -> Self {
-        let (subresource, is_collection) = match &route {
+        let (is_stream, action) = match &route {
             Route::Resource(target) | Route::Metrics(target) => {
                 ctx.auditor.record_target(target, &ctx.method, &ctx.query);
-                (target.subresource.as_str(), target.name.is_empty())
+                (target.is_stream(), target.verb(&ctx.method, &ctx.query))
             }
-            _ => ("", false),
+            _ if ctx.query.is_true("watch") && ctx.method == Method::GET => (false, "watch"),
+            _ => (false, ""),
         };
         let verb = match ctx.method {
-            _ if STREAMING_SUBRESOURCES.contains(&subresource) => "CONNECT",
-            Method::GET | Method::HEAD if ctx.query.is_true("watch") => "WATCH",
-            Method::GET | Method::HEAD if is_collection => "LIST",
+            _ if is_stream => "CONNECT",
+            _ if action == "watch" => "WATCH",
+            _ if action == "list" => "LIST",
             Method::GET | Method::HEAD => "GET",
             Method::PATCH if ctx.content_type().starts_with("application/apply-patch") => "APPLY",
             Method::PATCH => "PATCH",
@@ -162,7 +163,7 @@ impl RequestInfo {
 }
 
 /// Counts in a gauge until it is dropped.
-struct Counted(Gauge);
+pub(super) struct Counted(Gauge);
 
 impl Counted {
     fn new(gauge: Gauge) -> Self {
@@ -178,7 +179,7 @@ impl Drop for Counted {
 }
 
 /// Accounts for a watch or a stream for as long as it is open.
-type StreamGuard = Arc<(Counted, Option<[Charge; 2]>)>;
+pub(super) type StreamGuard = Arc<(Counted, Option<[Charge; 2]>)>;
 
 /// Response bytes that count against a flow until the transport drops them.
 struct ChargedBytes {
@@ -224,8 +225,10 @@ impl ApiServer {
         let user = self.wait_for_first_list(head.uri.path()).await.and_then(|()| {
             self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref())
         });
+        let query = Query::parse(head.uri.query().unwrap_or_default());
         let ctx = RequestContext {
-            query: Query::parse(head.uri.query().unwrap_or_default()),
+            accepts: Accepts::parse(&head.headers, &query),
+            query,
             method: head.method,
             headers: head.headers,
             user: User::default(),
@@ -376,7 +379,7 @@ impl ApiServer {
         guard: Option<StreamGuard>,
         ctx: RequestContext,
     ) -> Result<ApiResponse, Status> {
-        let (accepts, warnings) = (Accepts::from_headers(&ctx.headers), ctx.warnings.clone());
+        let (accepts, warnings) = (ctx.accepts, ctx.warnings.clone());
         let flow = ctx.flow.clone();
         let outcome = self.route(path, &info.route, ctx).await;
         let is_forwarded =
@@ -420,7 +423,7 @@ pub(super) async fn admit_size(
     target: &Target,
     ctx: &mut RequestContext,
 ) -> Result<Option<OwnedSemaphorePermit>, Status> {
-    if STREAMING_SUBRESOURCES.contains(&target.subresource.as_str()) {
+    if target.is_stream() {
         return Ok(None);
     }
     check_selectors(&ctx.query)?;
@@ -438,7 +441,7 @@ pub(super) async fn admit_size(
 }
 
 /// Applies the limits of `flow` to a streaming response, and keeps `guard` until it ends.
-fn contain_stream(
+pub(super) fn contain_stream(
     body: Body,
     flow: Option<Arc<Flow>>,
     may_pause: bool,

@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use tripod_kube_api::{meta::text, status::Status, table};
 
 use super::{
     ApiServer, RequestContext,
-    response::{Accepts, Content, Format, Reply, build_table, row},
+    negotiation::Format,
+    response::{Content, Reply},
     target::Target,
 };
 use crate::metrics::{Family, Metrics};
@@ -85,7 +86,7 @@ impl ApiServer {
         target: &Target,
         ctx: &RequestContext,
     ) -> Result<Reply, Status> {
-        if ctx.method != Method::GET || ctx.query.is_true("watch") {
+        if !["get", "list"].contains(&target.verb(&ctx.method, &ctx.query)) {
             return Err(Status::method_not_allowed());
         }
         let controllers = self
@@ -111,9 +112,9 @@ impl ApiServer {
                 found.ok_or_else(|| Status::not_found(resource, &target.name))?,
                 ctx,
             )
-        } else if Accepts::from_headers(&ctx.headers).format == Format::Table {
-            let rows = all.iter().map(|item| row(resource, item, 0, false)).collect();
-            build_table(json!({}), table::columns(resource), rows)
+        } else if ctx.accepts.format == Format::Table {
+            let rows = all.iter().map(|item| ctx.accepts.row(resource, item, 0)).collect();
+            ctx.accepts.table(json!({}), table::columns(resource), rows)
         } else {
             json!({ "kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": all })
         };

@@ -8,11 +8,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tripod_kube_api::meta::{items, text};
 
-use super::{
-    RequestContext,
-    response::{Accepts, Format},
-    target::Target,
-};
+use super::{RequestContext, negotiation::Format, target::Target};
 
 /// Returns whether a request lists or watches the view.
 pub(super) fn is_requested(target: &Target, ctx: &RequestContext) -> bool {
@@ -28,7 +24,7 @@ pub(super) fn negotiate(target: &Target, ctx: &RequestContext) -> Format {
     if is_requested(target, ctx) {
         return Format::NetworkView;
     }
-    Accepts::from_headers(&ctx.headers).format
+    ctx.accepts.format
 }
 
 /// Returns the view of a pod, which is itself a Pod.

@@ -6,15 +6,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use tripod_kube_api::{
     convert,
     kinds::Resource,
     protobuf,
     selector::{FieldSelector, Selector},
-    status::{FieldError, Status},
+    status::Status,
     table,
 };
 use tripod_storage::{KeyValue, Revision, command::Range, prefix_end};
@@ -22,8 +22,10 @@ use tripod_storage::{KeyValue, Revision, command::Range, prefix_end};
 use super::{
     ApiServer, RequestContext,
     custom::convert_objects,
+    list_options::{ContinueToken, ListOptions, Version, bad_token},
+    negotiation::Format,
     network_view,
-    response::{Accepts, Content, Format, Reply, partial_metadata, render, row},
+    response::{Content, Reply},
     target::{Query, Target},
 };
 use crate::{
@@ -105,29 +107,6 @@ impl Filter {
     }
 }
 
-/// Position of the next page of a list.
-struct ContinueToken {
-    revision: Revision,
-    start: String,
-}
-
-impl ContinueToken {
-    fn encode(&self) -> String {
-        URL_SAFE_NO_PAD.encode(
-            json!({ "v": "meta.k8s.io/v1", "rv": self.revision, "start": self.start }).to_string(),
-        )
-    }
-
-    fn parse(text: &str) -> Result<Self, Status> {
-        let read = || {
-            let value: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
-            let start = value["start"].as_str()?.to_owned();
-            Some(Self { revision: value["rv"].as_i64()?, start })
-        };
-        read().ok_or_else(|| Status::bad_request("continue key is not valid"))
-    }
-}
-
 /// A page of objects read at one revision.
 pub(super) struct Page {
     pub(super) revision: Revision,
@@ -138,14 +117,15 @@ pub(super) struct Page {
 
 impl ApiServer {
     pub(super) async fn get(&self, target: &Target, ctx: &RequestContext) -> Result<Reply, Status> {
+        self.wait_for_version(Version::parse(&ctx.query)?).await?;
         let object = self.registry.get(&target.resource, &target.namespace, &target.name).await?;
         Ok(self.render(&target.resource, object, ctx).into())
     }
 
     /// Renders an object in the requested version and format.
     pub(super) fn render(&self, resource: &Resource, object: Value, ctx: &RequestContext) -> Value {
-        let format = Accepts::from_headers(&ctx.headers).format;
-        render(resource, convert::from_storage(resource, object), format, self.registry.env.now())
+        let object = convert::from_storage(resource, object);
+        ctx.accepts.render(resource, object, self.registry.env.now())
     }
 
     pub(super) async fn list(
@@ -154,7 +134,13 @@ impl ApiServer {
         ctx: &RequestContext,
     ) -> Result<Reply, Status> {
         let filter = Filter::from_request(target, &ctx.query)?;
-        let page = self.read_page(target, &ctx.query, &filter).await?;
+        let options = ListOptions::parse(&ctx.query)?;
+        let page = match (self.read_page(target, &options, &filter).await, options.start) {
+            (Err(status), Some(start)) if status.code == StatusCode::GONE => {
+                return Ok(expired_list(start));
+            }
+            (page, _) => page?,
+        };
         let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
         if let Some(next) = &page.next {
             metadata["continue"] = next.encode().into();
@@ -162,7 +148,7 @@ impl ApiServer {
                 metadata["remainingItemCount"] = remaining.into();
             }
         }
-        let resource = &target.resource;
+        let (resource, accepts) = (&target.resource, ctx.accepts);
         let format = network_view::negotiate(target, ctx);
         let list = |kind: &str, api_version: &str| json!({ "kind": kind, "apiVersion": api_version, "metadata": metadata });
         let (head, field) = match format {
@@ -181,19 +167,22 @@ impl ApiServer {
             Format::Full | Format::NetworkView => {
                 (list(&resource.list_kind, &resource.api_version()), "items")
             }
-            Format::Metadata => (list("PartialObjectMetadataList", "meta.k8s.io/v1"), "items"),
+            Format::Metadata => {
+                (list("PartialObjectMetadataList", accepts.meta_version()), "items")
+            }
             Format::Table => {
-                let mut head = list("Table", "meta.k8s.io/v1");
+                let mut head = list("Table", accepts.meta_version());
                 head["columnDefinitions"] = table::columns(resource);
                 (head, "rows")
             }
         };
-        let (now, with_object) =
-            (self.registry.env.now(), ctx.query.get("includeObject") == "Object");
+        let now = self.registry.env.now();
         let bytes = encode_list(&head, field, &page.objects, |object, out| {
             let item = match format {
-                Format::Table => row(resource, &object.value(), now, with_object),
-                Format::Metadata => partial_metadata(&object.value()),
+                Format::Table => {
+                    accepts.row(resource, &convert::from_storage(resource, object.value()), now)
+                }
+                Format::Metadata => accepts.partial_metadata(&object.value()),
                 Format::NetworkView => network_view::render(&object.value()),
                 _ if convert::needs_conversion(resource) => {
                     convert::from_storage(resource, object.value())
@@ -213,13 +202,13 @@ impl ApiServer {
     pub(super) async fn read_page(
         &self,
         target: &Target,
-        query: &Query,
+        options: &ListOptions,
         filter: &Filter,
     ) -> Result<Page, Status> {
         if !target.resource.is_custom() {
-            return self.read_stored_page(target, query, filter).await;
+            return self.read_stored_page(target, options, filter).await;
         }
-        let mut page = self.read_stored_page(target, query, &filter.on_metadata()).await?;
+        let mut page = self.read_stored_page(target, options, &filter.on_metadata()).await?;
         convert_objects(&self.registry, &target.resource, page.objects.iter_mut().collect())
             .await?;
         page.objects.retain(|object| filter.matches(object));
@@ -230,38 +219,27 @@ impl ApiServer {
     async fn read_stored_page(
         &self,
         target: &Target,
-        query: &Query,
+        options: &ListOptions,
         filter: &Filter,
     ) -> Result<Page, Status> {
-        let limit = query.number("limit")?.unwrap_or(0).max(0);
-        let requested = query.number("resourceVersion")?.unwrap_or(0);
+        let ListOptions { version, limit, .. } = *options;
         let prefix = key_prefix(&target.resource, &target.namespace);
-        let is_exact = match query.get("resourceVersionMatch") {
-            "" => limit > 0 && requested > 0,
-            match_mode => is_exact_match(match_mode, query)?,
-        };
-        let allows_stale = query.get("resourceVersion") == "0";
-        let mut start = prefix.clone();
-        let mut revision = if is_exact { requested } else { 0 };
-        if !query.get("continue").is_empty() {
-            let next = ContinueToken::parse(query.get("continue"))?;
-            if !next.start.starts_with(&prefix) {
-                return Err(Status::bad_request("continue key is not valid"));
-            }
-            (start, revision) = (next.start, next.revision);
-        } else if requested > 0 && !is_exact {
-            self.wait_for_revision(requested).await?;
+        let start = options.start.as_ref().unwrap_or(&prefix);
+        if !start.starts_with(&prefix) {
+            return Err(bad_token());
         }
+        self.wait_for_version(version).await?;
         // Without a selector, the store reads just one page, whereas the cache would copy all.
-        if revision == 0
-            && start == prefix
+        if !matches!(version, Version::Exact(_))
+            && *start == prefix
             && (limit == 0 || !filter.is_empty())
-            && (allows_stale && self.registry.cache.revision() > 0 || self.sync_cache().await?)
+            && (version == Version::Any && self.registry.cache.revision() > 0
+                || self.sync_cache().await?)
         {
             return self.read_cache(&target.resource, filter, limit);
         }
-        let range = (start, prefix_end(prefix.as_bytes()));
-        self.read_store(target, query, filter, range, revision, limit).await
+        let range = (start.clone(), prefix_end(prefix.as_bytes()));
+        self.read_store(target, filter, range, version, limit).await
     }
 
     /// Waits for the cache to include all acknowledged writes. Returns `false` if it lags behind.
@@ -297,24 +275,23 @@ impl ApiServer {
         }
         let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let next = objects.get(limit).map(|first| ContinueToken {
-            revision,
+            revision: Some(revision),
             start: object_key(resource, &first.key.namespace, &first.key.name),
         });
         objects.truncate(limit);
         Ok(Page { revision, objects, next, remaining: None })
     }
 
-    /// Reads one page of a key range from the store, at `revision` or, if that is zero, the newest.
+    /// Reads one page of a key range from the store.
     async fn read_store(
         &self,
         target: &Target,
-        query: &Query,
         filter: &Filter,
         (mut start, end): (String, Bytes),
-        mut revision: Revision,
+        version: Version,
         limit: i64,
     ) -> Result<Page, Status> {
-        let allows_stale = query.get("resourceVersion") == "0";
+        let mut revision = if let Version::Exact(revision) = version { revision } else { 0 };
         let mut objects = Vec::new();
         loop {
             let page_limit = if filter.is_empty() { limit } else { PAGE_SIZE };
@@ -325,13 +302,8 @@ impl ApiServer {
                 revision,
                 ..Range::default()
             };
-            let (current_revision, response) = self.registry.store().range(range, !allows_stale).await.map_err(|error| match error {
-                crate::store::StoreError::Compacted if !query.get("continue").is_empty() => Status::expired(
-                    "The provided continue parameter is too old to display a consistent list result. You can start a \
-                     new list without the continue parameter.",
-                ),
-                other => other.into(),
-            })?;
+            let (current_revision, response) =
+                self.registry.store().range(range, version != Version::Any).await?;
             if revision == 0 {
                 revision = current_revision;
             }
@@ -350,7 +322,7 @@ impl ApiServer {
                     return Ok(Page {
                         revision,
                         objects,
-                        next: Some(ContinueToken { revision, start }),
+                        next: Some(ContinueToken { revision: Some(revision), start }),
                         remaining,
                     });
                 }
@@ -371,7 +343,8 @@ impl ApiServer {
     }
 
     /// Waits briefly for this member to reach a revision that the client saw on another member.
-    async fn wait_for_revision(&self, revision: Revision) -> Result<(), Status> {
+    async fn wait_for_version(&self, version: Version) -> Result<(), Status> {
+        let Version::NotOlderThan(revision) = version else { return Ok(()) };
         let current_revision = self.read_revision().await?;
         if current_revision >= revision
             || tokio::time::timeout(
@@ -403,6 +376,18 @@ impl ApiServer {
     }
 }
 
+/// Returns the response to a later page of a list whose revision has been compacted.
+fn expired_list(start: String) -> Reply {
+    let mut status = Status::expired(
+        "The provided continue parameter is too old to display a consistent list result. Start a \
+         new list, or use the continue token of this response to get the remaining objects in \
+         their current state.",
+    )
+    .to_json();
+    status["metadata"]["continue"] = ContinueToken { revision: None, start }.encode().into();
+    Reply { status: StatusCode::GONE, ..status.into() }
+}
+
 /// Encodes the JSON object `head` with one more `field`, a list of `objects`. They are encoded one
 /// at a time, because a parsed object can be many times larger than its JSON.
 fn encode_list(
@@ -423,28 +408,4 @@ fn encode_list(
     }
     bytes.extend_from_slice(b"]}");
     bytes.into()
-}
-
-/// Validates `resourceVersionMatch` and returns whether it is `Exact`.
-fn is_exact_match(match_mode: &str, query: &Query) -> Result<bool, Status> {
-    const FIELD: &str = "resourceVersionMatch";
-    let revision = query.get("resourceVersion");
-    let invalid = if !query.get("continue").is_empty() {
-        FieldError::forbidden(FIELD, "resourceVersionMatch is forbidden for continue")
-    } else if revision.is_empty() {
-        FieldError::forbidden(
-            FIELD,
-            "resourceVersionMatch is forbidden unless resourceVersion is provided",
-        )
-    } else {
-        match match_mode {
-            "Exact" if revision == "0" => FieldError::forbidden(
-                FIELD,
-                "resourceVersionMatch \"Exact\" is forbidden for resourceVersion \"0\"",
-            ),
-            "Exact" | "NotOlderThan" => return Ok(match_mode == "Exact"),
-            other => FieldError::unsupported(FIELD, other, &["Exact", "NotOlderThan", ""]),
-        }
-    };
-    Err(Status::invalid_kind("meta.k8s.io", "ListOptions", "", &[invalid]))
 }

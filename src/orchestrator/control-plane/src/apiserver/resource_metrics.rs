@@ -13,8 +13,9 @@ use tripod_kube_api::{catalog::Catalog, quantity::Quantity, status::Status, time
 use super::{
     ApiServer, RequestContext,
     filters::check_selectors,
+    negotiation::{Accepts, Format},
     read::Filter,
-    response::{Accepts, Content, Format, Reply, build_table, partial_metadata},
+    response::{Content, Reply},
     target::Target,
 };
 use crate::{authz::Action, object::Object, resources::nodes, usage::PodSample};
@@ -81,7 +82,7 @@ fn metrics_object(object: &Object, timestamp_s: u32, window_ms: u32, now: i64) -
     })
 }
 
-fn table(items: impl Iterator<Item = (Value, Usage)>) -> Value {
+fn table(accepts: &Accepts, items: impl Iterator<Item = (Value, Usage)>) -> Value {
     let columns = [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")]
         .map(|(name, format)| {
             json!({ "name": name, "type": "string", "format": format, "description": "", "priority": 0 })
@@ -90,9 +91,9 @@ fn table(items: impl Iterator<Item = (Value, Usage)>) -> Value {
         let total = quantities(total);
         let cells =
             json!([item["metadata"]["name"], total["cpu"], total["memory"], item["window"]]);
-        json!({ "cells": cells, "object": partial_metadata(&item) })
+        json!({ "cells": cells, "object": accepts.partial_metadata(&item) })
     };
-    build_table(json!({}), json!(columns), items.map(row).collect())
+    accepts.table(json!({}), json!(columns), items.map(row).collect())
 }
 
 /// Encodes a list one item at a time, because parsed items are many times larger.
@@ -144,8 +145,8 @@ impl ApiServer {
             let details = json!({ "name": name, "group": GROUP, "kind": plural });
             return Err(Status { code: 404, reason: "NotFound", message, details });
         }
-        match Accepts::from_headers(&ctx.headers).format {
-            Format::Table => Ok(table(items).into()),
+        match ctx.accepts.format {
+            Format::Table => Ok(table(&ctx.accepts, items).into()),
             Format::Protobuf | Format::Unsupported => Err(Status::not_acceptable()),
             _ if target.name.is_empty() => Ok(list(kind(target), items.map(|(item, _)| item))),
             _ => {

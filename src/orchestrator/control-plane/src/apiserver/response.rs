@@ -1,81 +1,30 @@
-//! Response encoding: objects, lists and tables in the negotiated format.
+//! Encodes responses in the negotiated syntax, with their headers.
 
 use std::io::Write as _;
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use flate2::{Compression, write::GzEncoder};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     HeaderMap, Response, StatusCode,
-    header::{
-        ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderValue,
-        VARY, WARNING,
-    },
+    header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderValue, VARY, WARNING},
 };
-use serde_json::{Value, json};
-use tripod_kube_api::{kinds::Resource, protobuf, status::Status, table};
+use serde_json::Value;
+use tripod_kube_api::{protobuf, status::Status};
 
-use super::{ApiResponse, Body};
+use super::{
+    ApiResponse, Body,
+    negotiation::{Accepts, Format, Style},
+};
 
 /// Minimum size at which a response is gzipped if the client accepts it, as in Kubernetes.
 const GZIP_THRESHOLD_BYTES: usize = 128 << 10;
+/// Maximum size of the JSON that is indented or converted to YAML, and of the result.
+const RESTYLE_INPUT_BYTES_MAX: usize = 1 << 20;
+const RESTYLE_OUTPUT_BYTES_MAX: usize = 4 << 20;
+const JSON: &str = "application/json";
 /// Maximum length of a warning.
 const WARNING_BYTES_MAX: usize = 4096;
-
-/// The object representation requested by a client.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Format {
-    /// The complete object.
-    #[default]
-    Full,
-    /// A `Table` for display.
-    Table,
-    /// Only `metadata`.
-    Metadata,
-    /// What NetworkPolicies need to know about a pod. Not selected by `Accept`.
-    NetworkView,
-    /// The complete object in protobuf. Objects are stored as JSON, so this is chosen only if the
-    /// client accepts no JSON.
-    Protobuf,
-    /// None of the accepted formats is supported.
-    Unsupported,
-}
-
-/// The result of content negotiation.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Accepts {
-    pub(super) format: Format,
-    pub(super) gzip: bool,
-}
-
-impl Accepts {
-    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
-        let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-        let format = text(ACCEPT).map_or(Format::Full, |accept| {
-            let has_protobuf = accept.split(',').any(|entry| entry.trim() == protobuf::MEDIA_TYPE);
-            let fallback = if has_protobuf { Format::Protobuf } else { Format::Unsupported };
-            accept.split(',').find_map(parse_format).unwrap_or(fallback)
-        });
-        Self {
-            format,
-            gzip: text(ACCEPT_ENCODING).is_some_and(|accepted| accepted.contains("gzip")),
-        }
-    }
-}
-
-/// Parses one `Accept` entry. Returns `None` if it is unsupported.
-fn parse_format(entry: &str) -> Option<Format> {
-    let mut parts = entry.split(';').map(str::trim);
-    if !["application/json", "application/*", "*/*", "text/plain", ""].contains(&parts.next()?) {
-        return None;
-    }
-    let requested = parts.find_map(|part| part.strip_prefix("as="));
-    Some(match requested {
-        Some("Table") => Format::Table,
-        Some("PartialObjectMetadata" | "PartialObjectMetadataList") => Format::Metadata,
-        _ => Format::Full,
-    })
-}
 
 /// A handler's response before encoding.
 pub(super) struct Reply {
@@ -138,9 +87,9 @@ impl Reply {
     pub(super) fn into_response(self, accepts: &Accepts) -> ApiResponse {
         let mut response = Response::new(Body::default());
         *response.status_mut() = self.status;
-        let mut content_type = "application/json";
+        let mut content_type = JSON;
         let is_long_running = matches!(self.content, Content::Stream { .. });
-        let (bytes, is_gzipped) = match self.content {
+        let (mut bytes, is_gzipped) = match self.content {
             Content::Json(value) => {
                 let is_protobuf = accepts.format == Format::Protobuf;
                 let encoded = is_protobuf.then(|| protobuf::encode(&value)).flatten();
@@ -172,6 +121,12 @@ impl Reply {
                 return ApiResponse { response, is_long_running };
             }
         };
+        if content_type == JSON && !is_long_running && !is_gzipped {
+            bytes = restyle(bytes, accepts.style);
+            if accepts.style == Style::Yaml {
+                content_type = "application/yaml";
+            }
+        }
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         headers.insert("cache-control", HeaderValue::from_static("no-cache, private"));
@@ -186,6 +141,21 @@ impl Reply {
         }
         ApiResponse { response, is_long_running }
     }
+}
+
+/// Indents JSON or converts it to YAML. Indentation can make a body a hundred times larger, so a
+/// large one stays compact JSON, which is YAML too.
+fn restyle(json: Bytes, style: Style) -> Bytes {
+    if style == Style::Compact || json.len() > RESTYLE_INPUT_BYTES_MAX {
+        return json;
+    }
+    let Ok(value) = serde_json::from_slice::<Value>(&json) else { return json };
+    let mut out = Vec::new().limit(RESTYLE_OUTPUT_BYTES_MAX).writer();
+    let is_written = match style {
+        Style::Yaml => serde_saphyr::to_io_writer(&mut out, &value).is_ok(),
+        _ => serde_json::to_writer_pretty(&mut out, &value).is_ok(),
+    };
+    if is_written { out.into_inner().into_inner().into() } else { json }
 }
 
 /// Adds one `Warning` header per warning.
@@ -249,60 +219,20 @@ pub(super) fn error(status: &Status) -> ApiResponse {
     response
 }
 
-/// Renders an object in the requested format.
-pub(super) fn render(resource: &Resource, object: Value, format: Format, now: i64) -> Value {
-    match format {
-        Format::Full | Format::Protobuf | Format::NetworkView | Format::Unsupported => object,
-        Format::Metadata => partial_metadata(&object),
-        Format::Table => {
-            let revision = object["metadata"]["resourceVersion"].clone();
-            let rows = vec![row(resource, &object, now, false)];
-            build_table(json!({ "resourceVersion": revision }), table::columns(resource), rows)
-        }
-    }
-}
-
-/// Returns the `PartialObjectMetadata` of an object.
-pub(super) fn partial_metadata(object: &Value) -> Value {
-    json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"] })
-}
-
-pub(super) fn build_table(metadata: Value, columns: Value, rows: Vec<Value>) -> Value {
-    json!({
-        "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
-        "columnDefinitions": columns, "rows": rows,
-    })
-}
-
-/// Builds a table row that embeds the object or only its metadata.
-pub(super) fn row(resource: &Resource, object: &Value, now: i64, with_object: bool) -> Value {
-    let embedded = if with_object { object.clone() } else { partial_metadata(object) };
-    json!({ "cells": table::cells(resource, object, now), "object": embedded })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn accepts(text: &'static str) -> Format {
-        let mut headers = HeaderMap::new();
-        headers.insert(ACCEPT, HeaderValue::from_static(text));
-        Accepts::from_headers(&headers).format
-    }
-
     #[test]
-    fn picks_first_supported_format() {
-        assert_eq!(
-            accepts("application/json;as=Table;v=v1;g=meta.k8s.io,application/json"),
-            Format::Table
-        );
-        assert_eq!(accepts("application/vnd.kubernetes.protobuf,application/json"), Format::Full);
-        assert_eq!(
-            accepts("application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"),
-            Format::Metadata
-        );
-        assert_eq!(accepts("application/vnd.kubernetes.protobuf"), Format::Protobuf);
-        assert_eq!(accepts("application/cbor"), Format::Unsupported);
+    fn styles_are_dropped_before_they_multiply_a_response() {
+        let small = Bytes::from(r#"{"a":["no"]}"#);
+        assert_eq!(restyle(small.clone(), Style::Pretty), "{\n  \"a\": [\n    \"no\"\n  ]\n}");
+        assert_eq!(restyle(small, Style::Yaml), "a:\n- \"no\"\n");
+        let (open, close) = (r#"{"a":"#.repeat(100), "}".repeat(100));
+        let deep = Bytes::from(format!("{open}[{}0]{close}", "0,".repeat(100_000)));
+        for style in [Style::Pretty, Style::Yaml] {
+            assert!(restyle(deep.clone(), style) == deep, "{style:?}");
+        }
     }
 
     #[test]

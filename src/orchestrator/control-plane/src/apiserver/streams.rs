@@ -22,7 +22,11 @@ use bytes::{Bytes, BytesMut};
 use exec::StreamOptions;
 use futures::{future::LocalBoxFuture, stream};
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::{HeaderMap, StatusCode, body::Frame, header::UPGRADE};
+use hyper::{
+    HeaderMap, StatusCode,
+    body::Frame,
+    header::{SEC_WEBSOCKET_PROTOCOL, UPGRADE},
+};
 use port_forward::Forwarder;
 use serde_json::{Value, json};
 use tokio::{io::AsyncReadExt as _, sync::mpsc};
@@ -33,8 +37,9 @@ use tripod_kube_api::{
 };
 
 use super::{
-    ApiServer, Duplex, RequestContext,
-    response::{Accepts, Content, Reply},
+    ApiServer, Body, Duplex, RequestContext,
+    negotiation::Accepts,
+    response::{Content, Reply},
     target::{Query, Target},
 };
 use crate::{
@@ -88,6 +93,28 @@ fn header_list<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
         .collect()
 }
 
+fn is_upgrade_to(headers: &HeaderMap, transport: &str) -> bool {
+    header_list(headers, UPGRADE.as_str()).iter().any(|entry| entry.eq_ignore_ascii_case(transport))
+}
+
+pub(super) fn is_websocket(headers: &HeaderMap) -> bool {
+    is_upgrade_to(headers, "websocket")
+}
+
+/// Upgrades to a websocket, and sends each frame of `events` as a message.
+pub(super) fn send_events(
+    ctx: RequestContext,
+    events: Body,
+    is_binary: bool,
+) -> Result<Reply, Status> {
+    // As in Kubernetes, the subprotocol has no meaning. A browser needs one beside its token.
+    let offered = header_list(&ctx.headers, SEC_WEBSOCKET_PROTOCOL.as_str());
+    let (_, response_headers) = websocket::accept(&ctx.headers, &offered)?;
+    accept_upgrade(ctx, response_headers, true, move |io| {
+        Box::pin(websocket::relay_frames(io, events, is_binary))
+    })
+}
+
 impl Transport {
     /// Returns the requested transport and the response headers that accept it.
     fn negotiate(
@@ -95,14 +122,11 @@ impl Transport {
         websocket: &[&'static str],
         spdy: &'static str,
     ) -> Result<(Self, Headers), Status> {
-        let requested = header_list(headers, UPGRADE.as_str());
-        let is_requested =
-            |transport: &str| requested.iter().any(|entry| entry.eq_ignore_ascii_case(transport));
-        if is_requested("websocket") {
+        if is_websocket(headers) {
             let (protocol, response) = websocket::accept(headers, websocket)?;
             return Ok((Self::Websocket(protocol), response));
         }
-        if is_requested("SPDY/3.1") {
+        if is_upgrade_to(headers, "SPDY/3.1") {
             return Ok((Self::Spdy, spdy::accept(headers, &[spdy])?));
         }
         Err(Status::bad_request("Upgrade request required"))
@@ -268,8 +292,7 @@ impl ApiServer {
 
     pub(super) async fn log(&self, target: &Target, ctx: RequestContext) -> Result<Reply, Status> {
         let reply = self.open_log(target, &ctx).await?;
-        let upgrades = header_list(&ctx.headers, UPGRADE.as_str());
-        if !upgrades.iter().any(|entry| entry.eq_ignore_ascii_case("websocket")) {
+        if !is_websocket(&ctx.headers) {
             return Ok(reply);
         }
         let (protocol, response_headers) = websocket::accept(&ctx.headers, &LOG_PROTOCOLS)?;

@@ -16,6 +16,8 @@ pub(super) struct Target {
     pub(super) subresource: String,
     /// The path after a `proxy` subresource, still percent-encoded. Empty, or starts with a slash.
     pub(super) proxy_path: String,
+    /// Whether the path has the deprecated prefix `watch/`, which some clients still use.
+    is_watch_path: bool,
 }
 
 impl Target {
@@ -46,7 +48,8 @@ impl Target {
         parts: &[String],
     ) -> Result<Self, Status> {
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-        let (namespace, rest) = match parts.as_slice() {
+        let (is_watch_path, parts) = split_watch_prefix(&parts);
+        let (namespace, rest) = match parts {
             // The next segment is a namespaced resource, unless it is a subresource of the
             // Namespace.
             ["namespaces", namespace, segment, rest @ ..]
@@ -54,7 +57,7 @@ impl Target {
             {
                 (*namespace, [&[*segment], rest].concat())
             }
-            _ => ("", parts.clone()),
+            _ => ("", parts.to_vec()),
         };
         let plural = rest.first().copied().unwrap_or_default();
         let resource = catalog.find(group, version, plural).ok_or_else(Status::no_such_path)?;
@@ -63,7 +66,8 @@ impl Target {
         }
         let name = rest.get(1).copied().unwrap_or_default();
         let subresource = rest.get(2).copied().unwrap_or_default();
-        let is_known = subresource.is_empty() || resource.has_subresource(subresource);
+        let is_known =
+            subresource.is_empty() || resource.has_subresource(subresource) && !is_watch_path;
         if !is_known || resource.is_namespaced && namespace.is_empty() && !name.is_empty() {
             return Err(Status::no_such_path());
         }
@@ -74,13 +78,24 @@ impl Target {
             name,
             subresource,
             proxy_path: String::new(),
+            is_watch_path,
         })
+    }
+
+    /// Returns whether the response is relayed from a container or another server.
+    pub(super) fn is_stream(&self) -> bool {
+        ["attach", "exec", "log", "portforward", "proxy"].contains(&self.subresource.as_str())
+    }
+
+    /// Returns the verb that is authorized, logged and executed, or an empty string if there is none.
+    pub(super) fn verb(&self, method: &Method, query: &Query) -> &'static str {
+        verb(method, query, &self.name, self.is_watch_path)
     }
 
     /// Returns the authorization attributes of the request.
     pub(super) fn action<'a>(&'a self, method: &Method, query: &'a Query) -> Action<'a> {
         Action {
-            verb: verb(method, query, &self.name, &self.subresource),
+            verb: self.verb(method, query),
             group: &self.resource.group,
             resource: &self.resource.plural,
             subresource: &self.subresource,
@@ -96,12 +111,27 @@ impl Target {
     }
 }
 
+/// Returns whether the segments after the version start with `watch/`, and the other segments.
+pub(super) fn split_watch_prefix<'a, 's>(segments: &'a [&'s str]) -> (bool, &'a [&'s str]) {
+    match segments {
+        ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
+        all => (false, all),
+    }
+}
+
 /// Returns the authorization verb of a resource request.
-pub(super) fn verb(method: &Method, query: &Query, name: &str, subresource: &str) -> &'static str {
+pub(super) fn verb(
+    method: &Method,
+    query: &Query,
+    name: &str,
+    is_watch_path: bool,
+) -> &'static str {
     let has_name = !name.is_empty();
     match *method {
-        Method::GET | Method::HEAD if query.is_true("watch") && subresource.is_empty() => "watch",
+        Method::GET | Method::HEAD if is_watch_path => "watch",
+        _ if is_watch_path => "",
         Method::GET | Method::HEAD if has_name => "get",
+        Method::GET | Method::HEAD if query.is_true("watch") => "watch",
         Method::GET | Method::HEAD => "list",
         Method::POST => "create",
         Method::PUT => "update",
@@ -156,6 +186,11 @@ impl Query {
         self.0.iter().find(|(name, _)| name == key).map_or("", |(_, value)| value)
     }
 
+    /// Returns whether a parameter is given, even if it is empty.
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.all(key).next().is_some()
+    }
+
     /// Returns all values of a parameter.
     pub(super) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
@@ -191,7 +226,7 @@ mod tests {
 
     fn target(path: &str) -> Option<String> {
         let target = Target::parse(&Catalog::builtin(), path)?.ok()?;
-        let Target { resource, namespace, name, subresource, proxy_path } = target;
+        let Target { resource, namespace, name, subresource, proxy_path, .. } = target;
         Some(format!("{} {namespace} {name} {subresource}{proxy_path}", resource.plural))
     }
 
@@ -206,6 +241,7 @@ mod tests {
             ("/api/v1/namespaces/a/pods/p:80/proxy/a%20b/", "pods a p:80 proxy/a%20b/"),
             ("/api/v1/namespaces/a/pods/proxy", "pods a proxy "),
             ("/api/v1/nodes/n/proxy", "nodes  n proxy"),
+            ("/api/v1/watch/namespaces/a/pods/p", "pods a p "),
             ("/api/v1/nodes/n%2F1", "nodes  n/1 "),
         ] {
             assert_eq!(target(path).as_deref(), Some(want), "{path}");
@@ -214,6 +250,7 @@ mod tests {
             "/api/v1",
             "/api/v1/",
             "/api/v1/pods/p",
+            "/api/v1/watch/namespaces/a/pods/p/exec",
             "/api/v1/nodes/%zz",
             "/api/v1/nodes/%ff",
             "/api/v1/namespaces/a/nodes",

@@ -21,10 +21,14 @@ use tripod_storage::Revision;
 use super::{
     ApiServer, RequestContext,
     custom::convert_changes,
+    filters::contain_stream,
+    list_options::{ListOptions, Version, WatchOptions},
+    negotiation::{Accepts, Format, Style},
     network_view,
     read::Filter,
-    response::{Content, Format, Reply, build_table, partial_metadata, row},
-    target::{Query, Target},
+    response::{Content, Reply},
+    streams,
+    target::Target,
 };
 use crate::{
     cache::{Change, TooOld, Watch},
@@ -46,8 +50,7 @@ const PROTOBUF_STREAM: &str = "application/vnd.kubernetes.protobuf;stream=watch"
 /// Encodes watch events in the negotiated format.
 struct EventEncoder {
     resource: Resource,
-    format: Format,
-    with_object: bool,
+    accepts: Accepts,
     env: Arc<dyn Environment>,
     /// Only the first table includes column definitions.
     columns_sent: bool,
@@ -71,6 +74,8 @@ struct WatchStream {
     /// Time of the next bookmark, and the bookmark interval.
     bookmarks: Option<(Instant, Duration)>,
     deadline: Instant,
+    /// The size from which a chunk takes no further event. A websocket message has only one.
+    chunk_bytes: usize,
     is_done: bool,
 }
 
@@ -78,41 +83,34 @@ impl ApiServer {
     pub(super) async fn watch(
         &self,
         target: &Target,
-        ctx: &RequestContext,
+        ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        let query = &ctx.query;
-        let filter = Filter::from_request(target, query)?;
-        let format = network_view::negotiate(target, ctx);
-        if format == Format::Unsupported {
+        let (filter, options) =
+            (Filter::from_request(target, &ctx.query)?, WatchOptions::parse(&ctx.query)?);
+        let mut accepts = ctx.accepts;
+        accepts.format = network_view::negotiate(target, &ctx);
+        if accepts.style == Style::Yaml {
             return Err(Status::not_acceptable());
         }
-        let is_protobuf = format == Format::Protobuf;
+        let (is_protobuf, is_websocket) =
+            (accepts.format == Format::Protobuf, streams::is_websocket(&ctx.headers));
+        if is_protobuf {
+            accepts.format = Format::Full;
+        }
         let encoder = EventEncoder {
             resource: target.resource.clone(),
-            format: if is_protobuf { Format::Full } else { format },
-            with_object: query.get("includeObject") == "Object",
+            accepts,
             env: Arc::clone(&self.registry.env),
             columns_sent: false,
         };
-        let timeout =
-            query.number("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok());
-        let timeout =
-            timeout.filter(|seconds| *seconds > 0).map_or(TIMEOUT_DEFAULT, Duration::from_secs);
-        let send_initial_events = query.is_true("sendInitialEvents");
-        let start_revision = query.number("resourceVersion")?.unwrap_or(0);
-        let mut initial_objects = Vec::new();
-        let after = if start_revision == 0 || send_initial_events {
-            let list = Query::parse(if query.get("resourceVersion") == "0" {
-                "resourceVersion=0"
-            } else {
-                ""
-            });
-            let collection = Target { name: String::new(), ..target.clone() };
-            let page = self.read_page(&collection, &list, &filter).await?;
-            initial_objects = page.objects;
-            page.revision
-        } else {
-            start_revision
+        let (after, initial_objects) = match options.version {
+            version if options.sends_state => {
+                let list = ListOptions { version, ..ListOptions::default() };
+                let page = self.read_page(target, &list, &filter).await?;
+                (page.revision, page.objects)
+            }
+            Version::NotOlderThan(revision) => (revision, Vec::new()),
+            _ => (self.read_revision().await?, Vec::new()),
         };
         let scope = filter.scope(&target.resource);
         let watch = self.registry.cache.watch_scope(&target.resource, scope, after);
@@ -132,21 +130,28 @@ impl ApiServer {
                 .into_iter()
                 .filter(|object| Arc::strong_count(object) == 1)
                 .collect(),
-            initial_bookmark: send_initial_events.then_some(after),
-            bookmarks: query
-                .is_true("allowWatchBookmarks")
+            initial_bookmark: (options.sends_state && options.has_bookmarks).then_some(after),
+            bookmarks: options
+                .has_bookmarks
                 .then_some((now + BOOKMARK_INTERVAL, BOOKMARK_INTERVAL)),
-            deadline: now + timeout.min(TIMEOUT_MAX),
+            deadline: now + options.timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX),
+            chunk_bytes: if is_websocket { 1 } else { CHUNK_BYTES },
             is_done: false,
         };
         let chunks = stream::unfold(watch_stream, move |mut watch_stream| async move {
             let mut chunk = watch_stream.next().await?;
             if is_protobuf {
                 chunk = to_protobuf(&chunk)?;
+                // A message needs no length prefix.
+                chunk.drain(..if is_websocket { size_of::<u32>() } else { 0 });
             }
             Some((Ok(Frame::data(Bytes::from(chunk))), watch_stream))
         });
         let body = StreamBody::new(chunks).boxed_unsync();
+        if is_websocket {
+            let events = contain_stream(body, ctx.flow.clone(), true, None);
+            return streams::send_events(ctx, events, is_protobuf);
+        }
         let content_type = if is_protobuf { PROTOBUF_STREAM } else { "application/json" };
         Ok(Reply::new(Content::Stream { content_type, body }))
     }
@@ -225,7 +230,7 @@ impl WatchStream {
                 return chunk;
             };
             self.encoder.event("ADDED", &object, object.revision, &mut chunk);
-            if chunk.len() >= CHUNK_BYTES {
+            if chunk.len() >= self.chunk_bytes {
                 return chunk;
             }
         }
@@ -233,7 +238,7 @@ impl WatchStream {
         if let Some(revision) = self.initial_bookmark.take() {
             self.encoder.bookmark(revision, true, &mut chunk);
         }
-        while chunk.len() < CHUNK_BYTES
+        while chunk.len() < self.chunk_bytes
             && let Some(change) = self.pending.pop_front()
         {
             let matching = |object: &Option<Arc<Object>>| {
@@ -288,7 +293,7 @@ fn json_line(event: &Value) -> Vec<u8> {
 
 impl EventEncoder {
     fn event(&mut self, event_type: &str, object: &Object, revision: Revision, out: &mut Vec<u8>) {
-        if self.format == Format::Full && !convert::needs_conversion(&self.resource) {
+        if self.accepts.format == Format::Full && !convert::needs_conversion(&self.resource) {
             out.extend_from_slice(format!("{{\"type\":\"{event_type}\",\"object\":").as_bytes());
             object.write_json(revision, out);
             out.extend_from_slice(b"}\n");
@@ -296,16 +301,19 @@ impl EventEncoder {
         }
         let mut value = convert::from_storage(&self.resource, object.value());
         value["metadata"]["resourceVersion"] = revision.to_string().into();
-        let rendered = if self.format == Format::Full {
-            value
-        } else if self.format == Format::Metadata {
-            partial_metadata(&value)
-        } else if self.format == Format::NetworkView {
-            network_view::render(&value)
-        } else {
-            let columns = self.columns();
-            let rows = vec![row(&self.resource, &value, self.env.now(), self.with_object)];
-            build_table(json!({ "resourceVersion": revision.to_string() }), columns, rows)
+        let rendered = match self.accepts.format {
+            Format::Metadata => self.accepts.partial_metadata(&value),
+            Format::NetworkView => network_view::render(&value),
+            Format::Table => {
+                let columns = self.columns();
+                let rows = vec![self.accepts.row(&self.resource, &value, self.env.now())];
+                self.accepts.table(
+                    json!({ "resourceVersion": revision.to_string() }),
+                    columns,
+                    rows,
+                )
+            }
+            _ => value,
         };
         out.extend(json_line(&json!({ "type": event_type, "object": rendered })));
     }
@@ -324,14 +332,14 @@ impl EventEncoder {
         if ends_initial_events {
             metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
         }
-        let object = match self.format {
+        let object = match self.accepts.format {
             Format::Table => {
                 let columns = self.columns();
                 let embedded = json!({ "kind": self.resource.kind, "apiVersion": self.resource.api_version(), "metadata": metadata });
                 let row = json!({ "cells": [], "object": embedded });
-                build_table(metadata, columns, vec![row])
+                self.accepts.table(metadata, columns, vec![row])
             }
-            Format::Metadata => partial_metadata(&json!({ "metadata": metadata })),
+            Format::Metadata => self.accepts.partial_metadata(&json!({ "metadata": metadata })),
             _ => {
                 json!({ "kind": self.resource.kind, "apiVersion": self.resource.api_version(), "metadata": metadata })
             }
@@ -351,8 +359,7 @@ mod tests {
     async fn idle_watch_receives_bookmarks() {
         let encoder = EventEncoder {
             resource: pods().clone(),
-            format: Format::Full,
-            with_object: false,
+            accepts: Accepts::default(),
             env: Arc::new(FakeEnvironment::default()),
             columns_sent: false,
         };
@@ -370,6 +377,7 @@ mod tests {
             initial_bookmark: None,
             bookmarks: Some((now + interval, interval)),
             deadline: now + Duration::from_secs(600),
+            chunk_bytes: CHUNK_BYTES,
             is_done: false,
         };
         for number in 1..=2 {

@@ -14,6 +14,7 @@ use tripod_kube_api::{
 use super::{
     ApiServer, RequestContext,
     body::{check_kind, check_name_and_namespace, parse},
+    list_options::ListOptions,
     read::Filter,
     response::Reply,
     target::Target,
@@ -246,7 +247,7 @@ impl ApiServer {
         mut ctx: RequestContext,
     ) -> Result<Reply, Status> {
         let filter = Filter::from_request(target, &ctx.query)?;
-        let page = self.read_page(target, &ctx.query, &filter).await?;
+        let page = self.read_page(target, &ListOptions::parse(&ctx.query)?, &filter).await?;
         let (options, _, dry_run) = parse_delete_options(&mut ctx).await?;
         let (mut deleted, mut deleted_bytes, mut omitted) = (Vec::new(), 0, 0);
         for stored in &page.objects {

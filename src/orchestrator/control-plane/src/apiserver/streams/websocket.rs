@@ -28,10 +28,10 @@ use crate::apiserver::{Body, Duplex};
 
 /// Returns the first `supported` subprotocol that the client offers, and the handshake response
 /// headers. If the client offers none, the original unnamed protocol is used.
-pub(super) fn accept(
+pub(super) fn accept<'a>(
     headers: &HeaderMap,
-    supported: &[&'static str],
-) -> Result<(&'static str, Headers), Status> {
+    supported: &[&'a str],
+) -> Result<(&'a str, Headers), Status> {
     let key = headers
         .get(SEC_WEBSOCKET_KEY)
         .ok_or_else(|| Status::bad_request("missing Sec-WebSocket-Key header"))?;
@@ -53,7 +53,7 @@ pub(super) fn accept(
             ))
         })?;
     response.push(("sec-websocket-protocol", (*chosen).to_owned()));
-    Ok((chosen, response))
+    Ok((*chosen, response))
 }
 
 /// Decodes a part of a message whose first byte is `prefix`. The opcode is not used, since some
@@ -73,7 +73,7 @@ fn decode(prefix: u8, mut content: Bytes, is_base64: bool) -> Option<Chunk> {
 fn encode(channel: u8, content: &[u8], is_base64: bool) -> Message {
     if is_base64 {
         let prefix = char::from(b'0'.saturating_add(channel));
-        return Message::Text(format!("{prefix}{}", STANDARD.encode(content)));
+        return Message::Text(format!("{prefix}{}", STANDARD.encode(content)).into());
     }
     let mut bytes = BytesMut::with_capacity(content.len() + 1);
     bytes.put_u8(channel);
@@ -130,12 +130,19 @@ async fn copy_payload(mut reader: Reader, mut writer: impl AsyncWrite + Unpin) -
 /// Sends a response body as messages without channel IDs, until it ends or the client disconnects.
 pub(super) async fn relay_body(io: Box<dyn Duplex>, protocol: &'static str, body: Body) {
     let encode = |bytes: Bytes| match protocol.starts_with("base64") {
-        true => Message::Text(STANDARD.encode(bytes)),
+        true => Message::Text(STANDARD.encode(bytes).into()),
         false => Message::Binary(bytes),
     };
     let chunks = body.into_data_stream().scan((), |(), chunk| ready(chunk.ok()));
     // As in Kubernetes, an empty first message signals that the stream is ready.
     let messages = stream::iter([Bytes::new()]).chain(chunks).map(encode);
+    connection::serve(io, messages, |reader| copy_payload(reader, tokio::io::sink())).await;
+}
+
+/// Sends each frame of a body as a message, until it ends or the client disconnects.
+pub(super) async fn relay_frames(io: Box<dyn Duplex>, body: Body, is_binary: bool) {
+    let frames = body.into_data_stream().scan((), |(), frame| ready(frame.ok()));
+    let messages = frames.map(if is_binary { Message::Binary } else { Message::Text });
     connection::serve(io, messages, |reader| copy_payload(reader, tokio::io::sink())).await;
 }
 
@@ -205,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn encodes_and_decodes_channel_prefix() {
         assert_eq!(encode(1, b"hello", false), Message::Binary("\x01hello".into()));
-        assert_eq!(encode(1, b"hello", true), Message::Text("1aGVsbG8=".to_owned()));
+        assert_eq!(encode(1, b"hello", true), Message::Text("1aGVsbG8=".into()));
         let texts = |texts: &[&[u8]]| texts.iter().flat_map(|text| frame(0x81, text)).collect();
         let chunks = received("", texts(&[b"", b"\xff", b"\0ls", b"\xff\0"])).await;
         assert_eq!(chunks, [(0, Some("ls".into())), (0, None)]);

@@ -6,7 +6,7 @@
 
 use std::{io, pin::pin, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures::{Stream, StreamExt as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, ReadHalf, WriteHalf},
@@ -36,7 +36,8 @@ const PONG: u8 = 10;
 /// A message for the client.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    Text(String),
+    /// UTF-8.
+    Text(Bytes),
     Binary(Bytes),
 }
 
@@ -126,15 +127,15 @@ impl Reader {
     }
 }
 
-fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
+/// The payload is not copied, so that it counts against its flow until it has been sent.
+fn frame(opcode: u8, payload: Bytes) -> impl Buf {
     let mut frame = vec![FIN | opcode];
     match (u8::try_from(payload.len()), u16::try_from(payload.len())) {
         (Ok(length @ ..=SHORT_BYTES_MAX), _) => frame.push(length),
         (_, Ok(length)) => frame.extend([126].into_iter().chain(length.to_be_bytes())),
         _ => frame.extend([127].into_iter().chain((payload.len() as u64).to_be_bytes())),
     }
-    frame.extend(payload);
-    frame
+    Buf::chain(Bytes::from(frame), payload)
 }
 
 /// Sends messages, pongs and keepalives, then a close frame once `messages` or the reader has ended.
@@ -145,22 +146,22 @@ async fn write(
 ) -> io::Result<()> {
     let mut messages = pin!(messages);
     loop {
-        let frame = tokio::select! {
+        let mut frame = tokio::select! {
             pinged = ping.changed() => match pinged {
-                Ok(()) => frame(PONG, &ping.borrow_and_update()),
+                Ok(()) => frame(PONG, ping.borrow_and_update().clone().into()),
                 Err(_) => break,
             },
             message = messages.next() => match message {
-                Some(Message::Text(text)) => frame(TEXT, text.as_bytes()),
-                Some(Message::Binary(bytes)) => frame(BINARY, &bytes),
+                Some(Message::Text(text)) => frame(TEXT, text),
+                Some(Message::Binary(bytes)) => frame(BINARY, bytes),
                 None => break,
             },
-            () = sleep(KEEPALIVE_INTERVAL) => frame(PONG, &[]),
+            () = sleep(KEEPALIVE_INTERVAL) => frame(PONG, Bytes::new()),
         };
-        io.write_all(&frame).await?;
+        io.write_all_buf(&mut frame).await?;
         io.flush().await?;
     }
-    io.write_all(&frame(CLOSE, &NORMAL_CLOSURE.to_be_bytes())).await?;
+    io.write_all_buf(&mut frame(CLOSE, NORMAL_CLOSURE.to_be_bytes().to_vec().into())).await?;
     io.flush().await
 }
 
