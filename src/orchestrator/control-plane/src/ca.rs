@@ -5,7 +5,10 @@ pub mod rotation;
 
 use std::{net::IpAddr, sync::Arc};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -85,6 +88,25 @@ fn to_error(error: impl std::fmt::Display) -> Error {
 /// Generates a P-256 key. ES256 tokens need this curve, and rcgen's default varies by version.
 fn generate_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(to_error)
+}
+
+/// Encodes a P-256 key as an `EC PRIVATE KEY` (RFC 5915). Java's fabric8 client takes every key in
+/// PKCS #8 form for an RSA key.
+fn sec1_pem(key: &KeyPair) -> Result<String, Error> {
+    const VERSION_AND_SCALAR: &[u8] = &[0x02, 0x01, 0x01, 0x04, 0x20];
+    const CURVE: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
+    // PKCS #8 ends with the same fields, but names the curve elsewhere.
+    let pkcs8 = key.serialize_der();
+    let start = pkcs8.windows(VERSION_AND_SCALAR.len()).position(|it| it == VERSION_AND_SCALAR);
+    let parts = start.and_then(|at| pkcs8[at..].split_at_checked(VERSION_AND_SCALAR.len() + 32));
+    let (private, public) = parts.ok_or_else(|| to_error("the key is not a P-256 key"))?;
+    let length = u8::try_from(private.len() + CURVE.len() + public.len()).map_err(to_error)?;
+    let text = STANDARD.encode([&[0x30, length], private, CURVE, public].concat());
+    let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
+    Ok(format!(
+        "-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n",
+        lines.join("\n")
+    ))
 }
 
 /// A PEM-encoded certificate and private key.
@@ -180,7 +202,7 @@ impl ClusterCa {
         let lifetime_s = self.lifetime_s.unwrap_or(YEAR_S);
         (params.not_before, params.not_after) = validity_period(now, lifetime_s)?;
         let certificate = params.signed_by(&key, &self.issuer(from)?).map_err(to_error)?;
-        Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(CertAndKey { certificate: certificate.pem(), key: sec1_pem(&key)? })
     }
 
     /// Signs a client CSR under the policy of `signer`. The certificate is valid for `ttl_s`
