@@ -24,6 +24,7 @@ pub mod discovery;
 pub mod duration;
 mod log;
 pub(crate) mod member_id;
+mod oidc;
 mod orchestrator;
 mod pool_range;
 mod tls;
@@ -44,6 +45,7 @@ pub use cluster::{ClusterError, InitialCluster};
 pub use compaction::{AutoCompaction, CompactionMode};
 use duration::serde_go as go_duration;
 pub use log::{LogFormat, LogLevel, LogOutput, LogOutputs};
+pub use oidc::Oidc;
 pub use orchestrator::Orchestrator;
 pub use pool_range::PoolRange;
 use serde::{Deserialize, Serialize};
@@ -193,6 +195,8 @@ pub struct Config {
     pub when_site_lost: WhenSiteLost,
     /// Settings of the Kubernetes API and control plane.
     pub orchestrator: Orchestrator,
+    /// The provider with which people sign in to the Kubernetes API.
+    pub oidc: Oidc,
 
     // ---- clustering
     /// Peer URLs advertised to other members.
@@ -369,6 +373,7 @@ impl Default for Config {
             default_durability: Durability::Quorum,
             when_site_lost: WhenSiteLost::Fail,
             orchestrator: Orchestrator::default(),
+            oidc: Oidc::default(),
             initial_advertise_peer_urls: url(DEFAULT_PEER_URL),
             advertise_client_urls: url(DEFAULT_CLIENT_URL),
             initial_cluster: InitialCluster::default(),

@@ -13,6 +13,8 @@ use crate::net::transport::service::CallContext;
 const TEXT_BYTES_MAX: usize = 1024;
 /// Maximum number of groups of a user.
 const GROUPS_MAX: usize = 32;
+/// Maximum number of values in the `extra` of a user.
+const EXTRA_VALUES_MAX: usize = 8;
 /// Marks a shortened field, as in kube-apiserver.
 const TRUNCATED: &str = "...TRUNCATED";
 
@@ -71,6 +73,9 @@ pub struct User {
     /// The groups, or the organizations of a certificate.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "bounded_list")]
     pub groups: Vec<String>,
+    /// Further facts about the credential, such as the ID of a token.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", serialize_with = "bounded_extra")]
+    pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl User {
@@ -81,7 +86,7 @@ impl User {
             return Self { username: "system:anonymous".to_owned(), ..Self::default() };
         };
         let username = subject.common_name.clone().unwrap_or_default();
-        Self { username, uid: String::new(), groups: subject.organizations.clone() }
+        Self { username, groups: subject.organizations.clone(), ..Self::default() }
     }
 }
 
@@ -202,6 +207,19 @@ fn bounded_list<S: Serializer>(list: &[String], serializer: S) -> Result<S::Ok, 
     serializer.collect_seq(list.iter().take(GROUPS_MAX).map(|text| truncate(text)).chain(marker))
 }
 
+fn bounded_extra<S: Serializer>(
+    extra: &BTreeMap<String, Vec<String>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let mut kept = BTreeMap::<_, Vec<_>>::new();
+    let pairs = extra.iter().flat_map(|(key, values)| values.iter().map(move |it| (key, it)));
+    for (count, (key, value)) in pairs.take(EXTRA_VALUES_MAX + 1).enumerate() {
+        let value = if count < EXTRA_VALUES_MAX { truncate(value) } else { TRUNCATED.into() };
+        kept.entry(truncate(key)).or_default().push(value);
+    }
+    kept.serialize(serializer)
+}
+
 fn bounded_values<S: Serializer>(
     map: &BTreeMap<&'static str, String>,
     serializer: S,
@@ -222,8 +240,9 @@ mod tests {
     fn fields_that_clients_choose_are_bounded_and_stay_on_one_line() {
         let long = "\n€".repeat(100_000);
         let mut event = Event::new("get".to_owned(), long.clone(), None);
-        event.user =
-            User { username: long.clone(), uid: String::new(), groups: vec!["g".to_owned(); 9999] };
+        let many = vec!["g".to_owned(); 9999];
+        let extra = [("k".to_owned(), many.clone())].into();
+        event.user = User { username: long.clone(), uid: String::new(), groups: many, extra };
         event.object_ref = Some(ObjectRef::in_store("users", long.clone()));
         event.annotations.insert("tripod.io/detail", long);
         let line = event.to_line(Stage::ResponseComplete, 200, Timestamp::UNIX_EPOCH);

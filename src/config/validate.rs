@@ -162,6 +162,7 @@ impl Config {
             return Err(ConfigError::CenterMembers { name: self.name.clone() });
         }
         self.orchestrator.validate().map_err(ConfigError::Orchestrator)?;
+        self.oidc.validate(&self.orchestrator).map_err(ConfigError::Orchestrator)?;
         self.backup.validate().map_err(ConfigError::Backup)?;
         urls(self)?;
         self.validate_timing()?;

@@ -110,6 +110,7 @@ fn parse(text: &str, dir: &Path) -> Result<Config, String> {
         &mut config.backup.s3_credentials_file,
         &mut config.backup.s3_ca_file,
         &mut config.orchestrator.encryption_key_file,
+        &mut config.oidc.ca_file,
     ];
     paths.into_iter().for_each(resolve);
     Ok(config)

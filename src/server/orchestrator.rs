@@ -32,7 +32,7 @@ use tripod_control_plane::{
     objects::load_balancer::{Mode, Pool},
     registry::Registry,
     runtime::controller::ControllerFactory,
-    settings::{Environment, Settings},
+    settings::{Environment, OidcSettings, Settings},
 };
 
 use super::{StartError, thread_local_client};
@@ -40,14 +40,17 @@ use crate::{
     audit::AuditLog,
     centers::lost,
     client::{Client, overview::Workload},
-    config::{Config, Orchestrator},
+    config::{Config, Oidc, Orchestrator},
     etcd::gateway::reject_cross_origin,
     net::{
         frontend::{
             BoundFrontend, Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls,
             Protocols, connections_max_of_two,
         },
-        tls::Acceptor,
+        tls::{
+            Acceptor,
+            in_memory::{self, Roots},
+        },
         transport::{
             h2::StreamBudget,
             limits::Limits,
@@ -167,7 +170,9 @@ pub(super) async fn start(
         StoreClient::new(&client, quota_bytes),
         Arc::new(SystemNetwork::new(config, address.port())),
     );
-    let (settings, environment) = (settings(&config.orchestrator)?, Arc::new(SystemEnvironment));
+    let settings =
+        Settings { oidc: oidc_settings(&config.oidc)?, ..settings(&config.orchestrator)? };
+    let environment = Arc::new(SystemEnvironment);
     let control_plane = ControlPlane::new(settings, Arc::new(store), network.clone(), environment);
     let control_plane = control_plane.await.map_err(failed)?;
 
@@ -255,6 +260,30 @@ fn settings(config: &Orchestrator) -> Result<Settings, StartError> {
         is_demo: config.is_demo,
         ..Settings::default()
     })
+}
+
+fn oidc_settings(config: &Oidc) -> Result<Option<OidcSettings>, StartError> {
+    if config.issuer_url.is_empty() {
+        return Ok(None);
+    }
+    let mut ca_pem = Vec::new();
+    if !config.ca_file.as_os_str().is_empty() {
+        let action = format!("read --oidc-ca-file {}", config.ca_file.display());
+        ca_pem = std::fs::read(&config.ca_file).map_err(|error| start_error(&action, error))?;
+        in_memory::connector(Roots::Pem(&ca_pem), None).map_err(|it| start_error(&action, it))?;
+    }
+    let claims = config.required_claims.iter().filter_map(|claim| claim.split_once('='));
+    Ok(Some(OidcSettings {
+        issuer_url: config.issuer_url.clone(),
+        client_id: config.client_id.clone(),
+        ca_pem,
+        username_claim: config.username_claim.clone(),
+        username_prefix: config.username_prefix.clone(),
+        groups_claim: config.groups_claim.clone(),
+        groups_prefix: config.groups_prefix.clone(),
+        required_claims: claims.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        signing_algorithms: config.signing_algs.clone(),
+    }))
 }
 
 /// Groups the configured ranges by center, in the order of each center's first range.

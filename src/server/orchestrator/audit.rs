@@ -45,7 +45,12 @@ impl AuditedRequest {
 impl Drop for AuditedRequest {
     fn drop(&mut self) {
         let AuditAttributes { user, impersonated_user, target, is_allowed } = self.context.take();
-        let convert = |apiserver::User { name, groups, uid }| User { username: name, uid, groups };
+        let convert = |apiserver::User { name, groups, uid, extra }| User {
+            username: name,
+            uid,
+            groups,
+            extra,
+        };
         let event = &mut self.record.event;
         event.user = user.map(convert).unwrap_or_default();
         event.impersonated_user = impersonated_user.map(convert);

@@ -23,6 +23,7 @@ const SECTIONS: &[&str] = &[
     "backup",
     "audit-log",
     "orchestrator",
+    "oidc",
 ];
 
 /// Reads the file at `path`.

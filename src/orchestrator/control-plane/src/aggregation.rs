@@ -32,6 +32,7 @@ use crate::{
 pub(crate) const USER_HEADER: &str = "X-Remote-User";
 pub(crate) const UID_HEADER: &str = "X-Remote-Uid";
 pub(crate) const GROUP_HEADER: &str = "X-Remote-Group";
+pub(crate) const EXTRA_HEADER_PREFIX: &str = "X-Remote-Extra-";
 /// Timeout of a discovery request to an aggregated server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes while all servers are available.
@@ -153,7 +154,7 @@ async fn publish_authentication(registry: &Registry) -> Result<(), Status> {
         "requestheader-username-headers": list(USER_HEADER),
         "requestheader-uid-headers": list(UID_HEADER),
         "requestheader-group-headers": list(GROUP_HEADER),
-        "requestheader-extra-headers-prefix": list("X-Remote-Extra-"),
+        "requestheader-extra-headers-prefix": list(EXTRA_HEADER_PREFIX),
     });
     let name = AUTHENTICATION_CONFIG_MAP;
     let Some(existing) = registry.cache.object(config_maps(), NAMESPACE, name) else {

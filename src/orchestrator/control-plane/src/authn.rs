@@ -1,19 +1,30 @@
-//! Authentication by client certificate or bearer token.
+//! Authentication by client certificate or bearer token: that of a service account, a
+//! [bootstrap token](bootstrap), or an [ID token](oidc).
 
-use std::sync::Arc;
+mod bootstrap;
+pub(crate) mod oidc;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use hyper::{HeaderMap, header::AUTHORIZATION};
+use std::{collections::BTreeMap, sync::Arc};
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use hyper::{
+    HeaderMap,
+    header::{AUTHORIZATION, HeaderValue, SEC_WEBSOCKET_PROTOCOL},
+};
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tripod_kube_api::{kinds::find_by_kind, meta::text, status::Status, time};
 
+use self::oidc::Oidc;
 use crate::{
     ca::{BoundObject, Claims, ISSUER, TokenKey},
     cache::WatchCache,
     object::Object,
-    resources::service_accounts,
+    resources::{nodes, service_accounts},
     settings::Environment,
 };
 
@@ -35,12 +46,18 @@ pub struct User {
     pub groups: Vec<String>,
     /// The UID, for service accounts.
     pub uid: String,
+    /// Further facts about the credential, such as the pod that a token is bound to.
+    pub extra: BTreeMap<String, Vec<String>>,
 }
 
 /// The group of node agents.
 pub(crate) const NODES_GROUP: &str = "system:nodes";
 const AUTHENTICATED: &str = "system:authenticated";
 const ANONYMOUS: &str = "system:anonymous";
+/// Prefix of the keys that Kubernetes defines for [`User::extra`].
+const EXTRA_PREFIX: &str = "authentication.kubernetes.io/";
+/// Prefix of the websocket subprotocol in which a browser sends its token, as it cannot set headers.
+const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// How long a token outlives the `deletionTimestamp` of its account or bound object, in seconds.
 const DELETION_LEEWAY_S: i64 = 60;
 /// Annotation of a token Secret whose token a rotation has replaced. See [`replacement_digest`].
@@ -59,6 +76,43 @@ fn holds_token(secret: &Value, token: &str) -> bool {
     held == token.as_bytes() || *replaced == replacement_digest(token, &held)
 }
 
+/// Returns the [`User::extra`] that identifies a JWT by its `jti`, if it has one.
+fn credential_id(jti: &str) -> BTreeMap<String, Vec<String>> {
+    let entry = || (format!("{EXTRA_PREFIX}credential-id"), vec![format!("JTI={jti}")]);
+    (!jti.is_empty()).then(entry).into_iter().collect()
+}
+
+/// Removes the bearer token from a request, so that it reaches no other server, and returns it.
+fn take_token(headers: &mut HeaderMap) -> Result<Option<String>, Status> {
+    let header = headers.remove(AUTHORIZATION);
+    let header = header.as_ref().and_then(|value| value.to_str().ok()?.trim().split_once(' '));
+    let bearer = header.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    let (mut tokens, mut others) = (Vec::new(), Vec::new());
+    for value in headers.get_all(SEC_WEBSOCKET_PROTOCOL) {
+        for protocol in value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+            match protocol.strip_prefix(TOKEN_PROTOCOL.as_bytes()) {
+                Some(encoded) => tokens.push(URL_SAFE_NO_PAD.decode(encoded)),
+                None => others.push(protocol),
+            }
+        }
+    }
+    let others = others.join(&b", "[..]);
+    if !tokens.is_empty() {
+        headers.remove(SEC_WEBSOCKET_PROTOCOL);
+        let kept = HeaderValue::from_bytes(&others).ok().filter(|it| !it.is_empty());
+        headers.extend(kept.map(|value| (SEC_WEBSOCKET_PROTOCOL, value)));
+    }
+    match (bearer, &tokens[..]) {
+        (Some((_, token)), _) => Ok(Some(token.trim().to_owned())),
+        (None, []) => Ok(None),
+        // The handshake needs another subprotocol to accept.
+        (None, [Ok(token)]) if !others.is_empty() => {
+            Ok(Some(String::from_utf8_lossy(token).into()))
+        }
+        _ => Err(Status::unauthorized()),
+    }
+}
+
 impl User {
     /// Returns whether the user is a member of `group`.
     #[must_use]
@@ -70,8 +124,20 @@ impl User {
         Self {
             name: ANONYMOUS.to_owned(),
             groups: vec!["system:unauthenticated".to_owned()],
-            uid: String::new(),
+            ..Self::default()
         }
+    }
+
+    /// Returns the user's `UserInfo`.
+    pub(crate) fn info(&self) -> Value {
+        let mut info = json!({ "username": self.name, "groups": self.groups });
+        if !self.uid.is_empty() {
+            info["uid"] = self.uid.as_str().into();
+        }
+        if !self.extra.is_empty() {
+            info["extra"] = json!(self.extra);
+        }
+        info
     }
 
     /// Creates a user and adds the groups implied by its name.
@@ -91,7 +157,7 @@ impl User {
         if !groups.iter().any(|group| group == AUTHENTICATED) {
             groups.push(AUTHENTICATED.to_owned());
         }
-        Self { name, groups, uid }
+        Self { name, groups, uid, extra: BTreeMap::new() }
     }
 }
 
@@ -101,13 +167,15 @@ pub(crate) struct Authenticator {
     key: RwLock<TokenKey>,
     env: Arc<dyn Environment>,
     cache: Arc<WatchCache>,
+    /// The provider with which people sign in, if any.
+    pub(crate) oidc: Option<Oidc>,
 }
 
 impl Authenticator {
     /// Creates an authenticator. `cache` is used to look up the objects that tokens refer to.
     #[must_use]
     pub(crate) fn new(key: TokenKey, env: Arc<dyn Environment>, cache: Arc<WatchCache>) -> Self {
-        Self { key: key.into(), env, cache }
+        Self { key: key.into(), env, cache, oidc: None }
     }
 
     /// Replaces the keys that sign and verify tokens.
@@ -115,45 +183,64 @@ impl Authenticator {
         *self.key.write() = key;
     }
 
-    /// Returns the user of a request. As in Kubernetes, a certificate takes precedence over a
-    /// token.
+    /// Returns the user of a request, and removes its token from `headers`. As in Kubernetes, a
+    /// certificate takes precedence over a token.
     ///
     /// # Errors
     /// Returns `Unauthorized` if the token is invalid or expired.
-    pub(crate) fn authenticate(
+    pub(crate) async fn authenticate(
         &self,
-        headers: &HeaderMap,
+        headers: &mut HeaderMap,
         certificate: Option<&Certificate>,
     ) -> Result<User, Status> {
+        let token = take_token(headers);
         if let Some(certificate) = certificate.filter(|certificate| !certificate.name.is_empty()) {
             let mut groups = certificate.groups.clone();
             groups.push(AUTHENTICATED.to_owned());
-            return Ok(User { name: certificate.name.clone(), groups, uid: String::new() });
+            return Ok(User { name: certificate.name.clone(), groups, ..User::default() });
         }
-        let header = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        match header.and_then(|value| value.strip_prefix("Bearer ")) {
-            Some(token) => {
-                let user = self.authenticate_token(token.trim(), &[]).map(|(user, _)| user);
-                user.ok_or_else(Status::unauthorized)
-            }
-            None => Ok(User::anonymous()),
-        }
+        let Some(token) = token? else { return Ok(User::anonymous()) };
+        let user = self.authenticate_token(&token, &[]).await;
+        user.map(|(user, _)| user).ok_or_else(Status::unauthorized)
     }
 
     /// Returns the token's user and the matching `audiences`, which default to the API server.
-    /// Returns `None` if the token is invalid or its service account or bound object was deleted.
-    #[must_use]
-    pub(crate) fn authenticate_token(
+    /// Returns `None` if the token is invalid.
+    pub(crate) async fn authenticate_token(
         &self,
         token: &str,
         audiences: &[&str],
     ) -> Option<(User, Vec<String>)> {
+        if let Some(found) = self.service_account(token, audiences) {
+            return Some(found);
+        }
+        // The other tokens are meant for the API server alone.
+        if !audiences.is_empty() && !audiences.contains(&ISSUER) {
+            return None;
+        }
+        let user = match bootstrap::authenticate(&self.cache, token, self.env.now()) {
+            Some(user) => user,
+            None => Box::pin(self.oidc.as_ref()?.authenticate(token, &*self.env)).await?,
+        };
+        Some((user, vec![ISSUER.to_owned()]))
+    }
+
+    /// Authenticates a service account token, unless its account or bound object was deleted.
+    fn service_account(&self, token: &str, audiences: &[&str]) -> Option<(User, Vec<String>)> {
         let claims = self.key.read().verify(token, self.env.now())?;
         let requested = if audiences.is_empty() { &[ISSUER][..] } else { audiences };
         let mut matched = claims.audiences.clone();
         matched.retain(|audience| requested.contains(&audience.as_str()));
         if matched.is_empty() {
             return None;
+        }
+        let mut extra = credential_id(&claims.id);
+        for object in claims.bound.iter().chain(&claims.node).filter(|it| it.kind != "Secret") {
+            let kind = object.kind.to_lowercase();
+            let fields = [("name", &object.name), ("uid", &object.uid)].into_iter();
+            extra.extend(fields.filter(|(_, value)| !value.is_empty()).map(|(field, value)| {
+                (format!("{EXTRA_PREFIX}{kind}-{field}"), vec![value.clone()])
+            }));
         }
         let Claims { namespace, account, uid, bound, .. } = claims;
         let account_object = self.cache.object(service_accounts(), &namespace, &account);
@@ -173,7 +260,7 @@ impl Authenticator {
             }
         }
         let name = format!("system:serviceaccount:{namespace}:{account}");
-        Some((User::new(name, Vec::new(), uid), matched))
+        Some((User { extra, ..User::new(name, Vec::new(), uid) }, matched))
     }
 
     /// Returns whether an object should be gone by now. A finalizer must not keep tokens valid.
@@ -189,16 +276,19 @@ impl Authenticator {
         self.key.read().key_set()
     }
 
-    /// Issues a service account token. Returns it with its expiration time.
+    /// Issues a service account token. Returns it with its expiration time. `node` is that of a
+    /// bound pod, or empty.
     pub(crate) fn issue(
         &self,
         account: &Value,
         bound: &Value,
+        node: &str,
         audiences: &[String],
         ttl_s: i64,
         now: i64,
     ) -> (Result<String, &'static str>, i64) {
         let claims = Claims {
+            id: self.env.uid(),
             namespace: text(account, "metadata.namespace").to_owned(),
             account: text(account, "metadata.name").to_owned(),
             uid: text(account, "metadata.uid").to_owned(),
@@ -206,6 +296,14 @@ impl Authenticator {
                 kind: text(bound, "kind").to_owned(),
                 name: text(bound, "name").to_owned(),
                 uid: text(bound, "uid").to_owned(),
+            }),
+            node: (!node.is_empty()).then(|| BoundObject {
+                kind: "Node".to_owned(),
+                name: node.to_owned(),
+                uid: self
+                    .cache
+                    .object(nodes(), "", node)
+                    .map_or_else(String::new, |it| it.uid.to_string()),
             }),
             audiences: audiences.to_vec(),
             issued_at: now,
@@ -232,6 +330,15 @@ mod tests {
     };
 
     #[test]
+    fn token_is_removed_from_the_subprotocols_of_a_websocket() {
+        let offered = format!("{TOKEN_PROTOCOL}YS5i, v5.channel.k8s.io").try_into().unwrap();
+        let mut headers = HeaderMap::from_iter([(SEC_WEBSOCKET_PROTOCOL, offered)]);
+        assert_eq!(take_token(&mut headers), Ok(Some("a.b".to_owned())));
+        let remaining: Vec<_> = headers.values().collect();
+        assert_eq!(remaining, ["v5.channel.k8s.io"], "a proxy target must not get the token");
+    }
+
+    #[test]
     fn token_requires_its_account_and_bound_object() {
         let cache = Arc::new(WatchCache::default());
         let env: Arc<dyn Environment> = Arc::new(FakeEnvironment::default());
@@ -239,8 +346,9 @@ mod tests {
         let key = ClusterCa::generate(now).unwrap().token_key().unwrap();
         let authenticator = Authenticator::new(key, env, Arc::clone(&cache));
         let object = |name: &str, uid: &str| json!({ "kind": "Pod", "name": name, "uid": uid, "metadata": { "name": name, "namespace": "n", "uid": uid } });
-        let token =
-            |bound: &Value| authenticator.issue(&object("a", "1"), bound, &[], 600, now).0.unwrap();
+        let token = |bound: &Value| {
+            authenticator.issue(&object("a", "1"), bound, "", &[], 600, now).0.unwrap()
+        };
         let (unbound, bound) = (token(&Value::Null), token(&object("p", "2")));
         let is_valid = |objects: &[(&'static Resource, &str, &str)]| {
             let kv = |(resource, name, uid): &(&'static Resource, &str, &str)| KeyValue {
@@ -250,7 +358,7 @@ mod tests {
             };
             let kvs = objects.iter().map(kv).collect();
             cache.apply(WatchEvent::List { revision: 1, kvs }, Duration::ZERO);
-            [&unbound, &bound].map(|token| authenticator.authenticate_token(token, &[]).is_some())
+            [&unbound, &bound].map(|token| authenticator.service_account(token, &[]).is_some())
         };
         let (account, pod) = ((service_accounts(), "a", "1"), (pods(), "p", "2"));
         assert_eq!(is_valid(&[account, pod]), [true, true]);
@@ -273,7 +381,7 @@ mod tests {
                 WatchEvent::List { revision: 1, kvs: vec![kv(account), kv(pod)] },
                 Duration::ZERO,
             );
-            let is_valid = |token: &String| authenticator.authenticate_token(token, &[]).is_some();
+            let is_valid = |token: &String| authenticator.service_account(token, &[]).is_some();
             assert_eq!([&unbound, &bound].map(is_valid), expected, "{deleted} {age_s}");
         }
         // A Secret-based token is valid only while the Secret contains it.
@@ -289,15 +397,21 @@ mod tests {
             };
             let kvs = kvs.into_iter().map(kv).collect();
             cache.apply(WatchEvent::List { revision: 2, kvs }, Duration::ZERO);
-            authenticator.authenticate_token(&secret_token, &[]).is_some()
+            authenticator.service_account(&secret_token, &[]).is_some()
         };
         assert!(is_valid_with(&secret_token) && !is_valid_with("another"));
         // A token is valid only for its own audience.
-        let (vault, _) =
-            authenticator.issue(&object("a", "1"), &Value::Null, &["vault".to_owned()], 600, now);
+        let (vault, _) = authenticator.issue(
+            &object("a", "1"),
+            &Value::Null,
+            "",
+            &["vault".to_owned()],
+            600,
+            now,
+        );
         let vault = vault.unwrap();
         let matched = |requested: &[&str]| {
-            authenticator.authenticate_token(&vault, requested).map(|(_, matched)| matched)
+            authenticator.service_account(&vault, requested).map(|(_, matched)| matched)
         };
         assert_eq!((matched(&[]), matched(&["db"])), (None, None));
         assert_eq!(matched(&["db", "vault"]), Some(vec!["vault".to_owned()]));

@@ -366,8 +366,10 @@ pub struct BoundObject {
 pub const BOUND_KINDS: [(&str, &str); 3] = [("Pod", "pod"), ("Secret", "secret"), ("Node", "node")];
 
 /// The claims of a service account token.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
+    /// The `jti`, by which audit events can be traced to a token. Empty for a token in a Secret.
+    pub id: String,
     /// Namespace of the service account.
     pub namespace: String,
     /// Name of the service account.
@@ -376,6 +378,8 @@ pub struct Claims {
     pub uid: String,
     /// The object whose deletion invalidates the token.
     pub bound: Option<BoundObject>,
+    /// The node of a bound pod. It is informational, and its UID is empty if it is not registered.
+    pub node: Option<BoundObject>,
     /// Intended audiences. Empty means the API server.
     pub audiences: Vec<String>,
     /// Issue time in Unix seconds.
@@ -445,7 +449,7 @@ impl TokenKey {
         });
         for (kind, field) in BOUND_KINDS {
             if let Some(BoundObject { name, uid, .. }) =
-                claims.bound.as_ref().filter(|bound| bound.kind == kind)
+                claims.bound.iter().chain(&claims.node).find(|bound| bound.kind == kind)
             {
                 private_claims[field] = json!({ "name": name, "uid": uid });
             }
@@ -453,10 +457,13 @@ impl TokenKey {
         let default_audiences = [ISSUER.to_owned()];
         let audiences =
             if claims.audiences.is_empty() { &default_audiences[..] } else { &claims.audiences };
-        let payload = json!({
+        let mut payload = json!({
             "iss": ISSUER, "aud": audiences, "iat": claims.issued_at, "nbf": claims.issued_at, "exp": claims.expires_at,
             "sub": format!("system:serviceaccount:{}:{}", claims.namespace, claims.account), "kubernetes.io": private_claims,
         });
+        if !claims.id.is_empty() {
+            payload["jti"] = claims.id.as_str().into();
+        }
         let header = json!({ "alg": "ES256", "kid": self.id(), "typ": "JWT" });
         let header = URL_SAFE_NO_PAD.encode(header.to_string());
         let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload.to_string()));
@@ -490,17 +497,19 @@ impl TokenKey {
         }
         let private_claims = &payload["kubernetes.io"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let bound = BOUND_KINDS.iter().find(|(_, field)| private_claims[field].is_object());
-        let bound = bound.map(|(kind, field)| BoundObject {
+        let named = BOUND_KINDS.iter().filter(|(_, field)| private_claims[field].is_object());
+        let mut named = named.map(|(kind, field)| BoundObject {
             kind: (*kind).to_owned(),
             name: text(&private_claims[field]["name"]),
             uid: text(&private_claims[field]["uid"]),
         });
         Some(Claims {
+            id: text(&payload["jti"]),
             namespace: text(&private_claims["namespace"]),
             account: text(&private_claims["serviceaccount"]["name"]),
             uid: text(&private_claims["serviceaccount"]["uid"]),
-            bound,
+            bound: named.next(),
+            node: named.next(),
             audiences,
             issued_at: payload["iat"].as_i64()?,
             expires_at,
@@ -516,10 +525,12 @@ mod tests {
     fn rejects_expired_and_foreign_tokens() {
         let ca = ClusterCa::generate(0).unwrap();
         let claims = Claims {
+            id: "i".into(),
             namespace: "a".into(),
             account: "default".into(),
             uid: "u".into(),
             bound: Some(BoundObject { kind: "Pod".into(), name: "p".into(), uid: "v".into() }),
+            node: Some(BoundObject { kind: "Node".into(), name: "n".into(), uid: "w".into() }),
             audiences: vec![ISSUER.into()],
             issued_at: 100,
             expires_at: 200,

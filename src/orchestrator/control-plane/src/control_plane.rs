@@ -14,7 +14,7 @@ pub use self::certificates::{CertificateSink, Certificates, Renewal};
 use crate::{
     aggregation,
     apiserver::{ApiServer, Shared},
-    authn::Authenticator,
+    authn::{Authenticator, oidc::Oidc},
     ca::{self, ClusterCa},
     cache::WatchCache,
     controllers::{self, Dependencies, Outages},
@@ -82,7 +82,8 @@ impl ControlPlane {
         let token_key = cluster.token_key().map_err(|error| error.to_string());
         let token_key = token_key.map_err(failed("load the token key"))?;
         let (cache, env) = (Arc::<WatchCache>::default(), environment);
-        let authenticator = Authenticator::new(token_key, Arc::clone(&env), Arc::clone(&cache));
+        let mut authenticator = Authenticator::new(token_key, Arc::clone(&env), Arc::clone(&cache));
+        authenticator.oidc = settings.oidc.clone().map(Oidc::new);
         let shared = Arc::new(Shared::new(authenticator));
         let transports = Some((network, Arc::clone(&shared.tunnels)));
         let outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use hyper::header::{HeaderValue, LOCATION};
+use hyper::header::{HeaderName, HeaderValue, LOCATION};
 use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tripod_kube_api::{
@@ -19,7 +20,7 @@ use super::{
     target::{split_watch_prefix, verb},
 };
 use crate::{
-    aggregation::{GROUP_HEADER, RemoteApi, UID_HEADER, USER_HEADER},
+    aggregation::{EXTRA_HEADER_PREFIX, GROUP_HEADER, RemoteApi, UID_HEADER, USER_HEADER},
     authz::Action,
     outbound::Destination,
     resources::api_services,
@@ -89,12 +90,19 @@ impl ApiServer {
         let groups = user.groups.iter().map(|group| (GROUP_HEADER, group));
         let identity =
             [(USER_HEADER, &user.name), (UID_HEADER, &user.uid)].into_iter().chain(groups);
+        let extra = user.extra.iter().flat_map(|(key, values)| {
+            let key = utf8_percent_encode(key, NON_ALPHANUMERIC);
+            values.iter().map(move |value| (format!("{EXTRA_HEADER_PREFIX}{key}"), value))
+        });
+        let identity = identity.map(|(name, value)| (name.to_owned(), value)).chain(extra);
         for (name, value) in identity.filter(|(_, value)| !value.is_empty()) {
             // Surrounding spaces would be trimmed in transit, which names another user.
             let header =
                 HeaderValue::from_bytes(value.as_bytes()).ok().filter(|_| value.trim() == value);
             let invalid = || Status::bad_request(format!("failed to send {value:?} as {name}"));
-            request.headers_mut().append(name, header.ok_or_else(invalid)?);
+            let name = HeaderName::try_from(&name).map_err(|_| invalid())?;
+            let header = header.ok_or_else(invalid)?;
+            request.headers_mut().try_append(name, header).map_err(|_| invalid())?;
         }
         let destination =
             Destination::from_api_service(&api.spec).map_err(|error| unavailable(&error))?;

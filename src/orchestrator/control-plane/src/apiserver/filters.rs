@@ -222,9 +222,11 @@ impl ApiServer {
     async fn respond(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
         let started = Instant::now();
         let (mut head, body) = api_request.request.into_parts();
-        let user = self.wait_for_first_list(head.uri.path()).await.and_then(|()| {
-            self.shared.authenticator.authenticate(&head.headers, api_request.certificate.as_ref())
-        });
+        let certificate = api_request.certificate.as_ref();
+        let user = match self.wait_for_first_list(head.uri.path()).await {
+            Ok(()) => self.shared.authenticator.authenticate(&mut head.headers, certificate).await,
+            Err(status) => Err(status),
+        };
         let query = Query::parse(head.uri.query().unwrap_or_default());
         let ctx = RequestContext {
             accepts: Accepts::parse(&head.headers, &query),

@@ -6,7 +6,7 @@ use http_body_util::BodyExt as _;
 use hyper::{
     HeaderMap, Request, Response, StatusCode,
     body::Incoming,
-    header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE},
+    header::{CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE},
 };
 use hyper_util::rt::TokioIo;
 use tripod_kube_api::status::Status;
@@ -44,7 +44,7 @@ fn strip_hop_by_hop(headers: &mut HeaderMap, may_upgrade: bool) {
 }
 
 impl RequestContext {
-    /// Returns the request for another server, at `path` and without the client's credentials.
+    /// Returns the request for another server, at `path`. Authentication has removed the token.
     pub(super) fn forwarded_request(&mut self, path: &str) -> Result<Request<Body>, Status> {
         let uri = match self.query.raw() {
             "" => path.to_owned(),
@@ -55,7 +55,7 @@ impl RequestContext {
         *request.uri_mut() =
             uri.parse().map_err(|_| Status::bad_request("the path is not a valid URI"))?;
         let is_forwarded = |name: &HeaderName| {
-            ![AUTHORIZATION, HOST].contains(name)
+            name != HOST
                 && !IDENTITY_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix))
         };
         for (name, value) in self.headers.iter().filter(|(name, _)| is_forwarded(name)) {

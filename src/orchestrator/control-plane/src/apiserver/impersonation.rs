@@ -1,6 +1,9 @@
 //! User impersonation (`kubectl --as`).
 
+use std::collections::BTreeMap;
+
 use hyper::HeaderMap;
+use percent_encoding::percent_decode_str;
 use tripod_kube_api::{kinds::Resource, status::Status};
 
 use super::ApiServer;
@@ -9,6 +12,7 @@ use crate::{authn::User, authz::Action, resources::service_accounts};
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
+const EXTRA_PREFIX: &str = "impersonate-extra-";
 
 impl ApiServer {
     /// Returns the impersonated user, or `user` if the request has no impersonation headers.
@@ -19,10 +23,15 @@ impl ApiServer {
         };
         let (groups, uid) =
             (header_values(GROUP), header_values(UID).into_iter().next().unwrap_or_default());
+        let extra = headers.keys().filter_map(|header| {
+            let key = percent_decode_str(header.as_str().strip_prefix(EXTRA_PREFIX)?);
+            Some((key.decode_utf8_lossy().into_owned(), header_values(header.as_str())))
+        });
+        let extra: BTreeMap<String, Vec<String>> = extra.collect();
         let Some(name) = header_values(USER).into_iter().next().filter(|name| !name.is_empty())
         else {
-            let lacks_user = !groups.is_empty() || !uid.is_empty();
-            let reason = "requested groups or uid without impersonating a user";
+            let lacks_user = !groups.is_empty() || !uid.is_empty() || !extra.is_empty();
+            let reason = "requested groups, a uid or extras without impersonating a user";
             return if lacks_user { Err(Status::internal(reason)) } else { Ok(user) };
         };
         let account =
@@ -39,7 +48,11 @@ impl ApiServer {
         if !uid.is_empty() {
             self.authorize_impersonation(&user, "uids", "", &uid)?;
         }
-        Ok(User::new(name, groups, uid))
+        for (key, value) in extra.iter().flat_map(|(key, all)| all.iter().map(move |it| (key, it)))
+        {
+            self.authorize_impersonation(&user, &format!("userextras/{key}"), "", value)?;
+        }
+        Ok(User { extra, ..User::new(name, groups, uid) })
     }
 
     fn authorize_impersonation(
@@ -49,12 +62,14 @@ impl ApiServer {
         namespace: &str,
         name: &str,
     ) -> Result<(), Status> {
-        let group = if resource == "uids" { "authentication.k8s.io" } else { "" };
+        let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+        let group =
+            if ["uids", "userextras"].contains(&resource) { "authentication.k8s.io" } else { "" };
         let action = Action {
             verb: "impersonate",
             group,
             resource,
-            subresource: "",
+            subresource,
             namespace,
             name,
             field_selector: "",

@@ -54,14 +54,14 @@ impl ApiServer {
         writer.admit(&attrs, &mut review).await?;
         let spec = review["spec"].clone();
         review["status"] = match target.resource.builtin_kind() {
-            "SelfSubjectReview" => json!({ "userInfo": user_info(&ctx.user) }),
+            "SelfSubjectReview" => json!({ "userInfo": ctx.user.info() }),
             "TokenReview" => {
                 let requested: Vec<&str> =
                     items(&spec, "audiences").filter_map(Value::as_str).collect();
-                match self.shared.authenticator.authenticate_token(text(&spec, "token"), &requested)
-                {
+                let authenticator = &self.shared.authenticator;
+                match authenticator.authenticate_token(text(&spec, "token"), &requested).await {
                     Some((user, audiences)) => {
-                        json!({ "authenticated": true, "user": user_info(&user), "audiences": audiences })
+                        json!({ "authenticated": true, "user": user.info(), "audiences": audiences })
                     }
                     None => json!({ "user": {}, "error": "[invalid bearer token]" }),
                 }
@@ -200,6 +200,9 @@ impl ApiServer {
             if !user.uid.is_empty() {
                 spec.insert("uid".to_owned(), user.uid.clone().into());
             }
+            if !user.extra.is_empty() {
+                spec.insert("extra".to_owned(), json!(user.extra));
+            }
         }
         object
     }
@@ -307,13 +310,4 @@ impl ApiServer {
             .await?;
         Ok(())
     }
-}
-
-/// Returns the `UserInfo` of a user.
-fn user_info(user: &User) -> Value {
-    let mut info = json!({ "username": user.name, "groups": user.groups });
-    if !user.uid.is_empty() {
-        info["uid"] = user.uid.clone().into();
-    }
-    info
 }

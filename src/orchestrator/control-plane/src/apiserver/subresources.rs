@@ -328,6 +328,7 @@ impl ApiServer {
             ));
         }
         let mut bound = request["spec"]["boundObjectRef"].clone();
+        let mut node = String::new();
         if bound.is_object() {
             let (kind, name, uid) =
                 (text(&bound, "kind"), text(&bound, "name"), text(&bound, "uid"));
@@ -357,6 +358,7 @@ impl ApiServer {
                 )));
             }
             bound["uid"] = actual_uid.into();
+            text(&object, "spec.nodeName").clone_into(&mut node);
         }
         let audiences: Vec<String> = items(&request, "spec.audiences")
             .filter_map(|audience| audience.as_str().map(str::to_owned))
@@ -364,6 +366,7 @@ impl ApiServer {
         let (token, expires) = self.shared.authenticator.issue(
             &account,
             &bound,
+            &node,
             &audiences,
             ttl_s,
             self.registry.env.now(),

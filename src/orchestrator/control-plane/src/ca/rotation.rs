@@ -202,6 +202,7 @@ mod tests {
             audiences: Vec::new(),
             issued_at: 0,
             expires_at: 10,
+            ..Claims::default()
         };
         let mut ca = ClusterCa::generate(0).unwrap();
         let mut keys = vec![ca.token_key().unwrap()];

@@ -78,8 +78,18 @@ impl ControlPlane {
         Ok(renewal)
     }
 
-    /// Follows the stored records and renews the certificates until the store stops.
-    pub async fn run_renewal(&self, mut renewal: Renewal) {
+    /// Follows the stored records and the keys of the OIDC provider, and renews the certificates,
+    /// until the store stops.
+    pub async fn run_renewal(&self, renewal: Renewal) {
+        let certificates = self.keep_certificates(renewal);
+        let Some(oidc) = &self.shared.authenticator.oidc else { return certificates.await };
+        tokio::select! {
+            () = certificates => {}
+            () = Box::pin(oidc.run(&self.registry.outbound)) => {}
+        }
+    }
+
+    async fn keep_certificates(&self, mut renewal: Renewal) {
         let (mut last_error, mut nodes_checked_at) = (None, 0);
         let quarter_s = self.lifetime_s() / 4;
         loop {

@@ -152,6 +152,7 @@ impl TokenSecretController {
             audiences: Vec::new(),
             issued_at: now.seconds,
             expires_at: now.seconds + TOKEN_TTL_S,
+            ..Claims::default()
         };
         let token = self.0.token_key().map_err(|error| error.to_string())?.sign(&claims)?;
         let mut secret = object.value();
@@ -213,6 +214,7 @@ mod tests {
                 audiences: Vec::new(),
                 issued_at: 0,
                 expires_at: TOKEN_TTL_S,
+                ..Claims::default()
             };
             let data = json!({ "token": STANDARD.encode(retired.sign(&claims).unwrap()) });
             let metadata = json!({ "name": name, "annotations": { NAME_ANNOTATION: "a" } });

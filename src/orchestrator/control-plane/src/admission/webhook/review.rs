@@ -107,7 +107,7 @@ fn admission_request(attrs: &Attributes<'_>, resource: &Resource) -> Value {
         "requestKind": group_version_kind(requested, subresource),
         "requestResource": group_version_resource(requested),
         "operation": attrs.operation.as_str(),
-        "userInfo": { "username": user.name, "groups": user.groups },
+        "userInfo": user.info(),
         "dryRun": attrs.dry_run,
         "options": options(attrs),
     });
@@ -125,9 +125,6 @@ fn admission_request(attrs: &Attributes<'_>, resource: &Resource) -> Value {
         if !value.is_empty() {
             request[field] = value.into();
         }
-    }
-    if !user.uid.is_empty() {
-        request["userInfo"]["uid"] = user.uid.clone().into();
     }
     request
 }

@@ -1,0 +1,214 @@
+//! Sign-in with the ID tokens of an OpenID Connect provider.
+//!
+//! One task per member fetches the provider's keys. A request never contacts the provider, so
+//! clients without credentials cannot make the member flood it.
+//!
+//! Absent: distributed claims, ES512, and more than one provider.
+//! Source: <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#openid-connect-tokens>.
+
+use std::time::Duration;
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use bytes::Bytes;
+use hyper::Request;
+use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
+use serde_json::{Value, json};
+use tokio::{
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
+use tripod_kube_api::meta::{items, text};
+
+use super::{User, credential_id};
+use crate::{
+    outbound::{Client, Destination},
+    settings::{Environment, OidcSettings},
+};
+
+/// Age at which the keys are fetched again, so that a withdrawn one stops working.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+/// Least time between two fetches, however many tokens name an unknown key.
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Delay after a failed fetch.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a token with an unknown key waits for a fetch.
+const KEY_WAIT_MAX: Duration = Duration::from_secs(3);
+/// Maximum number of keys. A token without a key ID is checked against each.
+const KEYS_MAX: usize = 32;
+/// How far the provider's clock may be ahead, in seconds.
+const CLOCK_SKEW_S: f64 = 300.0;
+
+/// A provider and its current keys.
+#[derive(Debug)]
+pub(crate) struct Oidc {
+    settings: OidcSettings,
+    /// JSON Web Keys. A failed fetch keeps them, so that people can work while the provider is down.
+    keys: watch::Sender<Vec<Value>>,
+    fetch_requested: Notify,
+}
+
+impl Oidc {
+    pub(crate) fn new(settings: OidcSettings) -> Self {
+        Self { settings, keys: watch::Sender::default(), fetch_requested: Notify::new() }
+    }
+
+    /// Keeps the keys current. Never returns.
+    pub(crate) async fn run(&self, client: &Client) {
+        let (issuer, mut last) = (&self.settings.issuer_url, None);
+        loop {
+            let outcome = self.fetch_keys(client).await.map(|it| drop(self.keys.send_replace(it)));
+            match &outcome {
+                _ if last.as_ref() == Some(&outcome) => {}
+                Ok(()) => tracing::info!(issuer, "fetched the keys of the OIDC provider"),
+                Err(error) => tracing::warn!(
+                    issuer,
+                    error,
+                    "failed to fetch the keys of the OIDC provider; retrying. Check \
+                     --oidc-issuer-url and --oidc-ca-file"
+                ),
+            }
+            if last.insert(outcome).is_ok() {
+                sleep(FETCH_INTERVAL_MIN).await;
+                let _ = timeout(REFRESH_INTERVAL, self.fetch_requested.notified()).await;
+            } else {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn fetch_keys(&self, client: &Client) -> Result<Vec<Value>, String> {
+        let get = async |url: &str| {
+            let config = json!({ "url": url, "caBundle": STANDARD.encode(&self.settings.ca_pem) });
+            let destination = Destination::from_client_config(&config);
+            let destination = destination.map_err(|error| error.to_string())?;
+            let uri = url.parse::<hyper::Uri>().map_err(|error| error.to_string())?;
+            let path = uri.path_and_query().map_or("/", |path| path.as_str());
+            let request = Request::get(path).body(Bytes::new()).map_err(|it| it.to_string())?;
+            let response = client.fetch_json(&destination, request, FETCH_TIMEOUT).await;
+            response.map_err(|error| format!("GET {url}: {error}"))
+        };
+        let issuer = &self.settings.issuer_url;
+        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let discovery = get(&url).await?;
+        if discovery["issuer"] != *issuer {
+            return Err(format!(
+                "{url} names another issuer, {:.200}",
+                discovery["issuer"].to_string()
+            ));
+        }
+        let set = get(text(&discovery, "jwks_uri")).await?;
+        if !set["keys"].is_array() {
+            return Err("the document at jwks_uri has no list of keys".to_owned());
+        }
+        Ok(items(&set, "keys").filter(|key| key["use"] != "enc").take(KEYS_MAX).cloned().collect())
+    }
+
+    /// Returns the user of a valid ID token.
+    pub(super) async fn authenticate(
+        &self,
+        token: &str,
+        env: &(dyn Environment + 'static),
+    ) -> Option<User> {
+        let (signed, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let (algorithm, key_id) = {
+            let header = decode(header)?;
+            // Tokens of other issuers, such as expired ones of service accounts, cause no fetch.
+            if decode(claims)?["iss"] != self.settings.issuer_url || !header["crit"].is_null() {
+                return None;
+            }
+            (text(&header, "alg").to_owned(), text(&header, "kid").to_owned())
+        };
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        let is_signed = |keys: &[Value]| {
+            let mut keys = keys.iter().filter(|key| key_id.is_empty() || key["kid"] == key_id);
+            keys.any(|key| verify(key, &algorithm, signed.as_bytes(), &signature).is_some())
+        };
+        let mut keys = self.keys.subscribe();
+        let user = if !self.settings.signing_algorithms.contains(&algorithm) {
+            Err("its algorithm is not in --oidc-signing-algs")
+        } else if is_signed(&keys.borrow())
+            || self.refresh(&mut keys).await && is_signed(&keys.borrow())
+        {
+            user_of(&self.settings, &decode(claims)?, env.unix_time().as_secs_f64())
+        } else {
+            Err("no key of the provider has signed it")
+        };
+        user.inspect_err(|reason| tracing::debug!(reason, "rejected an ID token")).ok()
+    }
+
+    /// Asks for a fetch, because the provider may have a new key. Returns whether one has ended.
+    async fn refresh(&self, keys: &mut watch::Receiver<Vec<Value>>) -> bool {
+        self.fetch_requested.notify_one();
+        timeout(KEY_WAIT_MAX, keys.changed()).await.is_ok()
+    }
+}
+
+/// Decodes the header or the claims of a JWT.
+fn decode(part: &str) -> Option<Value> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
+}
+
+/// Verifies a signature with a JSON Web Key. Source: RFC 7518, sections 3 and 6.
+fn verify(key: &Value, algorithm: &str, message: &[u8], signature: &[u8]) -> Option<()> {
+    let bytes = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?.trim_end_matches('=')).ok();
+    let curve = |parameters: &'static signature::EcdsaVerificationAlgorithm| {
+        let uncompressed = [vec![4], bytes("x")?, bytes("y")?].concat();
+        UnparsedPublicKey::new(parameters, uncompressed).verify(message, signature).ok()
+    };
+    let parameters = match algorithm {
+        "ES256" => return curve(&signature::ECDSA_P256_SHA256_FIXED),
+        "ES384" => return curve(&signature::ECDSA_P384_SHA384_FIXED),
+        "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+        "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+        "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+        "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+        "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+        "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+        _ => return None,
+    };
+    // Some providers keep the sign byte of the modulus.
+    let n: Vec<u8> = bytes("n")?.into_iter().skip_while(|byte| *byte == 0).collect();
+    RsaPublicKeyComponents { n, e: bytes("e")? }.verify(parameters, message, signature).ok()
+}
+
+/// Returns the strings of a claim that is absent, a string or a list of strings.
+fn strings(claim: &Value) -> Option<Vec<&str>> {
+    match claim {
+        Value::Null => Some(Vec::new()),
+        Value::Array(list) => list.iter().map(Value::as_str).collect(),
+        one => Some(vec![one.as_str()?]),
+    }
+}
+
+/// Returns the user that verified `claims` name at the Unix time `now_s`, or why they name none.
+fn user_of(settings: &OidcSettings, claims: &Value, now_s: f64) -> Result<User, &'static str> {
+    let require = |condition: bool, reason| if condition { Ok(()) } else { Err(reason) };
+    let audiences = strings(&claims["aud"]).unwrap_or_default();
+    require(audiences.contains(&settings.client_id.as_str()), "its audience is another client")?;
+    require(claims["exp"].as_f64().is_some_and(|end| now_s < end), "it has expired")?;
+    let start = claims.get("nbf").map_or(Some(0.0), Value::as_f64);
+    require(start.is_some_and(|start| start <= now_s + CLOCK_SKEW_S), "it is not valid yet")?;
+    let has = |(name, value): &(String, String)| claims[name] == *value;
+    require(settings.required_claims.iter().all(has), "it lacks a required claim")?;
+    let is_email = settings.username_claim == "email";
+    let is_verified = claims.get("email_verified").is_none_or(|verified| verified == true);
+    require(!is_email || is_verified, "its email address is not verified")?;
+    let name = claims[&settings.username_claim].as_str().filter(|name| !name.is_empty());
+    let name = name.ok_or("it lacks the claim with the user name")?;
+    let name = match settings.username_prefix.as_str() {
+        "" if !is_email => format!("{}#{name}", settings.issuer_url),
+        "-" => name.to_owned(),
+        prefix => format!("{prefix}{name}"),
+    };
+    let groups = Some(&settings.groups_claim).filter(|claim| !claim.is_empty());
+    let groups = groups.map_or(Some(Vec::new()), |claim| strings(&claims[claim]));
+    let groups = groups.ok_or("its groups are not strings")?.into_iter();
+    let groups = groups.map(|group| format!("{}{group}", settings.groups_prefix));
+    let groups = groups.chain([super::AUTHENTICATED.to_owned()]).collect();
+    Ok(User { name, groups, uid: String::new(), extra: credential_id(text(claims, "jti")) })
+}
