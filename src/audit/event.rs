@@ -35,8 +35,12 @@ pub struct Event {
     #[serde(rename = "auditID")]
     pub audit_id: String,
     /// The path and query, or the gRPC method.
-    #[serde(rename = "requestURI", serialize_with = "bounded")]
+    #[serde(skip)]
     pub request_uri: String,
+    /// Whether the URI is logged whole, because a cut could hide a parameter that took effect. The
+    /// limit on a request's headers bounds it.
+    #[serde(skip)]
+    pub is_uri_kept: bool,
     /// The Kubernetes verb, or else the HTTP method in lowercase.
     #[serde(serialize_with = "bounded")]
     pub verb: String,
@@ -124,6 +128,8 @@ struct Line<'a> {
     api_version: &'static str,
     level: &'static str,
     stage: Stage,
+    #[serde(rename = "requestURI")]
+    request_uri: &'a str,
     #[serde(flatten)]
     event: &'a Event,
     response_status: serde_json::Value,
@@ -138,6 +144,7 @@ impl Event {
         Self {
             audit_id: random_uuid(),
             request_uri,
+            is_uri_kept: false,
             verb,
             user: User::default(),
             impersonated_user: None,
@@ -165,7 +172,9 @@ impl Event {
         if code >= 400 {
             response_status["status"] = "Failure".into();
         }
+        let uri = &self.request_uri;
         let line = Line {
+            request_uri: &if self.is_uri_kept { uri.into() } else { truncate(uri) },
             kind: "Event",
             api_version: "audit.k8s.io/v1",
             level: "Metadata",

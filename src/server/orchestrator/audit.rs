@@ -58,6 +58,13 @@ impl Drop for AuditedRequest {
             if !target.verb.is_empty() {
                 target.verb.clone_into(&mut event.verb);
             }
+            // A GET can also run a command.
+            let is_read =
+                ["get", "list", "watch"].contains(&target.verb) && target.subresource.is_empty();
+            // Everybody may create reviews, and could fill the log with long ones.
+            let is_review =
+                target.resource.ends_with("reviews") && target.group.ends_with(".k8s.io");
+            event.is_uri_kept = is_allowed == Some(true) && !is_read && !is_review;
             event.object_ref = Some(ObjectRef {
                 resource: target.resource,
                 namespace: target.namespace,

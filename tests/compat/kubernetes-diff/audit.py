@@ -10,7 +10,7 @@ import time
 import uuid
 
 kubectl, logs = sys.argv[1], os.environ["AUDIT_DIR"]
-COMMANDS = """\
+COMMANDS = f"""\
 create namespace audited
 -n audited create secret generic one --from-literal=password=hunter2
 -n audited create secret generic one --from-literal=password=hunter2
@@ -23,6 +23,8 @@ create namespace audited
 -n audited create deployment web --image=nginx
 -n audited scale deployment web --replicas=2
 get --raw /api/v1/namespaces/audited/secrets?watch=true&timeoutSeconds=1
+get --raw /api/v1/namespaces/audited/pods/p/exec?a={"x" * 2000}&command=hidden
+delete --raw /api/v1/namespaces/audited/secrets/one?a={"x" * 2000}&dryRun=All
 -n audited delete secret one --wait=false
 delete --raw /api/v1/namespaces/audited/configmaps
 get --raw /audited --as=mallory
