@@ -19,12 +19,11 @@ use tripod_kube_api::{
     time,
 };
 
-pub(crate) use crate::registry::credentials::AUTHENTICATION_CONFIG_MAP;
 use crate::{
     ca::{FRONT_PROXY_USER, MASTERS_GROUP},
     object::Object,
     outbound::{self, Destination},
-    registry::Registry,
+    registry::{Registry, credentials::AUTHENTICATION_CONFIG_MAP},
     resources::{api_services, config_maps},
     strategy::Subresource,
 };

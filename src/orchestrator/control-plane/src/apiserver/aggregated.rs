@@ -9,6 +9,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tripod_kube_api::{
+    catalog::Catalog,
     kinds::version_rank,
     meta::{items, text},
     status::Status,
@@ -47,6 +48,10 @@ impl ApiServer {
     pub(super) fn remote_api(&self, path: &str) -> Option<RemoteApi> {
         let mut segments = path.strip_prefix("/apis/")?.split('/');
         let (group, version) = (segments.next()?, segments.next()?);
+        // The APIService of a built-in group need not be decoded for each request.
+        if Catalog::builtin().in_version(group, version).next().is_some() {
+            return None;
+        }
         let api_service =
             self.registry.cache.object(api_services(), "", &format!("{version}.{group}"))?;
         RemoteApi::parse(api_service.value())

@@ -1,99 +1,13 @@
-//! The default ClusterRoles and ClusterRoleBindings.
+//! The default roles and bindings.
+
+use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-const READ: [&str; 3] = ["get", "list", "watch"];
-const WRITE: [&str; 5] = ["create", "delete", "deletecollection", "patch", "update"];
+use crate::object::Key;
 
-/// Resources that the `edit` role can write, by API group.
-const EDITABLE_RESOURCES: [(&str, &[&str]); 9] = [
-    (
-        "",
-        &[
-            "configmaps",
-            "events",
-            "persistentvolumeclaims",
-            "pods",
-            "replicationcontrollers",
-            "replicationcontrollers/scale",
-            "serviceaccounts",
-            "services",
-        ],
-    ),
-    (
-        "apps",
-        &[
-            "daemonsets",
-            "deployments",
-            "deployments/scale",
-            "replicasets",
-            "replicasets/scale",
-            "statefulsets",
-            "statefulsets/scale",
-        ],
-    ),
-    ("autoscaling", &["horizontalpodautoscalers"]),
-    ("batch", &["cronjobs", "jobs"]),
-    (
-        "extensions",
-        &[
-            "daemonsets",
-            "deployments",
-            "deployments/scale",
-            "ingresses",
-            "networkpolicies",
-            "replicasets",
-            "replicasets/scale",
-        ],
-    ),
-    ("events.k8s.io", &["events"]),
-    ("networking.k8s.io", &["ingresses", "networkpolicies"]),
-    ("policy", &["poddisruptionbudgets"]),
-    ("resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"]),
-];
-
-/// Resources that the `edit` role can only read. Write access to endpoints would allow forwarding
-/// traffic across namespaces (CVE-2021-25740).
-const READ_ONLY_RESOURCES: [(&str, &[&str]); 9] = [
-    (
-        "",
-        &[
-            "bindings",
-            "endpoints",
-            "limitranges",
-            "namespaces",
-            "namespaces/status",
-            "persistentvolumeclaims/status",
-            "pods/log",
-            "pods/status",
-            "replicationcontrollers/status",
-            "resourcequotas",
-            "resourcequotas/status",
-            "services/status",
-        ],
-    ),
-    (
-        "apps",
-        &[
-            "controllerrevisions",
-            "daemonsets/status",
-            "deployments/status",
-            "replicasets/status",
-            "statefulsets/status",
-        ],
-    ),
-    ("autoscaling", &["horizontalpodautoscalers/status"]),
-    ("batch", &["cronjobs/status", "jobs/status"]),
-    ("discovery.k8s.io", &["endpointslices"]),
-    ("metrics.k8s.io", &["nodes", "pods"]),
-    ("networking.k8s.io", &["ingresses/status"]),
-    ("policy", &["poddisruptionbudgets/status"]),
-    ("resource.k8s.io", &["resourceclaims/status"]),
-];
-
-fn rules(groups: &[(&str, &[&str])], verbs: &[&str]) -> Vec<Value> {
-    groups.iter().map(|(group, resources)| rule(group, resources, verbs)).collect()
-}
+/// The table of roles and bindings. Its header documents the format.
+const TABLE: &str = include_str!("default_roles.txt");
 
 /// The aggregated roles, each with the role that it aggregates into.
 const AGGREGATED_ROLES: [(&str, &str); 3] = [("admin", ""), ("edit", "admin"), ("view", "edit")];
@@ -120,97 +34,66 @@ pub(crate) fn aggregation_sources(role: &str) -> impl Iterator<Item = String> {
     nested.map(|(name, _)| (*name).to_owned()).chain([format!("system:aggregate-to-{role}")])
 }
 
-fn rule(group: &str, resources: &[&str], verbs: &[&str]) -> Value {
-    json!({ "apiGroups": [group], "resources": resources, "verbs": verbs })
-}
-
-fn get_paths(paths: &[&str]) -> Value {
-    json!({ "nonResourceURLs": paths, "verbs": ["get"] })
-}
-
 /// Returns the rules of `cluster-admin`.
 pub(super) fn cluster_admin() -> Vec<Value> {
-    vec![rule("*", &["*"], &["*"]), json!({ "nonResourceURLs": ["*"], "verbs": ["*"] })]
+    ["* * *", "* url *"].map(parse_rule).into()
 }
 
-/// Returns the names and rules of the default ClusterRoles.
+fn parse_rule(line: &str) -> Value {
+    let mut columns = line.split_whitespace().map(|column| column.split(',').collect::<Vec<_>>());
+    let [verbs, groups, resources, names] = [(); 4].map(|()| columns.next().unwrap_or_default());
+    let verbs = verbs.into_iter().flat_map(|verb| match verb {
+        "read" => vec!["get", "list", "watch"],
+        "write" => vec!["create", "delete", "deletecollection", "patch", "update"],
+        verb => vec![verb],
+    });
+    let mut rule = json!({ "verbs": verbs.collect::<Vec<_>>() });
+    if groups == ["url"] {
+        rule["nonResourceURLs"] = json!(resources);
+        return rule;
+    }
+    rule["apiGroups"] = groups.into_iter().map(|it| if it == "core" { "" } else { it }).collect();
+    rule["resources"] = json!(resources);
+    if !names.is_empty() {
+        rule["resourceNames"] = json!(names);
+    }
+    rule
+}
+
+fn parse_key(text: &str) -> Key {
+    let (namespace, name) = text.split_once('/').unwrap_or(("", text));
+    Key::new(namespace, name)
+}
+
+/// Returns the default roles with their rules. The key of a ClusterRole has no namespace.
 #[must_use]
-pub(crate) fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
-    let all_verbs = [READ.as_slice(), &WRITE].concat();
-    let sensitive =
-        ["pods/attach", "pods/exec", "pods/portforward", "pods/proxy", "secrets", "services/proxy"];
-    let read_only = rules(&READ_ONLY_RESOURCES, &READ);
-    let view = [rules(&EDITABLE_RESOURCES, &READ), read_only.clone()].concat();
-    let mut edit = [rules(&EDITABLE_RESOURCES, &all_verbs), read_only].concat();
-    edit.extend([
-        rule("", &sensitive, &all_verbs),
-        rule("", &["pods/eviction", "serviceaccounts/token"], &["create"]),
-        rule("", &["serviceaccounts"], &["impersonate"]),
-        rule("coordination.k8s.io", &["leases"], &all_verbs),
-    ]);
-    let admin = vec![
-        rule("authorization.k8s.io", &["localsubjectaccessreviews"], &["create"]),
-        rule("rbac.authorization.k8s.io", &["roles", "rolebindings"], &all_verbs),
-    ];
-    let mut all = vec![
-        ("cluster-admin", cluster_admin()),
-        ("admin", [edit.clone(), admin.clone()].concat()),
-        ("edit", edit.clone()),
-        ("view", view.clone()),
-        ("system:aggregate-to-admin", admin),
-        ("system:aggregate-to-edit", edit),
-        ("system:aggregate-to-view", view),
-    ];
-    all.extend(system_roles());
-    all
+pub(crate) fn roles() -> BTreeMap<Key, Vec<Value>> {
+    let (mut roles, mut lines) = (BTreeMap::new(), TABLE.lines().peekable());
+    while let Some(line) = lines.next() {
+        let Some(name) = line.strip_prefix("role ") else { continue };
+        let rules = std::iter::from_fn(|| lines.next_if(|line| line.starts_with(' ')));
+        roles.insert(parse_key(name), rules.map(parse_rule).collect::<Vec<_>>());
+    }
+    // These are complete from the start, before aggregation has run.
+    for (name, _) in AGGREGATED_ROLES.into_iter().rev() {
+        let rules = aggregation_sources(name).flat_map(|source| roles[&parse_key(&source)].clone());
+        let rules = rules.collect();
+        roles.insert(parse_key(name), rules);
+    }
+    roles
 }
 
-/// Returns the roles for clients of the control plane, which third-party manifests bind.
-fn system_roles() -> Vec<(&'static str, Vec<Value>)> {
-    let authentication = |resource| rule("authentication.k8s.io", &[resource], &["create"]);
-    let authorization = |resources| rule("authorization.k8s.io", resources, &["create"]);
-    let certificates = |resource, verbs| rule("certificates.k8s.io", &[resource], verbs);
-    let events = rule("", &["events"], &["create", "patch", "update"]);
-    let self_reviews = authorization(&["selfsubjectaccessreviews", "selfsubjectrulesreviews"]);
-    let public = ["/healthz", "/livez", "/readyz", "/version", "/version/"];
-    let discovery = ["/api", "/api/*", "/apis", "/apis/*", "/openapi", "/openapi/*"];
-    let monitoring = ["/healthz/*", "/livez/*", "/metrics", "/metrics/resource", "/readyz/*"];
-    let issuer = ["/.well-known/openid-configuration", "/openid/v1/jwks"];
-    vec![
-        (
-            "system:auth-delegator",
-            vec![authentication("tokenreviews"), authorization(&["subjectaccessreviews"])],
-        ),
-        ("system:basic-user", vec![self_reviews, authentication("selfsubjectreviews")]),
-        (
-            "system:certificates.k8s.io:certificatesigningrequests:nodeclient",
-            vec![certificates("certificatesigningrequests/nodeclient", &["create"])],
-        ),
-        ("system:discovery", vec![get_paths(&[&discovery[..], &public].concat())]),
-        ("system:monitoring", vec![get_paths(&monitoring), rule("", &["nodes/metrics"], &["get"])]),
-        (
-            "system:node-bootstrapper",
-            vec![certificates("certificatesigningrequests", &["create", "get", "list", "watch"])],
-        ),
-        (
-            "system:node-problem-detector",
-            vec![rule("", &["nodes"], &["get"]), rule("", &["nodes/status"], &["patch"]), events],
-        ),
-        ("system:public-info-viewer", vec![get_paths(&public)]),
-        ("system:service-account-issuer-discovery", vec![get_paths(&issuer)]),
-    ]
-}
-
-/// Returns the name, role and group of each default ClusterRoleBinding.
-#[must_use]
-pub(crate) fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 6] {
-    [
-        ("cluster-admin", crate::ca::MASTERS_GROUP),
-        ("system:basic-user", "system:authenticated"),
-        ("system:discovery", "system:authenticated"),
-        ("system:monitoring", "system:monitoring"),
-        ("system:public-info-viewer", "system:authenticated"),
-        ("system:service-account-issuer-discovery", "system:serviceaccounts"),
-    ]
-    .map(|(role, group)| (role, role, group))
+/// Returns each default binding with the name of its role and its subjects. One in a namespace
+/// refers to a Role.
+pub(crate) fn bindings() -> impl Iterator<Item = (Key, &'static str, Vec<Value>)> {
+    let subject = |text: &str| match text.split_once('=')? {
+        (kind @ "ServiceAccount", name) => {
+            Some(json!({ "kind": kind, "name": name, "namespace": "kube-system" }))
+        }
+        (kind, name) => Some(json!({ "kind": kind, "name": name })),
+    };
+    TABLE.lines().filter_map(move |line| {
+        let mut words = line.strip_prefix("binding ")?.split(' ');
+        Some((parse_key(words.next()?), words.next()?, words.filter_map(subject).collect()))
+    })
 }

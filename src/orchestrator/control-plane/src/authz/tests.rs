@@ -39,7 +39,8 @@ impl Fixture {
     fn new() -> Self {
         let fixture = Self { cache: Arc::default(), authorizer: Authorizer::default() };
         fixture.cache.apply(WatchEvent::List { revision: 1, kvs: Vec::new() }, Duration::ZERO);
-        for (name, rules) in roles::cluster_roles() {
+        for (key, rules) in roles::roles().into_iter().filter(|(key, _)| key.namespace.is_empty()) {
+            let name = &*key.name;
             fixture
                 .put(rbac("ClusterRole"), &json!({ "metadata": { "name": name }, "rules": rules }));
         }

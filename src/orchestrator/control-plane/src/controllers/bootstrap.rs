@@ -1,4 +1,5 @@
-//! Creates the system namespaces, default roles and classes, and the `kubernetes` Service.
+//! Creates the objects that every cluster has: the system namespaces, the default roles and classes,
+//! the APIServices of the built-in groups, and the `kubernetes` Service and ServiceCIDR.
 
 mod roles;
 
@@ -16,13 +17,18 @@ use k8s_openapi::{
             ServicePort, ServiceSpec,
         },
         discovery::v1::{self as discovery, Endpoint, EndpointConditions, EndpointSlice},
-        rbac::v1::{ClusterRole, ClusterRoleBinding, Role},
+        networking::v1::{ServiceCIDR, ServiceCIDRSpec},
+        rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding},
         scheduling::v1::PriorityClass,
         storage::v1::StorageClass,
     },
-    apimachinery::pkg::{apis::meta::v1::ObjectMeta, util::intstr::IntOrString},
+    apimachinery::pkg::{
+        apis::meta::v1::{Condition, ObjectMeta},
+        util::intstr::IntOrString,
+    },
+    kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec},
 };
-use tripod_kube_api::local_volume;
+use tripod_kube_api::{catalog::Catalog, local_volume};
 use tripod_storage::Revision;
 
 use super::{endpoint_slices::SERVICE_NAME_LABEL, workload::omit_empty};
@@ -76,6 +82,11 @@ impl Controller for BootstrapController {
         let on_deletion = |change: &Change, _: &Snapshot| {
             change.new.is_none().then(singleton_key).into_iter().collect()
         };
+        let on_system_deletion = |change: &Change, _: &Snapshot| {
+            let is_relevant =
+                change.new.is_none() && &*change.object().key.namespace == "kube-system";
+            is_relevant.then(singleton_key).into_iter().collect()
+        };
         let on_service_change = |change: &Change, _: &Snapshot| {
             let is_relevant = change.states().any(|object| {
                 let name = object.label(SERVICE_NAME_LABEL).unwrap_or(&object.key.name);
@@ -92,11 +103,10 @@ impl Controller for BootstrapController {
             })
             .watches::<ClusterRole>(on_deletion)
             .watches::<ClusterRoleBinding>(on_deletion)
-            .watches::<Role>(|change, _| {
-                let is_default =
-                    change.object().key == Key::new("kube-system", roles::AUTHENTICATION_READER);
-                is_default.then(singleton_key).into_iter().collect()
-            })
+            .watches::<Role>(on_system_deletion)
+            .watches::<RoleBinding>(on_system_deletion)
+            .watches::<APIService>(on_deletion)
+            .watches::<ServiceCIDR>(|_, _| vec![singleton_key()])
             .watches::<PriorityClass>(on_deletion)
             .watches::<StorageClass>(on_deletion)
             .watches::<Service>(on_service_change)
@@ -130,6 +140,15 @@ impl Controller for BootstrapController {
             plan.push(create_if_missing(&key, &default_storage_class(), snapshot));
         }
         roles::sync(snapshot, &mut plan);
+        plan.push(self.sync_service_cidr(snapshot, now));
+        let catalog = Catalog::builtin();
+        for group in catalog.groups() {
+            for version in catalog.versions(group) {
+                let key = Key::new("", &format!("{version}.{group}"));
+                let api_service = local_api_service(&key.name, group, version);
+                plan.push(create_if_missing(&key, &api_service, snapshot));
+            }
+        }
         plan
     }
 }
@@ -151,6 +170,19 @@ fn default_storage_class() -> StorageClass {
     }
 }
 
+fn local_api_service(name: &str, group: &str, version: &str) -> APIService {
+    let spec = APIServiceSpec {
+        group: (!group.is_empty()).then(|| group.to_owned()),
+        version: Some(version.to_owned()),
+        // Discovery lists the built-in groups first, whatever these say.
+        group_priority_minimum: 18_000,
+        version_priority: 15,
+        ..APIServiceSpec::default()
+    };
+    let labels = [("kube-aggregator.kubernetes.io/automanaged", "onstart")];
+    APIService { metadata: metadata(name, &labels), spec: Some(spec), status: None }
+}
+
 fn create_if_missing<K: Kind>(key: &Key, object: &K, snapshot: &Snapshot) -> Option<Write> {
     let is_missing = snapshot.lister::<K>().get(key).is_none();
     is_missing.then(|| Write::create(&key.namespace, object))
@@ -169,6 +201,29 @@ impl Registry {
 }
 
 impl BootstrapController {
+    /// Publishes the Service network, which kube-proxy reads.
+    fn sync_service_cidr(&self, snapshot: &Snapshot, now: Now) -> Option<Write> {
+        let Some(existing) = snapshot.lister::<ServiceCIDR>().get(&Key::new("", SERVICE)) else {
+            let spec =
+                Some(ServiceCIDRSpec { cidrs: Some(vec![self.settings.services.to_string()]) });
+            let cidr = ServiceCIDR { metadata: metadata(SERVICE, &[]), spec, status: None };
+            return Some(Write::create("", &cidr));
+        };
+        existing.update_status(|cidr| {
+            let conditions = cidr.status.get_or_insert_default().conditions.get_or_insert_default();
+            if conditions.is_empty() {
+                conditions.push(Condition {
+                    type_: "Ready".to_owned(),
+                    status: "True".to_owned(),
+                    reason: "ServiceNetwork".to_owned(),
+                    message: "the members allocate cluster IPs from this range".to_owned(),
+                    last_transition_time: now.time(),
+                    observed_generation: None,
+                });
+            }
+        })
+    }
+
     /// Syncs the `kubernetes` Service and its endpoints, which point to the members.
     fn sync_kubernetes_service(&self, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
         let key = Key::new("default", SERVICE);

@@ -2,17 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::rbac::v1::{
-    ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleRef, Subject,
-};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{create_if_missing, metadata};
+use super::create_if_missing;
 use crate::{
-    aggregation::AUTHENTICATION_CONFIG_MAP,
-    authz::roles::{
-        aggregation_sources, cluster_role_bindings, cluster_roles, labels_and_aggregation,
-    },
+    authz::roles::{self, aggregation_sources, labels_and_aggregation},
     resources::namespaces,
     runtime::controller::{Key, Lister, Plan, Snapshot, Typed, Write},
 };
@@ -22,46 +18,43 @@ const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 const AUTOUPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
 /// Label of the roles that were created as defaults.
 const BOOTSTRAPPING_LABEL: &str = "kubernetes.io/bootstrapping";
-/// The Role in `kube-system` that the manifests of aggregated API servers bind.
-pub(super) const AUTHENTICATION_READER: &str = "extension-apiserver-authentication-reader";
 
 pub(super) fn sync(snapshot: &Snapshot, plan: &mut Plan) {
-    if snapshot.get(namespaces(), &Key::new("", "kube-system")).is_some() {
-        let key = Key::new("kube-system", AUTHENTICATION_READER);
-        plan.push(create_if_missing(&key, &authentication_reader(), snapshot));
+    let can_exist = |key: &Key| {
+        key.namespace.is_empty()
+            || snapshot.get(namespaces(), &Key::new("", &key.namespace)).is_some()
+    };
+    for (key, rules) in roles::roles().into_iter().filter(|(key, _)| can_exist(key)) {
+        let role = default_object(&key.name, json!({ "rules": rules }));
+        plan.push(if key.namespace.is_empty() {
+            sync_role(&key.name, typed(&role), snapshot.lister())
+        } else {
+            create_if_missing::<Role>(&key, &typed(&role), snapshot)
+        });
     }
-    for (name, rules) in cluster_roles() {
-        plan.push(sync_role(name, default_role(name, &rules), snapshot.lister()));
-    }
-    for (name, role, group) in cluster_role_bindings() {
-        let role_ref = RoleRef {
-            api_group: Some(RBAC_GROUP.to_owned()),
-            kind: "ClusterRole".to_owned(),
-            name: role.to_owned(),
-        };
-        let subject =
-            Subject { kind: "Group".to_owned(), name: group.to_owned(), ..Subject::default() };
-        let (metadata, subjects) = (metadata(name, &[]), Some(vec![subject]));
-        let binding = ClusterRoleBinding { metadata, role_ref, subjects };
-        plan.push(create_if_missing(&Key::new("", name), &binding, snapshot));
+    for (key, role, subjects) in roles::bindings().filter(|(key, ..)| can_exist(key)) {
+        let kind = if key.namespace.is_empty() { "ClusterRole" } else { "Role" };
+        let role = json!({ "apiGroup": RBAC_GROUP, "kind": kind, "name": role });
+        let binding = default_object(&key.name, json!({ "roleRef": role, "subjects": subjects }));
+        plan.push(if key.namespace.is_empty() {
+            create_if_missing::<ClusterRoleBinding>(&key, &typed(&binding), snapshot)
+        } else {
+            create_if_missing::<RoleBinding>(&key, &typed(&binding), snapshot)
+        });
     }
 }
 
-/// Returns the Role without which an aggregated API server cannot learn whom to trust.
-fn authentication_reader() -> Role {
-    let rule = json!({
-        "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [AUTHENTICATION_CONFIG_MAP],
-        "verbs": ["get", "list", "watch"],
-    });
-    let ClusterRole { metadata, rules, .. } = default_role(AUTHENTICATION_READER, &[rule]);
-    Role { metadata, rules }
-}
-
-fn default_role(name: &str, rules: &[Value]) -> ClusterRole {
+/// Adds the metadata of a default role or binding, and any aggregation rule, to `object`.
+fn default_object(name: &str, mut object: Value) -> Value {
     let (labels, aggregation_rule) = labels_and_aggregation(name);
-    let metadata = json!({ "name": name, "labels": labels });
-    let role = json!({ "metadata": metadata, "rules": rules, "aggregationRule": aggregation_rule });
-    serde_json::from_slice(role.to_string().as_bytes()).expect("the default roles are valid")
+    let annotations = json!({ AUTOUPDATE_ANNOTATION: "true" });
+    object["metadata"] = json!({ "name": name, "labels": labels, "annotations": annotations });
+    object["aggregationRule"] = aggregation_rule;
+    object
+}
+
+fn typed<K: DeserializeOwned>(object: &Value) -> K {
+    serde_json::from_slice(object.to_string().as_bytes()).expect("the default roles are valid")
 }
 
 /// Returns the write that creates or upgrades the default role `role`, if one is due.
