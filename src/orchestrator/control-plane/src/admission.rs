@@ -10,6 +10,7 @@ mod external_ips;
 mod ingress;
 mod limit_ranger;
 mod load_balancer;
+mod matching;
 mod node_restriction;
 mod pod_security;
 mod priority;
@@ -19,6 +20,7 @@ pub(crate) mod service_account;
 pub(crate) mod storage_limit;
 #[cfg(test)]
 mod tests;
+mod view;
 pub(crate) mod webhook;
 
 use std::sync::{Arc, Weak};

@@ -25,7 +25,6 @@ use super::Attributes;
 use crate::{
     metrics::{Family, Metrics},
     outbound,
-    resources::namespaces,
 };
 
 const DURATION: Family<4> = Family::new(
@@ -157,7 +156,7 @@ impl Dispatcher<'_> {
         object: &Value,
     ) -> Result<Option<Review<'a>>, Status> {
         let (attrs, webhook) = (self.attrs, &*invocation.webhook);
-        if !matches_namespace(webhook, attrs, object) || !matches_object(webhook, attrs, object) {
+        if !webhook.criteria.selects(attrs, object) {
             return Ok(None);
         }
         let review = Review::new(attrs, invocation, object, self.client).await?;
@@ -213,29 +212,4 @@ impl Dispatcher<'_> {
             tracing::warn!(webhook, reason, count, "ignoring failed admission webhook");
         }
     }
-}
-
-/// Evaluates `namespaceSelector`. It always matches cluster-scoped resources other than Namespaces.
-fn matches_namespace(webhook: &Webhook, attrs: &Attributes<'_>, object: &Value) -> bool {
-    let selector = &webhook.namespace_selector;
-    if attrs.is(namespaces()) {
-        let namespace = if object.is_null() { attrs.old.unwrap_or(object) } else { object };
-        return selector.matches_labels(&namespace["metadata"]["labels"]);
-    }
-    // Without the Namespace, calling the webhook is the safe choice.
-    selector.is_empty()
-        || attrs.namespace_object().is_none_or(|found| selector.matches(|key| found.label(key)))
-}
-
-/// Evaluates `objectSelector`, which matches if the old or the new object does.
-fn matches_object(webhook: &Webhook, attrs: &Attributes<'_>, object: &Value) -> bool {
-    let selector = &webhook.object_selector;
-    if attrs.subresource == "scale" {
-        // A Scale has no labels.
-        return selector.matches_labels(&Value::Null);
-    }
-    let is_match = |object: &Value| {
-        object["metadata"].is_object() && selector.matches_labels(&object["metadata"]["labels"])
-    };
-    selector.is_empty() || is_match(object) || review::old_object(attrs).is_some_and(is_match)
 }

@@ -1,4 +1,4 @@
-//! Parses webhook configurations and matches their rules.
+//! Parses webhook configurations.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,13 +8,15 @@ use tripod_kube_api::{
     cel,
     kinds::Resource,
     meta::{items, text},
-    selector::Selector,
 };
 use tripod_storage::Revision;
 
 use super::{Invocation, Matches};
 use crate::{
-    admission::Operation,
+    admission::{
+        Operation,
+        matching::{Access, Criteria},
+    },
     cache::WatchCache,
     outbound::{self, Destination},
     resources::{mutating_webhook_configurations, validating_webhook_configurations},
@@ -22,8 +24,6 @@ use crate::{
 
 /// Webhooks never see this group, so a broken webhook can always be removed.
 const EXEMPT_GROUP: &str = "admissionregistration.k8s.io";
-/// The group that also serves core Events.
-const EVENTS_GROUP: &str = "events.k8s.io";
 /// Variables of a match condition.
 const CONDITION_VARIABLES: [&str; 3] = ["object", "oldObject", "request"];
 const TIMEOUT_DEFAULT_S: u64 = 10;
@@ -35,11 +35,7 @@ pub(super) struct Webhook {
     pub(super) name: String,
     pub(super) is_mutating: bool,
     pub(super) destination: Result<Destination, outbound::Error>,
-    rules: Vec<Rule>,
-    /// Whether `matchPolicy` is `Exact`.
-    is_exact: bool,
-    pub(super) namespace_selector: Selector,
-    pub(super) object_selector: Selector,
+    pub(super) criteria: Criteria,
     /// The source and program of each match condition.
     pub(super) conditions: Vec<(String, Result<cel::Program, String>)>,
     /// Whether `failurePolicy` is `Ignore`.
@@ -53,13 +49,8 @@ pub(super) struct Webhook {
     pub(super) review_version: Option<&'static str>,
 }
 
-fn strings(object: &Value, field: &str) -> Vec<String> {
-    items(object, field).filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
 impl Webhook {
     fn parse(webhook: &Value, is_mutating: bool) -> Self {
-        let selector = |field| Selector::from_label_selector(&webhook[field]).unwrap_or_default();
         let condition = |condition: &Value| {
             let source = text(condition, "expression");
             let program = cel::Program::compile(source, &CONDITION_VARIABLES);
@@ -72,10 +63,7 @@ impl Webhook {
             name: text(webhook, "name").to_owned(),
             is_mutating,
             destination: Destination::from_client_config(&webhook["clientConfig"]),
-            rules: items(webhook, "rules").map(Rule::parse).collect(),
-            is_exact: webhook["matchPolicy"] == "Exact",
-            namespace_selector: selector("namespaceSelector"),
-            object_selector: selector("objectSelector"),
+            criteria: Criteria::parse(webhook, "rules"),
             conditions: items(webhook, "matchConditions").map(condition).collect(),
             fails_open: webhook["failurePolicy"] == "Ignore",
             timeout: Duration::from_secs(timeout_s.clamp(1, TIMEOUT_MAX_S)),
@@ -88,45 +76,6 @@ impl Webhook {
     /// Returns the `type` label of the webhook's metrics.
     pub(super) fn step(&self) -> &'static str {
         if self.is_mutating { "admit" } else { "validating" }
-    }
-}
-
-/// A `RuleWithOperations`.
-#[derive(Debug)]
-struct Rule {
-    operations: Vec<String>,
-    groups: Vec<String>,
-    versions: Vec<String>,
-    resources: Vec<String>,
-    scope: String,
-}
-
-impl Rule {
-    fn parse(rule: &Value) -> Self {
-        Self {
-            operations: strings(rule, "operations"),
-            groups: strings(rule, "apiGroups"),
-            versions: strings(rule, "apiVersions"),
-            resources: strings(rule, "resources"),
-            scope: text(rule, "scope").to_owned(),
-        }
-    }
-
-    fn matches(&self, operation: Operation, resource: &Resource, subresource: &str) -> bool {
-        let is_match = |pattern: &str, value: &str| pattern == "*" || pattern == value;
-        let lists = |patterns: &[String], value: &str| {
-            patterns.iter().any(|pattern| is_match(pattern, value))
-        };
-        let names_resource = |pattern: &String| {
-            let (main, sub) = pattern.split_once('/').unwrap_or((pattern, ""));
-            is_match(main, &resource.plural) && is_match(sub, subresource)
-        };
-        let excluded_scope = if resource.is_namespaced { "Cluster" } else { "Namespaced" };
-        lists(&self.groups, &resource.group)
-            && self.resources.iter().any(names_resource)
-            && lists(&self.versions, &resource.version)
-            && lists(&self.operations, operation.as_str())
-            && self.scope != excluded_scope
     }
 }
 
@@ -151,18 +100,9 @@ impl Webhooks {
             return matches;
         }
         let catalog = cache.catalog();
-        let equivalents: Vec<&Resource> = catalog
-            .in_group(&requested.storage_resource().group)
-            .chain(catalog.in_group(EVENTS_GROUP))
-            .filter(|other| other.is(requested) && *other != requested)
-            .filter(|other| subresource.is_empty() || other.has_subresource(subresource))
-            .collect();
+        let access = Access::new(&catalog, operation, requested, subresource, None);
         for webhook in &self.all {
-            let is_match = |resource: &&Resource| {
-                webhook.rules.iter().any(|rule| rule.matches(operation, resource, subresource))
-            };
-            let others = equivalents.iter().copied().filter(|_| !webhook.is_exact);
-            if let Some(resource) = std::iter::once(requested).chain(others).find(is_match) {
+            if let Some(resource) = webhook.criteria.matching_version(&access) {
                 let list = if webhook.is_mutating {
                     &mut matches.mutating
                 } else {
@@ -200,39 +140,5 @@ impl WebhookCache {
         let rebuilt = Arc::new(Webhooks { revision, all });
         *self.0.write() = Arc::clone(&rebuilt);
         rebuilt
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::resources::{namespaces, pods};
-
-    #[test]
-    fn rules_match_resources_subresources_and_scope() {
-        for (pattern, scope, resource, subresource, want) in [
-            ("pods", "*", pods(), "", true),
-            ("pods", "*", pods(), "status", false),
-            ("*", "*", pods(), "", true),
-            ("*", "*", pods(), "exec", false),
-            ("pods/*", "*", pods(), "exec", true),
-            ("pods/*", "*", pods(), "", true),
-            ("*/status", "*", pods(), "status", true),
-            ("*/status", "*", pods(), "", false),
-            ("*/*", "Namespaced", pods(), "", true),
-            ("*/*", "Cluster", pods(), "status", false),
-            ("*", "Cluster", namespaces(), "", true),
-            ("*", "Namespaced", namespaces(), "", false),
-        ] {
-            let rule = Rule::parse(&json!({
-                "operations": ["UPDATE"], "apiGroups": [""], "apiVersions": ["*"],
-                "resources": [pattern], "scope": scope,
-            }));
-            let got = rule.matches(Operation::Update, resource, subresource);
-            assert_eq!(got, want, "{pattern} {scope} {resource:?} {subresource}");
-            assert!(!rule.matches(Operation::Create, resource, subresource));
-        }
     }
 }

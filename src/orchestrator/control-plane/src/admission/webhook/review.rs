@@ -3,8 +3,8 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    convert, decode, defaults,
-    kinds::{Resource, schema_name},
+    decode, defaults,
+    kinds::schema_name,
     meta::{child_object_mut, items, text},
     patch,
     schema::Schema,
@@ -13,8 +13,11 @@ use tripod_kube_api::{
 
 use super::{Invocation, config::Webhook};
 use crate::{
-    admission::{Attributes, Operation},
-    conversion, outbound, scale,
+    admission::{
+        Attributes, Operation,
+        view::{View, own_kind},
+    },
+    outbound, scale,
 };
 
 /// Maximum length of a denial's message, in characters.
@@ -48,85 +51,7 @@ pub(super) struct Review<'a> {
     attrs: &'a Attributes<'a>,
     invocation: &'a Invocation,
     client: &'a outbound::Client,
-    /// The `AdmissionRequest` without its objects.
-    request: Value,
-    object: Value,
-    old_object: Value,
-}
-
-/// Returns the `oldObject` of a review. A binding or eviction has none.
-pub(super) fn old_object<'a>(attrs: &Attributes<'a>) -> Option<&'a Value> {
-    attrs.old.filter(|_| matches!(attrs.operation, Operation::Update | Operation::Delete))
-}
-
-/// Returns the group, version and kind of a subresource that has a kind of its own.
-fn own_kind(
-    resource: &Resource,
-    subresource: &str,
-) -> Option<(&'static str, &'static str, &'static str)> {
-    resource.subresources.iter().find(|found| found.name == subresource)?.kind
-}
-
-fn group_version_kind(resource: &Resource, subresource: &str) -> Value {
-    let parent = (&*resource.group, &*resource.version, &*resource.kind);
-    let (group, version, kind) = own_kind(resource, subresource).unwrap_or(parent);
-    json!({ "group": group, "version": version, "kind": kind })
-}
-
-fn group_version_resource(resource: &Resource) -> Value {
-    json!({ "group": resource.group, "version": resource.version, "resource": resource.plural })
-}
-
-/// Returns the `options` of a review.
-fn options(attrs: &Attributes<'_>) -> Value {
-    let (kind, fields) = match attrs.operation {
-        Operation::Create => ("CreateOptions", &attrs.caller.options),
-        Operation::Update => ("UpdateOptions", &attrs.caller.options),
-        Operation::Delete => ("DeleteOptions", attrs.delete_options.unwrap_or(&Value::Null)),
-        Operation::Connect => return Value::Null,
-    };
-    let mut options = json!({ "apiVersion": "meta.k8s.io/v1", "kind": kind });
-    for (name, value) in fields.as_object().into_iter().flatten() {
-        if !value.is_null() && *value != "" {
-            options[name] = value.clone();
-        }
-    }
-    if attrs.dry_run {
-        options["dryRun"] = json!(["All"]);
-    }
-    options
-}
-
-fn admission_request(attrs: &Attributes<'_>, resource: &Resource) -> Value {
-    let (user, subresource) = (attrs.user, attrs.subresource);
-    let requested = attrs.caller.requested_version(attrs.resource);
-    let mut request = json!({
-        "uid": attrs.env.uid(),
-        "kind": group_version_kind(resource, subresource),
-        "resource": group_version_resource(resource),
-        "requestKind": group_version_kind(requested, subresource),
-        "requestResource": group_version_resource(requested),
-        "operation": attrs.operation.as_str(),
-        "userInfo": user.info(),
-        "dryRun": attrs.dry_run,
-        "options": options(attrs),
-    });
-    // Kubernetes reports an existing Namespace as being in itself.
-    let namespace = match resource.builtin_kind() {
-        "Namespace" => attrs.name,
-        _ => attrs.namespace,
-    };
-    for (field, value) in [
-        ("subResource", subresource),
-        ("requestSubResource", subresource),
-        ("name", attrs.name),
-        ("namespace", namespace),
-    ] {
-        if !value.is_empty() {
-            request[field] = value.into();
-        }
-    }
-    request
+    view: View<'a>,
 }
 
 impl<'a> Review<'a> {
@@ -136,65 +61,21 @@ impl<'a> Review<'a> {
         object: &Value,
         client: &'a outbound::Client,
     ) -> Result<Self, Status> {
-        let request = admission_request(attrs, &invocation.resource);
-        let mut review = Self {
-            attrs,
-            invocation,
-            client,
-            request,
-            object: Value::Null,
-            old_object: Value::Null,
-        };
-        review.object = review.present(object).await?;
-        review.old_object = review.present(old_object(attrs).unwrap_or(&Value::Null)).await?;
-        Ok(review)
+        let view = View::new(attrs, &invocation.resource, object, client).await?;
+        Ok(Self { attrs, invocation, client, view })
     }
 
     pub(super) fn webhook(&self) -> &'a Webhook {
         &self.invocation.webhook
     }
 
-    /// Converts an object between two versions of the request's resource.
-    async fn convert(
-        &self,
-        from: &Resource,
-        to: &Resource,
-        object: Value,
-    ) -> Result<Value, Status> {
-        if !to.is_custom() {
-            return Ok(convert::from_storage(to, convert::to_storage(from, object)));
-        }
-        let mut object = object;
-        if from != to {
-            let objects = std::slice::from_mut(&mut object);
-            conversion::convert(self.client, self.attrs.env, to, objects).await?;
-        }
-        Ok(object)
-    }
-
-    /// Returns an object of the request in the form that the webhook expects.
-    async fn present(&self, object: &Value) -> Result<Value, Status> {
-        let (attrs, mut object) = (self.attrs, object.clone());
-        if object.is_null() {
-            return Ok(object);
-        }
-        if old_object(attrs).is_some() {
-            child_object_mut(&mut object, "metadata")
-                .insert("resourceVersion".to_owned(), attrs.old_revision.to_string().into());
-        }
-        if attrs.subresource == "scale" {
-            return Ok(scale::from_parent(attrs.resource, &object));
-        }
-        if own_kind(attrs.resource, attrs.subresource).is_some() {
-            return Ok(object);
-        }
-        self.convert(attrs.resource, &self.invocation.resource, object).await
-    }
-
     /// Evaluates the match conditions. One that is false outweighs one that fails.
     pub(super) fn matches_conditions(&self) -> Result<bool, String> {
-        let variables =
-            [("object", &self.object), ("oldObject", &self.old_object), ("request", &self.request)];
+        let variables = [
+            ("object", &self.view.object),
+            ("oldObject", &self.view.old_object),
+            ("request", &self.view.request),
+        ];
         let mut outcome = Ok(true);
         for (source, program) in &self.webhook().conditions {
             let result = match program {
@@ -221,9 +102,9 @@ impl<'a> Review<'a> {
             Failure::Call("the webhook accepts neither AdmissionReview v1 nor v1beta1".to_owned())
         })?;
         let api_version = format!("admission.k8s.io/{version}");
-        let mut review = json!({ "apiVersion": api_version, "kind": "AdmissionReview", "request": self.request });
-        review["request"]["object"] = self.object.clone();
-        review["request"]["oldObject"] = self.old_object.clone();
+        let mut review = json!({ "apiVersion": api_version, "kind": "AdmissionReview", "request": self.view.request });
+        review["request"]["object"] = self.view.object.clone();
+        review["request"]["oldObject"] = self.view.old_object.clone();
         let body = std::mem::take(&mut review).to_string().into_bytes();
         let destination = webhook.destination.as_ref().map_err(failed)?;
         let reply = self.client.post_json(destination, body, webhook.timeout).await;
@@ -257,7 +138,7 @@ impl<'a> Review<'a> {
     /// Checks what `admission.k8s.io/v1` requires of a response.
     fn verify_v1(&self, reply: &Value, api_version: &str) -> Result<(), String> {
         let response = &reply["response"];
-        let (uid, patch_type) = (&self.request["uid"], text(response, "patchType"));
+        let (uid, patch_type) = (&self.view.request["uid"], text(response, "patchType"));
         let has_patch = !text(response, "patch").is_empty();
         let problem = if response["uid"] != *uid {
             return Err(format!("expected response.uid={uid}, got {:?}", text(response, "uid")));
@@ -295,9 +176,10 @@ impl<'a> Review<'a> {
                  for this operation"
             )));
         }
-        let mut patched = self.object.clone();
+        let mut patched = self.view.object.clone();
         patch::json(&mut patched, patch).map_err(|error| invalid(&error))?;
-        if ["apiVersion", "kind"].into_iter().any(|field| patched[field] != self.object[field]) {
+        if ["apiVersion", "kind"].into_iter().any(|field| patched[field] != self.view.object[field])
+        {
             return Err(invalid(&"apiVersion and kind are immutable"));
         }
         let kind = own_kind(resource, attrs.subresource);
@@ -312,7 +194,7 @@ impl<'a> Review<'a> {
             return Ok(scale::apply_to_parent(attrs.resource, current.clone(), &patched));
         }
         if kind.is_none() {
-            patched = self.convert(resource, attrs.resource, patched).await?;
+            patched = self.view.convert(resource, attrs.resource, patched).await?;
             defaults::apply_defaults(attrs.resource, &mut patched);
         }
         // Authorization and the storage key rest on these fields.
