@@ -1,6 +1,6 @@
 //! The `audit.k8s.io/v1` Event, at the level `Metadata`.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{borrow::Cow, collections::BTreeMap, net::SocketAddr};
 
 use jiff::Timestamp;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -62,7 +62,7 @@ pub struct Event {
     request_received_timestamp: Timestamp,
     /// Further facts, such as the authorization decision.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", serialize_with = "bounded_values")]
-    pub annotations: BTreeMap<&'static str, String>,
+    pub annotations: BTreeMap<Cow<'static, str>, String>,
 }
 
 /// An identity.
@@ -199,7 +199,7 @@ fn random_uuid() -> String {
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
-fn truncate(text: &str) -> std::borrow::Cow<'_, str> {
+fn truncate(text: &str) -> Cow<'_, str> {
     if text.len() <= TEXT_BYTES_MAX {
         return text.into();
     }
@@ -230,10 +230,10 @@ fn bounded_extra<S: Serializer>(
 }
 
 fn bounded_values<S: Serializer>(
-    map: &BTreeMap<&'static str, String>,
+    map: &BTreeMap<Cow<'static, str>, String>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(map.iter().map(|(key, text)| (key, truncate(text))))
+    serializer.collect_map(map.iter().map(|(key, text)| (truncate(key), truncate(text))))
 }
 
 /// Writes Kubernetes' `MicroTime`, whose parser requires exactly six digits.
@@ -253,7 +253,7 @@ mod tests {
         let extra = [("k".to_owned(), many.clone())].into();
         event.user = User { username: long.clone(), uid: String::new(), groups: many, extra };
         event.object_ref = Some(ObjectRef::in_store("users", long.clone()));
-        event.annotations.insert("tripod.io/detail", long);
+        event.annotations.insert("tripod.io/detail".into(), long);
         let line = event.to_line(Stage::ResponseComplete, 200, Timestamp::UNIX_EPOCH);
         assert!(line.len() < 8 << 10, "{} bytes", line.len());
         assert_eq!(line.iter().position(|byte| *byte == b'\n'), Some(line.len() - 1));

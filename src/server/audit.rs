@@ -51,7 +51,7 @@ struct InProgress(Record, Parameters);
 
 impl Drop for InProgress {
     fn drop(&mut self) {
-        let parameters = self.1.0.get().map(|text| ("tripod.io/request", text.clone()));
+        let parameters = self.1.0.get().map(|text| ("tripod.io/request".into(), text.clone()));
         self.0.event.annotations.extend(parameters);
     }
 }

@@ -132,13 +132,13 @@ pub(super) async fn record<T>(
     event.user = User::from_certificate(context);
     event.object_ref = Some(ObjectRef::in_store(action.resource, action.name));
     if !action.detail.is_empty() {
-        event.annotations.insert("tripod.io/request", action.detail);
+        event.annotations.insert("tripod.io/request".into(), action.detail);
     }
     let mut record: Record = rpc.audit.start(event);
     // Before the call, which may disable authentication or delete the caller.
     if let Caller::User { name, .. } = rpc.caller(context).await {
         if let Some(holder) = context.common_name().filter(|holder| *holder != &*name) {
-            record.event.annotations.insert("tripod.io/certificate", holder.to_owned());
+            record.event.annotations.insert("tripod.io/certificate".into(), holder.to_owned());
         }
         record.event.user.username = name.to_string();
     }

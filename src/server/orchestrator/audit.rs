@@ -44,7 +44,8 @@ impl AuditedRequest {
 
 impl Drop for AuditedRequest {
     fn drop(&mut self) {
-        let AuditAttributes { user, impersonated_user, target, is_allowed } = self.context.take();
+        let AuditAttributes { user, impersonated_user, target, is_allowed, annotations } =
+            self.context.take();
         let convert = |apiserver::User { name, groups, uid, extra }| User {
             username: name,
             uid,
@@ -74,9 +75,10 @@ impl Drop for AuditedRequest {
                 subresource: target.subresource,
             });
         }
+        event.annotations.extend(annotations.into_iter().map(|(key, value)| (key.into(), value)));
         if let Some(is_allowed) = is_allowed {
             let decision = if is_allowed { "allow" } else { "forbid" };
-            event.annotations.insert("authorization.k8s.io/decision", decision.to_owned());
+            event.annotations.insert("authorization.k8s.io/decision".into(), decision.to_owned());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Common Expression Language, for `x-kubernetes-validations` and webhook `matchConditions`.
+//! Common Expression Language, for `x-kubernetes-validations`, webhooks and admission policies.
 //!
 //! The `cel` crate parses expressions, and it and `kube-cel` provide the function library. Their
 //! interpreter cannot be metered or interrupted, so this module walks the syntax tree itself.
@@ -14,6 +14,7 @@
 mod check;
 mod eval;
 mod functions;
+pub mod policy;
 mod syntax;
 #[cfg(test)]
 mod tests;

@@ -102,7 +102,7 @@ mod tests {
             "CSIDriver CSINode CSIStorageCapacity DeviceClass FlowSchema IPAddress \
              MutatingAdmissionPolicy MutatingAdmissionPolicyBinding \
              PriorityLevelConfiguration ResourceClaim ResourceClaimTemplate ResourceSlice \
-             ServiceCIDR ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding \
+             ServiceCIDR \
              VolumeAttachment VolumeAttributesClass"
         );
     }

@@ -2,7 +2,8 @@
 //!
 //! A built-in plugin is a synchronous function of the request's [`Attributes`] and its object, and
 //! is listed in [`MUTATING`] or [`VALIDATING`]. The registry runs the mutating plugins and webhooks
-//! before validation, and the validating ones after it. Quota comes last.
+//! before validation, and the validating ones after it, with the policies between those two.
+//! Quota comes last.
 
 mod claim_resize;
 mod defaults;
@@ -13,6 +14,7 @@ mod load_balancer;
 mod matching;
 mod node_restriction;
 mod pod_security;
+pub(crate) mod policy;
 mod priority;
 pub(crate) mod quota;
 mod runtime_class;
@@ -23,7 +25,10 @@ mod tests;
 mod view;
 pub(crate) mod webhook;
 
-use std::sync::{Arc, Weak};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -71,7 +76,7 @@ const VALIDATING: &[Validator] = &[
     storage_limit::validate,
 ];
 
-/// Maximum number of warnings in a response.
+/// Maximum number of warnings in a response, and of annotations in its audit event.
 const WARNINGS_MAX: usize = 32;
 
 /// The kind of access that is being admitted.
@@ -96,13 +101,19 @@ impl Operation {
     }
 }
 
-/// The distinct warnings of one request. Clones share the list.
+/// The distinct warnings of one request, and its audit annotations. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Warnings(Arc<Mutex<Notes>>);
+
+#[derive(Debug, Default)]
+struct Notes {
+    messages: Vec<String>,
+    annotations: BTreeMap<String, String>,
+}
 
 impl Warnings {
     fn add(&self, message: String) {
-        let mut messages = self.0.lock();
+        let messages = &mut self.0.lock().messages;
         if !message.is_empty() && messages.len() < WARNINGS_MAX && !messages.contains(&message) {
             messages.push(message);
         }
@@ -110,7 +121,12 @@ impl Warnings {
 
     /// Removes and returns all warnings.
     pub(crate) fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut self.0.lock().messages)
+    }
+
+    /// Removes and returns all audit annotations.
+    pub(crate) fn take_annotations(&self) -> BTreeMap<String, String> {
+        std::mem::take(&mut self.0.lock().annotations)
     }
 }
 
@@ -217,6 +233,17 @@ impl Attributes<'_> {
     pub(crate) fn warn(&self, message: String) {
         if let Some(warnings) = &self.caller.warnings {
             warnings.add(message);
+        }
+    }
+
+    /// Adds an annotation to the audit event, unless it is empty or the key has one already.
+    fn annotate(&self, key: String, value: &str) {
+        let Some(warnings) = self.caller.warnings.as_ref().filter(|_| !value.is_empty()) else {
+            return;
+        };
+        let annotations = &mut warnings.0.lock().annotations;
+        if annotations.len() < WARNINGS_MAX {
+            annotations.entry(key).or_insert_with(|| value.to_owned());
         }
     }
 

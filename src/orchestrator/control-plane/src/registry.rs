@@ -53,7 +53,7 @@ use self::{
 };
 pub use crate::admission::service_account::ROOT_CA_CONFIG_MAP;
 use crate::{
-    admission::{Caller, webhook::WebhookCache},
+    admission::{Caller, policy::PolicyCache, webhook::WebhookCache},
     cache::WatchCache,
     metrics::Metrics,
     object::with_revision,
@@ -94,6 +94,7 @@ pub struct Registry {
     caller: Arc<Caller>,
     skips_admission: bool,
     webhooks: Arc<WebhookCache>,
+    policies: Arc<PolicyCache>,
     quota_ledger: Arc<QuotaLedger>,
     key_locks: KeyLocks,
     correlator: EventCorrelator,
@@ -172,6 +173,7 @@ impl Registry {
             rotation: Arc::default(),
             skips_admission: false,
             webhooks: Arc::default(),
+            policies: Arc::default(),
             quota_ledger: Arc::default(),
             cache,
             store,

@@ -57,5 +57,7 @@ kinds! {
     custom_resource_definitions = "apiextensions.k8s.io/v1" "CustomResourceDefinition";
     mutating_webhook_configurations = "admissionregistration.k8s.io/v1" "MutatingWebhookConfiguration";
     validating_webhook_configurations = "admissionregistration.k8s.io/v1" "ValidatingWebhookConfiguration";
+    admission_policies = "admissionregistration.k8s.io/v1" "ValidatingAdmissionPolicy";
+    admission_policy_bindings = "admissionregistration.k8s.io/v1" "ValidatingAdmissionPolicyBinding";
     signing_requests = "certificates.k8s.io/v1" "CertificateSigningRequest";
 }

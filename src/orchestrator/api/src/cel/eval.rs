@@ -23,6 +23,14 @@ pub(super) fn evaluate<'a>(
             false => value.unwrap_or(Value::Scalar(Scalar::Null)),
         });
     }
+    evaluate_with(expr, variables, meter)
+}
+
+pub(super) fn evaluate_with<'a>(
+    expr: &'a Expr,
+    variables: Vec<Value<'a>>,
+    meter: &mut Meter,
+) -> Result<Value<'a>, Error> {
     Evaluator { variables, meter }.eval(expr)
 }
 
@@ -257,6 +265,7 @@ fn lookup<'a>(
     let is_null = matches!(container, Value::Scalar(Scalar::Null));
     let found = if is_null { None } else { meter.get(&container, key)? };
     match (found, key.to_str()) {
+        (Some(Value::Failed(error)), _) => Err(Error::clone(&error)),
         (found, _) if is_optional => Ok(Value::optional(found)),
         (Some(found), _) => Ok(found),
         (None, Ok(key)) => Err(Error::Evaluation(format!("no such key: {key:.100}"))),

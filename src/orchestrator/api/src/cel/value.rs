@@ -23,6 +23,8 @@ pub(super) enum Value<'a> {
     Map(Rc<Vec<(Value<'a>, Value<'a>)>>),
     Optional(Option<Rc<Value<'a>>>),
     Type(&'static str),
+    /// A variable of a policy that has failed, which matters only to the expressions that read it.
+    Failed(Rc<Error>),
 }
 
 impl From<bool> for Value<'_> {
@@ -119,6 +121,7 @@ impl<'a> Value<'a> {
             Self::Map(_) | Self::Json(..) => "map",
             Self::Optional(_) => "optional_type",
             Self::Type(_) => "type",
+            Self::Failed(_) => "error",
         }
     }
 }

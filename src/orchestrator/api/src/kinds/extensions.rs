@@ -22,28 +22,28 @@ pub(super) fn kinds() -> Vec<Kind> {
         admission(kind, plural)
             .table("Name|Webhooks|Age", |object, now| table::length(object, "webhooks", now))
     };
-    let policy = |kind, plural| {
-        admission(kind, plural).no_effect("admission policies are not enforced; use a webhook")
-    };
+    let not_applied = "mutating admission policies are not applied; use a webhook";
     let binding = |kind, plural| {
-        policy(kind, plural).table("Name|PolicyName|ParamRef|Age", |object, now| {
+        admission(kind, plural).table("Name|PolicyName|ParamRef|Age", |object, now| {
             table::fields(object, &["spec.policyName", "spec.paramRef.name"], now)
         })
     };
     vec![
-        policy("MutatingAdmissionPolicy", "mutatingadmissionpolicies")
+        admission("MutatingAdmissionPolicy", "mutatingadmissionpolicies")
+            .no_effect(not_applied)
             .defaults(defaults::extensions::admission_policy)
             .rules(validate::admission::MUTATING_ADMISSION_POLICY)
             .table("Name|Mutations|Age", |object, now| {
                 table::length(object, "spec.mutations", now)
             }),
         binding("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings")
+            .no_effect(not_applied)
             .defaults(defaults::extensions::admission_policy_binding)
             .rules(validate::admission::MUTATING_ADMISSION_POLICY_BINDING),
         webhooks("MutatingWebhookConfiguration", "mutatingwebhookconfigurations")
             .defaults(defaults::extensions::mutating_webhooks)
             .rules(validate::admission::WEBHOOK_CONFIGURATION),
-        policy("ValidatingAdmissionPolicy", "validatingadmissionpolicies")
+        admission("ValidatingAdmissionPolicy", "validatingadmissionpolicies")
             .defaults(defaults::extensions::admission_policy)
             .rules(validate::admission::VALIDATING_ADMISSION_POLICY)
             .status()

@@ -194,8 +194,26 @@ pub(super) fn unevaluated_expression(source: &Field, variables: &[&str]) -> Opti
     None
 }
 
+/// Validates a CEL expression of a policy that is enforced. Returns `None` if it is invalid.
+fn enforced_expression(source: &Field, variables: &[&str]) -> Option<Program> {
+    if !required_expression(source) {
+        return None;
+    }
+    match Program::compile(source.str(), variables) {
+        Ok(program) => return Some(program),
+        Err(cel::Error::Undeclared(_)) if source.str().contains("authorizer") => source.invalid(
+            "Tripod cannot enforce a policy that uses 'authorizer'; test request.userInfo instead, \
+             or use a webhook",
+        ),
+        Err(error) => source.invalid(&error.to_string()),
+    }
+    None
+}
+
 /// What the expressions of a policy can refer to. As a [`Declaration`], it is that of `variables`.
 struct PolicyScope {
+    /// Whether Tripod evaluates the expressions, and so must know all their functions.
+    is_enforced: bool,
     has_params: bool,
     /// The names in `spec.variables` so far.
     variables: BTreeSet<String>,
@@ -206,9 +224,14 @@ struct PolicyScope {
 impl PolicyScope {
     /// Validates an expression whose result must be of type `result`, unless that is `Dyn`.
     fn check(&self, source: &Field, result: Type) {
-        let is_declared = |name: &&str| self.has_params || *name != "params";
+        let is_declared = |name: &&str| match *name {
+            "params" => self.has_params,
+            "authorizer" => !self.is_enforced,
+            _ => true,
+        };
         let names: Vec<&str> = POLICY_VARIABLES.into_iter().filter(is_declared).collect();
-        let Some(program) = unevaluated_expression(source, &names) else { return };
+        let compile = if self.is_enforced { enforced_expression } else { unevaluated_expression };
+        let Some(program) = compile(source, &names) else { return };
         let declare = |name: &&str| (*name == "variables").then_some(self as &dyn Declaration);
         match program.check(&names.iter().map(declare).collect::<Vec<_>>()) {
             Err(error) => source.invalid(&error.to_string()),
@@ -243,7 +266,7 @@ impl Declaration for PolicyScope {
 }
 
 /// Validates what both kinds of policy have. Returns the scope of their other expressions.
-fn policy(policy: &Field) -> PolicyScope {
+fn policy(policy: &Field, is_enforced: bool) -> PolicyScope {
     let spec = policy.get("spec");
     spec.get("failurePolicy").one_of(&FAILURE_POLICIES);
     if let Some(kind) = spec.opt("paramKind") {
@@ -265,7 +288,8 @@ fn policy(policy: &Field) -> PolicyScope {
         None => spec.get("matchConstraints").required(""),
     }
     let has_params = spec.get("paramKind").is_set();
-    let mut scope = PolicyScope { has_params, variables: BTreeSet::new(), any: Node::default() };
+    let mut scope =
+        PolicyScope { is_enforced, has_params, variables: BTreeSet::new(), any: Node::default() };
     match_conditions(&spec.get("matchConditions"), |source| scope.check(source, Type::Bool));
     for variable in spec.list("variables") {
         let name = variable.get("name");
@@ -283,7 +307,7 @@ fn policy(policy: &Field) -> PolicyScope {
 }
 
 fn validating_policy(object: &Field) {
-    let scope = policy(object);
+    let scope = policy(object, true);
     let spec = object.get("spec");
     if spec.count("validations") + spec.count("auditAnnotations") == 0 {
         spec.require_all(&["validations", "auditAnnotations"]);
@@ -319,7 +343,7 @@ fn validating_policy(object: &Field) {
 }
 
 fn mutating_policy(object: &Field) {
-    policy(object);
+    policy(object, false);
     let spec = object.get("spec");
     spec.get("reinvocationPolicy").required_one_of(&REINVOCATION_POLICIES);
     spec.get("mutations").require();
@@ -436,7 +460,8 @@ mod tests {
         let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["*"], "resources": ["pods"]});
         for (second, expression, want) in [
             ("variables.a", "variables.b < 5", None),
-            ("1", "authorizer.group('').check('get').allowed()", None),
+            ("1", "authorizer.group('').check('get').allowed()", Some("cannot enforce")),
+            ("1", "unknown(1)", Some("undeclared reference to 'unknown'")),
             ("1", "variables.c < 5", Some("undefined field 'c'")),
             ("variables.b", "true", Some("undefined field 'b'")),
             ("1", "params.data.a == 'a'", Some("undeclared reference to 'params'")),

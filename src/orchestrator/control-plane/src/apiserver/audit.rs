@@ -1,6 +1,6 @@
 //! What the API server learns about a request, for the host's audit log.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use hyper::Method;
 use parking_lot::Mutex;
@@ -24,6 +24,8 @@ pub struct AuditAttributes {
     pub target: Option<AuditTarget>,
     /// The authorizer's decision.
     pub is_allowed: Option<bool>,
+    /// What admission policies have noted.
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// The verb and target of a resource request. Fields that do not apply are empty.

@@ -19,7 +19,7 @@ use crate::{
     authz::{Action, node},
     ca,
     ca::NODE_SIGNER,
-    resources::{nodes, signing_requests},
+    resources::{admission_policies, nodes, signing_requests},
     strategy::Subresource,
 };
 
@@ -149,12 +149,36 @@ impl ApiServer {
             let authorizer = &self.shared.authorizer;
             return authorizer.check_escalation(cache, user, resource, &target.namespace, object);
         }
+        if target.resource.builtin_kind().starts_with("ValidatingAdmissionPolicy")
+            && target.subresource.is_empty()
+        {
+            self.authorize_params(user, target, &object["spec"])?;
+        }
         if target.resource.builtin_kind() == "CertificateSigningRequest"
             && !target.subresource.is_empty()
         {
             self.authorize_signer(user, target)?;
         }
         Ok(())
+    }
+
+    /// Checks that the author of a policy or binding may read its parameters, which a message could
+    /// quote.
+    fn authorize_params(&self, user: &User, target: &Target, spec: &Value) -> Result<(), Status> {
+        let (cache, reference) = (&self.registry.cache, &spec["paramRef"]);
+        let kind = if reference.is_null() {
+            spec["paramKind"].clone()
+        } else {
+            // A policy that does not exist yet may have any kind.
+            let policy = cache.object(admission_policies(), "", text(spec, "policyName"));
+            policy.map_or_else(|| json!({}), |policy| policy.value()["spec"]["paramKind"].take())
+        };
+        let catalog = cache.catalog();
+        let found = catalog.find_by_kind(text(&kind, "apiVersion"), text(&kind, "kind"));
+        let (group, resource) = found.map_or(("*", "*"), |it| (&*it.group, &*it.plural));
+        let (namespace, name) = (text(reference, "namespace"), text(reference, "name"));
+        let action = Action { verb: "get", group, resource, namespace, name, ..Action::default() };
+        if kind.is_null() { Ok(()) } else { self.authorize(user, &action, target) }
     }
 
     /// Checks that the user may approve or sign for the CSR's signer.

@@ -149,7 +149,7 @@ impl Registry {
         .await
     }
 
-    /// Runs the validating plugins and webhooks.
+    /// Runs the validating plugins, policies and webhooks.
     pub(super) async fn admit_validating(
         &self,
         attrs: &Attributes<'_>,
@@ -161,6 +161,12 @@ impl Registry {
         }
         while let Err(rejection) = admission::validate(attrs, object) {
             self.retry_after_cache_miss(attrs, rejection).await?;
+        }
+        if let Some(policies) = self.policies.current(&self.cache) {
+            while let Err(denial) = Box::pin(policies.validate(attrs, object, &self.outbound)).await
+            {
+                self.retry_after_cache_miss(attrs, denial).await?;
+            }
         }
         if webhooks.is_empty() {
             return Ok(());

@@ -47,8 +47,8 @@ impl Registry {
         let resource = &*self.current_resource(resource, false).await?;
         let webhooks = self.matching_webhooks(Operation::Delete, resource, "");
         let _guard = self.lock_unless_webhook(resource, &key, &webhooks).await;
-        let delete_options = (!webhooks.is_empty()).then(|| {
-            json!({ "gracePeriodSeconds": options.grace_s, "propagationPolicy": options.propagation })
+        let delete_options = json!({
+            "gracePeriodSeconds": options.grace_s, "propagationPolicy": options.propagation,
         });
         for attempt in 0..ATTEMPTS_MAX {
             let resource = &*self.current_resource(resource, attempt > 0).await?;
@@ -59,7 +59,7 @@ impl Registry {
                 old: Some(&old),
                 old_revision: loaded.revision,
                 dry_run,
-                delete_options: delete_options.as_ref(),
+                delete_options: Some(&delete_options),
                 ..self.attributes(Operation::Delete, resource, "", namespace, name)
             };
             let admitted = async {
