@@ -22,8 +22,15 @@ pub(super) struct CertificateFiles {
 
 impl CertificateSink for CertificateFiles {
     fn install(&self, certificates: Certificates) -> Result<(), String> {
-        let Certificates { cluster_ca, front_proxy_ca, serving, admin, front_proxy, renew_at } =
-            certificates;
+        let Certificates {
+            cluster_ca,
+            front_proxy_ca,
+            serving,
+            admin,
+            front_proxy,
+            kubelet_client,
+            renew_at,
+        } = certificates;
         let is_rotating = |subject| cluster_ca.phase(subject) != rotation::Phase::Stable;
         self.inventory.set_rotating("kubernetes-ca", is_rotating(rotation::Subject::KubernetesCa));
         self.inventory.set_rotating("token-key", is_rotating(rotation::Subject::TokenKey));
@@ -46,7 +53,7 @@ impl CertificateSink for CertificateFiles {
             root("kubernetes-front-proxy-ca", &front_proxy_ca),
         ];
         self.inventory.set("kubernetes", statuses.concat());
-        self.network.set_front_proxy(front_proxy);
+        self.network.set_identities(front_proxy, kubelet_client);
         Ok(())
     }
 

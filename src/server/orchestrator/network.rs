@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use tokio::net::{TcpStream, lookup_host};
 use tripod_control_plane::{
     ca::CertAndKey,
-    outbound::{Connection, Network, Tls, Trust},
+    outbound::{Connection, Identity, Network, Tls, Trust},
 };
 
 use crate::{
@@ -18,8 +18,7 @@ use crate::{
 /// Implements [`Network`] on the operating system.
 #[derive(Debug)]
 pub(super) struct SystemNetwork {
-    /// The client certificate for aggregated API servers.
-    front_proxy: RwLock<Option<CertAndKey>>,
+    identities: RwLock<Vec<(Identity, CertAndKey)>>,
     member_ports: Vec<u16>,
 }
 
@@ -32,12 +31,13 @@ impl SystemNetwork {
             &config.listen_metrics_urls,
         ];
         let ports = listeners.into_iter().flat_map(|urls| urls.iter().map(|url| url.port()));
-        Self { front_proxy: RwLock::default(), member_ports: ports.chain([api_port]).collect() }
+        Self { identities: RwLock::default(), member_ports: ports.chain([api_port]).collect() }
     }
 
-    /// Sets the client certificate of later handshakes with aggregated API servers.
-    pub(super) fn set_front_proxy(&self, identity: CertAndKey) {
-        *self.front_proxy.write() = Some(identity);
+    /// Sets the client certificates of later handshakes.
+    pub(super) fn set_identities(&self, front_proxy: CertAndKey, kubelet_client: CertAndKey) {
+        *self.identities.write() =
+            vec![(Identity::FrontProxy, front_proxy), (Identity::KubeletClient, kubelet_client)];
     }
 }
 
@@ -65,9 +65,9 @@ impl Network for SystemNetwork {
             Trust::System => Roots::System,
             Trust::Any => Roots::Any,
         };
-        let front_proxy = self.front_proxy.read();
-        let identity = front_proxy.as_ref().filter(|_| tls.is_front_proxy);
-        let identity = identity.map(|it| (it.certificate.as_str(), it.key.as_str()));
+        let identities = self.identities.read();
+        let identity = identities.iter().find(|(identity, _)| Some(*identity) == tls.identity);
+        let identity = identity.map(|(_, it)| (it.certificate.as_str(), it.key.as_str()));
         let (connector, host) = (in_memory::connector(roots, identity), tls.server_name.clone());
         Box::pin(async move {
             Ok(Box::new(in_memory::connect(connector?, host, connection).await?) as Connection)

@@ -20,6 +20,7 @@
 //! | `subresources`, `reviews` | scale, binding, eviction, tokens; access reviews |
 //! | `aggregated`, `proxy`, `forward` | APIService and `proxy` requests, and their relay |
 //! | `streams` | logs, exec, attach and port-forward over node tunnels |
+//! | `kubelet` | the same for nodes that run a kubelet |
 //!
 //! Each thread has its own [`ApiServer`], and cross-thread state lives in `Shared`. Listeners and
 //! TLS are handled by the caller, which passes the connection's identity with each request.
@@ -36,6 +37,7 @@ mod filters;
 mod flow_control;
 mod forward;
 mod impersonation;
+mod kubelet;
 mod list_options;
 mod monitoring;
 mod negotiation;

@@ -11,7 +11,7 @@ use base64::{
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 use ring::{
     digest::{SHA256, digest},
@@ -36,6 +36,8 @@ pub const STORAGE_KEY: &str = "/registry/tripod.io/authority";
 pub const FRONT_PROXY_STORAGE_KEY: &str = "/registry/tripod.io/front-proxy-authority";
 /// Common name of those client certificates.
 pub const FRONT_PROXY_USER: &str = "front-proxy-client";
+/// Common name of the members' client certificates for kubelets.
+pub const KUBELET_CLIENT_USER: &str = "system:kube-apiserver-kubelet-client";
 /// Certificates are backdated to tolerate clock skew: by this much, or a tenth of their lifetime.
 const BACKDATE_S: i64 = 3600;
 const YEAR_S: i64 = 365 * 24 * 3600;
@@ -44,8 +46,10 @@ const CA_VALIDITY_YEARS: i64 = 10;
 pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 /// Signer name for all other API client certificates.
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+/// Signer name for the serving certificates of kubelets.
+pub const KUBELET_SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 /// All supported signer names.
-pub const SIGNERS: [&str; 2] = [NODE_SIGNER, CLIENT_SIGNER];
+pub const SIGNERS: [&str; 3] = [NODE_SIGNER, CLIENT_SIGNER, KUBELET_SERVING_SIGNER];
 /// User name prefix and group of nodes.
 const NODE_USER_PREFIX: &str = "system:node:";
 const NODES_GROUP: &str = "system:nodes";
@@ -205,7 +209,7 @@ impl ClusterCa {
         Ok(CertAndKey { certificate: certificate.pem(), key: sec1_pem(&key)? })
     }
 
-    /// Signs a client CSR under the policy of `signer`. The certificate is valid for `ttl_s`
+    /// Signs a CSR under the policy of `signer`. The certificate is valid for `ttl_s`
     /// seconds, capped at the lifetime of other certificates.
     ///
     /// # Errors
@@ -220,11 +224,18 @@ impl ClusterCa {
         let mut request = CertificateSigningRequestParams::from_pem(request).map_err(to_error)?;
         let (name, groups) = parse_subject(&request.params.distinguished_name);
         let is_node = name.starts_with(NODE_USER_PREFIX) && groups == [NODES_GROUP];
+        let hosts = &mut request.params.subject_alt_names;
+        let is_host = |name: &SanType| matches!(name, SanType::DnsName(_) | SanType::IpAddress(_));
         match signer {
-            NODE_SIGNER if !is_node => {
+            NODE_SIGNER | KUBELET_SERVING_SIGNER if !is_node => {
                 return Err(Error(format!("{name:?} is not a node in group {NODES_GROUP}")));
             }
-            NODE_SIGNER => {}
+            KUBELET_SERVING_SIGNER if hosts.is_empty() || !hosts.iter().all(is_host) => {
+                return Err(to_error(
+                    "a serving certificate needs DNS names or IP addresses, and no other names",
+                ));
+            }
+            NODE_SIGNER | KUBELET_SERVING_SIGNER => {}
             CLIENT_SIGNER if groups.iter().any(|group| group == MASTERS_GROUP) => {
                 return Err(Error(format!(
                     "certificates for group {MASTERS_GROUP} cannot be requested"
@@ -233,13 +244,18 @@ impl ClusterCa {
             CLIENT_SIGNER => {}
             other => return Err(Error(format!("unsupported signer {other}"))),
         }
+        let (usage, from) = if signer == KUBELET_SERVING_SIGNER {
+            (ExtendedKeyUsagePurpose::ServerAuth, Phase::Serving)
+        } else {
+            hosts.clear();
+            (ExtendedKeyUsagePurpose::ClientAuth, Phase::Issuing)
+        };
         request.params.is_ca = IsCa::ExplicitNoCa;
-        request.params.subject_alt_names.clear();
         request.params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        request.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        request.params.extended_key_usages = vec![usage];
         let lifetime_s = self.lifetime_s.unwrap_or(YEAR_S).min(ttl_s.unwrap_or(i64::MAX));
         (request.params.not_before, request.params.not_after) = validity_period(now, lifetime_s)?;
-        Ok(request.signed_by(&self.issuer(Phase::Issuing)?).map_err(to_error)?.pem())
+        Ok(request.signed_by(&self.issuer(from)?).map_err(to_error)?.pem())
     }
 
     /// Returns the token signing key.
@@ -553,6 +569,7 @@ mod tests {
             ("system:node:a".to_owned(), vec!["system:nodes".to_owned()])
         );
         assert!(ca.sign(&node, NODE_SIGNER, None, 0).is_ok());
+        assert!(ca.sign(&node, KUBELET_SERVING_SIGNER, None, 0).is_err(), "it names no host");
         assert!(ca.sign("nothing", NODE_SIGNER, None, 0).is_err());
         assert!(ca.sign(&request("eve", "system:nodes"), NODE_SIGNER, None, 0).is_err());
         assert!(ca.sign(&request("eve", "writers"), CLIENT_SIGNER, None, 0).is_ok());

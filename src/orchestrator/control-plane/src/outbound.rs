@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - an address on a node is dialed by that node's agent, through its reverse tunnel, so members
-//!   need no route to pods or Services;
+//!   need no route to pods or Services. Only a node that runs a kubelet is dialed directly;
 //! - only a `url` that an administrator configured can lead to a member's loopback interface;
 //! - responses that are read in full are bounded in size and time.
 //!
@@ -25,13 +25,15 @@ use hyper::{
     header::{ACCEPT, CONTENT_TYPE, HOST, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
-pub(crate) use resolve::{Endpoint, is_routable, port_endpoints, service, service_endpoints};
+pub(crate) use resolve::{
+    Endpoint, is_routable, kubelet_port, port_endpoints, service, service_endpoints,
+};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::meta::text;
 
 use self::pool::{Pool, PoolKey};
-use crate::{cache::WatchCache, settings::Environment, tunnels::Tunnels};
+use crate::{cache::WatchCache, resources::nodes, settings::Environment, tunnels::Tunnels};
 
 /// Maximum size of a response that is read in full. It fits a patch of the largest request.
 const RESPONSE_BYTES_MAX: usize = 5 << 20;
@@ -70,8 +72,17 @@ pub struct Tls {
     pub server_name: String,
     /// The accepted certificates.
     pub trust: Trust,
-    /// Whether to present the front-proxy client certificate.
-    pub is_front_proxy: bool,
+    /// The client certificate to present.
+    pub identity: Option<Identity>,
+}
+
+/// A client certificate of the member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Identity {
+    /// For aggregated API servers.
+    FrontProxy,
+    /// For kubelets.
+    KubeletClient,
 }
 
 /// Sockets, DNS and TLS, as supplied by the host.
@@ -127,7 +138,7 @@ impl Destination {
             Ok(bundle) => Trust::Bundle(bundle.into()),
             Err(error) => return Err(Error(format!("failed to decode caBundle: {error}"))),
         };
-        let tls = |server_name: String| Tls { server_name, trust, is_front_proxy: false };
+        let tls = |server_name: String| Tls { server_name, trust, identity: None };
         let service = &config["service"];
         if service.is_object() {
             let (namespace, name) = (text(service, "namespace"), text(service, "name"));
@@ -150,7 +161,7 @@ impl Destination {
     /// Parses the `spec` of an APIService. Requests carry the front-proxy client certificate.
     pub(crate) fn from_api_service(spec: &Value) -> Result<Self, Error> {
         let mut destination = Self::from_client_config(spec)?;
-        destination.tls.is_front_proxy = true;
+        destination.tls.identity = Some(Identity::FrontProxy);
         if spec["insecureSkipTLSVerify"] == true {
             destination.tls.trust = Trust::Any;
         }
@@ -187,10 +198,10 @@ impl Client {
         Self { cache, env, transports, pool: Pool::default() }
     }
 
-    /// Makes later requests present the current front-proxy certificate. Aggregated API servers
-    /// verify it on every request, so a busy connection would outlive its certificate.
-    pub fn reconnect_front_proxy(&self) {
-        self.pool.expire_front_proxy();
+    /// Makes later requests present the current client certificates. Servers verify them
+    /// on every request, so a busy connection would outlive its certificate.
+    pub fn reconnect_with_certificates(&self) {
+        self.pool.expire_certificates();
     }
 
     /// Posts JSON and returns the parsed response.
@@ -368,7 +379,13 @@ impl Client {
         tls: Option<&Tls>,
     ) -> Result<SendRequest<Body>, Error> {
         let (network, tunnels) = self.transports()?;
-        let mut connection: Connection = if endpoint.node.is_empty() {
+        let runs_kubelet = || {
+            let node = self.cache.object(nodes(), "", &endpoint.node);
+            node.is_some_and(|node| kubelet_port(&node.value()).is_some())
+        };
+        let is_direct =
+            endpoint.node.is_empty() || !tunnels.is_connected(&endpoint.node) && runs_kubelet();
+        let mut connection: Connection = if is_direct {
             network.connect(endpoint.address).await.map_err(|error| Error::caused_by(&error))?
         } else if endpoint.node.starts_with(crate::settings::SIMULATED_NODE_PREFIX)
             && !tunnels.is_connected(&endpoint.node)

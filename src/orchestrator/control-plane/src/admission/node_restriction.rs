@@ -297,9 +297,7 @@ fn check_token(node: &str, attrs: &Attributes<'_>, request: &Value) -> Verdict {
 }
 
 fn check_signing_request(node: &str, request: &Value) -> Verdict {
-    if ![ca::NODE_SIGNER, "kubernetes.io/kubelet-serving"]
-        .contains(&text(request, "spec.signerName"))
-    {
+    if ![ca::NODE_SIGNER, ca::KUBELET_SERVING_SIGNER].contains(&text(request, "spec.signerName")) {
         return Ok(());
     }
     let pem = STANDARD.decode(text(request, "spec.request")).unwrap_or_default();

@@ -1,15 +1,17 @@
 //! The `proxy` subresource of pods, Services and nodes.
 //!
-//! Invariant: the member never dials a target itself. The target's node does, and never at a
-//! loopback or link-local address, or at a member's port outside the pod network. A Service is
-//! proxied only to pods of its namespace, whatever its EndpointSlices claim.
+//! Invariant: the agent of the target's node dials it, or the member if the node runs a kubelet.
+//! Neither dials a loopback or link-local address, or a member's port outside the pod network. A
+//! Service is proxied only to pods of its namespace, whatever its EndpointSlices claim.
 
 use std::net::{IpAddr, SocketAddr};
 
 use http_body_util::BodyExt as _;
 use hyper::{
     Method, Response, StatusCode,
-    header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, LOCATION},
+    header::{
+        CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, LOCATION, UPGRADE,
+    },
 };
 use serde_json::Value;
 use tripod_kube_api::{
@@ -23,6 +25,7 @@ use super::{
     target::Target,
 };
 use crate::{
+    authz::Action,
     outbound::{self, Endpoint, Tls, Trust},
     resources::{nodes, pods},
 };
@@ -66,16 +69,22 @@ impl ApiServer {
         name.clone_into(&mut target.name);
         self.admit_connect(&target, &ctx).await?;
         let object = self.registry.get(&target.resource, &target.namespace, name).await?;
-        if target.resource.is(nodes())
-            && port.is_empty()
-            && target.proxy_path == "/metrics/resource"
-        {
-            return Ok(self.resource_series(Some(name)));
+        if target.resource.is(nodes()) {
+            let is_api = |api: &Endpoint| port.is_empty() || port == api.address.port().to_string();
+            if let Some(kubelet) = self.kubelet(name)?.filter(is_api) {
+                return self.proxy_to_kubelet(&kubelet, &target, ctx).await;
+            } else if port.is_empty() && target.proxy_path == "/metrics/resource" {
+                return Ok(self.resource_series(Some(name)));
+            } else if port.is_empty() {
+                return Err(Status::bad_request(
+                    "the node agent serves no kubelet API; specify a port as NAME:PORT",
+                ));
+            }
         }
         let endpoints = match target.resource.builtin_kind() {
             "Pod" => vec![self.pod_endpoint(&object, port)?],
             "Service" => self.service_endpoints(&object, port)?,
-            _ => vec![self.node_endpoint(&object, port)?],
+            _ => vec![self.node_endpoint(&object, parse_port(port)?)?],
         };
         let prefix = match target.namespace.as_str() {
             "" => format!("/api/v1/{plural}/{id}/proxy"),
@@ -93,7 +102,7 @@ impl ApiServer {
         request.headers_mut().extend(host.map(|host| (HOST, host)));
         // As in Kubernetes, a target's certificate is not verified.
         let server_name = address.map(|address| address.ip().to_string()).unwrap_or_default();
-        let tls = is_tls.then_some(Tls { server_name, trust: Trust::Any, is_front_proxy: false });
+        let tls = is_tls.then_some(Tls { server_name, trust: Trust::Any, identity: None });
         let response = self.registry.outbound.forward_to(&endpoints, tls.as_ref(), request).await;
         let response = response.map_err(|error| {
             Status::unavailable(format!("error trying to reach service: {error}"))
@@ -101,6 +110,22 @@ impl ApiServer {
         let is_head = ctx.method == Method::HEAD;
         let response = rewrite_links(ctx.relay(response)?, &prefix, is_head).await?;
         Ok(Reply::new(Content::Forwarded(Box::new(response))))
+    }
+
+    async fn proxy_to_kubelet(
+        &self,
+        kubelet: &Endpoint,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        // Monitoring systems may `get` this subresource, which must not let them run commands.
+        if ctx.upgrade.is_some() || ctx.headers.contains_key(UPGRADE) {
+            let action = Action { verb: "create", ..target.action(&ctx.method, &ctx.query) };
+            self.authorize(&ctx.user, &action, target)?;
+        }
+        let path = if target.proxy_path.is_empty() { "/" } else { &target.proxy_path };
+        let response = self.call_kubelet(kubelet, ctx.forwarded_request(path)?).await?;
+        Ok(Reply::new(Content::Forwarded(Box::new(ctx.relay(response)?))))
     }
 
     /// Returns the endpoint for an address on a node, if it may be proxied to.
@@ -167,16 +192,11 @@ impl ApiServer {
         Ok(endpoints)
     }
 
-    fn node_endpoint(&self, node: &Value, port: &str) -> Result<Endpoint, Status> {
-        if port.is_empty() {
-            return Err(Status::bad_request(
-                "the node agent serves no kubelet API; specify a port as NAME:PORT",
-            ));
-        }
+    pub(super) fn node_endpoint(&self, node: &Value, port: u16) -> Result<Endpoint, Status> {
         let address =
             items(node, "status.addresses").find(|address| address["type"] == "InternalIP");
         let ip = address.map_or("", |address| text(address, "address"));
-        self.proxy_endpoint(text(node, "metadata.name"), ip, parse_port(port)?)
+        self.proxy_endpoint(text(node, "metadata.name"), ip, port)
     }
 }
 

@@ -309,6 +309,9 @@ impl ApiServer {
         if text(&pod, "spec.nodeName").is_empty() {
             return Ok(Reply::text(""));
         }
+        if let Some(kubelet) = self.kubelet(text(&pod, "spec.nodeName"))? {
+            return Box::pin(self.kubelet_log(&kubelet, &pod, &container, &request)).await;
+        }
         if is_awaiting_restart(&pod, &container) {
             // While a restart is pending, the previous run is the agent's most recent one.
             request["previous"] = false.into();
@@ -344,10 +347,16 @@ impl ApiServer {
         self.authorize(&ctx.user, &Action { verb: "create", ..action }, target)?;
         self.admit_connect(target, &ctx).await?;
         let pod = self.get_scheduled_pod(target).await?;
-        if target.subresource == "portforward" {
+        let is_forward = target.subresource == "portforward";
+        let container =
+            if is_forward { String::new() } else { select_container(&pod, &ctx.query)? };
+        if let Some(kubelet) = self.kubelet(text(&pod, "spec.nodeName"))? {
+            let stream = self.kubelet_stream(&kubelet, &target.subresource, &pod, &container, ctx);
+            return Box::pin(stream).await;
+        }
+        if is_forward {
             return self.port_forward(&pod, ctx);
         }
-        let container = select_container(&pod, &ctx.query)?;
         if sim::is_simulated(&pod) {
             return Err(Status::bad_request(sim::NO_CONTAINER));
         }

@@ -59,6 +59,12 @@ pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> boo
         | (CERTIFICATES, "certificatesigningrequests", "", "create" | "get" | "list" | "watch") => {
             true
         }
+        // A kubelet is not ready without its CSINode, and has the callers of its own API reviewed.
+        ("storage.k8s.io", "csidrivers", "", "get" | "list" | "watch")
+        | ("storage.k8s.io", "csinodes", "", "create")
+        | ("authentication.k8s.io", "tokenreviews", "", "create")
+        | ("authorization.k8s.io", "subjectaccessreviews", "", "create") => true,
+        ("storage.k8s.io", "csinodes", "", "get" | "update" | "patch" | "delete") => name == node,
         ("", "nodes", "" | "status", "get" | "update" | "patch") => name == node,
         ("", "pods", "", "list" | "watch") => {
             action.selected("spec.nodeName").is_some_and(|selected| selected == node)

@@ -1,6 +1,6 @@
 //! Keeps a member's Kubernetes certificates valid, and follows rotations of the CAs and token key.
 //!
-//! The serving, admin and front-proxy certificates are issued together: at startup, at half of
+//! The certificates are issued together: at startup, at half of
 //! their lifetime, and whenever the stored records change. A member reports a version of the
 //! records only after it has applied all of it.
 
@@ -32,6 +32,8 @@ pub struct Certificates {
     pub admin: CertAndKey,
     /// The client certificate for aggregated API servers.
     pub front_proxy: CertAndKey,
+    /// The client certificate for kubelets.
+    pub kubelet_client: CertAndKey,
     /// When they will be replaced, in Unix seconds.
     pub renew_at: i64,
 }
@@ -135,7 +137,7 @@ impl ControlPlane {
             return Ok(());
         }
         self.issue(renewal, now)?;
-        self.registry.outbound.reconnect_front_proxy();
+        self.registry.outbound.reconnect_with_certificates();
         tracing::info!("renewed the Kubernetes certificates");
         Ok(())
     }
@@ -153,6 +155,7 @@ impl ControlPlane {
             serving: issue(&authorities.cluster, "kube-apiserver", None, &renewal.hosts)?,
             admin: issue(&authorities.cluster, "kubernetes-admin", Some(ca::MASTERS_GROUP), &[])?,
             front_proxy: issue(&authorities.front_proxy, ca::FRONT_PROXY_USER, None, &[])?,
+            kubelet_client: issue(&authorities.cluster, ca::KUBELET_CLIENT_USER, None, &[])?,
             cluster_ca: authorities.cluster,
             front_proxy_ca: authorities.front_proxy,
             renew_at: now + self.lifetime_s() / 2,

@@ -1,4 +1,4 @@
-//! Signs approved CertificateSigningRequests for node and user client certificates.
+//! Signs approved CertificateSigningRequests for client certificates and for kubelets.
 
 use k8s_openapi::{
     ByteString,

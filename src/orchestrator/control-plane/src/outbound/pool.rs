@@ -53,13 +53,13 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     entries: Mutex<VecDeque<Entry>>,
-    /// When the front-proxy certificate was last replaced.
+    /// When the client certificates were last replaced.
     renewed_at: Mutex<Option<Instant>>,
 }
 
 impl Pool {
-    /// Stops reusing the connections that have presented a front-proxy certificate so far.
-    pub(super) fn expire_front_proxy(&self) {
+    /// Stops reusing the connections that have presented a client certificate so far.
+    pub(super) fn expire_certificates(&self) {
         *self.renewed_at.lock() = Some(Instant::now());
     }
 
@@ -73,8 +73,8 @@ impl Pool {
         let renewed_at = *self.renewed_at.lock();
         let mut entries = self.entries.lock();
         entries.retain(|entry| {
-            let is_front_proxy = entry.key.tls.as_ref().is_some_and(|tls| tls.is_front_proxy);
-            let is_stale = is_front_proxy && Some(entry.key.opened_at) < renewed_at;
+            let has_identity = entry.key.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
+            let is_stale = has_identity && Some(entry.key.opened_at) < renewed_at;
             !is_stale
                 && !entry.sender.is_closed()
                 && now.duration_since(entry.last_used) < IDLE_TIMEOUT

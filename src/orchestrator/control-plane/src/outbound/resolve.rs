@@ -20,7 +20,7 @@ const ENDPOINTS_MAX: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub(crate) address: SocketAddr,
-    /// The node whose agent connects. If it is empty, the member connects itself.
+    /// The node whose agent connects. If it is empty or runs a kubelet, the member connects itself.
     pub(crate) node: String,
     /// The name of the pod that the address is said to belong to.
     pub(crate) pod: Option<String>,
@@ -36,6 +36,12 @@ pub(crate) fn is_routable(address: IpAddr) -> bool {
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unicast_link_local() || v6.is_unspecified(),
     };
     !is_special && !address.to_canonical().is_multicast()
+}
+
+/// Returns the port of a Node's kubelet. An agent reports none.
+pub(crate) fn kubelet_port(node: &Value) -> Option<u16> {
+    let port = node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64()?;
+    u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
 /// Returns a Service from the cache.
