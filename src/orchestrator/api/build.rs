@@ -163,7 +163,7 @@ fn scalar(name: &str) -> Option<&'static str> {
         "meta.v1.MicroTime" => "FieldType::MicroTime",
         "meta.v1.Quantity" => "FieldType::Quantity",
         "meta.v1.IntOrString" => "FieldType::IntOrString",
-        "meta.v1.RawExtension" => "FieldType::Any",
+        "meta.v1.Patch" | "meta.v1.RawExtension" => "FieldType::Any",
         "meta.v1.FieldsV1" => "FieldType::FieldsV1",
         // The other `JSON` types are unions or raw values.
         "apiextensions.v1.JSONSchemaProps" => return None,

@@ -67,5 +67,5 @@ kinds! {
     api::storagemigration::v1beta1: StorageVersionMigration;
     apiextensions::v1: CustomResourceDefinition;
     apiregistration::v1: APIService;
-    meta::v1: DeleteOptions Status;
+    meta::v1: DeleteOptions Patch Status;
 }

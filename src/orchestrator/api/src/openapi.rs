@@ -6,10 +6,16 @@
 
 mod builtin;
 mod gnostic;
+mod paths;
 
 use serde_json::{Map, Value, json};
 
-use crate::{resource::Resource, resource_info::fingerprint, structural};
+use self::builtin::Definitions;
+use crate::{
+    resource::Resource,
+    resource_info::{fingerprint, schema_name},
+    structural,
+};
 
 pub use gnostic::encode_v2;
 
@@ -60,29 +66,77 @@ fn paths_and_schemas(
     resources: &[Resource],
     dialect: Dialect,
 ) -> (Map<String, Value>, Map<String, Value>) {
-    let mut definitions = builtin::Definitions::load();
-    let (mut paths, mut schemas) = (Map::new(), Map::new());
+    let mut schemas = Schemas { definitions: Definitions::load(), all: Map::new(), dialect };
+    let mut paths = Map::new();
     for resource in resources {
-        let name = if let Some(definition) = resource.definition() {
-            definitions.move_to("meta.v1.ObjectMeta", &mut schemas, dialect);
-            let publish = if dialect == Dialect::V2 {
-                structural::publish_v2
-            } else {
-                structural::publish_v3
-            };
-            let group: Vec<&str> = resource.group.rsplit('.').collect();
-            let name = format!("{}.{}.{}", group.join("."), resource.version, resource.kind);
-            schemas.insert(name.clone(), publish(&definition.raw_schema(&resource.version)));
-            name
-        } else {
-            definitions.move_to(&resource.schema_name(), &mut schemas, dialect).unwrap_or_default()
-        };
-        if let Some(schema) = schemas.get_mut(&name) {
-            schema["x-kubernetes-group-version-kind"] = json!([group_version_kind(resource)]);
-        }
-        add_paths(resource, &name, dialect, &mut paths);
+        paths::add(resource, &mut schemas, &mut paths);
     }
-    (paths, schemas)
+    (paths, schemas.all)
+}
+
+/// The schemas of a document, which are added as its paths refer to them.
+struct Schemas {
+    definitions: Definitions,
+    all: Map<String, Value>,
+    dialect: Dialect,
+}
+
+impl Schemas {
+    /// Adds a built-in type such as `meta.v1.Status`, and returns its full name.
+    fn builtin(&mut self, short_name: &str) -> String {
+        self.definitions.move_to(short_name, &mut self.all, self.dialect).unwrap_or_default()
+    }
+
+    /// Adds a built-in kind, and returns its full name.
+    fn kind(&mut self, kind: (&str, &str, &str)) -> String {
+        let name = self.builtin(&schema_name(kind.0, kind.1, kind.2));
+        self.set_kind(&name, kind);
+        name
+    }
+
+    fn set_kind(&mut self, name: &str, kind: (&str, &str, &str)) {
+        if let Some(schema) = self.all.get_mut(name) {
+            schema["x-kubernetes-group-version-kind"] = json!([group_version_kind(kind)]);
+        }
+    }
+
+    /// Adds the kind of a resource, and returns its full name.
+    fn resource(&mut self, resource: &Resource) -> String {
+        let kind = (&*resource.group, &*resource.version, &*resource.kind);
+        let Some(definition) = resource.definition() else { return self.kind(kind) };
+        self.builtin("meta.v1.ObjectMeta");
+        let publish = if self.dialect == Dialect::V2 {
+            structural::publish_v2
+        } else {
+            structural::publish_v3
+        };
+        let group: Vec<&str> = resource.group.rsplit('.').collect();
+        let name = format!("{}.{}.{}", group.join("."), resource.version, resource.kind);
+        self.all.insert(name.clone(), publish(&definition.raw_schema(&resource.version)));
+        self.set_kind(&name, kind);
+        name
+    }
+
+    /// Adds the list of the kind with the full name `item`, and returns its own.
+    fn list(&mut self, resource: &Resource, item: &str) -> String {
+        let package = item.rsplit_once('.').map_or("", |(package, _)| package);
+        let name = format!("{package}.{}", resource.list_kind);
+        let metadata = reference(&self.builtin("meta.v1.ListMeta"), self.dialect);
+        let schema = json!({
+            "description": format!("A list of {} objects.", resource.kind),
+            "type": "object",
+            "required": ["items"],
+            "properties": {
+                "apiVersion": { "type": "string" },
+                "items": { "type": "array", "items": reference(item, self.dialect) },
+                "kind": { "type": "string" },
+                "metadata": metadata,
+            },
+        });
+        self.all.insert(name.clone(), schema);
+        self.set_kind(&name, (&resource.group, &resource.version, &resource.list_kind));
+        name
+    }
 }
 
 fn reference(name: &str, dialect: Dialect) -> Value {
@@ -90,69 +144,8 @@ fn reference(name: &str, dialect: Dialect) -> Value {
     json!({ "$ref": format!("#/{root}/{name}") })
 }
 
-fn group_version_kind(resource: &Resource) -> Value {
-    json!({ "group": resource.group, "version": resource.version, "kind": resource.kind })
-}
-
-fn add_paths(resource: &Resource, schema: &str, dialect: Dialect, paths: &mut Map<String, Value>) {
-    let root = if resource.group.is_empty() { "api" } else { "apis" };
-    let root = format!("/{root}/{}", resource.api_version());
-    let scope = if resource.is_namespaced { "/namespaces/{namespace}" } else { "" };
-    let collection = format!("{root}{scope}/{}", resource.plural);
-    let item = format!("{collection}/{{name}}");
-    let all_namespaces = format!("{root}/{}", resource.plural);
-    for (verb, path, method, action) in [
-        ("create", &collection, "post", "post"),
-        ("list", &collection, "get", "list"),
-        ("list", &all_namespaces, "get", "list"),
-        ("deletecollection", &collection, "delete", "deletecollection"),
-        ("get", &item, "get", "get"),
-        ("update", &item, "put", "put"),
-        ("patch", &item, "patch", "patch"),
-        ("delete", &item, "delete", "delete"),
-    ] {
-        // The verbs of a terminating custom resource are not part of the hash.
-        if resource.verbs.contains(&verb) || resource.is_custom() {
-            paths.entry(path).or_insert(Value::Null)[method] =
-                operation(resource, schema, action, dialect);
-        }
-    }
-}
-
-fn operation(resource: &Resource, schema: &str, action: &str, dialect: Dialect) -> Value {
-    let mut operation = json!({
-        "x-kubernetes-action": action,
-        "x-kubernetes-group-version-kind": group_version_kind(resource),
-        "responses": { "200": { "description": "OK" } },
-    });
-    let (media_types, body) = match action {
-        "post" | "put" => (vec!["application/json"], reference(schema, dialect)),
-        "patch" => {
-            let mut media_types = vec![
-                "application/apply-patch+yaml",
-                "application/json-patch+json",
-                "application/merge-patch+json",
-            ];
-            if !resource.is_custom() {
-                media_types.push("application/strategic-merge-patch+json");
-            }
-            (media_types, json!({ "type": "object" }))
-        }
-        _ => return operation,
-    };
-    let parameter = |name| match dialect {
-        Dialect::V2 => json!({ "name": name, "in": "query", "type": "string" }),
-        Dialect::V3 => json!({ "name": name, "in": "query", "schema": { "type": "string" } }),
-    };
-    operation["parameters"] = json!(["dryRun", "fieldManager", "fieldValidation"].map(parameter));
-    if dialect == Dialect::V2 {
-        operation["consumes"] = media_types.into();
-    } else {
-        for media_type in media_types {
-            operation["requestBody"]["content"][media_type]["schema"] = body.clone();
-        }
-    }
-    operation
+fn group_version_kind((group, version, kind): (&str, &str, &str)) -> Value {
+    json!({ "group": group, "version": version, "kind": kind })
 }
 
 #[cfg(test)]

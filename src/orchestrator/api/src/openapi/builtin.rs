@@ -52,6 +52,14 @@ impl Definitions {
             if short_name.starts_with("apiextensions.v1.JSON") && !short_name.ends_with("Props") {
                 schema = json!({ "description": schema["description"] });
             }
+            let union = |types: [&str; 2]| json!({ "description": schema["description"], "oneOf": types.map(|it| json!({ "type": it })) });
+            if short_name == "meta.v1.Quantity" {
+                schema = union(["string", "number"]);
+            } else if short_name == "meta.v1.IntOrString" {
+                schema = union(["integer", "string"]);
+                // Terraform needs this to send a number as a number.
+                schema["format"] = "int-or-string".into();
+            }
             translate(&mut schema, dialect, &mut pending);
             add_merge_strategies(&short_name, &mut schema);
             schemas.insert(name, schema);
@@ -71,7 +79,7 @@ fn translate(schema: &mut Value, dialect: Dialect, referenced: &mut Vec<String>)
             fields.extend(part);
         }
         let is_union = ["oneOf", "anyOf"].map(|keyword| fields.remove(keyword).is_some());
-        if is_union.contains(&true) || fields.contains_key("x-kubernetes-int-or-string") {
+        if is_union.contains(&true) {
             fields.insert("type".to_owned(), "string".into());
         }
     }

@@ -5,6 +5,8 @@
 
 use serde_json::Value;
 
+use crate::meta::items;
+
 /// Wire type of a length-delimited field.
 const LENGTH_DELIMITED: usize = 2;
 
@@ -87,7 +89,7 @@ fn path_item(item: &Value) -> Message {
 
 fn operation(operation: &Value) -> Message {
     let mut message = Message::default().strings(7, &operation["consumes"]);
-    for parameter in operation["parameters"].as_array().into_iter().flatten() {
+    for parameter in items(operation, "parameters").filter(|parameter| parameter["in"] == "query") {
         let query = Message::default()
             .strings(2, &parameter["in"])
             .strings(4, &parameter["name"])
