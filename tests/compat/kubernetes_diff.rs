@@ -26,6 +26,13 @@ fn responses_match_kube_apiserver() -> Result<()> {
 }
 
 #[test]
+fn reads_credentials_policies_and_defaults_match_kube_apiserver() -> Result<()> {
+    let mut command = Command::new(repository().join("tests/compat/kubernetes-diff/probes.sh"));
+    eprint!("{}", run_with_timeout(command.arg(tripod()).env("BASE_PORT", "12830"), TIMEOUT)?);
+    Ok(())
+}
+
+#[test]
 fn audit_events_match_kube_apiserver() -> Result<()> {
     let (here, logs) = (repository().join("tests/compat/kubernetes-diff"), tempfile::tempdir()?);
     let mut command = Command::new(here.join("pair.sh"));
@@ -33,7 +40,7 @@ fn audit_events_match_kube_apiserver() -> Result<()> {
         .arg(ServerBinary::reference()?.path)
         .arg(tool_path("kube-apiserver/bin/kube-apiserver")?);
     command.arg(tripod()).arg(here.join("audit.py")).arg(tool_path("kubectl/bin/kubectl")?);
-    // The other test uses the default ports.
+    // Each test has its own ports.
     command.env("AUDIT_DIR", logs.path()).env("BASE_PORT", "12810");
     eprint!("{}", run_with_timeout(&mut command, TIMEOUT)?);
     Ok(())

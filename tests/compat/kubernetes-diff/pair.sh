@@ -5,9 +5,10 @@
 #
 # COMMAND gets kubeconfig files in $A (kube-apiserver), $B (Tripod) and $SAFE (Tripod in safe mode, without controllers).
 # With the word `real` for TRIPOD, the last two are a second kube-apiserver. The servers use nine ports from BASE_PORT.
+# Both trust the OIDC provider $ISSUER on the next port. COMMAND may start it, with the certificate and key in $ISSUER_PEM.
 # If AUDIT_DIR is set, $A and $B write their audit logs to a.log and b.log in that directory.
 set -euo pipefail
-[ $# -ge 4 ] || { sed -n '2,8p' "$0" >&2; exit 2; }
+[ $# -ge 4 ] || { sed -n '2,9p' "$0" >&2; exit 2; }
 etcd=$1 apiserver=$2 tripod=$3 port=${BASE_PORT:-12790}
 shift 3
 dir=$(mktemp -d) pids=()
@@ -16,6 +17,9 @@ export A=$dir/a.kubeconfig B=$dir/b.kubeconfig SAFE=$dir/safe.kubeconfig
 # Off by default in Kubernetes 1.34, and on in 1.36, which Tripod implements.
 gates=ContainerRestartRules=true,EnvFiles=true,HostnameOverride=true,HPAConfigurableTolerance=true,ImageVolume=true
 gates+=,MutableCSINodeAllocatableCount=true
+export ISSUER=https://127.0.0.1:$((port + 9))/realm ISSUER_PEM=$dir/issuer.pem
+oidc=(--oidc-issuer-url="$ISSUER" --oidc-ca-file="$dir/issuer.crt" --oidc-client-id=cluster --oidc-groups-claim=groups
+  --oidc-groups-prefix=sso: --oidc-required-claim=tenant=a --oidc-required-claim=mfa=yes --oidc-signing-algs=RS256,PS384,ES256)
 
 url() { echo "http://127.0.0.1:$((port + $1))"; }
 start() { "${@:2}" >"$dir/$1.log" 2>&1 & pids+=($!); disown; }
@@ -32,6 +36,7 @@ start_apiserver() { # NAME PORT
     --service-account-issuer=here --service-account-key-file="$dir/key" --service-account-signing-key-file="$dir/key" \
     --token-auth-file="$dir/tokens" --authorization-mode=RBAC --allow-privileged --watch-cache=false \
     --service-cluster-ip-range=10.96.0.0/16 --feature-gates="$gates" --enable-aggregator-routing \
+    --enable-bootstrap-token-auth "${oidc[@]}" \
     ${AUDIT_DIR:+--audit-policy-file="$dir/policy" --audit-log-path="$AUDIT_DIR/$1.log"}
   wait_until_ready "$2"
   cat >"$dir/$1.kubeconfig" <<END
@@ -55,6 +60,8 @@ start_tripod() { # NAME PORT_OFFSET FLAGS...
 }
 
 openssl genrsa -out "$dir/key" 2048 2>/dev/null
+openssl req -x509 -key "$dir/key" -subj /CN=issuer -addext subjectAltName=IP:127.0.0.1 -out "$dir/issuer.crt"
+cat "$dir/issuer.crt" "$dir/key" >"$ISSUER_PEM"
 # The same user as in Tripod's kubeconfig, because a CertificateSigningRequest records it.
 echo 'secret,kubernetes-admin,,system:masters' >"$dir/tokens"
 echo '{"apiVersion":"audit.k8s.io/v1","kind":"Policy","omitStages":["RequestReceived"],"rules":[{"level":"Metadata"}]}' >"$dir/policy"
@@ -65,7 +72,7 @@ if [ "$tripod" = real ]; then
   start_apiserver b $((port + 3))
   SAFE=$B
 else
-  start_tripod b 3 ${AUDIT_DIR:+--audit-log-path="$AUDIT_DIR/b.log"}
+  start_tripod b 3 "${oidc[@]}" ${AUDIT_DIR:+--audit-log-path="$AUDIT_DIR/b.log"}
   start_tripod safe 6 --safe-mode
 fi
 "$@"

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import sys
+import time
 
 import compare
 from diff import EXCEPTIONS
@@ -25,9 +26,12 @@ def scrub(value):
 
 class Report:
     def __init__(self, area):
+        self.started = time.monotonic()
         self.area, self.compared, self.excepted, self.different = area, 0, 0, 0
 
     def compare(self, name, a, b):
+        if a.get("status") != b.get("status"):
+            a, b = ({"status": result.get("status")} for result in (a, b))
         found = [f"{self.area} {name} -> {field}: {detail}" for field, detail in compare.differences(a, b)]
         unexplained = [line for line in found if not any(exception.match(line) for exception in EXCEPTIONS)]
         self.compared += 1
@@ -42,10 +46,8 @@ class Report:
             started = {name: [pool.submit(probe, server) for server in SERVERS] for name, probe in probes.items()}
             for name, results in started.items():
                 a, b = (scrub(result.result()) for result in results)
-                if os.environ.get("VERBOSE"):
-                    print(f"{name}: {json.dumps(a):.300}")
                 self.compare(name, a, b)
 
     def finish(self):
-        print(f"{self.area}: {self.compared} compared, {self.excepted} excepted, {self.different} different")
+        print(f"{self.area}: {self.compared} compared, {self.excepted} excepted, {self.different} different, in {time.monotonic() - self.started:.0f} s")
         sys.exit(self.different > 0 or self.compared == 0)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares every way to read and watch: paths, pairs of options, formats and transports. Run by pair.sh."""
+"""Compares every way to read and watch: paths, pairs of options, formats and transports. Run by probes.sh."""
 
 import functools
 import gzip
@@ -39,6 +39,8 @@ ACCEPTS = [
     *(f"application/{syntax};as={kind};g=meta.k8s.io;v={version}" for syntax in ["json", "yaml"] for version in ["v1", "v1beta1"]
       for kind in ["Table", "PartialObjectMetadata", "PartialObjectMetadataList"]),
 ]
+# Strings that YAML must quote.
+TEXTS = {f"t{index}": text for index, text in enumerate(["no", "0644", "1e3", "~", "1:30", "2026-01-01", "", " a: b\n# c ", "\u00e9\t"])}
 # The number of requests with two options, of about 4,000.
 SAMPLE = int(os.environ.get("SAMPLE", 300))
 # A watch with options that are valid ends after this time.
@@ -54,7 +56,7 @@ def prepare(server):
     })
     server.words = {}
     for root, kind, plural in KINDS:
-        metadata = ({"name": f"o{number}", "labels": {"odd": str(number % 2 == 1).lower()}} for number in range(5))
+        metadata = ({"name": f"o{number}", "labels": {"odd": str(number % 2 == 1).lower()}, "annotations": TEXTS} for number in range(5))
         created = [server.create({"apiVersion": root.split("/", 2)[2], "kind": kind, "metadata": it}, NAMESPACE) for it in metadata]
         page = server.call("GET", f"{root}/namespaces/{NAMESPACE}/{plural}", limit=2)[1]
         server.words[plural] = {"OLD": created[1]["metadata"]["resourceVersion"], "TOKEN": page["metadata"]["continue"]}
