@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs a conda-forge package: scripts/conda.sh 'kubernetes-client 1.32.*' DIRECTORY
+# Installs a conda-forge package: scripts/conda.sh 'kubernetes-client 1.32.*' DIRECTORY [--no-deps]
 #
 # Uses py-rattler, the conda community's Python library, so Python is the only prerequisite.
 set -euo pipefail
@@ -11,8 +11,11 @@ $python - "$@" <<'INSTALL'
 import asyncio, os, sys
 import rattler
 
-async def install(spec, prefix):
+async def install(spec, prefix, option=None):
     records = await rattler.solve(["conda-forge"], [spec], virtual_packages=rattler.VirtualPackage.detect())
+    if option == "--no-deps":
+        # Python determines where its packages go.
+        records = [record for record in records if record.name.normalized in (spec.split()[0], "python")]
     await rattler.install(records, prefix)
 
 asyncio.run(install(*sys.argv[1:]))

@@ -34,6 +34,7 @@ fish fish
 git git
 ip iproute2
 iptables iptables
+javac default-jdk-headless
 jq jq
 losetup mount
 mkfs.ext4 e2fsprogs
@@ -58,6 +59,7 @@ PACKAGES
 [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 # Provides the well-known .proto files that protoc imports.
 [ -f /usr/include/google/protobuf/descriptor.proto ] || missing+=(libprotobuf-dev)
+ruby -e 'require "kubeclient"' 2>/dev/null || missing+=(ruby ruby-kubeclient)
 python3 -c 'import venv, ensurepip' 2>/dev/null || missing+=(python3-venv)
 python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
 root=()
@@ -118,6 +120,19 @@ log "Helm 4"
 
 log "kube-apiserver 1.34, the reference"
 [ -x $tools/kube-apiserver/bin/kube-apiserver ] || retry scripts/conda.sh 'kubernetes-server 1.34.*' $tools/kube-apiserver
+
+log "OpenTofu and its Kubernetes provider"
+[ -x $tools/opentofu/bin/tofu ] || retry scripts/conda.sh 'opentofu 1.11.*' $tools/opentofu
+[ -d $tools/terraform-provider/conda-meta ] ||
+  retry scripts/conda.sh 'terraform-provider-kubernetes 3.1.*' $tools/terraform-provider --no-deps
+
+log "fabric8, the Java client"
+if [ ! -d $tools/fabric8 ]; then
+  # Spark ships the client with its dependencies.
+  retry scripts/conda.sh 'pyspark 4.1.*' $tools/spark --no-deps
+  mv "$(find $tools/spark -type d -path '*/pyspark/jars')" $tools/fabric8
+  rm -r $tools/spark
+fi
 
 log "SeaweedFS, an S3 server for the backup tests"
 [ -x $tools/seaweedfs/bin/weed ] || retry scripts/conda.sh 'seaweedfs 4.18.*' $tools/seaweedfs

@@ -1,5 +1,5 @@
-//! Runs unmodified Helm and the official Python client against `tripod dev`. The checks are in
-//! `tests/compat/clients`.
+//! Runs unmodified Helm, OpenTofu and the clients for Python, Java and Ruby against `tripod dev`. The
+//! checks are in `tests/compat/clients`.
 
 use std::{
     path::{Path, PathBuf},
@@ -42,13 +42,25 @@ fn helm_installs_upgrades_rolls_back_and_uninstalls() -> Result<()> {
 }
 
 #[test]
-fn python_clients_36_and_37_manage_workloads() -> Result<()> {
+fn clients_for_python_java_ruby_and_opentofu_manage_objects() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (dev, kubeconfig) = start(dir.path(), PYTHON_BASE_PORT)?;
     for major in ["36", "37"] {
         let mut python = Command::new(tool_path(&format!("kubernetes-{major}/bin/python"))?);
         python.arg(repository().join("tests/compat/clients/kubernetes_smoke.py"));
         run_with_timeout(python.arg(&kubeconfig).arg(major), TIMEOUT)?;
+    }
+    let clients = repository().join("tests/compat/clients");
+    let mut java = Command::new("java");
+    java.arg("--class-path")
+        .arg(tool_path("fabric8")?.join("*"))
+        .arg(clients.join("Fabric8Smoke.java"));
+    let mut ruby = Command::new("ruby");
+    ruby.arg(clients.join("kubeclient_smoke.rb"));
+    let mut tofu = Command::new(clients.join("opentofu.sh"));
+    tofu.args([tool_path("opentofu/bin/tofu")?, tool_path("terraform-provider/plugins")?]);
+    for mut client in [java, ruby, tofu] {
+        run_with_timeout(client.env("KUBECONFIG", &kubeconfig), TIMEOUT)?;
     }
     dev.stop()
 }
