@@ -31,6 +31,16 @@ fn containers_run_serve_and_reschedule() -> Result<()> {
 }
 
 #[test]
+fn kubelet_kube_proxy_and_kube_scheduler_work() -> Result<()> {
+    require_root()?;
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let kubelet = tool_path("kube-apiserver/bin/kubelet")?;
+    let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
+    let client = ["--client".as_ref(), &*kubelet];
+    run_checks("tests/system/nodes/kubelet.py", &[&arguments[..], &client].concat(), TIMEOUT)
+}
+
+#[test]
 fn lone_node_keeps_dns_and_rules() -> Result<()> {
     run_script("lone_node.py")
 }
