@@ -2,10 +2,9 @@
 //! tag, message.
 
 use std::{
-    collections::VecDeque,
     fs,
-    io::{self, Read as _},
-    os::unix::fs::MetadataExt as _,
+    io::{self, Read, Seek as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -13,6 +12,7 @@ use std::{
 use serde_json::Value;
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt as _},
+    task::yield_now,
     time::sleep,
 };
 use tripod_kube_api::{meta::text, time};
@@ -24,6 +24,8 @@ use crate::{
     pod::{object::PodExt as _, pod_log_dir},
 };
 
+/// How much of a log one reader holds in memory.
+const CHUNK_BYTES: usize = 32 << 10;
 /// Poll interval when following a log.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// Attempts to open a log while the runtime reopens it after rotation.
@@ -136,51 +138,111 @@ pub(crate) async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let path = dir.join(format!("{attempt}.log"));
-    // Open first, so that the handle stays valid across a concurrent rotation.
-    let mut file = open(&path).await?;
-    let (mut lines, mut is_continued) = (VecDeque::new(), false);
-    let mut push_lines = |text: &[u8]| {
-        for line in text.split(|byte| *byte == b'\n') {
-            lines.extend(options.format_line(line, &mut is_continued));
-            if options.tail.is_some_and(|tail| lines.len() > tail) {
-                lines.pop_front();
-            }
-        }
-    };
-    for rotated_path in files(&dir, attempt).iter().filter(|rotated_path| **rotated_path != path) {
-        push_lines(&fs::read(rotated_path).unwrap_or_default());
-    }
-    let mut buffer = Vec::new();
-    file.read_to_end(&mut buffer)?;
-    push_lines(&take_complete_lines(&mut buffer));
-    let mut remaining = options.limit_bytes.unwrap_or(usize::MAX);
-    write(&lines.make_contiguous().concat(), &mut remaining, writer).await?;
-    drop(lines);
-    if !options.follow || options.previous {
-        return Ok(());
-    }
-    while remaining > 0 {
+    // Open first, so that the handles stay valid across a concurrent rotation.
+    let current = open(&path).await?;
+    let mut paths = files(&dir, attempt);
+    paths.retain(|rotated| *rotated != path && !is_at(&current, rotated));
+    let mut files: Vec<_> = paths.iter().filter_map(|path| fs::File::open(path).ok()).collect();
+    files.push(current);
+    let mut output = Output::new(options, writer);
+    let Some(mut file) = output.send_existing(files).await? else { return Ok(()) };
+    while options.follow && !options.previous && output.bytes_left > 0 {
         // Check before reading, so that output written just before exit is not missed.
         let running = is_running(agent, uid, container, attempt).await;
-        let is_rotated = fs::metadata(&path)
-            .is_ok_and(|current| file.metadata().is_ok_and(|opened| opened.ino() != current.ino()));
-        let length = buffer.len();
-        file.read_to_end(&mut buffer)?;
-        let grew = buffer.len() > length;
-        let output: Vec<_> = take_complete_lines(&mut buffer)
-            .split(|byte| *byte == b'\n')
-            .filter_map(|line| options.format_line(line, &mut is_continued))
-            .collect();
-        write(&output.concat(), &mut remaining, writer).await?;
+        let is_rotated = path.exists() && !is_at(&file, &path);
+        let grew = output.copy(&file).await?;
         if is_rotated && !grew {
             file = open(&path).await?;
         } else if !running && !grew {
-            return Ok(());
+            break;
         } else {
             sleep(FOLLOW_INTERVAL).await;
         }
     }
     Ok(())
+}
+
+fn is_at(file: &fs::File, path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|named| file.metadata().is_ok_and(|it| it.ino() == named.ino()))
+}
+
+/// Drops and seeks `files`, which are oldest first, so that `count` complete lines remain.
+async fn seek_to_tail(files: &mut Vec<fs::File>, count: usize) -> io::Result<()> {
+    let (mut buffer, mut lines_left) = (vec![0; CHUNK_BYTES], count);
+    for index in (0..files.len()).rev() {
+        let mut end = files[index].metadata()?.len();
+        while end > 0 {
+            let start = end.saturating_sub(CHUNK_BYTES as u64);
+            let chunk = &mut buffer[..usize::try_from(end - start).unwrap_or(CHUNK_BYTES)];
+            files[index].read_exact_at(chunk, start)?;
+            for offset in (0..chunk.len()).rev().filter(|offset| chunk[*offset] == b'\n') {
+                if lines_left == 0 {
+                    files[index].seek(io::SeekFrom::Start(start + offset as u64 + 1))?;
+                    files.drain(..index);
+                    return Ok(());
+                }
+                lines_left -= 1;
+            }
+            end = start;
+            yield_now().await;
+        }
+    }
+    Ok(())
+}
+
+/// Formats a log for one client, a chunk at a time.
+struct Output<'a, W> {
+    options: &'a LogOptions,
+    writer: &'a mut W,
+    /// The start of a line whose end has not been read.
+    pending: Vec<u8>,
+    is_continued: bool,
+    bytes_left: usize,
+}
+
+impl<'a, W: AsyncWrite + Unpin> Output<'a, W> {
+    fn new(options: &'a LogOptions, writer: &'a mut W) -> Self {
+        let bytes_left = options.limit_bytes.unwrap_or(usize::MAX);
+        Self { options, writer, pending: Vec::new(), is_continued: false, bytes_left }
+    }
+
+    /// Sends the requested part of what `files` hold now. Returns the last one, to be followed.
+    async fn send_existing(&mut self, mut files: Vec<fs::File>) -> io::Result<Option<fs::File>> {
+        if let Some(count) = self.options.tail {
+            seek_to_tail(&mut files, count).await?;
+        }
+        for mut file in &files {
+            // A container may write faster than the client reads.
+            let length = file.metadata()?.len().saturating_sub(file.stream_position()?);
+            self.copy(file.take(length)).await?;
+        }
+        Ok(files.pop())
+    }
+
+    /// Sends the complete lines up to the end of `source`. Returns whether it had any data.
+    async fn copy(&mut self, mut source: impl Read) -> io::Result<bool> {
+        let mut has_data = false;
+        while self.bytes_left > 0
+            && source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.pending)? > 0
+        {
+            has_data = true;
+            let end = self.pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+            let mut text = Vec::new();
+            for line in self.pending[..end].split(|byte| *byte == b'\n') {
+                text.extend(
+                    self.options.format_line(line, &mut self.is_continued).unwrap_or_default(),
+                );
+            }
+            self.pending.drain(..end);
+            text.truncate(self.bytes_left);
+            self.bytes_left -= text.len();
+            self.writer.write_all(&text).await?;
+            // Nothing above waits if all lines are too old.
+            yield_now().await;
+        }
+        self.writer.flush().await?;
+        Ok(has_data)
+    }
 }
 
 /// Opens a log, retrying while it is missing just after rotation.
@@ -192,23 +254,6 @@ async fn open(path: &Path) -> io::Result<fs::File> {
         }
     }
     fs::File::open(path)
-}
-
-/// Removes and returns all complete lines.
-fn take_complete_lines(text: &mut Vec<u8>) -> Vec<u8> {
-    let end = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    text.drain(..end).collect()
-}
-
-async fn write(
-    text: &[u8],
-    remaining: &mut usize,
-    writer: &mut (impl AsyncWrite + Unpin),
-) -> io::Result<()> {
-    let text = &text[..text.len().min(*remaining)];
-    *remaining -= text.len();
-    writer.write_all(text).await?;
-    writer.flush().await
 }
 
 /// Returns whether the container has not exited.
@@ -292,6 +337,30 @@ mod tests {
         );
         assert_eq!(format(json!({"sinceTime": "2026-12-19T00:45:05Z"}), line), None);
         assert_eq!(format(json!({}), "2026-12-19T00:45:04Z stderr P part").unwrap(), "part");
+    }
+
+    /// Lines of many lengths put the boundaries of chunks and files at every part of a line.
+    #[tokio::test]
+    async fn tail_and_limit_select_the_same_as_on_the_whole_log() {
+        let messages: Vec<_> = (0..3000).map(|n| format!("{n}{}\n", "x".repeat(n % 97))).collect();
+        let file = |messages: &[String], incomplete: &str| {
+            let lines = messages.iter().flat_map(|message| ["1 stdout F ", message]);
+            let file = tempfile::tempfile().unwrap();
+            file.write_all_at(lines.chain([incomplete]).collect::<String>().as_bytes(), 0).unwrap();
+            file
+        };
+        for tail in [0, 1, 999, 1000, 1001, 2999, 3000, 3001] {
+            for limit in [1, 40_000, usize::MAX] {
+                let (old, new) = messages.split_at(2000);
+                let files = vec![file(old, ""), file(&[], ""), file(new, "1 stdout F cut")];
+                let options = json!({ "tailLines": tail, "limitBytes": limit });
+                let (options, mut sent) = (LogOptions::from_request(&options), Vec::new());
+                Output::new(&options, &mut sent).send_existing(files).await.unwrap();
+                let mut expected = messages[3000_usize.saturating_sub(tail)..].concat();
+                expected.truncate(limit);
+                assert!(sent == expected.as_bytes(), "tail {tail}, limit {limit}");
+            }
+        }
     }
 
     #[test]
