@@ -44,9 +44,8 @@ class ShopLab(Lab):
         self.ca_file = self.dir / "shop.crt"
 
     def start_agent(self, name, _join_args=None):
-        # No registry has these images, so they must not be garbage-collected.
         archives = [f"--image-archive={self.images}/{image}.tar" for image in ("nginx", "redis")]
-        super().start_agent(name, ["--kubeconfig", self.kubeconfig, "--image-gc-high-threshold=100", *archives])
+        super().start_agent(name, ["--kubeconfig", self.kubeconfig, *archives])
 
     def helm(self, *args):
         environment = {"KUBECONFIG": str(self.kubeconfig), "HOME": str(self.dir), "PATH": os.environ["PATH"]}

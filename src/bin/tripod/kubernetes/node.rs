@@ -93,8 +93,8 @@ pub(crate) struct NodeArgs {
     /// HOST/hosts.toml
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
     registries: PathBuf,
-    /// OCI or 'docker save' archive to import at startup, for use without a registry; may be
-    /// repeated
+    /// OCI or 'docker save' archive to import at startup, for use without a registry; its images
+    /// are never garbage-collected; may be repeated
     #[arg(long = "image-archive", value_name = "FILE")]
     image_archives: Vec<PathBuf>,
     /// Disk usage (%) above which unused images are garbage-collected

@@ -2,6 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
     sync::LazyLock,
     time::Duration,
 };
@@ -10,13 +12,17 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use regex::Regex;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    process::Command,
+    time::{Instant, sleep},
+};
 use tripod_kube_api::meta::text;
 
 use crate::{
-    AgentContext, ApiError,
+    AgentContext, ApiError, Error,
     cri::{CriError, proto},
     informer::key_of,
+    io_error,
 };
 
 /// Maximum interval between garbage collection passes.
@@ -137,11 +143,28 @@ pub(crate) async fn pull(agent: &AgentContext, pod: &Pod, image: &str) -> Result
     result
 }
 
-/// Returns the IDs of the images that are not pinned and that no container uses.
+/// Returns the SHA-256 digests that name the files of an image archive. They include the ID of each
+/// image, which is the digest of its configuration. What `ctr` prints depends on its version.
+pub(crate) async fn digests_in(archive: &Path) -> Result<BTreeSet<String>, Error> {
+    let action = || io_error(format!("list the images in {} with tar", archive.display()));
+    let mut tar = Command::new("tar");
+    let listing = tar.arg("-tf").arg(archive).kill_on_drop(true).output().await.map_err(action())?;
+    if !listing.status.success() {
+        return Err(action()(io::Error::other(String::from_utf8_lossy(&listing.stderr).trim())));
+    }
+    let names = String::from_utf8_lossy(&listing.stdout);
+    let words = names.split(|ch: char| !ch.is_ascii_hexdigit());
+    Ok(words.filter(|word| word.len() == 64).map(str::to_owned).collect())
+}
+
+/// Returns the IDs of the images that are neither pinned nor from an archive, and that no container
+/// uses.
 async fn unused_images(agent: &AgentContext) -> Result<BTreeSet<String>, CriError> {
     let mut images = agent.runtime.list_images(proto::ListImagesRequest {}).await?.images;
     images.retain(|image| {
-        !image.pinned && !image.repo_tags.iter().any(|tag| tag.contains("/pause:"))
+        !image.pinned
+            && !agent.archived.contains(image.id.trim_start_matches("sha256:"))
+            && !image.repo_tags.iter().any(|tag| tag.contains("/pause:"))
     });
     for container in
         agent.runtime.list_containers(proto::ListContainersRequest {}).await?.containers

@@ -47,6 +47,7 @@ mod stats;
 mod streams;
 
 use std::{
+    collections::BTreeSet,
     fmt::Debug,
     fs::Permissions,
     io,
@@ -128,7 +129,8 @@ pub struct Options {
     pub socket: PathBuf,
     /// Directory with containerd's registry host configuration.
     pub registries: PathBuf,
-    /// OCI or `docker save` archives to import before the node registers.
+    /// OCI or `docker save` archives to import before the node registers. Their images are never
+    /// garbage-collected.
     pub image_archives: Vec<PathBuf>,
     /// The node address advertised to other nodes. Detected if `None`.
     pub address: Option<Ipv4Addr>,
@@ -208,6 +210,8 @@ pub(crate) struct AgentContext {
     pub(crate) client: Client,
     pub(crate) informers: informer::Informers,
     pub(crate) runtime: cri::CriClient,
+    /// The digests in the image archives. Their images are kept, because no registry may have them.
+    pub(crate) archived: Arc<BTreeSet<String>>,
     pub(crate) usage: stats::UsageReporter,
     pub(crate) evictions: eviction::Evictions,
     pub(crate) credentials: credentials::Credentials,
@@ -276,8 +280,10 @@ async fn run_node(
         })?,
     };
     let (runtime, supervisor) = containerd::connect_or_start(&options).await?;
+    let mut archived = BTreeSet::new();
     for archive in &options.image_archives {
         containerd::import_images(&options.socket, archive).await?;
+        archived.extend(images::digests_in(archive).await?);
     }
     let informers = informer::Informers::new(client.clone(), &options.name);
     let agent = AgentContext {
@@ -285,6 +291,7 @@ async fn run_node(
         client,
         informers,
         runtime,
+        archived: Arc::new(archived),
         usage: stats::UsageReporter::default(),
         evictions: eviction::Evictions::default(),
         credentials,
