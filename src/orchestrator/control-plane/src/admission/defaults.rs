@@ -65,7 +65,7 @@ pub(super) fn taint_new_node(attrs: &Attributes<'_>, node: &mut Value) -> Result
 
 /// Sets the default IngressClass or StorageClass if none is given. The newest default wins. An
 /// empty name opts out. The built-in StorageClass is left to the binder, which first looks for a
-/// volume without a class.
+/// volume without a class, unless the claim names a volume of that class.
 pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<(), Status> {
     let (classes, default_annotation, field) = match attrs.resource.builtin_kind() {
         _ if attrs.operation != Operation::Create => return Ok(()),
@@ -85,6 +85,9 @@ pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<()
         return Ok(());
     }
     let is_default = |class: &Value| class["metadata"]["annotations"][default_annotation] == "true";
+    let named_volume = attrs.cache.object(volumes(), "", text(object, "spec.volumeName"));
+    let names_builtin_volume = named_volume
+        .is_some_and(|volume| volume.value()["spec"]["storageClassName"] == local_volume::CLASS);
     let is_builtin = |class: &Value| {
         class["metadata"]["name"] == local_volume::CLASS
             && class["provisioner"] == local_volume::PROVISIONER
@@ -93,7 +96,7 @@ pub(super) fn set_class(attrs: &Attributes<'_>, object: &mut Value) -> Result<()
     let defaults = classes
         .iter()
         .map(|class| class.value())
-        .filter(|class| is_default(class) && !is_builtin(class));
+        .filter(|class| is_default(class) && (names_builtin_volume || !is_builtin(class)));
     let newest = defaults.max_by_key(|class| text(class, "metadata.creationTimestamp").to_owned());
     if let Some(class) = newest {
         child_object_mut(object, "spec")
