@@ -2,6 +2,7 @@
 """Compares who each server takes a client for: every kind of token, valid and flawed, and impersonation. Run by probes.sh."""
 
 import base64
+import calendar
 import functools
 import http.server
 import json
@@ -143,6 +144,16 @@ def account_tokens():
     return {json.dumps(spec): {server: token(spec, server) for server in SERVERS} for spec in specs}
 
 
+def lifetimes(spec, server):
+    """Returns the seconds until a token expires, and until its holder should replace it."""
+    _, request = server.call("POST", "/api/v1/namespaces/tokens/serviceaccounts/app/token", {"spec": spec})[:2]
+    claims = json.loads(base64.urlsafe_b64decode(request["status"]["token"].split(".")[1] + "=="))
+    replace_at = calendar.timegm(time.strptime(request["status"]["expirationTimestamp"], "%Y-%m-%dT%H:%M:%SZ"))
+    times = {"exp": claims["exp"], "warnafter": claims["kubernetes.io"].get("warnafter", claims["iat"]), "status": replace_at}
+    # kube-apiserver reads its clock twice.
+    return {name: round(value - claims["iat"], -2) for name, value in times.items()}
+
+
 def watch_with(protocols, server):
     return dict(zip(["status", "protocol"], server.websocket("/api/v1/namespaces/tokens/services?watch=1&timeoutSeconds=1", None, protocols, False)))
 
@@ -172,6 +183,10 @@ for headers in [{"User": "bob"}, {"User": "bob", "Group": "g", "Uid": "u"}, {"Gr
     headers = {f"Impersonate-{name}": value for name, value in headers.items()}
     probes[f"admin {headers}"] = functools.partial(who, headers, as_admin=True)
     probes[f"staff {headers}"] = functools.partial(who, headers | bearer(valid))
+for kind, name in [("Pod", "scheduled"), ("Secret", "s")]:
+    for spec in [{"expirationSeconds": 3607}, {"expirationSeconds": 3600}, {"expirationSeconds": 3607, "audiences": ["other"]}]:
+        reference = {"apiVersion": "v1", "kind": kind, "name": name}
+        probes[f"lifetime {kind} {spec}"] = functools.partial(lifetimes, {**spec, "boundObjectRef": reference})
 carried = lambda token: f"base64url.bearer.authorization.k8s.io.{encode(token.encode())}"
 for name, protocols in {"valid": [carried(valid), "base64.binary.k8s.io"], "alone": [carried(valid)], "invalid": [carried("x"), "a"],
                         "twice": [carried(valid), carried(valid), "a"], "none": ["a"]}.items():

@@ -60,6 +60,10 @@ const EXTRA_PREFIX: &str = "authentication.kubernetes.io/";
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// How long a token outlives the `deletionTimestamp` of its account or bound object, in seconds.
 const DELETION_LEEWAY_S: i64 = 60;
+/// The lifetime that a pod's default token asks for. Kubernetes recognizes the token by this value.
+pub(crate) const POD_TOKEN_TTL_S: i64 = 3607;
+/// The lifetime that it gets, for programs that read it only at startup. It ends with its pod.
+const EXTENDED_TTL_S: i64 = 365 * 24 * 3600;
 /// Annotation of a token Secret whose token a rotation has replaced. See [`replacement_digest`].
 pub(crate) const REPLACED_ANNOTATION: &str = "tripod.io/replaced-token";
 
@@ -276,8 +280,8 @@ impl Authenticator {
         self.key.read().key_set()
     }
 
-    /// Issues a service account token. Returns it with its expiration time. `node` is that of a
-    /// bound pod, or empty.
+    /// Issues a service account token. Returns it with the time by which to replace it. `node` is
+    /// that of a bound pod, or empty.
     pub(crate) fn issue(
         &self,
         account: &Value,
@@ -287,6 +291,9 @@ impl Authenticator {
         ttl_s: i64,
         now: i64,
     ) -> (Result<String, &'static str>, i64) {
+        let is_extended = ttl_s == POD_TOKEN_TTL_S
+            && bound["kind"] == "Pod"
+            && audiences.iter().all(|audience| audience == ISSUER);
         let claims = Claims {
             id: self.env.uid(),
             namespace: text(account, "metadata.namespace").to_owned(),
@@ -307,7 +314,8 @@ impl Authenticator {
             }),
             audiences: audiences.to_vec(),
             issued_at: now,
-            expires_at: now + ttl_s,
+            expires_at: now + if is_extended { EXTENDED_TTL_S } else { ttl_s },
+            warn_after: is_extended.then_some(now + ttl_s),
         };
         (self.key.read().sign(&claims), now + ttl_s)
     }

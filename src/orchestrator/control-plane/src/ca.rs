@@ -402,6 +402,8 @@ pub struct Claims {
     pub issued_at: i64,
     /// Expiration time in Unix seconds.
     pub expires_at: i64,
+    /// The requested expiration time, if the token was given a longer lifetime.
+    pub warn_after: Option<i64>,
 }
 
 /// Returns the OpenID Connect discovery document of the token issuer.
@@ -470,6 +472,9 @@ impl TokenKey {
                 private_claims[field] = json!({ "name": name, "uid": uid });
             }
         }
+        if let Some(time) = claims.warn_after {
+            private_claims["warnafter"] = time.into();
+        }
         let default_audiences = [ISSUER.to_owned()];
         let audiences =
             if claims.audiences.is_empty() { &default_audiences[..] } else { &claims.audiences };
@@ -529,6 +534,7 @@ impl TokenKey {
             audiences,
             issued_at: payload["iat"].as_i64()?,
             expires_at,
+            warn_after: private_claims["warnafter"].as_i64(),
         })
     }
 }
@@ -550,6 +556,7 @@ mod tests {
             audiences: vec![ISSUER.into()],
             issued_at: 100,
             expires_at: 200,
+            warn_after: Some(120),
         };
         let key = ca.token_key().unwrap();
         let token = key.sign(&claims).unwrap();

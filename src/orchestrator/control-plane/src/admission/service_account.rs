@@ -18,8 +18,6 @@ pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Name prefix of the token volume.
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
-/// Lifetime of a projected token in seconds. It is renewed well before it expires.
-const TOKEN_TTL_S: i64 = 3607;
 
 pub(super) fn mutate(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
     if !attrs.creates(pods()) {
@@ -83,7 +81,7 @@ fn mount_token(pod: &mut Value, volume: &str) {
     if let Value::Array(volumes) = volumes {
         let namespace = json!({ "path": "namespace", "fieldRef": { "apiVersion": "v1", "fieldPath": "metadata.namespace" } });
         volumes.push(json!({ "name": volume, "projected": { "defaultMode": 420, "sources": [
-            { "serviceAccountToken": { "expirationSeconds": TOKEN_TTL_S, "path": "token" } },
+            { "serviceAccountToken": { "expirationSeconds": crate::authn::POD_TOKEN_TTL_S, "path": "token" } },
             { "configMap": { "name": ROOT_CA_CONFIG_MAP, "items": [{ "key": "ca.crt", "path": "ca.crt" }] } },
             { "downwardAPI": { "items": [namespace] } },
         ] } }));

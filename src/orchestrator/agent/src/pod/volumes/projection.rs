@@ -213,7 +213,9 @@ async fn token(
         && has_current_key(agent, &token)
         && let Some(claims) = token.split('.').nth(1)
         && let Ok(claims) = URL_SAFE_NO_PAD.decode(claims)
-        && let Ok(Lifetime { iat: issued, exp: expires }) = serde_json::from_slice(&claims)
+        && let Ok(Lifetime { iat: issued, exp }) = serde_json::from_slice(&claims)
+        // A default token outlives the lifetime that it was requested with.
+        && let expires = exp.min(issued.saturating_add(source.expiration_seconds.unwrap_or(i64::MAX)))
         && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_REFRESH_PERCENT
     {
         return Ok(token);
