@@ -1,6 +1,6 @@
 //! `tripod node`: runs the node agent on this machine.
 
-use std::{io, net::Ipv4Addr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{io, net::Ipv4Addr, num::NonZeroU32, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use futures::future::BoxFuture;
@@ -62,6 +62,9 @@ pub(crate) struct NodeArgs {
     /// Apply the RuntimeDefault seccomp profile to containers that specify none
     #[arg(long)]
     seccomp_default: bool,
+    /// Limit on the processes and threads of each pod [default: none]
+    #[arg(long, value_name = "COUNT")]
+    pod_max_pids: Option<NonZeroU32>,
     /// CNI configuration list to use instead of the default plugin chain, with placeholders for the
     /// node's pod CIDR, MTU and address
     #[arg(long, value_name = "FILE")]
@@ -209,6 +212,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         ingress: (!args.disable_ingress).then_some(ingress),
         allowed_unsafe_sysctls: args.allowed_unsafe_sysctls,
         seccomp_default: args.seccomp_default,
+        pod_pids_max: args.pod_max_pids,
         labels: args.labels,
         cni,
         cni_bin_dir: args.cni_bin_dir.map(std::path::absolute).transpose()?,

@@ -110,7 +110,7 @@ pub(crate) struct Supervisor {
 /// # Errors
 /// Fails if containerd cannot be started, exits at once, or does not serve the CRI.
 pub(crate) async fn connect_or_start(options: &Options) -> Result<(CriClient, Supervisor), Error> {
-    let runtime = CriClient::connect_lazy(&options.socket)
+    let runtime = CriClient::connect_lazy(&options.socket, options.pod_pids_max)
         .map_err(|error| Error::Preflight(error.to_string()))?;
     let (marker, socket) = (system_marker(options), options.socket.as_os_str().as_bytes());
     // A system containerd that is restarting, or starts after the agent, still owns the containers.

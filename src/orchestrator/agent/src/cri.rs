@@ -1,6 +1,6 @@
 //! Client for the Container Runtime Interface (CRI).
 
-use std::{path::Path, time::Duration};
+use std::{num::NonZeroU32, path::Path, time::Duration};
 
 use tonic::transport::{Channel, Endpoint};
 
@@ -27,6 +27,7 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 #[derive(Clone, Debug)]
 pub(crate) struct CriClient {
     channel: Channel,
+    pod_pids_max: Option<NonZeroU32>,
 }
 
 /// An error reported by the container runtime.
@@ -74,9 +75,12 @@ macro_rules! calls {
 
 impl CriClient {
     /// Creates a client for `socket`. It connects on first use and reconnects automatically.
-    pub(crate) fn connect_lazy(socket: &Path) -> Result<Self, tonic::transport::Error> {
+    pub(crate) fn connect_lazy(
+        socket: &Path,
+        pod_pids_max: Option<NonZeroU32>,
+    ) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::try_from(format!("unix:{}", socket.display()))?;
-        Ok(Self { channel: endpoint.connect_lazy() })
+        Ok(Self { channel: endpoint.connect_lazy(), pod_pids_max })
     }
 
     /// Runs a command in a container. The runtime kills it after `timeout`.
@@ -100,8 +104,8 @@ impl CriClient {
         self.version(proto::VersionRequest { version: "v1".to_owned() }).await
     }
 
-    /// Sets a sandbox's cgroup parent if the runtime needs one. Its default parent is a path, which
-    /// only the cgroupfs driver accepts.
+    /// Sets a sandbox's cgroup parent if the runtime or a PID limit needs one. The runtime's default
+    /// parent is a path, which only the cgroupfs driver accepts.
     async fn set_cgroup_parent(
         &self,
         sandbox: Option<&mut proto::PodSandboxConfig>,
@@ -110,11 +114,24 @@ impl CriClient {
         let mut client = RuntimeServiceClient::new(self.channel.clone());
         let status = client.status(proto::StatusRequest { verbose: true });
         let info = within(RPC_TIMEOUT, status).await?.info;
-        if info.get("config").is_some_and(|config| has_systemd_driver(config))
-            && let Some(linux) = sandbox.and_then(|sandbox| sandbox.linux.as_mut())
-        {
-            SYSTEMD_SLICE.clone_into(&mut linux.cgroup_parent);
-        }
+        let is_systemd = info.get("config").is_some_and(|config| has_systemd_driver(config));
+        let Some(proto::PodSandboxConfig { metadata: Some(pod), linux: Some(linux), .. }) = sandbox
+        else {
+            return Ok(());
+        };
+        let no_limit = |reason: &dyn std::fmt::Display| CriError {
+            code: tonic::Code::FailedPrecondition,
+            message: format!(
+                "failed to limit the pod's processes: {reason}; start the agent without --pod-max-pids"
+            ),
+        };
+        linux.cgroup_parent = match (self.pod_pids_max, is_systemd) {
+            (None, false) => return Ok(()),
+            (None, true) => SYSTEMD_SLICE.to_owned(),
+            (Some(_), true) => return Err(no_limit(&"containerd has SystemdCgroup = true")),
+            (Some(limit), false) => crate::cgroups::limit_pids(&pod.uid, limit)
+                .map_err(|error| no_limit(&format_args!("the pids cgroup controller: {error}")))?,
+        };
         Ok(())
     }
 

@@ -14,6 +14,7 @@
 //! | `credentials` | certificate renewal; rotation of the cluster CA and the token key |
 //! | `informer` | typed caches of API objects, one shared watch for each kind |
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
+//! | `cgroups` | the PID limit of pods |
 //! | `node` | node registration, status and heartbeat |
 //! | `stats`, `eviction` | resource usage; node pressure and storage limits |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
@@ -26,6 +27,7 @@
 //! The agent never reads the store and needs no open TCP port for control traffic, which all goes
 //! through the API server. Pod traffic between subnets uses VXLAN.
 
+mod cgroups;
 mod client;
 mod cni;
 mod containerd;
@@ -52,6 +54,7 @@ use std::{
     fs::Permissions,
     io,
     net::Ipv4Addr,
+    num::NonZeroU32,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -140,6 +143,8 @@ pub struct Options {
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Whether containers without a seccomp profile get `RuntimeDefault` instead of none.
     pub seccomp_default: bool,
+    /// Limit on the processes and threads of each pod.
+    pub pod_pids_max: Option<NonZeroU32>,
     /// Labels to set on the node.
     pub labels: Vec<(String, String)>,
     /// Disk usage (0 to 100 percent) above which unused images are garbage-collected.

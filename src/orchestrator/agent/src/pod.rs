@@ -438,6 +438,7 @@ impl Worker {
             tracing::warn!(%error, uid = self.uid, "failed to remove pod directory");
         }
         log_files::remove_all(&pod_log_dir(&self.agent, &self.uid));
+        crate::cgroups::remove(&self.uid);
         let Some(pod) = pod else { return true };
         let (pods, name) = (self.agent.client.namespaced::<Pod>(pod.namespace()), pod.name());
         let this_pod = Preconditions { uid: Some(self.uid.clone()), resource_version: None };
