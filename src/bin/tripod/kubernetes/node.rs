@@ -19,6 +19,7 @@ use crate::{EXIT_FAILURE, logging, signals::StopSignals};
 
 /// Number of worker threads. Two, because one may block on disk I/O.
 const WORKER_THREADS: usize = 2;
+const BLOCKING_THREADS_MAX: usize = 32;
 /// Name prefix reserved for simulated nodes.
 const SIMULATED_PREFIX: &str = "simulated-";
 
@@ -151,9 +152,14 @@ fn start(args: NodeArgs) -> anyhow::Result<()> {
     let options = options(args)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        // When pods have used up the PIDs, tokio queues work for an existing blocking thread, but
+        // panics if there is none. So one is started now, and none ever exits.
+        .thread_keep_alive(Duration::MAX)
         .enable_all()
         .build()?;
     runtime.block_on(async {
+        tokio::task::spawn_blocking(|| ()).await?;
         let mut signals = StopSignals::new()?;
         tokio::select! {
             result = tripod_agent::run(options, Arc::new(AgentTls)) => result.map_err(Into::into),

@@ -235,7 +235,8 @@ async fn connect(agent: &AgentContext, uid: &str, request: &Value) -> Result<Tcp
         Ok(socket)
     };
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || drop(sender.send(dial())));
+    let thread = std::thread::Builder::new().spawn(move || drop(sender.send(dial())));
+    thread.map_err(|error| format!("the agent failed to start a thread: {error}"))?;
     let socket = receiver.await.map_err(|error| error.to_string())?;
     let socket =
         socket.map_err(|error| format!("dial tcp4 127.0.0.1:{port}: connect: {}", error.kind()))?;

@@ -105,11 +105,16 @@ impl Server {
             .with_cert_resolver(Arc::new(Resolver { routes: routes.clone(), certificates }));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(threads.min(THREADS_MAX))
-            .thread_name("ingress")
-            .enable_all()
-            .build()?;
+        let build = || {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(threads.min(THREADS_MAX))
+                .thread_name("ingress")
+                .enable_all()
+                .build()
+        };
+        // tokio has no other way to report that the node is out of PIDs.
+        let runtime = std::panic::catch_unwind(build)
+            .unwrap_or_else(|_| Err(io::Error::other("failed to start a thread")))?;
         let files = usize::try_from(raise_open_file_limit()).unwrap_or_default();
         let backend_permits = Arc::new(Semaphore::new(files / 2));
         Ok(Self {
