@@ -1,6 +1,8 @@
 //! `tripod node`: runs the node agent on this machine.
 
-use std::{io, net::Ipv4Addr, num::NonZeroU32, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{
+    io, net::Ipv4Addr, num::NonZeroU32, path::PathBuf, process::ExitCode, sync::Arc, time::Duration,
+};
 
 use anyhow::{Context as _, bail};
 use futures::future::BoxFuture;
@@ -252,11 +254,6 @@ impl TlsProvider for AgentTls {
             ..Settings::default()
         };
         Box::pin(dial(server.to_owned(), settings, Trust::File(client_config.ca_file.clone())))
-    }
-
-    fn dial_insecure(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let settings = Settings { protocols: &[b"http/1.1"], ..Settings::default() };
-        Box::pin(dial(server.to_owned(), settings, Trust::Insecure))
     }
 
     fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest> {

@@ -188,11 +188,6 @@ impl Client {
         self.members.tls.dial(server, &self.config(), false).await
     }
 
-    /// Opens a TLS connection without verifying the server certificate.
-    pub(crate) async fn dial_insecure(&self, server: &str) -> std::io::Result<Box<dyn Stream>> {
-        self.members.tls.dial_insecure(server).await
-    }
-
     async fn request_json(
         &self,
         method: Method,

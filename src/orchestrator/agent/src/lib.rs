@@ -47,6 +47,7 @@ mod pod;
 mod pods;
 mod stats;
 mod streams;
+mod unverified_tls;
 
 use std::{
     collections::BTreeSet,
@@ -107,9 +108,6 @@ pub trait TlsProvider: Debug + Send + Sync {
         client_config: &ClientConfig,
         http2: bool,
     ) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
-
-    /// Connects to `HOST:PORT` for HTTP/1.1 without verifying the certificate. Used for probes.
-    fn dial_insecure(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
     /// Generates a key and a CSR for `user` in `group`.
     ///

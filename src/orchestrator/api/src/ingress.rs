@@ -184,6 +184,32 @@ impl<'a> Owners<'a> {
     }
 }
 
+/// How the proxy talks to a backend. The default is HTTP/1.1 without TLS.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize,
+)]
+pub struct Protocol {
+    /// Whether connections use TLS.
+    pub is_tls: bool,
+    /// Whether they use HTTP/2, which gRPC needs.
+    pub is_http2: bool,
+}
+
+impl Protocol {
+    /// Parses the `backend-protocol` annotation or a Service port's `appProtocol`, in any case.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        let (is_tls, is_http2) = match name.to_ascii_lowercase().as_str() {
+            "http" => (false, false),
+            "https" | "kubernetes.io/wss" => (true, false),
+            "grpc" | "kubernetes.io/h2c" => (false, true),
+            "grpcs" => (true, true),
+            _ => return None,
+        };
+        Some(Self { is_tls, is_http2 })
+    }
+}
+
 /// The settings in the `ingress.tripod.io/` annotations of an Ingress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -195,6 +221,8 @@ pub struct Options {
     pub body_bytes_max: Option<u64>,
     /// `ssl-redirect`: whether plain HTTP requests are redirected to HTTPS.
     pub ssl_redirect: bool,
+    /// `backend-protocol`: overrides the `appProtocol` of the backends' ports.
+    pub backend_protocol: Option<Protocol>,
 }
 
 impl Options {
@@ -209,6 +237,7 @@ impl Options {
             timeout_s: DEFAULT_TIMEOUT_S,
             body_bytes_max: None,
             ssl_redirect: false,
+            backend_protocol: None,
         };
         for (key, value) in ingress.metadata.annotations.iter().flatten() {
             if let Some(name) = key.strip_prefix(ANNOTATION_PREFIX)
@@ -240,9 +269,13 @@ impl Options {
             "ssl-redirect" => {
                 self.ssl_redirect = value.parse().map_err(|_| "must be true or false")?;
             }
+            "backend-protocol" => {
+                let protocol = Protocol::parse(value);
+                self.backend_protocol = Some(protocol.ok_or("must be HTTP, HTTPS, GRPC or GRPCS")?);
+            }
             _ => {
-                return Err("is unknown: use match-headers, max-body-bytes, ssl-redirect or \
-                            timeout-seconds");
+                return Err("is unknown: use backend-protocol, match-headers, max-body-bytes, \
+                            ssl-redirect or timeout-seconds");
             }
         }
         Ok(())

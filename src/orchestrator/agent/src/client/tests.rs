@@ -145,10 +145,6 @@ impl TlsProvider for Members {
         Box::pin(async { Ok(Box::new(near) as Box<dyn Stream>) })
     }
 
-    fn dial_insecure(&self, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        unreachable!("only probes dial without verification")
-    }
-
     fn generate_csr(&self, _: &str, _: &str) -> io::Result<CertificateRequest> {
         unreachable!("the client requests no certificate")
     }

@@ -1,4 +1,7 @@
-//! The endpoints of one Service port: round robin, pooled HTTP/1.1 connections and retries.
+//! The endpoints of one Service port: round robin, pooled connections and retries.
+//!
+//! A connection carries one request at a time, also with HTTP/2. Long streams thus never use up a
+//! backend's limit on concurrent streams, and the limit on connections bounds the buffers.
 //!
 //! A request is sent again only if no endpoint can have acted on it, or if it is a `GET` or `HEAD`
 //! without a body whose pooled connection turned out to be closed.
@@ -15,21 +18,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use http_body_util::{Either, Empty, LengthLimitError, Limited};
-use hyper::{
-    Method, Request, Response,
-    body::{Body as _, Incoming},
-    client::conn::http1::{self, SendRequest},
+use http_body_util::{
+    BodyExt as _, Either, Empty, LengthLimitError, Limited, combinators::BoxBody,
 };
-use hyper_util::rt::TokioIo;
+use hyper::{
+    Method, Request, Response, Uri,
+    body::{Body as _, Incoming},
+    client::conn::{TrySendError, http1, http2},
+    header::{self, HeaderValue},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     net::TcpStream,
     sync::Semaphore,
     time::{Instant, timeout},
 };
+use tripod_kube_api::ingress::Protocol;
 
 use super::socket::{IdleTimeout, Socket};
+use crate::{Stream, unverified_tls};
 
 /// Long enough for one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,9 +47,13 @@ const PENALTY: Duration = Duration::from_secs(5);
 const IDLE_MAX: usize = 64;
 /// Limit on a connection's buffers, and therefore on the size of a message's headers.
 pub(super) const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// Limit on the response bytes that are buffered for an HTTP/2 connection.
+const HTTP2_WINDOW_BYTES: u32 = 128 << 10;
+const HTTP2_HEADER_BYTES_MAX: u32 = 64 << 10;
 
 /// The client's body with its size limit, or the empty body of a repeated request.
 pub(super) type RequestBody = Either<Limited<Incoming>, Empty<Bytes>>;
+pub(super) type BackendBody = BoxBody<Bytes, hyper::Error>;
 
 /// Why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,10 +80,47 @@ impl From<&hyper::Error> for Failure {
 }
 
 #[derive(Debug)]
+enum Connection {
+    Http1(http1::SendRequest<RequestBody>),
+    Http2(http2::SendRequest<RequestBody>),
+}
+
+impl Connection {
+    fn is_ready(&self) -> bool {
+        match self {
+            Self::Http1(sender) => sender.is_ready(),
+            Self::Http2(sender) => sender.is_ready(),
+        }
+    }
+}
+
+/// Returns an HTTP/2 connection to its pool when dropped.
+struct InUse(Arc<Endpoint>, http2::SendRequest<RequestBody>);
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.put_idle(Connection::Http2(self.1.clone()));
+    }
+}
+
+/// Turns an HTTP/1.1 request into one for HTTP/2. Changes nothing the second time.
+fn convert_to_http2(request: &mut Request<RequestBody>, is_tls: bool) {
+    let Some(host) = request.headers_mut().remove(header::HOST) else { return };
+    let uri = Uri::builder().scheme(if is_tls { "https" } else { "http" });
+    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    if let Ok(uri) = uri.authority(host.as_bytes()).path_and_query(path).build() {
+        *request.uri_mut() = uri;
+    }
+    // Some gRPC servers refuse a request without it.
+    request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+}
+
+#[derive(Debug)]
 struct Endpoint {
     address: SocketAddr,
+    protocol: Protocol,
     /// The most recently used connection is last.
-    idle: Mutex<Vec<SendRequest<RequestBody>>>,
+    idle: Mutex<Vec<Connection>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -80,47 +129,89 @@ impl Endpoint {
         self.failed_at.lock().is_none_or(|time| time.elapsed() >= PENALTY)
     }
 
-    fn take_idle(&self) -> Option<SendRequest<RequestBody>> {
+    fn take_idle(&self) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        std::iter::from_fn(|| idle.pop()).find(SendRequest::is_ready)
+        std::iter::from_fn(|| idle.pop()).find(Connection::is_ready)
     }
 
-    /// Returns the connection to the pool once its exchange has completed.
-    fn release(self: Arc<Self>, mut sender: SendRequest<RequestBody>) {
-        if sender.is_ready() {
-            return self.put_idle(sender);
-        }
-        tokio::spawn(async move {
-            if sender.ready().await.is_ok() {
-                self.put_idle(sender);
+    /// Sends a request. The connection returns to the pool once the exchange has completed.
+    async fn exchange(
+        self: &Arc<Self>,
+        connection: Connection,
+        mut request: Request<RequestBody>,
+    ) -> Result<Response<BackendBody>, TrySendError<Request<RequestBody>>> {
+        match connection {
+            Connection::Http1(mut sender) => {
+                let response = sender.try_send_request(request).await?;
+                if sender.is_ready() {
+                    self.put_idle(Connection::Http1(sender));
+                } else {
+                    let endpoint = Arc::clone(self);
+                    tokio::spawn(async move {
+                        if sender.ready().await.is_ok() {
+                            endpoint.put_idle(Connection::Http1(sender));
+                        }
+                    });
+                }
+                Ok(response.map(BoxBody::new))
             }
-        });
+            Connection::Http2(mut sender) => {
+                convert_to_http2(&mut request, self.protocol.is_tls);
+                let response = sender.try_send_request(request).await?;
+                let in_use = InUse(Arc::clone(self), sender);
+                // The closure lives as long as the body.
+                let hold = move |error| {
+                    let _held = &in_use;
+                    error
+                };
+                Ok(response.map(|body| body.map_err(hold).boxed()))
+            }
+        }
     }
 
-    fn put_idle(&self, sender: SendRequest<RequestBody>) {
+    fn put_idle(&self, connection: Connection) {
         let mut idle = self.idle.lock();
         if idle.len() == IDLE_MAX {
             idle.remove(0);
         }
-        idle.push(sender);
+        idle.push(connection);
     }
 
     async fn connect(
         &self,
         idle_timeout: Duration,
         permits: &Arc<Semaphore>,
-    ) -> Result<SendRequest<RequestBody>, Failure> {
+    ) -> Result<Connection, Failure> {
         let permit = Arc::clone(permits).try_acquire_owned().map_err(|_| Failure::Overloaded)?;
-        let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await
-        else {
+        let Protocol { is_tls, is_http2 } = self.protocol;
+        let open = async {
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await??;
+            let socket = Socket::new(stream, IdleTimeout::new(idle_timeout), permit);
+            if !is_tls {
+                return Ok(Box::new(socket) as Box<dyn Stream>);
+            }
+            let host = self.address.ip().to_string();
+            timeout(idle_timeout, unverified_tls::connect(socket, &host, is_http2)).await?
+        };
+        let Ok(io) = open.await.map(TokioIo::new) else {
             *self.failed_at.lock() = Some(Instant::now());
             return Err(Failure::Unreachable);
         };
-        let io = TokioIo::new(Socket::new(stream, IdleTimeout::new(idle_timeout), permit));
+        if is_http2 {
+            let handshake = http2::Builder::new(TokioExecutor::new())
+                .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+                .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+                .max_header_list_size(HTTP2_HEADER_BYTES_MAX)
+                .max_send_buf_size(BUFFER_BYTES_MAX)
+                .handshake(io);
+            let (sender, connection) = handshake.await.map_err(|_| Failure::Broken)?;
+            tokio::spawn(connection);
+            return Ok(Connection::Http2(sender));
+        }
         let handshake = http1::Builder::new().max_buf_size(BUFFER_BYTES_MAX).handshake(io);
         let (sender, connection) = handshake.await.map_err(|_| Failure::Broken)?;
         tokio::spawn(connection.with_upgrades());
-        Ok(sender)
+        Ok(Connection::Http1(sender))
     }
 }
 
@@ -140,22 +231,27 @@ impl Backend {
     }
 
     /// Replaces the endpoints. Requests in flight to a removed endpoint complete.
-    pub(super) fn set_addresses(&self, mut addresses: Vec<SocketAddr>) {
+    pub(super) fn set_addresses(&self, mut addresses: Vec<SocketAddr>, protocol: Protocol) {
         addresses.sort_unstable();
         addresses.dedup();
         let mut endpoints = self.endpoints.write();
         let endpoint = |address| match endpoints.binary_search_by_key(&address, |it| it.address) {
-            Ok(position) => Arc::clone(&endpoints[position]),
-            Err(_) => {
-                Arc::new(Endpoint { address, idle: Mutex::default(), failed_at: None.into() })
-            }
+            Ok(at) if endpoints[at].protocol == protocol => Arc::clone(&endpoints[at]),
+            _ => Arc::new(Endpoint {
+                address,
+                protocol,
+                idle: Mutex::default(),
+                failed_at: None.into(),
+            }),
         };
         *endpoints = addresses.into_iter().map(endpoint).collect();
     }
 
-    #[cfg(test)]
-    pub(super) fn addresses(&self) -> Vec<String> {
-        self.endpoints.read().iter().map(|it| it.address.to_string()).collect()
+    /// Returns what was last passed to [`Self::set_addresses`].
+    pub(super) fn addresses(&self) -> (Vec<SocketAddr>, Protocol) {
+        let endpoints = self.endpoints.read();
+        let protocol = endpoints.first().map(|it| it.protocol).unwrap_or_default();
+        (endpoints.iter().map(|it| it.address).collect(), protocol)
     }
 
     #[cfg(test)]
@@ -176,15 +272,12 @@ impl Backend {
         &self,
         mut request: Request<RequestBody>,
         permits: &Arc<Semaphore>,
-    ) -> Result<Response<Incoming>, Failure> {
+    ) -> Result<Response<BackendBody>, Failure> {
         let mut endpoint = self.pick().ok_or(Failure::NoEndpoints)?;
-        if let Some(mut sender) = endpoint.take_idle() {
+        if let Some(connection) = endpoint.take_idle() {
             let copy = repeatable_copy(&request);
-            match sender.try_send_request(request).await {
-                Ok(response) => {
-                    endpoint.release(sender);
-                    return Ok(response);
-                }
+            match endpoint.exchange(connection, request).await {
+                Ok(response) => return Ok(response),
                 Err(mut error) => {
                     let failure = Failure::from(error.error());
                     let copy = copy.filter(|_| failure == Failure::Broken);
@@ -197,10 +290,7 @@ impl Backend {
             endpoint = self.pick().ok_or(Failure::NoEndpoints)?;
             connected = endpoint.connect(self.timeout, permits).await;
         }
-        let mut sender = connected?;
-        let response = sender.send_request(request).await.map_err(|it| Failure::from(&it))?;
-        endpoint.release(sender);
-        Ok(response)
+        endpoint.exchange(connected?, request).await.map_err(|it| Failure::from(it.error()))
     }
 }
 

@@ -20,7 +20,11 @@ use tokio::{
     sync::{Semaphore, watch},
 };
 
-use super::{backend::Failure, routes::Routes, socket::IdleTimeout};
+use super::{
+    backend::{BackendBody, Failure},
+    routes::Routes,
+    socket::IdleTimeout,
+};
 
 /// How much longer than a backend its client may be silent, so that it receives the 504.
 const CLIENT_GRACE: Duration = Duration::from_secs(10);
@@ -39,7 +43,7 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// A backend's body, or the proxy's own text.
-type ResponseBody = Either<Incoming, Full<Bytes>>;
+type ResponseBody = Either<BackendBody, Full<Bytes>>;
 /// The status and text of a response by the proxy itself.
 type Rejection = (StatusCode, &'static str);
 

@@ -17,7 +17,8 @@ use k8s_openapi::api::{
     networking::v1::{Ingress, IngressBackend, ServiceBackendPort},
 };
 use tripod_kube_api::ingress::{
-    Options, Owners, hosts, paths, rules, secret_revisions, selects_port, sort_by_age, wildcard,
+    Options, Owners, Protocol, hosts, paths, rules, secret_revisions, selects_port, sort_by_age,
+    wildcard,
 };
 
 use super::backend::Backend;
@@ -80,6 +81,7 @@ struct BackendKey {
     port_name: Option<String>,
     port_number: Option<i32>,
     timeout_s: u64,
+    protocol: Option<Protocol>,
 }
 
 /// The routes of all served Ingresses.
@@ -134,6 +136,7 @@ impl Routes {
                 port_name: port.name,
                 port_number: port.number,
                 timeout_s: options.timeout_s,
+                protocol: options.backend_protocol,
             };
             let backend = self.backends.entry(key).or_insert_with_key(|key| {
                 let new = || Arc::new(Backend::new(Duration::from_secs(key.timeout_s)));
@@ -209,20 +212,24 @@ impl Routes {
         slices: &Store<EndpointSlice>,
     ) {
         for (key, backend) in &self.backends {
-            backend.set_addresses(addresses(key, services, slices).unwrap_or_default());
+            let (addresses, protocol) = addresses(key, services, slices).unwrap_or_default();
+            backend.set_addresses(addresses, protocol);
         }
     }
 }
 
-/// Returns the ready endpoints, or else those that still serve while they terminate.
+/// Returns the ready endpoints, or else those that still serve while they terminate, and their
+/// protocol.
 fn addresses(
     key: &BackendKey,
     services: &Store<Service>,
     slices: &Store<EndpointSlice>,
-) -> Option<Vec<SocketAddr>> {
+) -> Option<(Vec<SocketAddr>, Protocol)> {
     let wanted = ServiceBackendPort { name: key.port_name.clone(), number: key.port_number };
     let ports = services.get(&key.namespace, &key.service)?.spec.as_ref()?.ports.as_ref()?;
-    let name = ports.iter().find(|port| selects_port(&wanted, port))?.name.as_deref();
+    let port = ports.iter().find(|port| selects_port(&wanted, port))?;
+    let protocol = key.protocol.or_else(|| Protocol::parse(port.app_protocol.as_deref()?));
+    let name = port.name.as_deref();
     let (mut ready, mut serving) = (Vec::new(), Vec::new());
     for slice in slices.of_service(&key.namespace, &key.service) {
         let mut ports = slice.ports.iter().flatten();
@@ -238,7 +245,7 @@ fn addresses(
             }
         }
     }
-    Some(if ready.is_empty() { serving } else { ready })
+    Some((if ready.is_empty() { serving } else { ready }, protocol.unwrap_or_default()))
 }
 
 /// The proxy connects from the host, so it must not expose what only the host can reach.

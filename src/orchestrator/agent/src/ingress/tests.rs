@@ -9,6 +9,7 @@ use tokio::{
     net::{TcpSocket, TcpStream},
     time::timeout,
 };
+use tripod_kube_api::ingress::Protocol;
 
 use super::*;
 use crate::informer::Store;
@@ -130,7 +131,7 @@ fn terminating_endpoints_serve_only_while_none_is_ready() {
         });
         routes.update_endpoints(&services, &Store::from_json([slice]));
         let route = routes.find("", "/", &HeaderMap::new()).unwrap();
-        assert_eq!(route.backend.addresses(), [expected]);
+        assert_eq!(route.backend.addresses().0, [expected.parse().unwrap()]);
     }
 }
 
@@ -160,7 +161,7 @@ impl Fixture {
             .find("a.test", "/", &HeaderMap::new())
             .unwrap()
             .backend
-            .set_addresses(addresses);
+            .set_addresses(addresses, Protocol::default());
     }
 
     async fn send(&self, request: &str) -> TcpStream {

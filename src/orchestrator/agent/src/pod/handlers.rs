@@ -217,10 +217,13 @@ impl HandlerTarget {
         user_agent: &str,
     ) -> io::Result<http::Response> {
         let request = http::request(url, get, user_agent)?;
+        let socket = TcpStream::connect(&url.server).await?;
         let socket: Box<dyn Stream> = if url.is_secure {
-            self.agent.client.dial_insecure(&url.server).await?
+            socket.set_nodelay(true)?;
+            let host = url.server.rsplit_once(':').map_or(url.server.as_str(), |(host, _)| host);
+            crate::unverified_tls::connect(socket, host, false).await?
         } else {
-            Box::new(TcpStream::connect(&url.server).await?)
+            Box::new(socket)
         };
         http::exchange(socket, &request).await
     }
