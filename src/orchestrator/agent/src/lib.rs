@@ -257,13 +257,14 @@ async fn authenticate_and_run(options: Options, tls: Arc<dyn TlsProvider>) -> Re
     std::fs::create_dir_all(&pods)
         .and_then(|()| std::fs::set_permissions(&pods, Permissions::from_mode(0o700)))
         .map_err(io_error(format!("create {}", pods.display())))?;
+    let ingress = ingress::Controller::resume(&options);
     let client = Client::new(Arc::clone(&tls), credentials::initial_config(&options));
     client.add_servers(&identity::load_members(&options));
     let certified = identity::ensure_certificate(&client, &options, &*tls).await;
     identity::remove_bootstrap_credentials(&options).and(certified)?;
     let credentials = credentials::Credentials::default();
     tokio::select! {
-        result = Box::pin(run_node(options.clone(), client.clone(), credentials.clone())) => result,
+        result = Box::pin(run_node(options.clone(), client.clone(), credentials.clone(), ingress)) => result,
         () = credentials::follow(&client, &options, &*tls, &credentials) => Ok(()),
     }
 }
@@ -273,6 +274,7 @@ async fn run_node(
     options: Options,
     client: Client,
     credentials: credentials::Credentials,
+    ingress: ingress::Controller,
 ) -> Result<(), Error> {
     let address = match options.address {
         Some(address) => address,
@@ -311,7 +313,7 @@ async fn run_node(
         () = pods.run() => Ok(()),
         () = supervisor.run(&agent.options, &agent.runtime) => Ok(()),
         () = network.run() => Ok(()),
-        () = Box::pin(ingress::run(&agent)) => Ok(()),
+        () = Box::pin(ingress.run(&agent)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),
         () = Box::pin(local_volumes::run(&agent)) => Ok(()),
         () = agent.usage.run(&agent.runtime) => Ok(()),

@@ -170,6 +170,9 @@ impl Endpoint {
     }
 
     fn put_idle(&self, connection: Connection) {
+        if matches!(connection, Connection::Http2(_)) != self.protocol.is_http2 {
+            return;
+        }
         let mut idle = self.idle.lock();
         if idle.len() == IDLE_MAX {
             idle.remove(0);
@@ -181,9 +184,11 @@ impl Endpoint {
         &self,
         idle_timeout: Duration,
         permits: &Arc<Semaphore>,
+        is_upgrade: bool,
     ) -> Result<Connection, Failure> {
         let permit = Arc::clone(permits).try_acquire_owned().map_err(|_| Failure::Overloaded)?;
-        let Protocol { is_tls, is_http2 } = self.protocol;
+        // Only HTTP/1.1 has upgrades.
+        let (is_tls, is_http2) = (self.protocol.is_tls, self.protocol.is_http2 && !is_upgrade);
         let open = async {
             let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await??;
             let socket = Socket::new(stream, IdleTimeout::new(idle_timeout), permit);
@@ -274,7 +279,10 @@ impl Backend {
         permits: &Arc<Semaphore>,
     ) -> Result<Response<BackendBody>, Failure> {
         let mut endpoint = self.pick().ok_or(Failure::NoEndpoints)?;
-        if let Some(connection) = endpoint.take_idle() {
+        let is_upgrade = request.headers().contains_key(header::UPGRADE);
+        if !(is_upgrade && endpoint.protocol.is_http2)
+            && let Some(connection) = endpoint.take_idle()
+        {
             let copy = repeatable_copy(&request);
             match endpoint.exchange(connection, request).await {
                 Ok(response) => return Ok(response),
@@ -285,10 +293,10 @@ impl Backend {
                 }
             }
         }
-        let mut connected = endpoint.connect(self.timeout, permits).await;
+        let mut connected = endpoint.connect(self.timeout, permits, is_upgrade).await;
         if matches!(connected, Err(Failure::Unreachable)) {
             endpoint = self.pick().ok_or(Failure::NoEndpoints)?;
-            connected = endpoint.connect(self.timeout, permits).await;
+            connected = endpoint.connect(self.timeout, permits, is_upgrade).await;
         }
         endpoint.exchange(connected?, request).await.map_err(|it| Failure::from(it.error()))
     }

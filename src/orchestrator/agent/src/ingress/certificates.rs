@@ -9,7 +9,10 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::{Notify, watch},
+    time::sleep,
+};
 
 use super::routes::{Routes, SecretKey, SecretUse};
 use crate::AgentContext;
@@ -20,12 +23,33 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const CHAIN_BYTES_MAX: usize = 64 << 10;
 
 /// The usable certificates, by Secret.
-#[derive(Debug, Default)]
-pub(super) struct Certificates(RwLock<HashMap<SecretKey, Arc<CertifiedKey>>>);
+#[derive(Default)]
+pub(super) struct Certificates(RwLock<HashMap<SecretKey, (Arc<CertifiedKey>, Secret)>>);
+
+impl std::fmt::Debug for Certificates {
+    /// Omits the private keys.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.0.read().keys()).finish()
+    }
+}
 
 impl Certificates {
     pub(super) fn get(&self, secret: &SecretKey) -> Option<Arc<CertifiedKey>> {
-        self.0.read().get(secret).cloned()
+        self.0.read().get(secret).map(|(certificate, _)| Arc::clone(certificate))
+    }
+
+    /// Returns the Secrets that the certificates were read from.
+    pub(super) fn secrets(&self) -> Vec<(SecretKey, Secret)> {
+        self.0.read().iter().map(|(key, (_, secret))| (key.clone(), secret.clone())).collect()
+    }
+
+    /// Adds or replaces a certificate, or returns why the Secret has none.
+    pub(super) fn insert(&self, key: SecretKey, secret: Secret) -> Result<(), String> {
+        let mut data = secret.data.unwrap_or_default();
+        data.retain(|name, _| name == "tls.crt" || name == "tls.key");
+        let secret = Secret { data: Some(data), ..Secret::default() };
+        self.0.write().insert(key, (parse(&secret)?, secret));
+        Ok(())
     }
 
     /// Reads each Secret that the routes need, and again when its revision changes. If a Secret
@@ -34,6 +58,7 @@ impl Certificates {
         &self,
         agent: &AgentContext,
         mut routes: watch::Receiver<Arc<Routes>>,
+        changed: &Notify,
     ) {
         let mut revisions: HashMap<SecretKey, u64> = HashMap::new();
         loop {
@@ -49,8 +74,8 @@ impl Certificates {
                 match agent.client.namespaced::<Secret>(namespace).get(name).await {
                     Ok(secret) => {
                         revisions.insert(key.clone(), used.revision);
-                        match parse(secret) {
-                            Ok(parsed) => drop(self.0.write().insert(key.clone(), parsed)),
+                        match self.insert(key.clone(), secret) {
+                            Ok(()) => changed.notify_one(),
                             Err(reason) => report(agent, name, used, &reason),
                         }
                     }
@@ -69,9 +94,11 @@ impl Certificates {
 }
 
 /// Returns the certificate of a Secret, or a reason that does not quote its data.
-fn parse(secret: Secret) -> Result<Arc<CertifiedKey>, String> {
-    let data = secret.data.unwrap_or_default();
-    let field = |name: &str| data.get(name).map(|bytes| &bytes.0[..]).unwrap_or_default();
+fn parse(secret: &Secret) -> Result<Arc<CertifiedKey>, String> {
+    let field = |name: &str| {
+        let bytes = secret.data.as_ref().and_then(|data| data.get(name));
+        bytes.map(|bytes| &bytes.0[..]).unwrap_or_default()
+    };
     if field("tls.crt").len() > CHAIN_BYTES_MAX {
         return Err(format!("tls.crt is larger than {CHAIN_BYTES_MAX} bytes"));
     }

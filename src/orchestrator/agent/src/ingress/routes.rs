@@ -74,8 +74,8 @@ struct Host {
     ingresses: Vec<Arc<Ingress>>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct BackendKey {
+#[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub(super) struct BackendKey {
     namespace: String,
     service: String,
     port_name: Option<String>,
@@ -84,9 +84,14 @@ struct BackendKey {
     protocol: Option<Protocol>,
 }
 
+/// A backend with its addresses and their protocol.
+pub(super) type Endpoints = (BackendKey, (Vec<SocketAddr>, Protocol));
+
 /// The routes of all served Ingresses.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
+    /// What the table was built from.
+    pub(super) ingresses: Vec<Arc<Ingress>>,
     /// By name, by wildcard, or by the empty string for all other hosts.
     hosts: HashMap<String, Host>,
     backends: HashMap<BackendKey, Arc<Backend>>,
@@ -101,7 +106,7 @@ impl Routes {
         let mut sorted: Vec<&Ingress> = ingresses.iter().map(|ingress| &**ingress).collect();
         sort_by_age(&mut sorted);
         let owners = Owners::new(&sorted);
-        let mut table = Self::default();
+        let mut table = Self { ingresses: ingresses.to_vec(), ..Self::default() };
         for ingress in sorted {
             table.add(shared[&key_of(ingress)], &owners, previous);
         }
@@ -203,6 +208,18 @@ impl Routes {
                 Some((namespace.to_owned(), name.clone()))
             })
         })
+    }
+
+    pub(super) fn endpoints(&self) -> Vec<Endpoints> {
+        self.backends.iter().map(|(key, backend)| (key.clone(), backend.addresses())).collect()
+    }
+
+    pub(super) fn set_endpoints(&self, endpoints: Vec<Endpoints>) {
+        for (key, (addresses, protocol)) in endpoints {
+            if let Some(backend) = self.backends.get(&key) {
+                backend.set_addresses(addresses, protocol);
+            }
+        }
     }
 
     /// Gives each backend the current endpoints of its Service.
