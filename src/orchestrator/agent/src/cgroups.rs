@@ -1,9 +1,10 @@
-//! The cgroup of a pod, which exists only to hold its PID limit. The runtime creates
-//! the cgroups of containers.
+//! The cgroup of a pod, which exists only to hold its PID limit, and the statistics of a container's
+//! cgroups, which the runtime creates.
 //!
 //! Source: the kernel's `Documentation/admin-guide/cgroup-v1/` and `cgroup-v2.rst`.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     num::NonZeroU32,
     path::{Path, PathBuf},
@@ -47,5 +48,89 @@ pub(crate) fn remove(uid: &str) {
     let hierarchies = fs::read_dir(ROOT).into_iter().flatten().flatten().map(|entry| entry.path());
     for hierarchy in hierarchies.chain([ROOT.into()]) {
         let _ = fs::remove_dir(hierarchy.join(PARENT).join(uid));
+    }
+}
+
+/// Returns the path of a process's cgroup, and its counters.
+pub(crate) fn read_counters(pid: i32) -> (String, Counters) {
+    let memberships = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let path = |controller: &str| {
+        let wanted = if is_v2() { "" } else { controller };
+        memberships.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            controllers.split(',').any(|name| name == wanted).then_some(path)
+        })
+    };
+    let read = |file: &str| {
+        let (controller, _) = file.split_once('.')?;
+        fs::read_to_string(hierarchy(controller).join(path(controller)?.get(1..)?).join(file)).ok()
+    };
+    (path("memory").unwrap_or_default().to_owned(), parse_counters(read))
+}
+
+/// Values by the name of their cAdvisor series, without `container_`. Times are in seconds.
+pub(crate) type Counters = BTreeMap<&'static str, f64>;
+
+/// `read` returns a file of the cgroup. What neither cgroup version provides is left out.
+fn parse_counters(read: impl Fn(&str) -> Option<String>) -> Counters {
+    let (cpu, memory) =
+        (read("cpu.stat").unwrap_or_default(), read("memory.stat").unwrap_or_default());
+    let number = |file: &str| read(file)?.trim().parse::<f64>().ok();
+    // Adds up the values of a key, for files with one line for each device.
+    let sum = |text: &str, key: &str| {
+        let words: Vec<_> = text.split([' ', '=', '\n']).collect();
+        let values = words.windows(2).filter(|pair| pair[0] == key);
+        values.filter_map(|pair| pair[1].parse::<f64>().ok()).reduce(|sum, value| sum + value)
+    };
+    let io = |v1_file: &str, v1_key, v2_key| match read(&format!("blkio.throttle.{v1_file}")) {
+        Some(text) => Some(sum(&text, v1_key).unwrap_or(0.0)),
+        None => read("io.stat").map(|text| sum(&text, v2_key).unwrap_or(0.0)),
+    };
+    let throttled_s =
+        (sum(&cpu, "throttled_time").map(|ns| ns / 1e9))
+            .or(sum(&cpu, "throttled_usec").map(|us| us / 1e6));
+    let counters = [
+        ("cpu_cfs_periods_total", sum(&cpu, "nr_periods")),
+        ("cpu_cfs_throttled_periods_total", sum(&cpu, "nr_throttled")),
+        ("cpu_cfs_throttled_seconds_total", throttled_s),
+        ("memory_usage_bytes", number("memory.usage_in_bytes").or(number("memory.current"))),
+        ("memory_rss", sum(&memory, "total_rss").or(sum(&memory, "anon"))),
+        ("memory_cache", sum(&memory, "total_cache").or(sum(&memory, "file"))),
+        ("memory_swap", sum(&memory, "total_swap").or(number("memory.swap.current"))),
+        ("threads", number("pids.current")),
+        ("fs_reads_total", io("io_serviced", "Read", "rios")),
+        ("fs_writes_total", io("io_serviced", "Write", "wios")),
+        ("fs_reads_bytes_total", io("io_service_bytes", "Read", "rbytes")),
+        ("fs_writes_bytes_total", io("io_service_bytes", "Write", "wbytes")),
+    ];
+    counters.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_versions_yield_the_same_counters() {
+        let v1 = [
+            ("cpu.stat", "nr_periods 9\nnr_throttled 2\nthrottled_time 500000000\n"),
+            ("memory.stat", "cache 1\nrss 1\ntotal_cache 30\ntotal_rss 40\ntotal_swap 5\n"),
+            ("memory.usage_in_bytes", "70\n"),
+            ("blkio.throttle.io_serviced", "8:0 Read 1\n8:0 Write 2\n8:16 Read 3\nTotal 6\n"),
+            ("blkio.throttle.io_service_bytes", "8:0 Read 512\nTotal 512\n"),
+        ];
+        let v2 = [
+            ("cpu.stat", "usage_usec 7\nnr_periods 9\nnr_throttled 2\nthrottled_usec 500000\n"),
+            ("memory.stat", "anon 40\nfile 30\nfile_mapped 3\n"),
+            ("memory.current", "70\n"),
+            ("memory.swap.current", "5\n"),
+            ("io.stat", "8:0 rbytes=512 wbytes=0 rios=1 wios=2\n8:16 rbytes=0 rios=3\n"),
+        ];
+        let [v1, v2] = [v1, v2].map(|files| {
+            parse_counters(|name| files.iter().find(|it| it.0 == name).map(|it| it.1.to_owned()))
+        });
+        assert_eq!(v1, v2);
+        let values: Vec<_> = v1.values().map(f64::to_string).collect();
+        assert_eq!(values.join(" "), "9 2 0.5 512 4 0 2 30 40 5 70");
     }
 }

@@ -208,6 +208,13 @@ impl CriClient {
         let info = self.pod_sandbox_status(request).await.ok()?.info;
         parse_pid(info.get("info")?)
     }
+
+    /// Returns the PID and the image of a running container.
+    pub(crate) async fn container_process(&self, id: &str) -> Option<(i32, String)> {
+        let request = proto::ContainerStatusRequest { container_id: id.to_owned(), verbose: true };
+        let response = self.container_status(request).await.ok()?;
+        Some((parse_pid(response.info.get("info")?)?, response.status?.image?.image))
+    }
 }
 
 fn parse_pid(info: &str) -> Option<i32> {

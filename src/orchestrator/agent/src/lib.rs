@@ -14,7 +14,7 @@
 //! | `credentials` | certificate renewal; rotation of the cluster CA and the token key |
 //! | `informer` | typed caches of API objects, one shared watch for each kind |
 //! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
-//! | `cgroups` | the PID limit of pods |
+//! | `cgroups`, `metrics` | the PID limit of pods; the kubelet's and cAdvisor's metrics |
 //! | `node` | node registration, status and heartbeat |
 //! | `stats`, `eviction` | resource usage; node pressure and storage limits |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
@@ -41,6 +41,7 @@ mod ingress;
 mod local_volumes;
 mod log_files;
 mod logs;
+mod metrics;
 mod network;
 mod node;
 mod pod;

@@ -32,7 +32,7 @@ pub(crate) struct ContainerSample {
     pub(crate) pod_uid: String,
     pub(crate) name: String,
     /// CPU time since the start, or `None` if the container is not running.
-    cpu_total_ns: Option<u64>,
+    pub(crate) cpu_total_ns: Option<u64>,
     pub(crate) memory_bytes: u64,
     /// Size and inode count of the writable layer, which the runtime measures about every 10 s.
     pub(crate) layer_bytes: u64,
@@ -74,6 +74,12 @@ fn busy_ns(stat: &str) -> u64 {
     let columns = stat.split_whitespace().skip(1).take(7).enumerate();
     let busy = columns.filter(|(index, _)| ![3, 4].contains(index));
     busy.filter_map(|(_, ticks)| ticks.parse::<u64>().ok()).sum::<u64>().saturating_mul(TICK_NS)
+}
+
+/// Returns the node's CPU time in nanoseconds, and the bytes of memory that it uses.
+pub(crate) fn sample_node() -> (u64, u64) {
+    let [total, available] = meminfo_bytes(["MemTotal", "MemAvailable"]);
+    (busy_ns(&read_trimmed("/proc/stat")), total.saturating_sub(available))
 }
 
 /// Computes the usage between two samples that are `window` apart.
@@ -134,12 +140,8 @@ impl UsageReporter {
                 tracing::debug!(%error, "failed to get container statistics");
                 BTreeMap::new()
             });
-            let [total, available] = meminfo_bytes(["MemTotal", "MemAvailable"]);
-            let sample = Sample {
-                cpu_total_ns: busy_ns(&read_trimmed("/proc/stat")),
-                memory_bytes: total.saturating_sub(available),
-                containers,
-            };
+            let (cpu_total_ns, memory_bytes) = sample_node();
+            let sample = Sample { cpu_total_ns, memory_bytes, containers };
             let now = Instant::now();
             if let Some((then, old)) = &previous {
                 let timestamp_s = crate::client::now().try_into().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Serves logs, exec, attach, port-forward and connections to pods over reverse tunnels.
+//! Serves logs, metrics, exec, attach, port-forward and connections to pods over reverse tunnels.
 //!
 //! The agent keeps a tunnel to every member and receives requests on it as JSON lines. For each
 //! request it opens a new connection, sends one status line and then streams data. Exec and attach
@@ -27,7 +27,7 @@ use tokio::{
 };
 use tripod_kube_api::{meta::text, usage::ACCEPT_HEADER};
 
-use crate::{AgentContext, Stream, cri::proto, logs, pod::POD_UID_LABEL};
+use crate::{AgentContext, Stream, cri::proto, logs, metrics, pod::POD_UID_LABEL};
 
 /// Interval for connecting to new or disconnected members.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
@@ -154,6 +154,10 @@ async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> 
                 Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
             }
         }
+        "metrics" => match metrics::render(agent, text(request, "path")).await {
+            Ok(document) => stream.write_all([OK_LINE, &document].concat().as_bytes()).await?,
+            Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
+        },
         kind @ ("portforward" | "dial") => {
             let socket = if kind == "dial" {
                 dial(request).await

@@ -76,9 +76,7 @@ impl ApiServer {
             } else if port.is_empty() && target.proxy_path == "/metrics/resource" {
                 return Ok(self.resource_series(Some(name)));
             } else if port.is_empty() {
-                return Err(Status::bad_request(
-                    "the node agent serves no kubelet API; specify a port as NAME:PORT",
-                ));
+                return self.agent_metrics(name, &target.proxy_path).await;
             }
         }
         let endpoints = match target.resource.builtin_kind() {
@@ -110,6 +108,26 @@ impl ApiServer {
         let is_head = ctx.method == Method::HEAD;
         let response = rewrite_links(ctx.relay(response)?, &prefix, is_head).await?;
         Ok(Reply::new(Content::Forwarded(Box::new(response))))
+    }
+
+    /// Serves the part of the kubelet's API that an agent has.
+    async fn agent_metrics(&self, node: &str, path: &str) -> Result<Reply, Status> {
+        let content_type = match path {
+            "/metrics" | "/metrics/cadvisor" => "text/plain; version=0.0.4; charset=utf-8",
+            "/stats/summary" => "application/json",
+            _ => {
+                return Err(Status::bad_request(
+                    "the node agent serves only /metrics, /metrics/cadvisor, /metrics/resource and \
+                     /stats/summary; for another server on the node, specify NAME:PORT",
+                ));
+            }
+        };
+        let request = serde_json::json!({ "kind": "metrics", "path": path });
+        let tunnel = self.shared.tunnels.open(node, &self.registry.env.uid(), request).await;
+        let tunnel = tunnel.map_err(|error| {
+            Status::unavailable(format!("failed to get {path} of node {node}: {error}"))
+        })?;
+        Ok(super::streams::relay(content_type, tunnel))
     }
 
     async fn proxy_to_kubelet(

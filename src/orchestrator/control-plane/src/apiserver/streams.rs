@@ -232,6 +232,19 @@ fn missing_log_message(pod: &Value, container: &str, is_previous: bool) -> Strin
     format!("container \"{container}\" in pod \"{name}\" is waiting to start: {reason}")
 }
 
+/// Returns a response whose body is what an agent sends.
+pub(super) fn relay(content_type: &'static str, tunnel: TunnelStream) -> Reply {
+    let chunks = stream::unfold(tunnel, |mut tunnel| async {
+        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        match tunnel.read_buf(&mut chunk).await {
+            Ok(0) => None,
+            read => Some((read.map(|_| Frame::data(chunk.freeze())), tunnel)),
+        }
+    });
+    let body = StreamBody::new(chunks).boxed_unsync();
+    Reply::new(Content::Stream { content_type, body })
+}
+
 impl ApiServer {
     /// Accepts an agent's tunnel connection, or a stream that was requested over the tunnel.
     pub(super) fn handle_agent(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
@@ -326,15 +339,7 @@ impl ApiServer {
             }
             unreachable @ Error::Unreachable(_) => Status::internal(unreachable),
         })?;
-        let chunks = stream::unfold(tunnel, |mut tunnel| async {
-            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-            match tunnel.read_buf(&mut chunk).await {
-                Ok(0) => None,
-                read => Some((read.map(|_| Frame::data(chunk.freeze())), tunnel)),
-            }
-        });
-        let body = StreamBody::new(chunks).boxed_unsync();
-        Ok(Reply::new(Content::Stream { content_type: "text/plain", body }))
+        Ok(relay("text/plain", tunnel))
     }
 
     pub(super) async fn stream(
