@@ -121,6 +121,9 @@ log "Helm 4"
 log "kube-apiserver 1.34, the reference"
 [ -x $tools/kube-apiserver/bin/kube-apiserver ] || retry scripts/conda.sh 'kubernetes-server 1.34.*' $tools/kube-apiserver
 
+log "Prometheus"
+[ -x $tools/prometheus/bin/prometheus ] || retry scripts/conda.sh 'prometheus 2.34.*' $tools/prometheus
+
 log "OpenTofu and its Kubernetes provider"
 [ -x $tools/opentofu/bin/tofu ] || retry scripts/conda.sh 'opentofu 1.11.*' $tools/opentofu
 [ -d $tools/terraform-provider/conda-meta ] ||

@@ -41,6 +41,11 @@ fn kubelet_kube_proxy_and_kube_scheduler_work() -> Result<()> {
 }
 
 #[test]
+fn agent_stays_within_bounds_and_keeps_serving() -> Result<()> {
+    run_script("agent.py")
+}
+
+#[test]
 fn lone_node_keeps_dns_and_rules() -> Result<()> {
     run_script("lone_node.py")
 }

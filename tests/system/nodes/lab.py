@@ -91,10 +91,12 @@ class Machine:
         self.outer.send_signal(signal.SIGKILL)
         self.outer.wait()
         wait_for(lambda: not pathlib.Path(f"/proc/{self.pid}").exists(), "the machine to stop")
-        for group in set(re.findall(r":/(k8s\.io/[0-9a-f]{64})$", listing, re.MULTILINE)):
+        for group in set(re.findall(r":/((?:k8s\.io|tripod-pods/[0-9a-f-]+)/[0-9a-f]{64})$", listing, re.MULTILINE)):
             for directory in pathlib.Path("/sys/fs/cgroup").glob(f"*/{group}"):
                 with contextlib.suppress(OSError):
                     directory.rmdir()
+                    if group.startswith("tripod-pods"):
+                        directory.parent.rmdir()
 
 
 def wait_for(ready, description, seconds=60):
