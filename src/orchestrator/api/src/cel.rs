@@ -41,6 +41,9 @@ pub enum Error {
     /// The evaluation was stopped.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
+    /// A list, map or optional would be nested too deeply for the stack.
+    #[error("a value is nested too deeply")]
+    TooDeep,
     /// A library function panicked. That is slow and is logged, so the evaluation ends with it.
     #[error("operation cancelled: invalid function arguments")]
     Aborted,

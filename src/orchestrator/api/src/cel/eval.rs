@@ -34,6 +34,9 @@ pub(super) fn evaluate_with<'a>(
     Evaluator { variables, meter }.eval(expr)
 }
 
+/// Maximum nesting of the lists, maps and optionals that an expression builds.
+const VALUE_DEPTH_MAX: usize = 64;
+
 /// The state of `&&`, `||`, `all` or `exists`, in which a deciding operand overrides errors.
 struct Junction {
     deciding: bool,
@@ -64,7 +67,7 @@ struct Evaluator<'a, 'm> {
 impl<'a> Evaluator<'a, '_> {
     fn eval(&mut self, expr: &'a Expr) -> Result<Value<'a>, Error> {
         self.meter.charge(1)?;
-        match expr {
+        let result = match expr {
             Expr::Literal(Scalar::String(text)) => Ok(Value::Str(text)),
             Expr::Literal(scalar) => Ok(Value::Scalar(scalar.clone())),
             Expr::Variable(index) => Ok(self.variables[*index].clone()),
@@ -78,7 +81,12 @@ impl<'a> Evaluator<'a, '_> {
             Expr::Binary(operator, operands) => self.binary(operator, operands),
             Expr::Loop(comprehension) => self.comprehension(comprehension),
             Expr::Call(call) => self.call(call),
+        };
+        // Loops and variables nest values far deeper than the expression itself.
+        if result.as_ref().is_ok_and(|value| value.depth() > VALUE_DEPTH_MAX) {
+            return Err(Error::TooDeep);
         }
+        result
     }
 
     fn conditional(&mut self, [test, yes, no]: &'a [Expr; 3]) -> Result<Value<'a>, Error> {
@@ -132,7 +140,7 @@ impl<'a> Evaluator<'a, '_> {
             let key = self.eval(key)?;
             map.extend(self.element(value, *is_optional)?.map(|value| (key, value)));
         }
-        Ok(Value::Map(Rc::new(map)))
+        Ok(Value::map(map))
     }
 
     fn call(&mut self, call: &'a Call) -> Result<Value<'a>, Error> {
@@ -218,7 +226,7 @@ fn collect<'a>(
             let count = results.iter().map(|(_, result)| result.to_bool().map(usize::from));
             (count.sum::<Result<usize, Error>>()? == 1).into()
         }
-        Macro::TransformMap => Value::Map(Rc::new(results)),
+        Macro::TransformMap => Value::map(results),
         Macro::TransformMapEntry => {
             let (mut keys, mut values) = (Vec::new(), Vec::new());
             for (_, result) in &results {
@@ -230,7 +238,7 @@ fn collect<'a>(
                     values.push(value.clone());
                 }
             }
-            Value::Map(Rc::new(keys.into_iter().zip(values).collect()))
+            Value::map(keys.into_iter().zip(values).collect())
         }
         Macro::SortBy => {
             // Keys of one type that are comparable to their neighbors are totally ordered.

@@ -34,6 +34,8 @@ impl Expression {
 pub struct Scope<'a> {
     inputs: Vec<Value<'a>>,
     variables: Rc<Vec<(Value<'a>, Value<'a>)>>,
+    /// The depth of the deepest variable.
+    depth: usize,
     /// The remaining cost of all expressions, each of which may also use at most [`COST_MAX`].
     pub budget: usize,
 }
@@ -47,7 +49,7 @@ impl<'a> Scope<'a> {
             Json::Object(_) => Value::Json(input, None),
             _ => Value::Scalar(Scalar::Null),
         };
-        Self { inputs: inputs.map(wrap).into(), variables: Rc::default(), budget }
+        Self { inputs: inputs.map(wrap).into(), variables: Rc::default(), depth: 0, budget }
     }
 
     /// Evaluates `variables.NAME`. If that fails, so do the expressions that read it.
@@ -56,6 +58,7 @@ impl<'a> Scope<'a> {
             let cause = format!("composited variable {name:?} fails to evaluate: {error}");
             Value::Failed(Rc::new(Error::Evaluation(format!("{cause:.500}"))))
         });
+        self.depth = self.depth.max(value.depth());
         Rc::make_mut(&mut self.variables).push((Value::Str(name), value));
     }
 
@@ -80,7 +83,8 @@ impl<'a> Scope<'a> {
 
     fn evaluate(&mut self, expression: &'a Expression) -> Result<Value<'a>, Error> {
         let program = expression.program.as_ref().map_err(Error::clone)?;
-        let values = [&self.inputs[..], &[Value::Map(Rc::clone(&self.variables))]].concat();
+        let values =
+            [&self.inputs[..], &[Value::Map(Rc::clone(&self.variables), self.depth + 1)]].concat();
         let limit = COST_MAX.min(self.budget);
         let mut meter = Meter { left: limit };
         let result = eval::evaluate_with(&program.root, values, &mut meter);

@@ -115,3 +115,35 @@ fn deepest_expression_fits_a_small_stack() {
     let result = thread.spawn(move || run(&source, &Json::Null)).unwrap().join().unwrap();
     assert_eq!(result, Ok(true));
 }
+
+/// Every way to wrap a value, repeated by a loop and by the variables of a policy.
+#[test]
+fn deep_values_are_errors() {
+    let check = || {
+        for wrapper in
+            ["[X]", "{1: X}", "optional.of(X)", "[X].map(y, [y])", "[X].transformMap(i, y, y)"]
+        {
+            let wrap =
+                |inner: &str| (0..8).fold(inner.to_owned(), |it, _| wrapper.replace('X', &it));
+            let looped = |count| {
+                format!("size([1]{}) == 1", format!(".map(x, {})", wrap("x")).repeat(count))
+            };
+            assert_eq!(run(&looped(2), &Json::Null), Ok(true), "{wrapper}");
+            assert_eq!(run(&looped(9), &Json::Null), Err(Error::TooDeep), "{wrapper}");
+
+            let define = |n: usize| {
+                let source =
+                    if n == 0 { "1".to_owned() } else { wrap(&format!("variables.v{}", n - 1)) };
+                (format!("v{n}"), policy::Expression::new(&source))
+            };
+            let variables: Vec<_> = (0..1000).map(define).collect();
+            let comparison = policy::Expression::new("variables.v999 == variables.v999");
+            let mut scope = policy::Scope::new([&Json::Null; 5], 10 * COST_MAX);
+            for (name, expression) in &variables {
+                scope.define(name, expression);
+            }
+            assert!(scope.test(&comparison).is_err(), "{wrapper}");
+        }
+    };
+    std::thread::Builder::new().stack_size(1 << 20).spawn(check).unwrap().join().unwrap();
+}

@@ -19,8 +19,10 @@ pub(super) enum Value<'a> {
     Str(&'a str),
     /// A JSON array or object.
     Json(&'a Json, Option<&'a dyn Declaration>),
-    List(Rc<Vec<Value<'a>>>),
-    Map(Rc<Vec<(Value<'a>, Value<'a>)>>),
+    /// The items, and the result of [`Value::depth`].
+    List(Rc<Vec<Value<'a>>>, usize),
+    /// The entries, and the result of [`Value::depth`].
+    Map(Rc<Vec<(Value<'a>, Value<'a>)>>, usize),
     Optional(Option<Rc<Value<'a>>>),
     Type(&'static str),
     /// A variable of a policy that has failed, which matters only to the expressions that read it.
@@ -51,7 +53,22 @@ impl<'a> Value<'a> {
     }
 
     pub(super) fn list(items: Vec<Self>) -> Self {
-        Self::List(Rc::new(items))
+        let depth = items.iter().map(Self::depth).max().unwrap_or(0);
+        Self::List(Rc::new(items), depth + 1)
+    }
+
+    pub(super) fn map(entries: Vec<(Self, Self)>) -> Self {
+        let depth = entries.iter().map(|(key, value)| key.depth().max(value.depth())).max();
+        Self::Map(Rc::new(entries), depth.unwrap_or(0) + 1)
+    }
+
+    /// Returns how deeply constructed values are nested. Comparing and dropping recurse that deep.
+    pub(super) fn depth(&self) -> usize {
+        match self {
+            Self::List(_, depth) | Self::Map(_, depth) => *depth,
+            Self::Optional(Some(value)) => value.depth() + 1,
+            _ => 0,
+        }
     }
 
     pub(super) fn to_bool(&self) -> Result<bool, Error> {
@@ -87,7 +104,7 @@ impl<'a> Value<'a> {
     pub(super) fn list_len(&self) -> Option<usize> {
         match self {
             Self::Json(Json::Array(items), _) => Some(items.len()),
-            Self::List(items) => Some(items.len()),
+            Self::List(items, _) => Some(items.len()),
             _ => None,
         }
     }
@@ -95,7 +112,7 @@ impl<'a> Value<'a> {
     pub(super) fn map_len(&self) -> Option<usize> {
         match self {
             Self::Json(Json::Object(fields), _) => Some(fields.len()),
-            Self::Map(entries) => Some(entries.len()),
+            Self::Map(entries, _) => Some(entries.len()),
             _ => None,
         }
     }
@@ -117,8 +134,8 @@ impl<'a> Value<'a> {
             Self::Scalar(Scalar::Duration(_)) => "google.protobuf.Duration",
             Self::Scalar(Scalar::Timestamp(_)) => "google.protobuf.Timestamp",
             Self::Scalar(_) => "opaque",
-            Self::List(_) | Self::Json(Json::Array(_), _) => "list",
-            Self::Map(_) | Self::Json(..) => "map",
+            Self::List(..) | Self::Json(Json::Array(_), _) => "list",
+            Self::Map(..) | Self::Json(..) => "map",
             Self::Optional(_) => "optional_type",
             Self::Type(_) => "type",
             Self::Failed(_) => "error",
@@ -196,8 +213,8 @@ impl Meter {
                 let declaration = declaration.and_then(Declaration::element);
                 items.get(index()?).map(|item| self.read(item, declaration)).transpose()
             }
-            Value::List(items) => Ok(items.get(index()?).cloned()),
-            Value::Map(entries) => {
+            Value::List(items, _) => Ok(items.get(index()?).cloned()),
+            Value::Map(entries, _) => {
                 for (candidate, value) in entries.iter() {
                     if self.equal(candidate, key)? {
                         return Ok(Some(value.clone()));
@@ -211,7 +228,7 @@ impl Meter {
 
     pub(super) fn items<'a>(&mut self, list: &Value<'a>) -> Result<Rc<Vec<Value<'a>>>, Error> {
         match list {
-            Value::List(items) => Ok(Rc::clone(items)),
+            Value::List(items, _) => Ok(Rc::clone(items)),
             Value::Json(Json::Array(items), declaration) => {
                 self.charge(items.len())?;
                 let declaration = declaration.and_then(Declaration::element);
@@ -228,7 +245,7 @@ impl Meter {
         map: &Value<'a>,
     ) -> Result<Rc<Vec<(Value<'a>, Value<'a>)>>, Error> {
         match map {
-            Value::Map(entries) => Ok(Rc::clone(entries)),
+            Value::Map(entries, _) => Ok(Rc::clone(entries)),
             Value::Json(Json::Object(fields), declaration) => {
                 self.charge(fields.len())?;
                 let is_closed = map.is_object()
@@ -376,7 +393,7 @@ impl Meter {
                 let entries = sorted
                     .into_iter()
                     .map(|(key, value)| Ok((self.import(&key.into())?, self.import(value)?)));
-                Value::Map(Rc::new(entries.collect::<Result<_, Error>>()?))
+                Value::map(entries.collect::<Result<_, Error>>()?)
             }
             Scalar::Opaque(opaque) => match opaque.downcast_ref::<OptionalValue>() {
                 Some(optional) => {
