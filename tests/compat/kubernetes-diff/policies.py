@@ -103,6 +103,13 @@ for each in SERVERS:
     wait_for("the policies", lambda: requests("last", each)["big"]["status"] == 422)
 # Agreement proves nothing unless the cases have different outcomes.
 assert len({probe(SERVERS[0])["big"]["status"] for probe in probes.values()}) >= 2
+# kube-apiserver has one budget for each parameter. Here, large ones must not hide the others.
+tripod = SERVERS[1]
+install(tripod, "crowded", {**LIMITED, "failurePolicy": "Ignore", "matchConstraints": {"resourceRules": [RULE]}},
+        {"validationActions": ["Deny"], "paramRef": {"selector": {}, "parameterNotFoundAction": "Allow"}})
+for number in range(3):
+    tripod.create(named("v1", "ConfigMap", f"a{number}", data={"max": "9", "padding": "x" * 1_000_000}), "crowded")
+wait_for("the budget", lambda: "exceed its cost budget" in (requests("crowded", tripod)["big"]["message"] or ""))
 report = Report("policy")
 report.run(probes)
 report.finish()

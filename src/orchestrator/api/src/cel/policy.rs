@@ -28,6 +28,12 @@ impl Expression {
     pub fn new(source: &str) -> Self {
         Self { source: source.to_owned(), program: Program::compile(source, &NAMES) }
     }
+
+    /// Returns why the expression does not compile.
+    #[must_use]
+    pub fn error(&self) -> Option<&Error> {
+        self.program.as_ref().err()
+    }
 }
 
 /// The values with which a policy is evaluated once.

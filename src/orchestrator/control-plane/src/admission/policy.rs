@@ -28,8 +28,9 @@ use crate::{object::Object, outbound};
 
 /// Maximum cost of a binding for one request, as in Kubernetes.
 const BUDGET: usize = 10 * cel::COST_MAX;
-/// Cost of loading a parameter, besides one unit per byte.
+/// Cost of loading a parameter, and of each of its bytes. The largest object must fit the budget.
 const PARAM_COST: usize = 1000;
+const PARAM_BYTE_COST: usize = 4;
 /// Maximum length of the result of a message expression, as in Kubernetes.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
@@ -110,13 +111,17 @@ impl Check<'_> {
         };
         let mut outcome = Ok(());
         for param in params {
-            let Some(left) = budget.checked_sub(PARAM_COST + param.raw.len()) else {
-                return outcome.and(self.fail("the binding's parameters exceed its cost budget"));
+            let cost = PARAM_COST + PARAM_BYTE_COST * param.raw.len();
+            let Some(left) = budget.checked_sub(cost) else {
+                // Whatever the failure policy, or a tenant could hide a parameter behind its own.
+                let message = "the binding's parameters exceed its cost budget".to_owned();
+                return outcome.and(self.enforce(&Violation { index: 0, reason: "", message }));
             };
             budget = left;
-            let param =
-                self.view.convert(resource.storage_resource(), &resource, param.value()).await?;
-            outcome = outcome.and(self.evaluate(&namespace, &param, &mut budget));
+            match self.view.convert(resource.storage_resource(), &resource, param.value()).await {
+                Ok(param) => outcome = outcome.and(self.evaluate(&namespace, &param, &mut budget)),
+                Err(status) => return outcome.and(self.fail(&status.message)),
+            }
         }
         outcome
     }

@@ -60,7 +60,7 @@ impl Policy {
             items(spec, list).map(parse).collect()
         };
         let condition = |condition| Expression::new(text(condition, "expression"));
-        Self {
+        let policy = Self {
             name: text(policy, "metadata.name").to_owned(),
             criteria: Criteria::parse(&spec["matchConstraints"], "resourceRules"),
             param_kind: spec["paramKind"].clone(),
@@ -70,7 +70,20 @@ impl Policy {
             validations: items(spec, "validations").map(Validation::parse).collect(),
             annotations: named("auditAnnotations", "key", "valueExpression"),
             bindings,
+        };
+        // An earlier version stored policies without compiling them.
+        let validations = policy.validations.iter().map(|it| &it.expression);
+        let named = policy.variables.iter().chain(&policy.annotations).map(|(_, it)| it);
+        let mut expressions = validations.chain(named).chain(&policy.conditions);
+        if let Some(error) = expressions.find_map(Expression::error) {
+            tracing::error!(
+                policy = policy.name,
+                %error,
+                "a ValidatingAdmissionPolicy cannot be evaluated, so its failurePolicy applies to \
+                 the requests that it matches; edit or delete it"
+            );
         }
+        policy
     }
 }
 
