@@ -128,6 +128,16 @@ def metrics(lab):
     assert_equal(status, "403")
 
 
+def impostor(lab):
+    """A node that reports another's address reaches neither that kubelet nor any other server there."""
+    status = {"addresses": [{"type": "InternalIP", "address": NODES["a"]}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}}
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "impostor"}, "spec": {"unschedulable": True}, "status": status}
+    lab.kubectl("create", "-f", "-", input=json.dumps(node))
+    for target, reason in [("impostor", "not valid for name"), ("impostor:8000", "outside the pod network")]:
+        assert_contains(lab.kubectl("get", "--raw", f"/api/v1/nodes/{target}/proxy/pods", check=False).stderr, reason)
+    lab.kubectl("delete", "node", "impostor")
+
+
 def kube_proxy(lab):
     """kube-proxy programs a Service with only the role system:node-proxier."""
     machine = lab.machines["a"]
@@ -159,4 +169,4 @@ def kube_scheduler(lab):
 
 
 if __name__ == "__main__":
-    runner.main(__doc__, [streams, metrics, kube_proxy, kube_scheduler], always=[serving_certificate], make_lab=KubeletLab, members=["m1"], nodes=["a"])
+    runner.main(__doc__, [streams, metrics, impostor, kube_proxy, kube_scheduler], always=[serving_certificate], make_lab=KubeletLab, members=["m1"], nodes=["a"])

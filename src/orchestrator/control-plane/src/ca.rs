@@ -339,6 +339,25 @@ pub fn generate_csr(name: &str, groups: &[String]) -> Result<CertAndKey, Error> 
     Ok(CertAndKey { certificate, key: key.serialize_pem() })
 }
 
+/// Returns a name or address in a CSR by which pods know the API, or which would cover one.
+pub(crate) fn api_host_in(request: &str, services: crate::settings::Subnet) -> Option<String> {
+    let hosts = CertificateSigningRequestParams::from_pem(request).ok()?.params.subject_alt_names;
+    hosts.iter().find_map(|host| match host {
+        SanType::DnsName(name) => {
+            let name = name.as_str().trim_end_matches('.').to_ascii_lowercase();
+            let is_api = ["kubernetes", "kubernetes.default", "localhost"].contains(&name.as_str())
+                || name.starts_with("kubernetes.default.");
+            (is_api || name.contains('*')).then_some(name)
+        }
+        SanType::IpAddress(ip) => {
+            let is_service =
+                matches!(ip.to_canonical(), std::net::IpAddr::V4(ip) if services.contains(ip));
+            (is_service || ip.is_loopback()).then(|| ip.to_string())
+        }
+        _ => None,
+    })
+}
+
 /// Returns the subject alternative names for a member's API server.
 #[must_use]
 pub fn api_server_hosts(addresses: &[IpAddr], domain: &str) -> Vec<String> {
@@ -582,5 +601,21 @@ mod tests {
         assert!(ca.sign(&request("eve", "writers"), CLIENT_SIGNER, None, 0).is_ok());
         assert!(ca.sign(&request("eve", MASTERS_GROUP), CLIENT_SIGNER, None, 0).is_err());
         assert!(ca.sign(&node, "example.com/mine", None, 0).is_err());
+    }
+
+    #[test]
+    fn hosts_of_the_api_are_recognized() {
+        let services = crate::settings::Settings::default().services;
+        let is_api = |host: &str| {
+            let params = CertificateParams::new(["node-1".to_owned(), host.to_owned()]).unwrap();
+            let request = params.serialize_request(&generate_key().unwrap()).unwrap();
+            api_host_in(&request.pem().unwrap(), services).is_some()
+        };
+        for host in
+            "Kubernetes kubernetes.default.svc. *.default.svc 10.96.0.1 127.0.0.1".split(' ')
+        {
+            assert!(is_api(host), "{host}");
+        }
+        assert!(!is_api("kubernetes-1.example") && !is_api("192.0.2.1"));
     }
 }

@@ -86,7 +86,8 @@ impl ControlPlane {
         authenticator.oidc = settings.oidc.clone().map(Oidc::new);
         let shared = Arc::new(Shared::new(authenticator));
         let transports = Some((network, Arc::clone(&shared.tunnels)));
-        let outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
+        let mut outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
+        outbound.pod_network = Some(settings.pods);
         let members = Arc::clone(&store);
         let rotation = RotationContext::new(Box::new(move || {
             let (version, names) = members.membership();

@@ -98,7 +98,7 @@ pub(crate) fn all(dependencies: Dependencies<'_>) -> Vec<Box<dyn Controller>> {
         Box::new(cleanup::EventGcController::default()),
         Box::new(csr_cleaner::CsrCleaner),
         Box::new(pod_cidr::PodCidrAllocator::new(settings)),
-        Box::new(csr_signer::CsrSigner(ca.clone())),
+        Box::new(csr_signer::CsrSigner(ca.clone(), settings.services)),
         Box::new(token_secret::TokenSecretController(ca)),
         Box::new(node_lifecycle::NodeLifecycleController::new(outages)),
         Box::new(Scheduler::new(metrics)),

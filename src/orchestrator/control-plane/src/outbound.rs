@@ -185,6 +185,8 @@ pub struct Client {
     /// `None` in a registry that the host has not connected to a network.
     transports: Option<(Arc<dyn Network>, Arc<Tunnels>)>,
     pool: Pool,
+    /// The addresses that may be dialed for the pods of a node with a kubelet.
+    pub(crate) pod_network: Option<crate::settings::Subnet>,
 }
 
 impl Client {
@@ -195,7 +197,7 @@ impl Client {
         env: Arc<dyn Environment>,
         transports: Option<(Arc<dyn Network>, Arc<Tunnels>)>,
     ) -> Self {
-        Self { cache, env, transports, pool: Pool::default() }
+        Self { cache, env, transports, pool: Pool::default(), pod_network: None }
     }
 
     /// Makes later requests present the current client certificates. Servers verify them
@@ -383,8 +385,18 @@ impl Client {
             let node = self.cache.object(nodes(), "", &endpoint.node);
             node.is_some_and(|node| kubelet_port(&node.value()).is_some())
         };
-        let is_direct =
-            endpoint.node.is_empty() || !tunnels.is_connected(&endpoint.node) && runs_kubelet();
+        let is_on_kubelet =
+            !endpoint.node.is_empty() && !tunnels.is_connected(&endpoint.node) && runs_kubelet();
+        // Any node can claim a kubelet and any address, to reach what only members can reach.
+        let is_pod = matches!((endpoint.address.ip(), self.pod_network), (std::net::IpAddr::V4(ip), Some(pods)) if pods.contains(ip));
+        let is_verified = tls.is_some_and(|tls| matches!(tls.trust, Trust::Bundle(_)));
+        if is_on_kubelet && !is_pod && !is_verified {
+            return Err(Error(format!(
+                "node {} runs a kubelet, so only verified TLS servers are dialed outside the pod network",
+                endpoint.node
+            )));
+        }
+        let is_direct = endpoint.node.is_empty() || is_on_kubelet;
         let mut connection: Connection = if is_direct {
             network.connect(endpoint.address).await.map_err(|error| Error::caused_by(&error))?
         } else if endpoint.node.starts_with(crate::settings::SIMULATED_NODE_PREFIX)

@@ -1,7 +1,7 @@
 //! Logs, exec, attach, port-forward and `proxy` for nodes that run a kubelet instead of an agent.
 //!
 //! Invariant: the member presents its kubelet client certificate only to a server with a serving
-//! certificate of the cluster CA, and never at a loopback address or a member's port.
+//! certificate of the cluster CA for the node's name, and never at a loopback address or a member's port.
 
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{
@@ -47,7 +47,8 @@ impl ApiServer {
             .headers_mut()
             .extend(HeaderValue::try_from(address.to_string()).map(|it| (HOST, it)));
         let tls = Tls {
-            server_name: address.ip().to_string(),
+            // The node reports its own address, which may be that of another node.
+            server_name: node.clone(),
             trust: Trust::Bundle(self.registry.ca_certificate.get().into()),
             identity: Some(Identity::KubeletClient),
         };

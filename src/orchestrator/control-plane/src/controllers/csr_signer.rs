@@ -9,15 +9,16 @@ use k8s_openapi::{
 };
 
 use crate::{
-    ca::{ClusterCa, SIGNERS},
+    ca::{self, ClusterCa, KUBELET_SERVING_SIGNER, SIGNERS},
     cache::snapshot::Snapshot,
     object::Key,
     runtime::controller::{Controller, Now, Plan, Watches},
+    settings::Subnet,
 };
 
-/// Signs approved CSRs with the cluster CA.
+/// Signs approved CSRs with the cluster CA. The subnet is that of Services.
 #[derive(Debug)]
-pub(crate) struct CsrSigner(pub ClusterCa);
+pub(crate) struct CsrSigner(pub ClusterCa, pub Subnet);
 
 /// Returns whether a request is approved and has no certificate yet.
 fn needs_certificate(request: &CertificateSigningRequest) -> bool {
@@ -34,6 +35,13 @@ impl CsrSigner {
     fn sign(&self, spec: &CertificateSigningRequestSpec, now: Now) -> Result<String, String> {
         let pem =
             str::from_utf8(&spec.request.0).map_err(|error| format!("spec.request: {error}"))?;
+        if spec.signer_name == KUBELET_SERVING_SIGNER
+            && let Some(host) = ca::api_host_in(pem, self.1)
+        {
+            return Err(format!(
+                "a certificate for {host:.253} would let the node pose as the API"
+            ));
+        }
         let ttl_s = spec.expiration_seconds.map(i64::from);
         self.0.sign(pem, &spec.signer_name, ttl_s, now.seconds).map_err(|error| error.to_string())
     }

@@ -62,7 +62,7 @@ fn object_controllers(
 ) -> Vec<Box<dyn Controller>> {
     let ca = ClusterCa::generate(0).unwrap();
     let excluded = [
-        CsrSigner(ca.clone()).name(),
+        CsrSigner(ca.clone(), settings.services).name(),
         TokenSecretController(ca.clone()).name(),
         NodeLifecycleController::new(Outages::default).name(),
         Scheduler::default().name(),
