@@ -59,10 +59,13 @@ impl Oidc {
             return Err("OIDC applies only to the Kubernetes API; set --orchestrator-listen".into());
         }
         let url = &self.issuer_url;
-        if url.is_empty() || self.client_id.is_empty() || self.username_claim.is_empty() {
-            return Err(
-                "OIDC needs --oidc-issuer-url, --oidc-client-id and --oidc-username-claim".into()
-            );
+        let required = [
+            ("issuer-url", url),
+            ("client-id", &self.client_id),
+            ("username-claim", &self.username_claim),
+        ];
+        if let Some((flag, _)) = required.iter().find(|(_, value)| value.is_empty()) {
+            return Err(format!("OIDC needs --oidc-{flag}"));
         }
         let is_https = url.parse::<hyper::Uri>().is_ok_and(|it| it.scheme_str() == Some("https"));
         if !is_https || url.contains(['?', '#', '@']) {

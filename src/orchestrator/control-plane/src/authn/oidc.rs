@@ -118,7 +118,13 @@ impl Oidc {
         let (algorithm, key_id) = {
             let header = decode(header)?;
             // Tokens of other issuers, such as expired ones of service accounts, cause no fetch.
-            if decode(claims)?["iss"] != self.settings.issuer_url || !header["crit"].is_null() {
+            let issuer = decode(claims)?.get_mut("iss")?.take();
+            if issuer != self.settings.issuer_url || !header["crit"].is_null() {
+                let issuer = format!("{:.200}", issuer.as_str().unwrap_or_default());
+                tracing::debug!(
+                    issuer,
+                    "ignored a token that is not from --oidc-issuer-url or has critical headers"
+                );
                 return None;
             }
             (text(&header, "alg").to_owned(), text(&header, "kid").to_owned())
@@ -135,6 +141,8 @@ impl Oidc {
             || self.refresh(&mut keys).await && is_signed(&keys.borrow())
         {
             user_of(&self.settings, &decode(claims)?, env.unix_time().as_secs_f64())
+        } else if keys.borrow().is_empty() {
+            Err("the provider's keys have not been fetched")
         } else {
             Err("no key of the provider has signed it")
         };
@@ -194,7 +202,10 @@ fn user_of(settings: &OidcSettings, claims: &Value, now_s: f64) -> Result<User, 
     let start = claims.get("nbf").map_or(Some(0.0), Value::as_f64);
     require(start.is_some_and(|start| start <= now_s + CLOCK_SKEW_S), "it is not valid yet")?;
     let has = |(name, value): &(String, String)| claims[name] == *value;
-    require(settings.required_claims.iter().all(has), "it lacks a required claim")?;
+    require(
+        settings.required_claims.iter().all(has),
+        "a claim of --oidc-required-claim is missing, not a string or has another value",
+    )?;
     let is_email = settings.username_claim == "email";
     let is_verified = claims.get("email_verified").is_none_or(|verified| verified == true);
     require(!is_email || is_verified, "its email address is not verified")?;
