@@ -59,6 +59,8 @@ def events(name):
             if "audited" in event["requestURI"] + event.get("objectRef", {}).get("name", "")
             # Tripod logs a watch only when it starts.
             and (event["verb"], event["stage"]) != ("watch", "ResponseComplete")
+            # It logs a refused exec only when it is complete.
+            and (event.get("objectRef", {}).get("subresource"), event["stage"]) != ("exec", "ResponseStarted")
         ]
         if found and found[-1]["requestURI"] == "/api/v1/namespaces/audited":
             if found[-1]["responseStatus"] == 200:

@@ -146,10 +146,10 @@ def account_tokens():
 
 def lifetimes(spec, server):
     """Returns the seconds until a token expires, and until its holder should replace it."""
-    _, request = server.call("POST", "/api/v1/namespaces/tokens/serviceaccounts/app/token", {"spec": spec})[:2]
+    request = json.loads(server.fetch("/api/v1/namespaces/tokens/serviceaccounts/app/token", {}, "POST", {"spec": spec})[2])
     claims = json.loads(base64.urlsafe_b64decode(request["status"]["token"].split(".")[1] + "=="))
     replace_at = calendar.timegm(time.strptime(request["status"]["expirationTimestamp"], "%Y-%m-%dT%H:%M:%SZ"))
-    times = {"exp": claims["exp"], "warnafter": claims["kubernetes.io"].get("warnafter", claims["iat"]), "status": replace_at}
+    times = {"exp": claims["exp"], "warnafter": claims["kubernetes.io"].get("warnafter", claims["iat"]), "expirationTimestamp": replace_at}
     # kube-apiserver reads its clock twice.
     return {name: round(value - claims["iat"], -2) for name, value in times.items()}
 
