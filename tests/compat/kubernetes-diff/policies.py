@@ -110,6 +110,20 @@ install(tripod, "crowded", {**LIMITED, "failurePolicy": "Ignore", "matchConstrai
 for number in range(3):
     tripod.create(named("v1", "ConfigMap", f"a{number}", data={"max": "9", "padding": "x" * 1_000_000}), "crowded")
 wait_for("the budget", lambda: "exceed its cost budget" in (requests("crowded", tripod)["big"]["message"] or ""))
+# As parameters are added, the budget runs out at some point while the last one is evaluated.
+costly = "".join(f"{list(range(20))}.all({name}, " for name in "abcd") + "true)))) && object.spec.replicas <= int(params.data.max)"
+install(tripod, "costly", {"paramKind": LIMITED["paramKind"], "validations": [{"expression": costly}], "failurePolicy": "Ignore",
+                           "matchConstraints": {"resourceRules": [RULE]}},
+        {"validationActions": ["Deny"], "paramRef": {"selector": {"matchLabels": {"limit": "yes"}}, "parameterNotFoundAction": "Allow"}})
+create_big = lambda: outcome(tripod, "POST", "/apis/apps/v1/namespaces/costly/deployments", deployment("big", 5))
+wait_for("the policy", lambda: create_big()["status"] == 422)
+for number in range(40):
+    tripod.create(named("v1", "ConfigMap", f"a{number}", {"limit": "yes"}, data={"max": "9"}), "costly")
+    denial = create_big()
+    assert denial["status"] == 422, f"admitted with {number + 1} more parameters"
+    if "cost budget" in denial["message"]:
+        break
+assert "cost budget" in denial["message"], denial
 report = Report("policy")
 report.run(probes)
 report.finish()

@@ -111,16 +111,20 @@ impl Check<'_> {
         };
         let mut outcome = Ok(());
         for param in params {
-            let cost = PARAM_COST + PARAM_BYTE_COST * param.raw.len();
-            let Some(left) = budget.checked_sub(cost) else {
-                // Whatever the failure policy, or a tenant could hide a parameter behind its own.
+            budget = budget.saturating_sub(PARAM_COST + PARAM_BYTE_COST * param.raw.len());
+            if budget > 0 {
+                let storage = resource.storage_resource();
+                let param = match self.view.convert(storage, &resource, param.value()).await {
+                    Ok(param) => param,
+                    Err(status) => return outcome.and(self.fail(&status.message)),
+                };
+                outcome = outcome.and(self.evaluate(&namespace, &param, &mut budget));
+            }
+            // Whether it ran out in loading or in evaluating, and whatever the failure policy: a
+            // tenant must not be able to hide a parameter behind its own.
+            if budget == 0 {
                 let message = "the binding's parameters exceed its cost budget".to_owned();
                 return outcome.and(self.enforce(&Violation { index: 0, reason: "", message }));
-            };
-            budget = left;
-            match self.view.convert(resource.storage_resource(), &resource, param.value()).await {
-                Ok(param) => outcome = outcome.and(self.evaluate(&namespace, &param, &mut budget)),
-                Err(status) => return outcome.and(self.fail(&status.message)),
             }
         }
         outcome
