@@ -48,7 +48,8 @@ impl Certificates {
         let mut data = secret.data.unwrap_or_default();
         data.retain(|name, _| name == "tls.crt" || name == "tls.key");
         let secret = Secret { data: Some(data), ..Secret::default() };
-        self.0.write().insert(key, (parse(&secret)?, secret));
+        let certificate = parse(&secret)?;
+        self.0.write().insert(key, (certificate, secret));
         Ok(())
     }
 
