@@ -298,10 +298,16 @@ async fn only_a_safe_request_is_repeated_when_a_pooled_connection_breaks() {
 }
 
 #[tokio::test]
-async fn websocket_is_relayed_in_both_directions_also_to_an_http2_backend() {
+async fn websocket_is_relayed_in_both_directions() {
+    for protocol in ["http", "grpc"] {
+        relay_websocket(Protocol::parse(protocol).unwrap()).await;
+    }
+}
+
+async fn relay_websocket(protocol: Protocol) {
     let fixture = Fixture::new(&[]).await;
     let route = fixture.routes.find("a.test", "/", &HeaderMap::new()).unwrap();
-    route.backend.set_addresses(route.backend.addresses().0, Protocol::parse("grpc").unwrap());
+    route.backend.set_addresses(route.backend.addresses().0, protocol);
     let upgrade = "Connection: Upgrade\nUpgrade: websocket\n\n";
     let mut client = fixture.send(&format!("GET / HTTP/1.1\nHost: a.test\n{upgrade}")).await;
     let mut backend = fixture.accept().await;
