@@ -174,7 +174,9 @@ impl Supervisor {
         let mut reminded = tokio::time::Instant::now();
         let mut read_at = reminded + READ_BACKOFF_MIN;
         let (mut has_logged_fence, mut has_logged_rejoin) = (false, false);
+        let mut has_checked_history = false;
         loop {
+            let has_polled_all = recovery.has_polled_all();
             let state = recovery.state();
             if state.stored.pending.is_some() {
                 recovery.blocking(data::complete_pending).await?;
@@ -210,6 +212,12 @@ impl Supervisor {
                 }
             } else if may_start {
                 return Ok(());
+            } else if !has_checked_history && has_polled_all {
+                // Otherwise `status` would advise a start that is bound to fail. The polls come
+                // first, because a fenced member must stay up for `failback`.
+                has_checked_history = true;
+                recovery.blocking(data::check_history).await?;
+                continue;
             } else {
                 self.report(State::WaitingForRemoteSite);
                 if reminded.elapsed() >= REMINDER_INTERVAL {

@@ -118,6 +118,14 @@ impl StoppedLog {
         Ok(Self { config, log })
     }
 
+    /// Checks that the member has not stopped because of a conflicting history.
+    ///
+    /// # Errors
+    /// [`Error::Diverged`], as a start would.
+    pub fn check_history(&self) -> Result<(), Error> {
+        self.log.divergence().map_or(Ok(()), |divergence| Err(Error::Diverged(divergence)))
+    }
+
     /// Loads the member's state from `engine`, as a start would.
     ///
     /// # Errors

@@ -76,6 +76,14 @@ pub(super) fn load_summary(recovery: &Recovery) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Fails if the member has diverged. Any other fault of its log is left to the start, which may
+/// repair it.
+pub(super) fn check_history(recovery: &Recovery) -> Result<(), StartError> {
+    let _files = recovery.files.lock();
+    let Ok(Some(member)) = StoppedMember::open(&recovery.config, None) else { return Ok(()) };
+    Ok(member.log.check_history()?)
+}
+
 /// Completes the journaled transition. Every step can be repeated after a crash.
 pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
     let (config, _files) = (&recovery.config, recovery.files.lock());

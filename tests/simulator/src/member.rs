@@ -45,6 +45,8 @@ pub(crate) struct Member {
     pub(crate) stop: Option<oneshot::Sender<()>>,
     /// The error that its process last ended with, until it serves again.
     pub(crate) error: Option<String>,
+    /// Whether it has stopped with a diverged history, and not served since. It may have been wiped.
+    pub(crate) has_diverged: bool,
     /// Set from each start of its client port until it stops itself. It may have been killed since.
     pub(crate) serving: Option<Serving>,
     /// The last revision that it has applied.
@@ -139,6 +141,7 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
     }
     with(id, |member| {
         member.failed_at = os::now();
+        member.has_diverged |= message.contains("has diverged");
         // A removed member exits with success, so systemd leaves it stopped.
         member.is_enabled &= !error.is_removed();
     });
@@ -159,7 +162,8 @@ impl lifecycle::Host for Observer {
         safety::observe_cluster(cluster_id, forks.collect());
         let serving = Some(Serving { cluster_id, member_id, is_promoted, since: os::now() });
         with(self.id, |member| {
-            (member.serving, member.error, member.revision) = (serving, None, 1)
+            (member.serving, member.error, member.revision) = (serving, None, 1);
+            member.has_diverged = false;
         });
         self.task = Some(tokio::spawn(observe(self.id, client)));
         Ok(())

@@ -421,9 +421,7 @@ async fn replace_failed_members(
 fn is_stopped_by_conflict() -> bool {
     let voters =
         |set| each(set & member::wanted()).filter(|id| !scenario().hosts[*id].is_learner).count();
-    let diverged =
-        member::select(|it| it.error.as_ref().is_some_and(|it| it.contains("has diverged")));
-    2 * voters(diverged) >= voters(member::wanted())
+    2 * voters(member::select(|it| it.has_diverged)) >= voters(member::wanted())
 }
 
 /// Returns once the cluster is healthy. All faults must have ended.
