@@ -40,8 +40,8 @@ pub(crate) struct SitePolicy {
     /// Durability of writes that do not specify one.
     pub(crate) default_durability: Durability,
     pub(crate) when_lost: WhenSiteLost,
-    /// Whether the manifest has a member in another site.
-    pub(crate) expects_sites: bool,
+    /// The number of members that the manifest has outside the primary site.
+    pub(crate) expected_remote_members: usize,
     /// This member's confirmation calls to the leader.
     pub(crate) calls: SharedCalls,
     pub(crate) renewal_calls: FreshCalls,
@@ -53,7 +53,7 @@ impl SitePolicy {
             leader_preference: config.leader_preference.clone(),
             default_durability: config.default_durability,
             when_lost: config.when_site_lost,
-            expects_sites: config.center_members.iter().any(|member| member.site != config.site),
+            expected_remote_members: config.remote_member_count(),
             calls: SharedCalls::default(),
             renewal_calls: FreshCalls::default(),
         }

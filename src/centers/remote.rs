@@ -46,7 +46,8 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
             (state.remote_members().to_vec(), is_raised)
         };
         let remote = remote_member_ids(&status, &site_policy.leader_preference);
-        if let Some(next) = tracker.next_ack_set(&ack_set, &remote, &status) {
+        let expected = site_policy.expected_remote_members;
+        if let Some(next) = tracker.next_ack_set(&ack_set, &remote, expected, &status) {
             let ids: Vec<String> = next.iter().map(|id| format!("{id:x}")).collect();
             tracing::info!(
                 members = ids.join(" "),
@@ -116,6 +117,7 @@ impl RemoteTracker {
         &mut self,
         ack_set: &[u64],
         remote: &[u64],
+        expected: usize,
         status: &Status,
     ) -> Option<Vec<u64>> {
         let current = [ack_set.to_vec(), remote.to_vec()];
@@ -130,7 +132,7 @@ impl RemoteTracker {
                     .and_then(|member| member.match_index)
                     .is_some_and(|matched| matched >= baseline)
         };
-        next_ack_set(ack_set, remote, is_caught_up)
+        next_ack_set(ack_set, remote, expected, is_caught_up)
     }
 
     /// Returns whether the remote site has been unavailable for as long as a write's timeout.

@@ -115,7 +115,7 @@ impl Client {
         if self.is_single_site() {
             // Just after the first start, the members have not published their sites yet.
             let members = self.node.status().members;
-            let is_starting = self.site_policy.expects_sites
+            let is_starting = self.site_policy.expected_remote_members > 0
                 && members.values().any(|member| member.peer.site.is_empty());
             let error = if is_starting { Error::RemoteSiteNotReady } else { Error::NoRemoteSite };
             return if falls_back { Ok(Durability::Quorum) } else { Err(error) };
@@ -207,7 +207,7 @@ impl Client {
             response.await.as_deref() == Ok(CONFIRMED)
         };
         // The manifest's remote site can be promoted even if the membership does not show it.
-        let is_alone = self.is_single_site() && !self.site_policy.expects_sites;
+        let is_alone = self.is_single_site() && self.site_policy.expected_remote_members == 0;
         let may_prune = !is_needed || is_alone || is_ready && is_confirmed.await;
         if may_prune {
             self.node.state().write().release_history(revision);

@@ -72,6 +72,12 @@ impl Config {
         Some(&member.site)
     }
 
+    /// Returns the number of members outside the primary site.
+    pub(crate) fn remote_member_count(&self) -> usize {
+        let primary = self.primary_site().unwrap_or_default();
+        self.center_members.iter().filter(|member| member.site != primary).count()
+    }
+
     pub(super) fn has_valid_center_members(&self) -> bool {
         let members = &self.center_members;
         let names: BTreeSet<&str> = members.iter().map(|member| member.name.as_str()).collect();

@@ -300,7 +300,8 @@ impl Confirmation {
         let caught_up =
             if self.has(Rule::ChangeAfterReplication) { caught_up } else { self.remote };
         let caught_up = caught_up.to_ids();
-        let next = next_ack_set(&current.to_ids(), &target.to_ids(), |id| caught_up.contains(&id));
+        let is_caught_up = |id| caught_up.contains(&id);
+        let next = next_ack_set(&current.to_ids(), &target.to_ids(), 0, is_caught_up);
         next.map(Members::from_ids)
     }
 

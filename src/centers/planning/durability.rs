@@ -75,18 +75,22 @@ pub fn can_confirm(
 /// Returns the next ack set, if `current` differs from `remote` and can safely change now.
 ///
 /// `remote` lists the members outside the primary site. `is_caught_up` reports whether a member has
-/// every entry that was committed when either list last changed.
+/// every entry that was committed when either list last changed. `expected` is the number of remote
+/// members in the manifest, or 0 without one.
 #[must_use]
 pub fn next_ack_set(
     current: &[u64],
     remote: &[u64],
+    expected: usize,
     is_caught_up: impl Fn(u64) -> bool,
 ) -> Option<Vec<u64>> {
     let remaining = current.iter().filter(|id| remote.contains(id)).count();
     if remaining < majority(current.len()) {
-        // The current set has lost its majority, so it is safe to replace it entirely.
-        let replacement: Vec<u64> = remote.iter().copied().filter(|id| is_caught_up(*id)).collect();
-        return (!replacement.is_empty()).then_some(replacement);
+        // The current set has lost its majority, so it is safe to replace it entirely. A smaller
+        // set than the site could not grow without its members, so one of them would block writes.
+        let size = if current.is_empty() { expected.max(remote.len()) } else { remote.len() };
+        let caught_up = remote.iter().filter(|id| is_caught_up(**id));
+        return (caught_up.count() >= majority(size)).then(|| remote.to_vec());
     }
     // A promotion finds the latest set only if each change reaches a majority of the set that it
     // made current before the next one starts. Removed members can no longer be told.
@@ -147,10 +151,12 @@ mod tests {
     #[test]
     fn ack_set_changes_by_one_caught_up_member() {
         let next = |current: &[u64], remote: &[u64], caught_up: &[u64]| {
-            next_ack_set(current, remote, |id| caught_up.contains(&id))
+            next_ack_set(current, remote, 3, |id| caught_up.contains(&id))
         };
         assert_eq!(next(&[], &[1, 2, 3], &[]), None, "no member is caught up");
-        assert_eq!(next(&[], &[1, 2, 3], &[1, 3]), Some(vec![1, 3]), "initial set");
+        assert_eq!(next(&[], &[1, 2, 3], &[1, 3]), Some(vec![1, 2, 3]), "initial set");
+        assert_eq!(next(&[], &[1, 2, 3], &[1]), None, "a minority is caught up");
+        assert_eq!(next(&[], &[1], &[1]), None, "a minority has joined");
         assert_eq!(next(&[1], &[1, 2, 3], &[1]), None);
         assert_eq!(next(&[1], &[1, 2, 3], &[1, 2, 3]), Some(vec![1, 2]), "one at a time");
         assert_eq!(next(&[1, 2], &[1, 2, 3], &[3]), None, "no caught-up majority");
@@ -186,7 +192,7 @@ mod tests {
                     }
                     _ => {
                         let is_caught_up = |id: u64| matched[usize::try_from(id).unwrap()] >= changed_at;
-                        if let Some(next) = next_ack_set(&ack_set, &remote, is_caught_up) {
+                        if let Some(next) = next_ack_set(&ack_set, &remote, 0, is_caught_up) {
                             (ack_set, changed_at) = (next, last);
                         }
                     }

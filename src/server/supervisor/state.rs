@@ -271,8 +271,7 @@ impl Recovery {
 
     pub(super) fn sites(&self) -> Sites<'_> {
         let primary = self.config.primary_site().unwrap_or_default();
-        let remote = self.config.center_members.iter().filter(|member| member.site != primary);
-        Sites { primary, remote_members: remote.count() }
+        Sites { primary, remote_members: self.config.remote_member_count() }
     }
 
     pub(in crate::server) fn center_members(&self) -> &[CenterMember] {

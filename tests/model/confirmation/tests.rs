@@ -32,9 +32,9 @@ fn lost_disk() -> Confirmation {
     Confirmation { terms_max: 2, wipes_max: 1, ..base() }
 }
 
-/// A new cluster, whose leaders choose the first ack set.
+/// A new cluster, whose leaders choose the first ack set while the remote members join.
 fn first_ack_set() -> Confirmation {
-    let (ack_set, targets) = (Members::default(), vec![Members::first(3)]);
+    let (ack_set, targets) = (Members::default(), Members::first(3).subsets().collect());
     Confirmation { ack_set, targets, terms_max: 2, writes_max: 0, changes_max: 2, ..base() }
 }
 

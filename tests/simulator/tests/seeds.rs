@@ -69,6 +69,8 @@ regressions! {
     store_is_not_repaired_from_a_replaced_history = 623_919,
     member_without_a_log_learns_of_its_removal = 624_388,
     outdated_snapshot_is_not_downloaded = 650_529,
+    diverged_member_does_not_wait_for_the_remote_site = 662_085,
+    first_ack_set_has_all_remote_members = 662_179,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
 }
