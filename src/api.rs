@@ -17,6 +17,7 @@ mod error;
 mod lease;
 mod lock;
 pub(crate) mod maintenance;
+pub(crate) mod quota;
 mod request;
 mod response;
 mod session;

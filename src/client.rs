@@ -21,6 +21,7 @@ mod members;
 mod metrics;
 pub(crate) mod overview;
 mod policy;
+mod quota;
 mod rejections;
 mod reserved;
 pub(crate) mod snapshot;
@@ -157,6 +158,7 @@ pub struct Client {
     metrics: metrics::ClientMetrics,
     /// Shared by all clients of a member.
     response_budget: ResponseBudget,
+    request_rates: Arc<quota::RequestRates>,
 }
 
 impl Client {
@@ -197,6 +199,7 @@ impl Client {
             snapshots,
             metrics,
             response_budget,
+            request_rates: Arc::default(),
         }
     }
 
@@ -470,7 +473,8 @@ impl Client {
         let over_quota = self.is_over_quota(&command);
         let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
         let command = self.attach_caller(command).await?;
-        if over_quota {
+        // The leader rejects a write that has a quota of its own, and raises no alarm.
+        if over_quota && !self.node.state().read().has_quota(&command) {
             return Err(self.raise_no_space().await);
         }
         if !is_plain_put && self.check_delete_limit(&command).is_err() {
@@ -498,7 +502,7 @@ impl Client {
     /// Fails if `command` would exceed the quota, or if a NOSPACE or CORRUPT alarm is active.
     async fn check_alarms(&self, command: &Command) -> Result<(), Error> {
         if self.is_over_quota(command) {
-            return Err(self.raise_no_space().await);
+            return Err(self.metrics.rejected(Rejected::NoSpace));
         }
         let alarms = self.node.state().read().alarms();
         let is_raised = |kind| alarms.iter().any(|(_, raised)| *raised == kind);

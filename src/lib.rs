@@ -121,6 +121,7 @@ pub mod admin {
             auth::{Access, Login, Permission},
             cluster::{LeaderState, Leadership, Member, MemberRole},
             maintenance::{Alarm, AlarmKind, SiteLoss, Snapshot, Status},
+            quota::{Quota, QuotaStatus},
         },
         role::ClientRole,
     };

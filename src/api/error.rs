@@ -111,6 +111,8 @@ pub enum ErrorKind {
     PermissionDenied,
     /// The database has reached its quota. Delete and compact, then disarm the alarm.
     NoSpace,
+    /// The write would exceed a [`Quota`](crate::admin::Quota). Other writes are not affected.
+    QuotaExceeded,
     /// Members have inconsistent data, so writes are rejected.
     Corrupt,
     /// The cluster cannot provide [`Durability::Site`](crate::Durability::Site). Nothing was
@@ -268,7 +270,7 @@ impl Operation {
             E::Timeout | E::LeaderTransferTimeout => (ErrorKind::Timeout, in_flight),
             E::LeaderLost => (ErrorKind::NoLeader, in_flight),
             E::NoLeader => (ErrorKind::NoLeader, Retry::Safe),
-            E::TooManyRequests => (ErrorKind::Overloaded, Retry::Safe),
+            E::TooManyRequests | E::RateQuota { .. } => (ErrorKind::Overloaded, Retry::Safe),
             E::Learner => (ErrorKind::Learner, Retry::Safe),
             E::NotLeader => (ErrorKind::NotLeader, Retry::Safe),
             E::RemoteSiteNotReady | E::RemoteSiteLost => {
@@ -306,6 +308,8 @@ fn classify_rejection(rejected: &Rejected) -> (ErrorKind, Retry) {
         R::FutureRevision => ErrorKind::FutureRevision,
         R::LeaseNotFound => ErrorKind::LeaseNotFound,
         R::NoSpace => ErrorKind::NoSpace,
+        R::ByteQuota { .. } | R::KeyQuota { .. } | R::SpaceReserved => ErrorKind::QuotaExceeded,
+        R::InvalidQuota { .. } => ErrorKind::InvalidArgument,
         R::Corrupt => ErrorKind::Corrupt,
         R::KeyNotFound
         | R::UserNotFound

@@ -175,8 +175,8 @@ impl Client {
         Ok((header, ()))
     }
 
-    /// Performs a linearizable read of the auth tables.
-    async fn read_auth<T>(
+    /// Performs a linearizable read of the auth tables or the quotas.
+    pub(super) async fn read_auth<T>(
         &self,
         access: AccessRequest<'_>,
         read: impl FnOnce(&StateMachine) -> Result<T, Rejected>,

@@ -35,6 +35,7 @@ fn follows_default(command: &Command) -> bool {
         | Command::DeleteRange(_)
         | Command::Txn(_)
         | Command::V2(_)
+        | Command::SetQuota(_)
         | Command::Auth(_) => true,
         _ => false,
     }

@@ -91,6 +91,17 @@ pub enum Error {
     /// Too many requests are pending. Retry later.
     #[error("etcdserver: too many requests")]
     TooManyRequests,
+    /// The caller has exceeded its quota of requests. Nothing was changed.
+    #[error(
+        "etcdserver: too many requests: user \"{user}\" is limited to {per_s} per second: retry \
+         later, or raise the limit with 'tripod ctl quota set'"
+    )]
+    RateQuota {
+        /// The caller.
+        user: String,
+        /// Its limit.
+        per_s: u32,
+    },
     /// No leader is known; the request was not proposed.
     #[error("etcdserver: no leader")]
     NoLeader,

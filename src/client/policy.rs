@@ -71,7 +71,9 @@ impl AccessPolicy {
             _ if *caller == Caller::System => Ok(()),
             Self::ReservedKeys { .. } if reserved::is_authenticated(caller) => Ok(()),
             Self::ReservedKeys { .. } => match access {
-                AccessRequest::Command(Command::Auth(_)) => self.check_admin(caller),
+                AccessRequest::Command(Command::Auth(_) | Command::SetQuota(_)) => {
+                    self.check_admin(caller)
+                }
                 _ if reserved::is_restricted(access, lease_has_prefix) => Err(Error::Reserved),
                 _ => Ok(()),
             },

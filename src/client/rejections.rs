@@ -6,14 +6,21 @@ use tripod_storage::Rejected;
 
 use super::Error;
 
-/// The metric label of each limit, and the error that it causes.
-const LIMITS: [(&str, Error); 6] = [
-    ("quota", Error::Rejected(Rejected::NoSpace)),
-    ("request_size", Error::TooLarge),
-    ("response_size", Error::Rejected(Rejected::ResponseTooLarge)),
-    ("auth_size", Error::Rejected(Rejected::AuthTooLarge)),
-    ("delete_size", Error::Rejected(Rejected::DeleteTooLarge)),
-    ("lease_size", Error::Rejected(Rejected::LeaseFull)),
+/// The metric label of each limit, and whether it causes an error.
+type Limit = (&'static str, fn(&Error) -> bool);
+
+const LIMITS: [Limit; 9] = [
+    ("quota", |error| matches!(error, Error::Rejected(Rejected::NoSpace))),
+    ("request_size", |error| matches!(error, Error::TooLarge)),
+    ("response_size", |error| matches!(error, Error::Rejected(Rejected::ResponseTooLarge))),
+    ("auth_size", |error| matches!(error, Error::Rejected(Rejected::AuthTooLarge))),
+    ("delete_size", |error| matches!(error, Error::Rejected(Rejected::DeleteTooLarge))),
+    ("lease_size", |error| matches!(error, Error::Rejected(Rejected::LeaseFull))),
+    ("prefix_quota", |error| {
+        matches!(error, Error::Rejected(Rejected::ByteQuota { .. } | Rejected::KeyQuota { .. }))
+    }),
+    ("user_quota", |error| matches!(error, Error::RateQuota { .. })),
+    ("reserved_space", |error| matches!(error, Error::Rejected(Rejected::SpaceReserved))),
 ];
 
 /// The number of rejected requests per limit.
@@ -24,7 +31,7 @@ impl Rejections {
     /// Counts `error` if a limit caused it, and returns it.
     pub(super) fn count(&self, error: impl Into<Error>) -> Error {
         let error = error.into();
-        if let Some(i) = LIMITS.iter().position(|(_, limit)| *limit == error) {
+        if let Some(i) = LIMITS.iter().position(|(_, causes)| causes(&error)) {
             self.0[i].fetch_add(1, Ordering::Relaxed);
         }
         error

@@ -67,7 +67,11 @@ fn grpc_code(rejected: &Rejected) -> Code {
         | Rejected::ResponseTooLarge
         | Rejected::AuthTooLarge
         | Rejected::DeleteTooLarge
-        | Rejected::LeaseFull => Code::ResourceExhausted,
+        | Rejected::LeaseFull
+        | Rejected::ByteQuota { .. }
+        | Rejected::KeyQuota { .. }
+        | Rejected::SpaceReserved => Code::ResourceExhausted,
+        Rejected::InvalidQuota { .. } => Code::InvalidArgument,
         Rejected::StaleTerm => Code::Unavailable,
         Rejected::Corrupt => Code::DataLoss,
         _ => Code::Unknown,
@@ -134,7 +138,7 @@ impl From<client::Error> for Status {
             | Error::RemoteSiteLost
             | Error::Promoted => Code::FailedPrecondition,
             Error::RemoteSiteUnconfirmed { .. } => Code::DeadlineExceeded,
-            Error::TooManyRequests => Code::ResourceExhausted,
+            Error::TooManyRequests | Error::RateQuota { .. } => Code::ResourceExhausted,
             Error::NoLeader
             | Error::Timeout
             | Error::LeaderLost

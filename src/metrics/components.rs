@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tripod_raft::{MetricsSnapshot, RaftNode, Status};
-use tripod_storage::version::FORMAT_VERSION_MAX;
+use tripod_storage::{quota::Quota, version::FORMAT_VERSION_MAX};
 
 use super::text::TextEncoder;
 use crate::{
@@ -92,6 +92,34 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
         "Learners promoted at the request of this member's clients.",
         metrics.promotions.load(Ordering::Relaxed),
     );
+}
+
+/// Renders the limits and usage of each quota.
+pub(super) fn quotas(text: &mut TextEncoder, node: &RaftNode) {
+    let quotas = node.state().read().quotas();
+    let mut rows = Vec::new();
+    for (quota, usage) in &quotas {
+        match quota {
+            Quota::Prefix { prefix, bytes_max, keys_max } => {
+                let prefix = prefix.escape_ascii().to_string();
+                rows.push(("prefix", prefix.clone(), "bytes", *bytes_max, Some(usage.bytes)));
+                rows.push(("prefix", prefix, "keys", *keys_max, Some(usage.keys)));
+            }
+            Quota::User { name, requests_per_s_max: max } => {
+                rows.push(("user", name.clone(), "requests_per_second", (*max).into(), None));
+            }
+        }
+    }
+    let mut family = text.family("tripod_quota_limit", "gauge", "Limit of a prefix or user.");
+    for (kind, subject, resource, max, _) in rows.iter().filter(|row| row.3 > 0) {
+        family.sample(&[(kind, subject), ("resource", resource)], max);
+    }
+    let mut family = text.family("tripod_quota_used", "gauge", "Usage of a prefix with a quota.");
+    for (kind, subject, resource, _, used) in &rows {
+        if let Some(used) = used {
+            family.sample(&[(kind, subject), ("resource", resource)], used);
+        }
+    }
 }
 
 /// Renders the state of encryption at rest.

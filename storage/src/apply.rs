@@ -247,6 +247,8 @@ impl StateMachine {
                 self.tables.raise_alarm(member_id, AlarmKind::NoSpace);
                 Ok(Err(Rejected::NoSpace))
             }
+            Command::SetQuota(quota) => Ok(self.set_quota(&quota).map(|()| Response::Done)),
+            Command::OverReserve => Ok(Err(Rejected::SpaceReserved)),
             Command::Noop => Ok(Ok(Response::Done)),
             Command::Auth(change) => Ok(self.apply_auth(change, index)),
             // `authorize_and_apply` has unwrapped the outer `As` and rejected a nested one.

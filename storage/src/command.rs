@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Rejected,
     auth::{AuthChange, Caller},
+    quota::Quota,
     types::{KeyValue, LeaseId, Revision},
     v2,
 };
@@ -118,6 +119,11 @@ pub enum Command {
         /// The leader.
         member_id: u64,
     },
+    /// Set or remove the quota of a prefix or a user.
+    SetQuota(Box<Quota>),
+    /// Fail with [`Rejected::SpaceReserved`]. The leader appends this in place of a write that has a
+    /// [`Quota`] and would take the space that is reserved for the others.
+    OverReserve,
 }
 
 /// The arguments of [`Command::Promote`].

@@ -124,6 +124,40 @@ pub enum Rejected {
          --max-delete-keys"
     )]
     LeaseFull,
+    /// The write would exceed the byte limit of a [`Quota`](crate::quota::Quota).
+    #[error(
+        "etcdserver: quota exceeded: prefix \"{prefix}\" is limited to {bytes_max} bytes, including \
+         history: delete keys and compact, or raise the limit with 'tripod ctl quota set'"
+    )]
+    ByteQuota {
+        /// The prefix, escaped as ASCII.
+        prefix: String,
+        /// The limit.
+        bytes_max: u64,
+    },
+    /// The write would exceed the key limit of a [`Quota`](crate::quota::Quota).
+    #[error(
+        "etcdserver: quota exceeded: prefix \"{prefix}\" is limited to {keys_max} keys: delete \
+         keys, or raise the limit with 'tripod ctl quota set'"
+    )]
+    KeyQuota {
+        /// The prefix, escaped as ASCII.
+        prefix: String,
+        /// The limit.
+        keys_max: u64,
+    },
+    /// The write has a [`Quota`](crate::quota::Quota), and the store is nearly full.
+    #[error(
+        "etcdserver: quota exceeded: the last eighth of the database is reserved for writers \
+         without a quota: delete keys and compact, or raise --quota-backend-bytes"
+    )]
+    SpaceReserved,
+    /// A [`Quota`](crate::quota::Quota) cannot be set.
+    #[error("etcdserver: invalid quota: {reason}")]
+    InvalidQuota {
+        /// The rule that it breaks.
+        reason: String,
+    },
 }
 
 /// A failure local to this member. The member must stop serving, or replicas could diverge.

@@ -13,6 +13,7 @@
 //! | | `finishedCompactRev`, `scheduledCompactRev` | as a key of bucket `key` |
 //! | | `confState` | JSON |
 //! | `tripod` | `clusterId`, `clusterVersion`, `v2Index` | 8 bytes |
+//! | `tripodQuotas`, if there are any | as in the engine | as in the engine |
 //! | `tripodV2` | position (8), parents first | path, value, indexes and deadline of a v2 node |
 //!
 //! Invariants:
@@ -54,6 +55,7 @@ pub(crate) mod bucket {
     pub(crate) const MEMBERS_REMOVED: &[u8] = b"members_removed";
     pub(crate) const META: &[u8] = b"meta";
     pub(crate) const TRIPOD: &[u8] = b"tripod";
+    pub(crate) const TRIPOD_QUOTAS: &[u8] = b"tripodQuotas";
     pub(crate) const TRIPOD_V2: &[u8] = b"tripodV2";
 }
 

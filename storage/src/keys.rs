@@ -9,6 +9,7 @@
 //! | `n` + member id (u64 BE) | attributes of a member; for the highest ID, the cluster version |
 //! | `u` + name | a user |
 //! | `r` + name | a role |
+//! | `q` + 0 + prefix, `q` + 1 + user name | a quota |
 //! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, promotions, incomplete import |
 //! | `2` + path | a node of the v2 tree |
 //! | `3` + index (u64 BE) | an event of the v2 tree |
@@ -29,6 +30,7 @@ pub(crate) const ALARM: u8 = b'a';
 pub(crate) const MEMBER: u8 = b'n';
 pub(crate) const USER: u8 = b'u';
 pub(crate) const ROLE: u8 = b'r';
+pub(crate) const QUOTA: u8 = b'q';
 pub(crate) const V2_NODE: u8 = b'2';
 pub(crate) const V2_EVENT: u8 = b'3';
 

@@ -11,6 +11,7 @@
 //! | [`apply`] | [`apply::StateMachine`], which applies commands and serves reads |
 //! | [`watch`] | matching events to watchers, and the ring buffer of recent events |
 //! | [`log`] | the write-ahead log: segments, checksums, one sync per batch |
+//! | [`quota`] | limits of prefixes and users, and the usage of each prefix |
 //! | [`disk`] | the file system abstraction, real or with fault injection |
 //! | [`engine`] | atomic batches on disk (a log indexed by sled) or in memory |
 //! | [`snapshot`] | snapshot export and import in checksummed chunks |
@@ -36,6 +37,7 @@ mod keys;
 pub mod lease;
 pub mod log;
 pub mod mvcc;
+pub mod quota;
 pub mod snapshot;
 pub mod types;
 pub mod v2;

@@ -8,6 +8,7 @@
 //! | 1 | the initial formats |
 //! | 2 | version negotiation; promotion and failback |
 //! | 3 | [`Command::OverQuota`]; a size limit for users and roles; the `BACKUP` alarm; encrypted Secrets; rotation of the Kubernetes keys |
+//! | 4 | [`Command::SetQuota`], [`Command::OverReserve`] |
 
 use crate::command::{AlarmKind, Command};
 
@@ -17,7 +18,7 @@ pub type FormatVersion = u16;
 /// The version of a cluster that has never raised it.
 pub const FORMAT_VERSION_MIN: FormatVersion = 1;
 /// The highest version that this build supports.
-pub const FORMAT_VERSION_MAX: FormatVersion = 3;
+pub const FORMAT_VERSION_MAX: FormatVersion = 4;
 /// The version from which the leader enforces the quota, and users and roles have a size limit.
 pub(crate) const LIMITS_VERSION: FormatVersion = 3;
 
@@ -61,6 +62,7 @@ impl Command {
             | Self::RemoteMembers { .. } => 1,
             Self::Promote(_) | Self::CompleteFailback { .. } => 2,
             Self::OverQuota { .. } => LIMITS_VERSION,
+            Self::SetQuota(_) | Self::OverReserve => 4,
         }
     }
 }

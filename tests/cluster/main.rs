@@ -28,6 +28,7 @@ mod multi_tenancy;
 mod namespaces;
 mod placement;
 mod promotion;
+mod quotas;
 mod recovery;
 mod rendered_config;
 mod reserved_keys;

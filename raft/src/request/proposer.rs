@@ -28,6 +28,7 @@ use openraft::{errors::ClientWriteError, impls::ProgressResponder};
 use parking_lot::RwLock;
 use tokio::time::{Instant, MissedTickBehavior};
 use tripod_storage::{
+    Command,
     apply::{QuotaLedger, StateMachine},
     codec,
 };
@@ -234,7 +235,7 @@ impl Proposer {
     fn admit(&self, batch: &Batch, ledger: &mut QuotaLedger) -> Batch {
         batch.edited(|commands| {
             let is_over = self.state.read().admit(ledger, self.shared.node_id, commands);
-            if is_over {
+            if is_over && commands.iter().any(|it| matches!(it, Command::OverQuota { .. })) {
                 tracing::warn!("database space exceeded; raising NOSPACE alarm");
             }
             is_over

@@ -2,7 +2,7 @@
 //!
 //! Arguments, output and exit codes are those of etcdctl 3.5 (`tests/compat/ctl-diff.sh` compares
 //! the two). Intentional differences: usage errors print Tripod's help text, inputs that make
-//! etcdctl panic produce an error message, and `tripod bench` replaces `check`. Source: observed
+//! etcdctl panic produce an error message, `tripod bench` replaces `check`, and `quota` is new. Source: observed
 //! behavior of etcdctl 3.5.1.
 
 mod args;
@@ -16,6 +16,7 @@ mod lease;
 mod member;
 mod mirror;
 mod print;
+mod quota;
 mod snapshot;
 mod txn;
 mod watch;
@@ -151,6 +152,7 @@ async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
         Command::Endpoint(args) => endpoint::run(&session, &global, args).await,
         Command::Compaction(args) => kv::compact(&session, args).await,
         Command::Alarm(command) => endpoint::alarms(&session, command).await,
+        Command::Quota(command) => quota::run(&session, command).await,
         Command::Defrag(args) => endpoint::defrag(&session, &global, args).await,
         Command::Snapshot(SnapshotCommand::Save(args)) => {
             snapshot::save(&session.client, &global, &args.args).await

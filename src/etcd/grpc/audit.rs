@@ -64,6 +64,15 @@ pub(super) fn describe(path: &str, request: &Bytes) -> Option<Action> {
             let detail = format!("member={}", hex(alarm.member_id));
             (verb, "alarms", alarm.alarm().as_str_name().to_owned(), detail)
         }
+        "Maintenance/QuotaSet" => {
+            let pb::Quota {
+                prefix, max_bytes, max_keys, user, max_requests_per_second: rate, ..
+            } = read::<pb::QuotaSetRequest>(request).quota.unwrap_or_default();
+            let name = if user.is_empty() { prefix.escape_ascii().to_string() } else { user };
+            let detail =
+                format!("maxBytes={max_bytes} maxKeys={max_keys} maxRequestsPerSecond={rate}");
+            ("update", "quotas", name, detail)
+        }
         "Maintenance/Defragment" => ("create", "defragmentations", none(), none()),
         "Maintenance/MoveLeader" => {
             ("update", "leader", hex(read::<pb::MoveLeaderRequest>(request).target_id), none())
@@ -157,7 +166,7 @@ mod tests {
     #[test]
     fn only_reads_and_the_data_path_are_not_audited() {
         let exempt = "Range Put Txn DeleteRange MemberList Status Hash HashKV Overview AuthStatus \
-                      UserGet UserList RoleGet RoleList Watch";
+                      UserGet UserList RoleGet RoleList QuotaList Watch";
         let activate = pb::AlarmRequest { action: 1, ..Default::default() }.encode_to_vec().into();
         for method in METHODS.iter().filter(|method| method.path.starts_with("/etcdserverpb.")) {
             let name = method.path.rsplit('/').next().unwrap();

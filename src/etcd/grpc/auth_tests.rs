@@ -245,6 +245,8 @@ fn cases() -> Vec<Case> {
         ),
         case("/etcdserverpb.Maintenance/Status", Requires::User, &pb::StatusRequest {}),
         case("/etcdserverpb.Maintenance/Overview", Requires::User, &pb::OverviewRequest {}),
+        case("/etcdserverpb.Maintenance/QuotaSet", Requires::Root, &pb::QuotaSetRequest::default()),
+        case("/etcdserverpb.Maintenance/QuotaList", Requires::User, &pb::QuotaListRequest {}),
         case("/etcdserverpb.Maintenance/Defragment", Requires::Root, &pb::DefragmentRequest {}),
         case("/etcdserverpb.Maintenance/Hash", Requires::Root, &pb::HashRequest {}),
         case("/etcdserverpb.Maintenance/HashKV", Requires::Root, &pb::HashKvRequest::default()),

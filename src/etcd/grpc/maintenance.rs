@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`: status, hashes, alarms, leader transfer, snapshots.
+//! `etcdserverpb.Maintenance`: status, hashes, alarms, quotas, leader transfer, snapshots.
 
 use std::rc::Rc;
 
@@ -6,8 +6,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tripod_raft::SiteLoss;
 use tripod_storage::{
+    Rejected,
     auth::AccessRequest,
     command::{AlarmAction, AlarmKind},
+    quota::{Quota, Usage},
 };
 
 use super::{Shared, decode, encode, header, pb};
@@ -82,6 +84,47 @@ pub(super) async fn overview(
         site_losses: overview.site_losses.into_iter().map(site_loss).collect(),
         workloads: overview.workloads.into_iter().map(workload).collect(),
     })
+}
+
+pub(super) async fn quota_set(
+    client: &Client,
+    request: pb::QuotaSetRequest,
+    _size: usize,
+) -> Result<pb::QuotaSetResponse, Status> {
+    let pb::Quota { prefix, max_bytes, max_keys, user, max_requests_per_second, .. } =
+        request.quota.unwrap_or_default();
+    let quota = if user.is_empty() && max_requests_per_second == 0 {
+        Quota::Prefix { prefix, bytes_max: max_bytes, keys_max: max_keys }
+    } else if prefix.is_empty() && max_bytes == 0 && max_keys == 0 {
+        Quota::User { name: user, requests_per_s_max: max_requests_per_second }
+    } else {
+        let reason = "a prefix has limits of bytes and keys, and a user one of requests".to_owned();
+        return Err(crate::client::Error::from(Rejected::InvalidQuota { reason }).into());
+    };
+    let (head, ()) = client.set_quota(quota).await?;
+    Ok(pb::QuotaSetResponse { header: header(head) })
+}
+
+pub(super) async fn quota_list(
+    client: &Client,
+    _request: pb::QuotaListRequest,
+    _size: usize,
+) -> Result<pb::QuotaListResponse, Status> {
+    let (head, quotas) = client.quotas().await?;
+    let quota = |(quota, usage): (Quota, Usage)| {
+        let used =
+            pb::Quota { used_bytes: usage.bytes, used_keys: usage.keys, ..Default::default() };
+        match quota {
+            Quota::Prefix { prefix, bytes_max, keys_max } => {
+                pb::Quota { prefix, max_bytes: bytes_max, max_keys: keys_max, ..used }
+            }
+            Quota::User { name, requests_per_s_max } => {
+                pb::Quota { user: name, max_requests_per_second: requests_per_s_max, ..used }
+            }
+        }
+    };
+    let quotas = quotas.into_iter().map(quota).collect();
+    Ok(pb::QuotaListResponse { header: header(head), quotas })
 }
 
 fn workload(Workload { center, nodes, pods }: Workload) -> pb::Workload {

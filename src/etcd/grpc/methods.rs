@@ -102,6 +102,7 @@ macro_rules! call {
                     rpc.admit(method, &context)?;
                     let call_client = rpc.client_for_call(&context).await;
                     let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
+                    client.check_request_rate()?;
                     let response = $handler(client, $decode(request)?, size).await?;
                     Ok(response.into_wire())
                 };
@@ -152,6 +153,8 @@ pub(crate) static METHODS: &[Method] = &[
     unary("/etcdserverpb.Maintenance/MoveLeader", call!(maintenance::move_leader), &["/v3/maintenance/transfer-leadership"]),
     unary("/etcdserverpb.Maintenance/Downgrade", call!(maintenance::downgrade), &["/v3/maintenance/downgrade"]),
     unary("/etcdserverpb.Maintenance/Overview", call!(maintenance::overview), &["/v3/maintenance/overview"]).allow_on_learners(),
+    unary("/etcdserverpb.Maintenance/QuotaSet", call!(maintenance::quota_set), &["/v3/maintenance/quota/set"]),
+    unary("/etcdserverpb.Maintenance/QuotaList", call!(maintenance::quota_list), &["/v3/maintenance/quota/list"]),
     transfer("/etcdserverpb.Maintenance/Snapshot", stream!(maintenance::snapshot), &["/v3/maintenance/snapshot"]).allow_on_learners(),
     unary("/v3lockpb.Lock/Lock", call!(lock::lock), &["/v3/lock/lock"]),
     unary("/v3lockpb.Lock/Unlock", call!(lock::unlock), &["/v3/lock/unlock"]),

@@ -65,7 +65,9 @@ pub(super) async fn run(
         tokio::select! {
             request = requests.recv(), if open => match request {
                 Some(request) => {
-                    session.set_caller(rpc.caller(&context).await);
+                    let caller = rpc.caller(&context).await;
+                    rpc.client.pace_request(&caller).await;
+                    session.set_caller(caller);
                     handle_request(&mut session, decode(request)?);
                 }
                 None => open = false,

@@ -340,6 +340,7 @@ impl StateMachine {
                 rows.push((keys::lease_key(lease.id), row));
             }
         }
+        rows.extend(self.store.index.quotas.rows());
         rows.extend(self.auth.rows());
         rows.extend(self.v2.rows());
         Export::new(header, rows, Arc::clone(&self.pin))
@@ -348,7 +349,8 @@ impl StateMachine {
     /// Starts exporting the current state as an etcd backend. See [`Backup`].
     pub fn backup(&mut self) -> Backup {
         self.store.history.seal();
-        Backup::new(self, self.auth.to_backend(), &self.v2, Arc::clone(&self.pin))
+        let (auth, quotas) = (self.auth.to_backend(), &self.store.index.quotas);
+        Backup::new(self, auth, &self.v2, quotas, Arc::clone(&self.pin))
     }
 
     /// Returns the number of history blocks waiting to be removed or rewritten, or 0 while an

@@ -55,6 +55,7 @@ impl StateMachine {
         if let Some(row) = engine.get(keys::PROMOTIONS_ROW)? {
             tables.load_promotions(&row)?;
         }
+        for_each_row(&*engine, keys::QUOTA, |_, row| store.index.quotas.load(row).map(drop))?;
         let mut auth = Auth::default();
         for_each_row(&*engine, keys::USER, |key, row| auth.load(key, row))?;
         for_each_row(&*engine, keys::ROLE, |key, row| auth.load(key, row))?;
@@ -77,6 +78,7 @@ impl StateMachine {
             engine.get(keys::LAST_APPLIED_ROW)?.map(|row| decode_last_applied(&row)).transpose()?;
 
         load_history(&mut store, &*engine, options.cache_bytes)?;
+        store.index.quotas.compact(store.compact_revision);
         store.revision = store.revision.max(store.compact_revision).max(FIRST_REVISION);
         store.ring.set_floor(store.revision + 1);
         let mut machine = Self {

@@ -88,7 +88,8 @@ impl StateMachine {
 
         // No change has the new revision, so it is restored from the compact revision at startup.
         let revision = self.store.revision.saturating_add(REVISION_JUMP);
-        (self.store.revision, self.store.compact_revision) = (revision, revision);
+        self.store.revision = revision;
+        self.store.set_compact_revision(revision);
         self.tables.set_compact_revision(revision);
         self.store.ring.set_floor(revision.saturating_add(1));
         self.v2.skip_indexes(REVISION_JUMP.cast_unsigned());

@@ -1,4 +1,5 @@
-//! The leader's quota check, which also counts the writes that are not applied yet.
+//! The quotas, and the leader's check of the database's quota, which also counts the writes that
+//! are not applied yet.
 //!
 //! The size in use differs between members, because each prunes history at its own pace. Apply can
 //! therefore not depend on it. The leader decides before it appends, and the log holds the decision.
@@ -9,14 +10,19 @@ use bytes::Bytes;
 
 use super::StateMachine;
 use crate::{
+    Rejected,
+    auth::Caller,
     command::{Command, Put, Txn, TxnOp},
     mvcc::validate::quota_cost_bytes,
+    quota::{Quota, Usage},
     v2,
     version::LIMITS_VERSION,
 };
 
 /// Size above which the ledger remembers a value. A copy of a value costs at least this much.
 const LARGE_VALUE_BYTES: usize = 4 << 10;
+/// Writes that have a [`Quota`] leave this fraction of the database's quota to the others.
+const RESERVE_DIVISOR: u64 = 8;
 
 /// The space that admitted writes may take. Start a new ledger once they have all been applied.
 #[derive(Debug, Default)]
@@ -28,9 +34,62 @@ pub struct QuotaLedger {
 }
 
 impl StateMachine {
+    pub(super) fn set_quota(&mut self, quota: &Quota) -> Result<(), Rejected> {
+        self.store.index.set_quota(quota, self.store.revision)?;
+        self.tables.set(quota.row_key(), self.store.index.quotas.row(quota));
+        Ok(())
+    }
+
+    /// Returns the quotas of prefixes and then of users, each in order. Users have no usage.
+    #[must_use]
+    pub fn quotas(&self) -> Vec<(Quota, Usage)> {
+        self.store.index.quotas.list().collect()
+    }
+
+    /// Returns the number of requests per second that a [`Quota::User`] allows `user`.
+    #[must_use]
+    pub fn requests_per_s_max(&self, user: &str) -> Option<u32> {
+        self.store.index.quotas.requests_per_s_max(user)
+    }
+
+    /// Returns true if the caller of `command`, or a key that it may put, has a [`Quota`].
+    #[must_use]
+    pub fn has_quota(&self, command: &Command) -> bool {
+        let quotas = &self.store.index.quotas;
+        match command {
+            _ if quotas.is_empty() => false,
+            Command::As { caller: Caller::User { name, .. }, .. }
+                if quotas.requests_per_s_max(name).is_some() =>
+            {
+                true
+            }
+            Command::As { command, .. } | Command::InTerm { command, .. } => {
+                self.has_quota(command)
+            }
+            Command::Put(put) => quotas.covers(&put.key),
+            Command::Txn(txn) => self.txn_has_quota(txn),
+            _ => false,
+        }
+    }
+
+    fn txn_has_quota(&self, txn: &Txn) -> bool {
+        txn.success.iter().chain(&txn.failure).any(|op| match op {
+            TxnOp::Put(put) => self.store.index.quotas.covers(&put.key),
+            TxnOp::Txn(child) => self.txn_has_quota(child),
+            _ => false,
+        })
+    }
+
+    /// Deletes are always allowed, so their tombstones count in advance.
+    fn reaches_reserve(&self, used: u64) -> bool {
+        let used = used + self.store.index.quotas.tombstone_bytes();
+        self.reaches_quota(used + used / (RESERVE_DIVISOR - 1))
+    }
+
     /// Charges `commands` to `ledger`, and replaces those that would reach the quota with
-    /// [`Command::OverQuota`] of `member_id`. Returns true if any was replaced. Does nothing below
-    /// cluster version 3.
+    /// [`Command::OverQuota`] of `member_id`, or with [`Command::OverReserve`] if they
+    /// [have a quota](Self::has_quota) of their own. Returns true if any was replaced. Does nothing
+    /// below cluster version 3.
     pub fn admit(
         &self,
         ledger: &mut QuotaLedger,
@@ -44,7 +103,17 @@ impl StateMachine {
             let (cost, is_v2) = self.cost_bytes(ledger, command);
             // Only the v2 tree counts against a v2 write: see `is_v2_over_quota`.
             let total = cost + if is_v2 { v2_used } else { used };
-            if cost > 0 && self.reaches_quota(total) && self.cluster_version() >= LIMITS_VERSION {
+            if cost > 0 && !is_v2 && self.has_quota(command) {
+                // Twice the cost covers the tombstones of its keys.
+                if self.reaches_reserve(used + 2 * cost) {
+                    (*command, is_changed) = (Command::OverReserve, true);
+                } else {
+                    used += 2 * cost;
+                }
+            } else if cost > 0
+                && self.reaches_quota(total)
+                && self.cluster_version() >= LIMITS_VERSION
+            {
                 *command = Command::OverQuota { member_id };
                 is_changed = true;
             } else {

@@ -2,6 +2,7 @@ mod crash;
 mod limits;
 mod model;
 mod promotion;
+mod quotas;
 mod ranges;
 mod response_size;
 mod rules;

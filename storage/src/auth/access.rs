@@ -122,6 +122,7 @@ fn is_internal(command: &Command) -> bool {
         | Command::Promote(_)
         | Command::CompleteFailback { .. }
         | Command::OverQuota { .. }
+        | Command::OverReserve
         | Command::Noop => true,
         Command::V2(change) => matches!(**change, v2::Change::Expire { .. }),
         _ => false,

@@ -15,6 +15,7 @@ use crate::{
     bbolt::{self, Writer},
     command::AlarmKind,
     history::{Block, next_rev},
+    quota::Quotas,
     types::Rev,
     v2::{ExportedNode, Tree},
     version::FormatVersion,
@@ -70,6 +71,7 @@ pub struct Backup {
     member_attributes: Vec<(u64, String, Vec<String>)>,
     auth: AuthTables,
     cluster_version: FormatVersion,
+    quota_rows: Vec<(Vec<u8>, Vec<u8>)>,
     v2_index: u64,
     v2_nodes: Vec<ExportedNode>,
     from: Rev,
@@ -77,7 +79,13 @@ pub struct Backup {
 }
 
 impl Backup {
-    pub(crate) fn new(machine: &StateMachine, auth: AuthTables, v2: &Tree, pin: Arc<()>) -> Self {
+    pub(crate) fn new(
+        machine: &StateMachine,
+        auth: AuthTables,
+        v2: &Tree,
+        quotas: &Quotas,
+        pin: Arc<()>,
+    ) -> Self {
         Self {
             revision: machine.revision(),
             compact_revision: machine.compact_revision(),
@@ -87,6 +95,7 @@ impl Backup {
             member_attributes: machine.all_member_attributes(),
             auth,
             cluster_version: machine.cluster_version(),
+            quota_rows: quotas.rows(),
             v2_index: v2.index(),
             v2_nodes: v2.export(),
             from: Rev::default(),
@@ -264,7 +273,7 @@ impl<W: Write + Seek> BackupWriter<W> {
         writer.put(b"term", &metadata.term.to_be_bytes())?;
         let Backup { cluster_version, v2_index, .. } = *backup;
         let origin = Origin { cluster_id: metadata.cluster_id, cluster_version, v2_index };
-        extension::write(writer, origin, &backup.v2_nodes)?;
+        extension::write(writer, origin, &backup.quota_rows, &backup.v2_nodes)?;
         self.writer.finish()
     }
 }

@@ -24,12 +24,17 @@ pub struct Origin {
 pub(super) fn write<W: Write + Seek>(
     writer: &mut Writer<W>,
     origin: Origin,
+    quota_rows: &[(Vec<u8>, Vec<u8>)],
     nodes: &[ExportedNode],
 ) -> Result<(), Error> {
     writer.bucket(bucket::TRIPOD)?;
     writer.put(b"clusterId", &origin.cluster_id.to_be_bytes())?;
     writer.put(b"clusterVersion", &u64::from(origin.cluster_version).to_be_bytes())?;
     writer.put(b"v2Index", &origin.v2_index.to_be_bytes())?;
+    if !quota_rows.is_empty() {
+        writer.bucket(bucket::TRIPOD_QUOTAS)?;
+        quota_rows.iter().try_for_each(|(key, row)| writer.put(key, row))?;
+    }
     writer.bucket(bucket::TRIPOD_V2)?;
     // Numbered, because a path may be longer than a bbolt key.
     (0_u64..).zip(nodes).try_for_each(|(i, node)| writer.put(&i.to_be_bytes(), &node.encode()))

@@ -20,6 +20,7 @@ use crate::{
     history::{BlockBuilder, ChangeRef, History},
     keys::{self, rev_key},
     mvcc::{FIRST_REVISION, NEVER_COMPACTED},
+    quota::Quotas,
     snapshot::{mark_complete, mark_incomplete},
     types::Rev,
     v2::{ExportedNode, FIRST_INDEX, Tree, counters_without_history},
@@ -158,7 +159,7 @@ fn invalid_backend(detail: &str) -> ImportError {
     ImportError::File(bbolt::Error::NotEtcd(detail.to_owned()))
 }
 
-/// Imports the cluster version and the v2 tree. Returns the number of v2 nodes.
+/// Imports the cluster version, the quotas and the v2 tree. Returns the number of v2 nodes.
 fn import_extension<S: Source>(
     reader: &Reader<S>,
     rows: &mut RowWriter<'_>,
@@ -169,6 +170,11 @@ fn import_extension<S: Source>(
         let attributes = (origin.cluster_version.to_string(), Vec::<String>::new());
         rows.put(keys::member_key(VERSION_MEMBER_ID), codec::encode(&attributes))?;
     }
+    let mut quotas = Quotas::default();
+    reader.pairs(bucket::TRIPOD_QUOTAS, |_, row| {
+        let key = quotas.load(row).map_err(|_| invalid_backend("a quota is malformed"))?;
+        rows.put(key, row.to_vec()).map(|()| true)
+    })?;
     let index = origin.v2_index.checked_add(bump.map_or(0, |bump| bump.amount));
     let index = index.filter(|index| *index < u64::MAX / 2);
     let index = index.ok_or_else(|| invalid_backend("revision bump is too large"))?;

@@ -70,8 +70,13 @@ impl Store {
         if compact.revision > self.revision {
             return Err(Rejected::FutureRevision);
         }
-        self.compact_revision = compact.revision;
+        self.set_compact_revision(compact.revision);
         Ok(())
+    }
+
+    pub(crate) fn set_compact_revision(&mut self, revision: Revision) {
+        self.compact_revision = revision;
+        self.index.quotas.compact(revision);
     }
 
     /// Drops compacted changes of up to `keys_max` keys from the index.

@@ -21,6 +21,8 @@ pub(crate) struct Version {
     pub(crate) data: Option<Bytes>,
     /// The revision. The flag marks a tombstone.
     packed_rev: PackedRev,
+    /// Known also after the value is evicted.
+    value_len: u32,
     pub(crate) create_revision: Revision,
     pub(crate) version: i64,
     pub(crate) lease: LeaseId,
@@ -30,7 +32,14 @@ impl Version {
     /// Creates the version for `change`, caching `data` if given.
     pub(crate) fn new(change: &ChangeRef<'_>, data: Option<Bytes>) -> Self {
         let &ChangeRef { rev, tombstone, create_revision, version, lease, .. } = change;
-        Self { data, packed_rev: PackedRev::new(rev, tombstone), create_revision, version, lease }
+        let packed_rev = PackedRev::new(rev, tombstone);
+        let value_len = u32::try_from(change.value.len()).unwrap_or(u32::MAX);
+        Self { data, packed_rev, value_len, create_revision, version, lease }
+    }
+
+    /// Returns the length of the value, or `None` for a tombstone.
+    pub(crate) fn value_len(&self) -> Option<u32> {
+        (!self.is_tombstone()).then_some(self.value_len)
     }
 
     pub(crate) fn rev(&self) -> Rev {

@@ -4,7 +4,8 @@
 //! - a key stays in the index, even if deleted, until compaction drops its last change;
 //! - keys and entry IDs correspond one to one;
 //! - `cached_bytes` is the total size of the cached keys and values;
-//! - `live` is the number of keys whose newest version is not a tombstone.
+//! - `live` is the number of keys whose newest version is not a tombstone;
+//! - `quotas` has recorded every change of a key.
 
 use std::{collections::BTreeMap, convert::Infallible, ops::Bound};
 
@@ -16,7 +17,11 @@ use super::{
     hints::{self, Hints},
     key::Key,
 };
-use crate::types::Rev;
+use crate::{
+    Rejected, Revision,
+    quota::{Quota, Quotas, Resize},
+    types::Rev,
+};
 
 /// An ordered map from keys to entries, which also caches the newest values.
 #[derive(Debug, Default)]
@@ -28,6 +33,7 @@ pub(crate) struct Index {
     hints: Hints,
     pub(crate) cached_bytes: u64,
     live: usize,
+    pub(crate) quotas: Quotas,
     /// The key at which CLOCK eviction resumes.
     clock_hand: Option<Box<[u8]>>,
 }
@@ -38,6 +44,10 @@ pub(crate) const PREFETCH_KEYS_MAX: usize = 64;
 const EVICT_STEP_KEYS: usize = 4096;
 /// Maximum number of keys scanned per `evict` call, because the caller holds the write lock.
 const EVICT_KEYS_MAX: usize = 1 << 16;
+
+fn resize(from: Option<u32>, to: &Version) -> Resize {
+    Resize { revision: to.rev().main, from, to: to.value_len() }
+}
 
 impl Index {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyEntry> {
@@ -124,13 +134,16 @@ impl Index {
         let Some(entry) = self.get_mut(key) else {
             let version = build(None)?;
             self.cached_bytes += version.data_len();
+            self.quotas.record(key, resize(None, &version));
             self.add(key, version);
             return Ok(None);
         };
         let freed = entry.newest.data_len();
         let version = build(Some(&mut entry.newest).filter(|newest| !newest.is_tombstone()))?;
         let (added, is_live) = (version.data_len(), !version.is_tombstone());
+        let change = resize(entry.newest.value_len(), &version);
         let previous = entry.replace(version);
+        self.quotas.record(key, change);
         self.live = self.live + usize::from(is_live) - usize::from(!previous.is_tombstone());
         self.cached_bytes += added;
         self.cached_bytes -= freed;
@@ -181,12 +194,27 @@ impl Index {
             let entry = self.entries.get_mut(id as usize).expect("every id has an entry");
             if entry.is_live() {
                 let version = tombstone(key, &entry.newest);
+                self.quotas.record(key, resize(entry.newest.value_len(), &version));
                 self.cached_bytes -= entry.replace(version).data_len();
                 deleted += 1;
             }
         }
         self.live -= deleted;
         deleted
+    }
+
+    /// Sets or removes a quota at `revision`. For a new prefix, this visits all of its keys.
+    pub(crate) fn set_quota(&mut self, quota: &Quota, revision: Revision) -> Result<(), Rejected> {
+        if self.quotas.set(quota, revision)?
+            && let Quota::Prefix { prefix, .. } = quota
+        {
+            let keys = self.ids.range::<[u8], _>((Bound::Included(&prefix[..]), Bound::Unbounded));
+            for (key, &id) in keys.take_while(|(key, _)| key.starts_with(prefix)) {
+                let entry = self.entries.get(id as usize).expect("every id has an entry");
+                self.quotas.record(key, resize(None, &entry.newest));
+            }
+        }
+        Ok(())
     }
 
     /// Returns all entries in key order.

@@ -157,7 +157,19 @@ impl Store {
                 }
             }
         }
-        Ok(())
+        let puts =
+            ops.iter().filter_map(|op| if let TxnOp::Put(it) = op { Some(it) } else { None });
+        self.check_quotas(puts)
+    }
+
+    /// Deletes in the same command make no room.
+    fn check_quotas<'a>(&self, puts: impl Iterator<Item = &'a Put>) -> Result<(), Rejected> {
+        let quotas = &self.index.quotas;
+        quotas.check(puts.filter(|put| quotas.covers(&put.key)).map(|put| {
+            let stored = self.index.get(&put.key).and_then(|entry| entry.newest.value_len());
+            let copied = stored.filter(|_| put.ignore_value).map(u64::from);
+            (&put.key[..], copied.unwrap_or(put.value.len() as u64), stored.is_none())
+        }))
     }
 
     /// Checks a put in a transaction: the key first, then the lease.
@@ -169,7 +181,8 @@ impl Store {
     /// Checks a standalone put: the lease first, then the key.
     pub(crate) fn check_put(&self, put: &Put) -> Result<(), Rejected> {
         self.check_lease(put)?;
-        self.check_key_exists(put)
+        self.check_key_exists(put)?;
+        self.check_quotas(std::iter::once(put))
     }
 
     fn check_lease(&self, put: &Put) -> Result<(), Rejected> {

@@ -20,7 +20,7 @@ pub use super::txn::TXN_DEPTH_MAX;
 pub const TXN_OPS_MAX: usize = 128;
 
 /// Overhead that etcd's quota charges per put, in addition to the key and value.
-const PUT_OVERHEAD_BYTES: u64 = 256;
+pub(crate) const PUT_OVERHEAD_BYTES: u64 = 256;
 
 /// The size that etcd's quota charges for a lease grant.
 pub(crate) const LEASE_GRANT_BYTES: u64 = 64;

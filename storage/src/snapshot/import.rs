@@ -87,6 +87,7 @@ impl Importer {
                     | keys::MEMBER
                     | keys::USER
                     | keys::ROLE
+                    | keys::QUOTA
                     | keys::V2_NODE
                     | keys::V2_EVENT),
                 ) => {}

@@ -102,6 +102,9 @@ pub(crate) fn start(random: &mut Random) {
             if center == 0 && workload.bulk_bytes > 0 {
                 spawn_local(write_in_bulk(session()));
             }
+            if center == 0 && workload.has_leases {
+                spawn_local(use_quota(session()));
+            }
             std::future::pending().await
         });
     }
@@ -237,6 +240,53 @@ async fn use_transactions(mut session: Session) {
             Ok([a, b]) if (&a.value, a.mod_revision) == (&b.value, b.mod_revision) => {}
             Ok(pairs) => world::violation("atomicity", format_args!("a read returned {pairs:?}")),
             Err(_) => session.switch().await,
+        }
+    }
+}
+
+/// Keeps a prefix at its quota. A member that counts differently then applies different changes.
+async fn use_quota(mut session: Session) {
+    let limits = pb::Quota { max_bytes: 4000, max_keys: 3, ..Default::default() };
+    let quota = Some(pb::Quota { prefix: "quota/".into(), ..limits });
+    loop {
+        session.pause(SECOND).await;
+        let (client, key) = (session.client(), format!("quota/{}", session.random.below(5)));
+        let (value, is_delete) = (vec![1; session.random.below(200)], session.random.chance(20));
+        let round = async {
+            let listed = client.maintenance().quota_list(pb::QuotaListRequest {}).await?;
+            let pb::QuotaListResponse { header, quotas } = listed.into_inner();
+            let Some(usage) = quotas.first() else {
+                client
+                    .maintenance()
+                    .quota_set(pb::QuotaSetRequest { quota: quota.clone() })
+                    .await?;
+                return Ok(());
+            };
+            let header = header.context("no header")?;
+            let (key_start, range_end) = ("quota/".into(), "quota0".into());
+            let range = pb::RangeRequest { key: key_start, range_end, ..Default::default() };
+            let range = pb::RangeRequest { revision: header.revision, ..range };
+            let keys = client.kv().range(range).await?.into_inner();
+            if keys.header.is_some_and(|it| it.cluster_id == header.cluster_id)
+                && keys.kvs.len() as u64 != usage.used_keys
+                && !world::with(|world| world.has_amnesia)
+            {
+                world::violation("quota", format_args!("{usage:?} has {} keys", keys.count));
+            }
+            let written = match is_delete {
+                true => client.delete(key).await.map(drop),
+                false => client.put(key, value).await.map(drop),
+            };
+            match written {
+                Err(status) if status.message().contains("quota exceeded") => {
+                    world::count("writes over a quota");
+                }
+                written => written?,
+            }
+            anyhow::Ok(())
+        };
+        if round.await.is_err() {
+            session.switch().await;
         }
     }
 }

@@ -90,6 +90,9 @@ pub(super) enum Command {
     /// Manage alarms
     #[command(subcommand)]
     Alarm(AlarmCommand),
+    /// Manage the quotas of prefixes and users (Tripod only)
+    #[command(subcommand)]
+    Quota(super::quota::QuotaCommand),
     /// Defragment the servers' storage
     Defrag(DefragArgs),
     /// Save, inspect and restore snapshots

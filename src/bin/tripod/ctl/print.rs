@@ -62,7 +62,7 @@ pub(super) enum Output<'a> {
     MemberRemove(u64, &'a pb::MemberRemoveResponse),
     MemberUpdate(u64, &'a pb::MemberUpdateResponse),
     MemberPromote(u64, &'a pb::MemberPromoteResponse),
-    /// A user or role change: the confirmation text, response header and encoded response.
+    /// A change of a user, role or quota: the confirmation text, response header and encoded response.
     AuthChange {
         text: &'a str,
         header: &'a Option<pb::ResponseHeader>,
@@ -74,6 +74,7 @@ pub(super) enum Output<'a> {
     Role(&'a str, &'a pb::AuthRoleGetResponse),
     Roles(&'a pb::AuthRoleListResponse),
     Alarms(&'a pb::AlarmResponse),
+    Quotas(&'a pb::QuotaListResponse),
     MoveLeader {
         from: u64,
         to: u64,
@@ -102,6 +103,8 @@ impl Style {
     /// Fails if the format does not support this kind of output.
     pub(super) fn print(self, output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         match self.format {
+            // Its columns need their headings.
+            Format::Simple if matches!(output, Output::Quotas(_)) => table::print(output),
             Format::Simple => Ok(simple::print(self, output)),
             Format::Json => Ok(json::print(output, self.hex).into_bytes()),
             Format::Fields => fields::print(output),
@@ -149,6 +152,7 @@ fn protobuf(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::Role(_, m) => m.encode_to_vec(),
         Output::Roles(m) => m.encode_to_vec(),
         Output::Alarms(m) => m.encode_to_vec(),
+        Output::Quotas(m) => m.encode_to_vec(),
         Output::MoveLeader { response, .. } => response.encode_to_vec(),
         Output::Status(_) | Output::Health(_) | Output::Hashes(_) | Output::SnapshotStatus(_) => {
             return Err(unsupported(Format::Protobuf));

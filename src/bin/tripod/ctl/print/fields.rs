@@ -222,6 +222,7 @@ pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::AuthStatus(_)
         | Output::User(..)
         | Output::Users(_)
+        | Output::Quotas(_)
         | Output::MemberAdd(_)
         | Output::MemberRemove(..)
         | Output::MemberUpdate(..)

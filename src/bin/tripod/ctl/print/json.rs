@@ -218,6 +218,22 @@ fn alarms(response: &pb::AlarmResponse) -> String {
     ])
 }
 
+fn quotas(response: &pb::QuotaListResponse) -> String {
+    let quota = |quota: &pb::Quota| {
+        object([
+            bytes("prefix", &quota.prefix),
+            number("maxBytes", quota.max_bytes),
+            number("maxKeys", quota.max_keys),
+            string("user", &quota.user),
+            number("maxRequestsPerSecond", quota.max_requests_per_second),
+            number("usedBytes", quota.used_bytes),
+            number("usedKeys", quota.used_keys),
+        ])
+    };
+    let quotas = response.quotas.iter().map(quota).collect();
+    object([DECIMAL.header(&response.header), list("quotas", quotas)])
+}
+
 fn status(entry: &EndpointStatus) -> String {
     let status = &entry.status;
     let json = object([
@@ -320,6 +336,7 @@ pub(super) fn print(output: &Output<'_>, hex: bool) -> String {
             object([DECIMAL.header(&response.header), strings("roles", &response.roles)])
         }
         Output::Alarms(response) => alarms(response),
+        Output::Quotas(response) => quotas(response),
         Output::MoveLeader { response, .. } => object([DECIMAL.header(&response.header)]),
         Output::Status(entries) => array(entries.iter().map(status).collect()),
         Output::Health(entries) => array(entries.iter().map(health).collect()),

@@ -213,6 +213,7 @@ pub(super) fn print(style: Style, output: &Output<'_>) -> Vec<u8> {
             }
         }
         Output::MemberList(_)
+        | Output::Quotas(_)
         | Output::Status(_)
         | Output::Hashes(_)
         | Output::SnapshotStatus(_) => {

@@ -1,4 +1,4 @@
-//! The `table` format, for members, endpoints and snapshot status.
+//! The `table` format, for members, endpoints, quotas and snapshot status.
 
 use tripod::{config::duration, etcd::proto::etcdserverpb as pb};
 
@@ -36,10 +36,30 @@ fn members(members: &[pb::Member]) -> Table {
     Table { header: &MEMBER_COLUMNS[..columns], rows: members.iter().map(row).collect() }
 }
 
+fn quotas(quotas: &[pb::Quota]) -> Table {
+    let mut rows = Vec::new();
+    for quota in quotas {
+        let mut row = |subject: &str, resource: &str, used: String, max: u64| {
+            let max = if max == 0 { "none".to_owned() } else { max.to_string() };
+            rows.push(vec![subject.to_owned(), resource.to_owned(), used, max]);
+        };
+        if quota.user.is_empty() {
+            let subject = format!("prefix {}", quota.prefix.escape_ascii());
+            row(&subject, "bytes", quota.used_bytes.to_string(), quota.max_bytes);
+            row(&subject, "keys", quota.used_keys.to_string(), quota.max_keys);
+        } else {
+            let (subject, max) = (format!("user {}", quota.user), quota.max_requests_per_second);
+            row(&subject, "requests per second", String::new(), max.into());
+        }
+    }
+    Table { header: &["QUOTA", "RESOURCE", "USED", "LIMIT"], rows }
+}
+
 /// Converts `output` to a table, if it has a tabular form.
 pub(super) fn rows(output: &Output<'_>) -> Option<Table> {
     Some(match output {
         Output::MemberList(response) => members(&response.members),
+        Output::Quotas(response) => quotas(&response.quotas),
         Output::Status(list) => Table {
             header: &[
                 "ENDPOINT",
