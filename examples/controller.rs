@@ -50,6 +50,11 @@ impl Controller for Expose {
     }
 }
 
+/// Lets the control plane measure the memory of each request.
+#[global_allocator]
+static ALLOCATOR: tripod::orchestrator::Metered<std::alloc::System> =
+    tripod::orchestrator::Metered(std::alloc::System);
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let tripod = Tripod::builder()

@@ -85,6 +85,8 @@ pub struct Limits {
     pub max_txn_ops: usize,
     /// Maximum number of keys that a request deletes or a lease holds, or 0 for no limit.
     pub max_delete_keys: usize,
+    /// Total size of the large responses that are built or sent at a time.
+    pub response_bytes_max: usize,
 }
 
 impl Default for Limits {
@@ -94,6 +96,7 @@ impl Default for Limits {
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
             max_delete_keys: 250_000,
+            response_bytes_max: budget::BUDGET_BYTES,
         }
     }
 }
@@ -178,7 +181,7 @@ impl Client {
     ) -> Self {
         let (caller, snapshots) = (Caller::System, snapshot::Slots::default());
         let metrics = metrics::ClientMetrics::new(Arc::clone(&dispatcher));
-        let response_budget = ResponseBudget::default();
+        let response_budget = ResponseBudget::new(limits.response_bytes_max);
         Self {
             node,
             submitter,

@@ -24,6 +24,7 @@ pub mod discovery;
 pub mod duration;
 mod log;
 pub(crate) mod member_id;
+pub(crate) mod memory;
 mod oidc;
 mod orchestrator;
 mod pool_range;
@@ -160,6 +161,9 @@ pub struct Config {
     /// Maximum number of keys that a request deletes or a lease holds, or 0 for no limit. A delete
     /// pauses all writes while it is applied.
     pub max_delete_keys: u32,
+    /// The memory that this process may use, or 0 for that of its cgroup or machine. It sizes the
+    /// store's buffers, and the Kubernetes API refuses work before it is reached.
+    pub memory_limit_bytes: u64,
     /// Maximum number of concurrent HTTP/2 streams per client connection.
     pub max_concurrent_streams: u32,
     /// Minimum interval between client keepalive pings.
@@ -358,6 +362,7 @@ impl Default for Config {
             max_txn_ops: 128,
             max_request_bytes: 1_572_864,
             max_delete_keys: 250_000,
+            memory_limit_bytes: 0,
             max_concurrent_streams: u32::MAX,
             grpc_keepalive_min_time: Duration::from_secs(5),
             grpc_keepalive_interval: Duration::from_secs(2 * 3600),

@@ -132,7 +132,7 @@ pub mod admin {
 #[cfg(feature = "kubernetes")]
 pub mod orchestrator {
     pub use tripod_control_plane::{
-        cache, k8s_openapi, object, objects,
+        Metered, cache, k8s_openapi, object, objects,
         objects::{kinds::Resource, status::Status},
         resources,
         runtime::controller,

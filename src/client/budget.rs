@@ -14,7 +14,8 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tripod_storage::command::{Range, RangeResponse};
 
-/// Total memory for a member's large responses. A single larger response takes the entire budget.
+/// Total memory for a member's large responses, unless its memory limit is low. A single larger
+/// response takes the entire budget.
 pub(super) const BUDGET_BYTES: usize = 256 << 20;
 /// Bytes per semaphore permit.
 const UNIT_BYTES: usize = 64 << 10;
@@ -26,12 +27,11 @@ const SAMPLE_PAIRS: i64 = 100;
 /// Size from which a response needs a permit. It exceeds any single key-value pair.
 const LARGE_RESPONSE_BYTES: usize = 2 << 20;
 
-const UNITS: usize = BUDGET_BYTES / UNIT_BYTES;
-
 /// The memory budget shared by a member's large responses.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseBudget {
     units: Arc<Semaphore>,
+    units_max: usize,
 }
 
 /// Memory reserved from the budget, released on drop.
@@ -54,23 +54,26 @@ impl<T> From<T> for Budgeted<T> {
     }
 }
 
-impl Default for ResponseBudget {
-    fn default() -> Self {
-        Self { units: Arc::new(Semaphore::new(UNITS)) }
-    }
-}
-
 impl ResponseBudget {
+    pub(super) fn new(bytes: usize) -> Self {
+        let units_max = (bytes / UNIT_BYTES).max(1);
+        Self { units: Arc::new(Semaphore::new(units_max)), units_max }
+    }
+
+    fn units_for(&self, bytes: usize) -> u32 {
+        u32::try_from(bytes.div_ceil(UNIT_BYTES).clamp(1, self.units_max)).unwrap_or(1)
+    }
+
     /// Waits until `bytes` are available. Cancel safe.
     pub(crate) async fn acquire(&self, bytes: usize) -> MemoryPermit {
         MemoryPermit {
-            _units: Arc::clone(&self.units).acquire_many_owned(units_for(bytes)).await.ok(),
+            _units: Arc::clone(&self.units).acquire_many_owned(self.units_for(bytes)).await.ok(),
         }
     }
 
     /// Like [`Self::acquire`], but returns `None` instead of waiting.
     pub(crate) fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
-        let units = Arc::clone(&self.units).try_acquire_many_owned(units_for(bytes)).ok()?;
+        let units = Arc::clone(&self.units).try_acquire_many_owned(self.units_for(bytes)).ok()?;
         Some(MemoryPermit { _units: Some(units) })
     }
 
@@ -85,10 +88,6 @@ impl ResponseBudget {
         let permit = self.acquire_if_large(kv_bytes(&response)).await;
         Budgeted { response, permit }
     }
-}
-
-fn units_for(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES).clamp(1, UNITS)).unwrap_or(1)
 }
 
 /// Returns a cheap range for estimating the size of `range` before sorting and filtering.
@@ -137,7 +136,7 @@ mod tests {
 
     #[test]
     fn permit_is_held_until_bytes_are_dropped() {
-        let budget = ResponseBudget::default();
+        let budget = ResponseBudget::new(BUDGET_BYTES);
         let half = BUDGET_BYTES / 2;
         let first = budget.acquire(half).now_or_never().expect("the first half is free");
         let second = budget.acquire(half).now_or_never().expect("the second half is free");
@@ -158,7 +157,7 @@ mod tests {
 
     #[test]
     fn single_large_value_needs_no_permit() {
-        let budget = ResponseBudget::default();
+        let budget = ResponseBudget::new(BUDGET_BYTES);
         let value = bytes::Bytes::from(vec![0; 1_572_000]);
         let kv = KeyValue { key: "key".into(), value, ..KeyValue::default() };
         for (pairs, want) in [(1, false), (10, true)] {

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, FormatVersion};
 
-use super::{AuthTokenError, ClusterError, Config, TlsFiles, TlsVersion, UrlError, Urls, duration};
+use super::{
+    AuthTokenError, ClusterError, Config, TlsFiles, TlsVersion, UrlError, Urls, duration,
+    memory::MEMORY_LIMIT_BYTES_MIN,
+};
 
 /// Maximum election timeout, as in etcd.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
@@ -67,6 +70,8 @@ pub enum ConfigError {
          highest version that this build supports (set to {0})"
     )]
     ClusterVersionMax(FormatVersion),
+    #[error("memory-limit-bytes must be at least {MEMORY_LIMIT_BYTES_MIN} (set to {0})")]
+    MemoryLimit(u64),
     #[error("--max-txn-ops must be >0")]
     MaxTxnOps,
     #[error("--max-request-bytes must be >0")]
@@ -171,6 +176,9 @@ impl Config {
         self.initial_cluster.check_duplicates().map_err(ConfigError::Cluster)?;
         if !(FORMAT_VERSION_MIN..=FORMAT_VERSION_MAX).contains(&self.format_version_max) {
             return Err(ConfigError::ClusterVersionMax(self.format_version_max));
+        }
+        if (1..MEMORY_LIMIT_BYTES_MIN).contains(&self.memory_limit_bytes) {
+            return Err(ConfigError::MemoryLimit(self.memory_limit_bytes));
         }
         if self.max_txn_ops == 0 {
             return Err(ConfigError::MaxTxnOps);

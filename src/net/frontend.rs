@@ -37,7 +37,7 @@ use std::{
 };
 
 use admission::Admission;
-pub(crate) use admission::connections_max_of_two;
+pub(crate) use admission::connections_max;
 use futures::future::LocalBoxFuture;
 pub(crate) use listener::listen;
 pub use socket::{Address, TcpOrUnix};
@@ -296,7 +296,7 @@ impl BoundFrontend {
     pub fn run(self, factory: HandlersFactory) -> Result<FrontendHandle, Error> {
         let (shutdown, shutdown_rx) = watch::channel(false);
         let connections_max =
-            self.config.connections_max.unwrap_or_else(admission::connections_max);
+            self.config.connections_max.unwrap_or_else(|| connections_max(1, usize::MAX));
         let (numerator, denominator) = PER_SOURCE_FRACTION;
         let per_source_max = self
             .config

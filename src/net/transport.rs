@@ -8,6 +8,8 @@ pub mod body;
 pub mod connection;
 pub mod h2;
 mod http1;
+#[cfg(feature = "kubernetes")]
+mod http2;
 pub mod limits;
 pub mod linger;
 pub mod outbox;

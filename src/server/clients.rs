@@ -15,12 +15,15 @@ use crate::{
         frontend::{Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
         tls::Inventory,
         transport::{
-            connection::Http1Limits,
-            limits::{Limits, STREAMS_MAX},
+            connection::{Http1Limits, Http2},
+            h2::StreamBudget,
+            limits::{Limits, STREAM_BUDGET_BYTES_MAX, STREAMS_MAX},
         },
     },
 };
 
+/// What a thread may buffer in each direction, however low the memory limit: one largest request.
+const THREAD_BUFFER_BYTES_MIN: usize = 32 << 20;
 /// The effective duration of a keepalive setting of zero, which disables it.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -57,13 +60,19 @@ pub(super) fn resolve_listen_url(url: &Url) -> Result<Address, StartError> {
 /// Returns the limits of client connections. As in etcd, zero disables a keepalive setting.
 fn h2_limits(config: &Config) -> Limits {
     let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
+    let (default, share) = (Limits::default(), config.memory_share(16));
+    let thread_share = (share / std::thread::available_parallelism().map_or(1, NonZeroUsize::get))
+        .max(THREAD_BUFFER_BYTES_MIN);
     Limits {
+        stream_budget: StreamBudget::new(share.min(STREAM_BUDGET_BYTES_MAX)),
+        thread_request_bytes_max: default.thread_request_bytes_max.min(thread_share),
+        thread_response_bytes_max: default.thread_response_bytes_max.min(thread_share),
         message_bytes_max: config.max_request_bytes as usize + GRPC_OVERHEAD_BYTES,
         streams_max: config.max_concurrent_streams.min(STREAMS_MAX),
         ping_interval_min: config.grpc_keepalive_min_time,
         keepalive_interval: or_never(config.grpc_keepalive_interval),
         keepalive_timeout: or_never(config.grpc_keepalive_timeout),
-        ..Limits::default()
+        ..default
     }
 }
 
@@ -83,8 +92,8 @@ pub(super) fn bind_clients(
     };
     let limits = h2_limits(config);
     let reuse_port = config.socket_options.reuse_port;
-    let connections_max =
-        (!config.orchestrator.listen.is_empty()).then(frontend::connections_max_of_two);
+    let frontends = if config.orchestrator.listen.is_empty() { 1 } else { 2 };
+    let connections_max = Some(frontend::connections_max(frontends, config.memory_share(1)));
     let frontend = Frontend {
         listen,
         distribution,
@@ -106,7 +115,7 @@ pub(super) fn bind_standby(
     let frontend = Frontend {
         listen,
         workers: Some(NonZeroUsize::MIN),
-        http1: Http1Limits { refuses_http2: true, ..Http1Limits::default() },
+        http1: Http1Limits { http2: Http2::Refused, ..Http1Limits::default() },
         reuse_port: config.socket_options.reuse_port,
         ..Frontend::default()
     };

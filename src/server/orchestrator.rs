@@ -10,6 +10,7 @@ mod store;
 use std::{
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
+    num::NonZeroUsize,
     rc::Rc,
     sync::Arc,
     thread,
@@ -27,7 +28,7 @@ use store::StoreClient;
 use tokio::task::LocalSet;
 use tripod_control_plane::{
     ControlPlane,
-    apiserver::{ApiRequest, ApiServer, Certificate},
+    apiserver::{ApiRequest, ApiServer, Certificate, Connection},
     center_stats::{CenterStats, center_stats},
     objects::load_balancer::{Mode, Pool},
     registry::Registry,
@@ -45,14 +46,14 @@ use crate::{
     net::{
         frontend::{
             BoundFrontend, Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls,
-            Protocols, connections_max_of_two,
+            Protocols, connections_max,
         },
         tls::{
             Acceptor,
             in_memory::{self, Roots},
         },
         transport::{
-            h2::StreamBudget,
+            connection::{Http1Limits, Http2},
             limits::Limits,
             service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
         },
@@ -61,8 +62,12 @@ use crate::{
 
 /// Maximum number of HTTP/2 streams of a connection. Kubernetes clients then open another one.
 const STREAMS_MAX: u32 = 1000;
-/// Memory of the HTTP/2 streams of all connections.
-const STREAM_BUDGET_BYTES: usize = 256 << 20;
+/// Request bytes that a client may send ahead on a connection, as in Kubernetes, and on a stream.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The part of the memory limit that allows one API thread. A request can take a third of it before
+/// it can be measured.
+const THREAD_MEMORY_BYTES: u64 = 512 << 20;
 
 /// A running orchestrator.
 pub(super) struct OrchestratorHandle {
@@ -114,7 +119,10 @@ impl Host {
     ) -> Result<(), StartError> {
         let host = self.clone();
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => LocalSet::new().block_on(&runtime, async { task(host.local()).await }),
+            Ok(runtime) => LocalSet::new().block_on(&runtime, async {
+                tokio::spawn(tripod_raft::release_idle_memory());
+                task(host.local()).await;
+            }),
             Err(error) => tracing::error!(%error, "failed to create the orchestrator runtime"),
         };
         let thread = thread::Builder::new().name(name.to_owned()).spawn(run);
@@ -139,6 +147,13 @@ impl Environment for SystemEnvironment {
         // If the system RNG failed, TLS would already be unusable.
         let _ = ring::rand::SystemRandom::new().fill(&mut bytes);
         u64::from_ne_bytes(bytes)
+    }
+
+    fn resident_bytes(&self) -> u64 {
+        let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+        let pages = |field| statm.split(' ').nth(field).and_then(|it| it.parse::<u64>().ok());
+        let anonymous = pages(1).unwrap_or(0).saturating_sub(pages(2).unwrap_or(0));
+        anonymous * rustix::param::page_size() as u64
     }
 }
 
@@ -170,8 +185,11 @@ pub(super) async fn start(
         StoreClient::new(&client, quota_bytes),
         Arc::new(SystemNetwork::new(config, address.port())),
     );
-    let settings =
-        Settings { oidc: oidc_settings(&config.oidc)?, ..settings(&config.orchestrator)? };
+    let settings = Settings {
+        oidc: oidc_settings(&config.oidc)?,
+        memory_limit_bytes: config.memory_limit(),
+        ..settings(&config.orchestrator)?
+    };
     let environment = Arc::new(SystemEnvironment);
     let control_plane = ControlPlane::new(settings, Arc::new(store), network.clone(), environment);
     let control_plane = control_plane.await.map_err(failed)?;
@@ -181,7 +199,7 @@ pub(super) async fn start(
     let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), address.ip()];
     addresses.extend(default_route_address());
     let renewal = control_plane.issue_certificates(&addresses, sink).map_err(failed)?;
-    let bound = bind(address, files.acceptor()?);
+    let bound = bind(address, files.acceptor()?, config);
 
     let cache = Arc::clone(&control_plane.registry().cache);
     client.set_workload_counter(Box::new(move || {
@@ -193,7 +211,7 @@ pub(super) async fn start(
     let api_host = host.clone();
     let factory = Arc::new(move || Handlers {
         services: Rc::new(NoServices("the Kubernetes API does not support gRPC")),
-        http: Rc::new(ApiHandler(api_host.local().api_server(), audit_log.clone())),
+        http: Rc::new(ApiHandler(api_host.local().api_server(), audit_log.clone(), None)),
         connections: Arc::default(),
     });
     let handle = bound.map(|bound| bound.run(factory)).transpose()?;
@@ -212,19 +230,26 @@ pub(super) async fn start(
 }
 
 /// Binds the API port. Returns `None`, with a warning, if that fails.
-fn bind(address: SocketAddr, acceptor: Acceptor) -> Option<BoundFrontend> {
+fn bind(address: SocketAddr, acceptor: Acceptor, config: &Config) -> Option<BoundFrontend> {
     let tls =
         ListenerTls { acceptor: Arc::new(acceptor), common_name_is_user: true, is_optional: false };
+    let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let frontend = Frontend {
         listen: vec![ListenerConfig {
             address: address.into(),
             tls: Some(tls),
             protocols: Protocols::Http,
         }],
-        connections_max: Some(connections_max_of_two()),
+        workers: NonZeroUsize::new(config.memory_share(THREAD_MEMORY_BYTES).clamp(1, cores)),
+        connections_max: Some(connections_max(2, config.memory_share(1))),
+        http1: Http1Limits { http2: Http2::Hyper, ..Http1Limits::default() },
         limits: Limits {
             streams_max: STREAMS_MAX,
-            stream_budget: StreamBudget::new(STREAM_BUDGET_BYTES),
+            stream_window_bytes: STREAM_WINDOW_BYTES,
+            connection_window_bytes: CONNECTION_WINDOW_BYTES,
+            // Flow control bounds these, and is fair among clients.
+            thread_request_bytes_max: usize::MAX,
+            thread_response_bytes_max: usize::MAX,
             ..Limits::default()
         },
         ..Frontend::default()
@@ -319,9 +344,15 @@ fn advertise_address(listen_ip: IpAddr) -> IpAddr {
 }
 
 /// Adapts front-end HTTP requests to the Kubernetes API server.
-struct ApiHandler(Rc<ApiServer>, AuditLog);
+struct ApiHandler(Rc<ApiServer>, AuditLog, Option<Arc<Connection>>);
 
 impl HttpHandler for ApiHandler {
+    fn accept(&self) -> Option<(Rc<dyn HttpHandler>, LocalBoxFuture<'static, ()>)> {
+        let connection = self.0.connect();
+        let handler = Self(Rc::clone(&self.0), self.1.clone(), Some(Arc::clone(&connection)));
+        Some((Rc::new(handler), Box::pin(async move { connection.evicted().await })))
+    }
+
     fn handle(
         &self,
         mut request: Request<HttpBody>,
@@ -335,6 +366,9 @@ impl HttpHandler for ApiHandler {
             && let Some(rejection) = reject_cross_origin(&request, &[], context.is_tls)
         {
             return Box::pin(std::future::ready(rejection));
+        }
+        if let Some(connection) = &self.2 {
+            request.extensions_mut().insert(Arc::clone(connection));
         }
         let api = Rc::clone(&self.0);
         let audited = AuditedRequest::start(&self.1, &mut request, context.remote);

@@ -118,6 +118,7 @@ impl StartingMember {
             max_request_bytes: request_bytes_max(config),
             max_txn_ops: config.max_txn_ops as usize,
             max_delete_keys: config.max_delete_keys as usize,
+            response_bytes_max: Limits::default().response_bytes_max.min(config.memory_share(8)),
         };
         let (submitter, dispatcher) = (node.submitter(), Dispatcher::new(node.clone()));
         let client = Client::new(
@@ -224,6 +225,7 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.compact_keys = config.compaction_batch_limit as usize;
     raft.compact_interval = config.compaction_sleep_interval;
     raft.state.holds_history = !config.leader_preference.is_empty();
+    raft.state.cache_bytes = raft.state.cache_bytes.min(config.memory_limit() / 8);
     raft.slow_apply = config.warning_apply_duration;
     // During a failback, all members of a site are learners at once.
     let learners = config.initial_learners.len().max(config.center_members.len());

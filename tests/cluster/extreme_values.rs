@@ -1,6 +1,7 @@
 //! Extreme values in Kubernetes objects must not stop a member or its controllers, including after
 //! a restart with those objects in the store.
 
+mod amplification;
 mod every_field;
 mod fields;
 mod long_lists;
@@ -27,11 +28,21 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn start(flags: &[&str]) -> Result<Self> {
+        Self::start_with(flags, 0).await
+    }
+
+    /// Uses a variable, which a binary from before that setting ignores.
+    async fn start_with_memory_limit(bytes: u64) -> Result<Self> {
+        Self::start_with(&[], bytes).await
+    }
+
+    async fn start_with(flags: &[&str], memory_limit_bytes: u64) -> Result<Self> {
         let port = Port::claim()?;
         let listen = format!("--orchestrator-listen=127.0.0.1:{}", port.number);
         let mut options = Options::candidate(1)?.flag("--sim-nodes=1").flag(listen);
         options.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut cluster = Cluster::prepare(options)?;
+        cluster.members[0].set_env("ETCD_MEMORY_LIMIT_BYTES", &memory_limit_bytes.to_string());
         cluster.members[0].start_under(&MEMORY_LIMIT)?;
         cluster.wait_healthy().await?;
         let dir = &cluster.members[0].data_dir;

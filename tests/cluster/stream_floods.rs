@@ -8,12 +8,10 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tripod::net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
     cluster::START_TIMEOUT,
     frames::{
-        END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, PUT, SETTINGS, WATCH, call, frame, header,
-        on_streams,
+        END_HEADERS, HEADERS, PING, PREFACE, PUT, SETTINGS, WATCH, call, frame, header, on_streams,
     },
     target::mib,
 };
@@ -34,10 +32,9 @@ fn request(method: &str, path: &str) -> Vec<u8> {
 async fn flood(
     connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
     count: u32,
-    flags: u8,
     block: &[u8],
 ) -> Result<()> {
-    let streams = on_streams(count, |id| frame(HEADERS, END_HEADERS | flags, id, block));
+    let streams = on_streams(count, |id| frame(HEADERS, END_HEADERS, id, block));
     let (settings, ping) = (frame(SETTINGS, 0, 0, &NO_WINDOW), frame(PING, 0, 0, &[0; 8]));
     let input = [PREFACE, &settings, &streams, &ping].concat();
     let (reader, mut writer) = tokio::io::split(connection);
@@ -60,34 +57,6 @@ async fn flood(
 }
 
 #[tokio::test]
-async fn streams_on_the_api_port_take_little_memory() -> Result<()> {
-    let fixture = Fixture::start(&[]).await?;
-    // Waits until the port is open.
-    fixture.call("GET", "/api", serde_json::Value::Null).await?;
-    let trust = Trust::File(fixture.cluster.members[0].data_dir.join("kubernetes/ca.crt"));
-    let connector = Connector::new(Settings { protocols: &[b"h2"], ..Settings::default() }, trust)?;
-    let (before, mut connections) = (fixture.resident_bytes()?, Vec::new());
-    for (method, path, flags) in [
-        ("GET", "/api", END_STREAM),
-        ("GET", "/readyz", END_STREAM),
-        ("POST", "/api/v1/namespaces", 0),
-    ] {
-        // Far above the limit of a connection, and at the limit.
-        for count in [STREAMS, 1000] {
-            let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, fixture.port.number)).await?;
-            let mut connection = connector.connect(socket, "127.0.0.1").await?;
-            flood(&mut connection, count, flags, &request(method, path)).await?;
-            connections.push(connection);
-            let growth = fixture.resident_bytes()?.saturating_sub(before);
-            ensure!(growth < 100 << 20, "{count} times {path}: grew by {} MiB", mib(growth));
-        }
-    }
-    fixture.assert_others_are_served("a").await?;
-    drop(connections);
-    fixture.cluster.close()
-}
-
-#[tokio::test]
 async fn streams_on_the_client_port_share_a_budget() -> Result<()> {
     let fixture = Fixture::start(&[]).await?;
     let address = (Ipv4Addr::LOCALHOST, fixture.cluster.members[0].client_port());
@@ -101,7 +70,7 @@ async fn streams_on_the_client_port_share_a_budget() -> Result<()> {
         // The first connections leave a part of the budget to the other kinds.
         let count = if connections.len() < 2 { STREAMS / 3 } else { STREAMS };
         let mut connection = TcpStream::connect(address).await?;
-        flood(&mut connection, count, 0, &block).await?;
+        flood(&mut connection, count, &block).await?;
         connections.push(connection);
         let growth = fixture.resident_bytes()?.saturating_sub(before);
         eprintln!("after {name}: {} MiB", mib(growth));

@@ -108,7 +108,8 @@ enum Command {
 
 /// mimalloc uses 10-15 % less CPU than the system allocator on the write path.
 #[global_allocator]
-static ALLOCATOR: tripod_allocator::Allocator = tripod_allocator::Allocator;
+static ALLOCATOR: tripod_allocator::Metered<tripod_allocator::Allocator> =
+    tripod_allocator::Metered(tripod_allocator::Allocator);
 
 fn main() -> ExitCode {
     tripod_allocator::set_purge_delay();

@@ -18,19 +18,15 @@ use super::{CONNECTIONS_MAX_DEFAULT, FILES_RESERVED};
 /// Minimum interval between log lines about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the default connection limit, derived from `RLIMIT_NOFILE`.
-pub(super) fn connections_max() -> usize {
-    let files = getrlimit(Resource::Nofile).current;
-    files.map_or(CONNECTIONS_MAX_DEFAULT, |files| {
-        limit_for_open_files(usize::try_from(files).unwrap_or(usize::MAX))
-    })
-}
+/// The part of the memory limit that allows one connection. It may buffer a quarter of that.
+const CONNECTION_BYTES: usize = 256 << 10;
 
-/// Returns the connection limit for each of two frontends in one process, so that together they
-/// leave [`FILES_RESERVED`] descriptors to the store.
-pub(crate) fn connections_max_of_two() -> usize {
+/// Returns the connection limit for each of the `frontends` of a process that may use
+/// `memory_bytes`. Together they leave [`FILES_RESERVED`] descriptors of `RLIMIT_NOFILE` to the store.
+pub(crate) fn connections_max(frontends: usize, memory_bytes: usize) -> usize {
     let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-    files.map_or(CONNECTIONS_MAX_DEFAULT, |files| limit_for_open_files(files / 2))
+    limit_for_open_files(files.unwrap_or(usize::MAX) / frontends)
+        .min(memory_bytes / CONNECTION_BYTES)
 }
 
 /// Returns the connection limit that reserves [`FILES_RESERVED`] descriptors, but at most half of

@@ -1,6 +1,6 @@
 //! Serves one client connection, detecting HTTP/2 or HTTP/1.1 from its first bytes.
 //!
-//! HTTP/2 is handled by [`super::h2`] and HTTP/1.1 by hyper (see `http1`). Both run on the thread
+//! hyper handles HTTP/1.1 (see `http1`), and HTTP/2 unless [`super::h2`] does. All run on the thread
 //! that accepted the connection and shut down gracefully when the front end drains.
 
 use std::{
@@ -19,7 +19,7 @@ use super::{
     h2::{self, PREFACE},
     http1,
     limits::Limits,
-    service::{CertificateIdentity, Duplex, HttpHandler, Services},
+    service::{CallContext, CertificateIdentity, Duplex, HttpHandler, Services},
 };
 
 /// Limits for HTTP/1.1 connections and protocol detection.
@@ -38,8 +38,20 @@ pub struct Http1Limits {
     /// Idle time before a WebSocket client is pinged. The connection is closed after a second idle
     /// period.
     pub websocket_idle: Duration,
-    /// Whether to close connections that start with the HTTP/2 preface.
-    pub refuses_http2: bool,
+    /// What serves a connection that starts with the HTTP/2 preface.
+    pub http2: Http2,
+}
+
+/// An implementation of HTTP/2.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Http2 {
+    /// None: the connection is closed.
+    Refused,
+    /// [`super::h2`], which also serves gRPC.
+    Grpc,
+    /// hyper.
+    #[cfg(feature = "kubernetes")]
+    Hyper,
 }
 
 impl Default for Http1Limits {
@@ -50,7 +62,7 @@ impl Default for Http1Limits {
             header_bytes_max: 64 << 10,
             headers_max: 100,
             websocket_idle: Duration::from_secs(30),
-            refuses_http2: false,
+            http2: Http2::Grpc,
         }
     }
 }
@@ -68,6 +80,14 @@ pub struct ConnectionInfo {
     pub is_tls: bool,
 }
 
+impl ConnectionInfo {
+    /// Returns the context of a plain HTTP request.
+    pub(super) fn call_context(&self) -> CallContext {
+        let Self { remote, certificate, has_certificate, is_tls } = self.clone();
+        CallContext { remote, certificate, has_certificate, is_tls, ..CallContext::default() }
+    }
+}
+
 /// State shared by all connections on a thread.
 #[derive(Clone)]
 pub struct Environment {
@@ -81,7 +101,7 @@ pub struct Environment {
     pub http1: Http1Limits,
     /// The graceful shutdown signal.
     pub drain: Rc<Drain>,
-    /// Bytes buffered by this thread's HTTP/2 connections.
+    /// Bytes buffered by this thread's connections.
     pub buffered: Rc<BufferUsage>,
 }
 
@@ -206,13 +226,27 @@ impl Drop for DrainSignal {
 
 /// Serves a connection until it closes. `io` is boxed to avoid monomorphizing the protocols for
 /// each stream type.
-pub async fn serve(mut io: Box<dyn Duplex>, info: ConnectionInfo, environment: Rc<Environment>) {
+pub async fn serve(io: Box<dyn Duplex>, info: ConnectionInfo, environment: Rc<Environment>) {
+    let Some((http, evicted)) = environment.http.accept() else {
+        return serve_protocol(io, info, environment).await;
+    };
+    let own = Rc::new(Environment { http, ..Environment::clone(&environment) });
+    futures::future::select(evicted, Box::pin(serve_protocol(io, info, own))).await;
+}
+
+async fn serve_protocol(
+    mut io: Box<dyn Duplex>,
+    info: ConnectionInfo,
+    environment: Rc<Environment>,
+) {
     let sniffed = environment.drain.run_until_draining(sniff(&mut io, &environment.http1)).await;
     match sniffed {
-        Some(Ok(Sniffed { is_http2: true, .. })) if environment.http1.refuses_http2 => {}
-        Some(Ok(Sniffed { received, is_http2: true })) => {
-            h2::serve(io, received, info, environment).await;
-        }
+        Some(Ok(Sniffed { received, is_http2: true })) => match environment.http1.http2 {
+            Http2::Refused => {}
+            Http2::Grpc => h2::serve(io, received, info, environment).await,
+            #[cfg(feature = "kubernetes")]
+            Http2::Hyper => Box::pin(super::http2::serve(io, received, info, environment)).await,
+        },
         Some(Ok(Sniffed { received, is_http2: false })) => {
             http1::serve(io, received, info, environment).await;
         }

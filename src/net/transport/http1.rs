@@ -3,9 +3,11 @@
 //! Invariants:
 //! - Header names are title-cased as in etcd (`Content-Type`), because scripts match on them.
 //! - If much of a request body is left unread, the response has `Connection: close`.
+//! - While its thread buffers too much, a connection that waits with a large body is closed.
 //! - An upgraded connection is taken out of hyper.
 //! - On shutdown, a long-lived streaming response ends at a chunk boundary.
 
+mod buffers;
 mod io;
 #[cfg(test)]
 mod tests;
@@ -33,13 +35,11 @@ use hyper::{
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt as _;
 
-use self::{
-    io::{ClientIo, Phase},
-    unread_body::UnreadBody,
-};
+pub(super) use self::io::ClientIo;
+use self::{buffers::Buffers, io::Phase, unread_body::UnreadBody};
 use super::{
     connection::{ConnectionInfo, Drain, Environment},
-    service::{CallContext, Duplex, HttpBody, LongRunning, Upgrade, UpgradeHandler, Websocket},
+    service::{Duplex, HttpBody, LongRunning, Upgrade, UpgradeHandler, Websocket},
     websocket::{self, PendingWebsocket},
 };
 use crate::net::transport::linger::linger;
@@ -60,14 +60,10 @@ pub(super) async fn serve(
     let upgrade_slot = UpgradeSlot::default();
     let service_slot = Rc::clone(&upgrade_slot);
     let drain = Rc::clone(&environment.drain);
+    let buffers = Rc::new(Buffers::new(&environment));
+    let service_buffers = Rc::clone(&buffers);
     let service = service_fn(move |request: Request<Incoming>| {
-        let mut context = CallContext {
-            remote: info.remote,
-            certificate: info.certificate.clone(),
-            has_certificate: info.has_certificate,
-            is_tls: info.is_tls,
-            ..CallContext::default()
-        };
+        let mut context = info.call_context();
         let upgrade_request = request.headers().contains_key(header::UPGRADE).then(|| {
             let websocket = websocket::is_upgrade_request(request.headers()).then(|| {
                 context.websocket = Websocket::Upgradable;
@@ -78,7 +74,7 @@ pub(super) async fn serve(
         });
         let (head, body) = request.into_parts();
         let (body, unread) = unread_body::track(body, &head.headers);
-        let body = body.map_err(std::io::Error::other).boxed_unsync();
+        let body = service_buffers.count_request(body.map_err(std::io::Error::other));
         let response = http.handle(Request::from_parts(head, body), context);
         let exchange = Exchange::start(Rc::clone(&service_phase));
         let drain = Rc::clone(&drain);
@@ -88,6 +84,7 @@ pub(super) async fn serve(
             unread,
             pending_response: None,
             exchange: Some(exchange),
+            buffers: Rc::clone(&service_buffers),
             drain,
         }
     });
@@ -117,12 +114,16 @@ pub(super) async fn serve(
         }
         // Connection errors are caused by the client and are not reported.
         let polled = connection.poll_without_shutdown(context);
+        if polled.is_pending() && buffers.is_excessive(current_phase.get() == Phase::Idle) {
+            return Poll::Ready(None);
+        }
         if is_draining && !is_shutting_down && current_phase.get() != Phase::Flushing {
             context.waker().wake_by_ref();
         }
         polled.map(|done| Some(done.is_ok()))
     })
     .await;
+    drop(buffers);
     let Some(is_ok) = done else { return };
     let is_draining = drain_signal.is_draining();
     drop(drain_signal);
@@ -186,6 +187,7 @@ struct ResponseFuture {
     pending_response: Option<Box<Response<HttpBody>>>,
     /// Moved into the response body.
     exchange: Option<Exchange>,
+    buffers: Rc<Buffers>,
     drain: Rc<Drain>,
 }
 
@@ -219,6 +221,7 @@ impl Future for ResponseFuture {
             let other = |handler| NextProtocol::Other { handler, is_long_running };
             upgrade_slot.set(websocket.or_else(|| upgrade.take().map(other)));
         }
+        self.buffers.count_response(response.size_hint().exact());
         let exchange = self.exchange.take();
         if let Some(exchange) = exchange.as_ref().filter(|_| response.size_hint().exact().is_some())
         {

@@ -13,6 +13,9 @@ pub const REQUEST_OVERHEAD_BYTES: usize = 512 * 1024;
 /// exhaust memory.
 pub const STREAMS_MAX: u32 = 1 << 16;
 
+/// Memory of the open streams of all connections, unless the memory limit is low.
+pub(crate) const STREAM_BUDGET_BYTES_MAX: usize = 512 << 20;
+
 /// Limits of one HTTP/2 connection.
 #[derive(Clone, Debug)]
 pub struct Limits {
@@ -99,7 +102,7 @@ impl Default for Limits {
         Self {
             message_bytes_max: REQUEST_BYTES_MAX_DEFAULT + REQUEST_OVERHEAD_BYTES,
             streams_max: STREAMS_MAX,
-            stream_budget: StreamBudget::new(512 << 20),
+            stream_budget: StreamBudget::new(STREAM_BUDGET_BYTES_MAX),
             request_bytes_max: 64 << 20,
             small_response_bytes_max: 8 << 20,
             large_response_bytes: 2 << 20,

@@ -357,6 +357,12 @@ pub trait HttpHandler: 'static {
         request: Request<HttpBody>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>>;
+
+    /// Returns a handler for one new connection, and a future that closes the connection when it
+    /// resolves. By default, this handler serves all connections.
+    fn accept(&self) -> Option<(Rc<dyn HttpHandler>, LocalBoxFuture<'static, ()>)> {
+        None
+    }
 }
 
 #[cfg(test)]

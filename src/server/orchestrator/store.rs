@@ -125,6 +125,10 @@ impl MemberStore for StoreClient {
         self.quota_bytes.map(|quota| (self.client.node().state().read().size_in_use_bytes(), quota))
     }
 
+    fn object_bytes(&self) -> u64 {
+        self.client.node().state().read().prefix_bytes(ROOT.as_bytes())
+    }
+
     fn leader_terms(&self) -> LocalBoxStream<'static, Option<u64>> {
         let terms = stream::unfold(self.client.leadership(), |mut leadership| async {
             let term = match leadership.next().await? {

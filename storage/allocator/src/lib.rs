@@ -1,10 +1,14 @@
-//! The global allocator of Tripod's binaries, and helpers that release unused memory.
+//! The global allocator of Tripod's binaries, and helpers that measure and release memory.
 //!
 //! Each thread has its own heap, which caches freed memory and trims that cache only while the
 //! thread allocates. A burst of writes leaves about 20 MB cached, so threads release it explicitly
 //! when they become idle ([`IdleTracker`]).
 
-/// The allocator for a binary to declare as its `#[global_allocator]`.
+mod meter;
+
+pub use meter::{Allocated, Metered, is_metered, measure};
+
+/// The allocator for a binary to declare as its `#[global_allocator]`, within [`Metered`].
 #[cfg(feature = "mimalloc")]
 pub use mimalloc::MiMalloc as Allocator;
 
@@ -68,7 +72,21 @@ mod tests {
     use super::*;
 
     #[global_allocator]
-    static ALLOCATOR: Allocator = Allocator;
+    static ALLOCATOR: Metered<Allocator> = Metered(Allocator);
+
+    #[test]
+    fn measures_what_is_kept_and_the_peak_of_nested_work() {
+        let ((kept, inner), outer) = measure(|| {
+            drop(std::hint::black_box(vec![0_u8; 5000]));
+            measure(|| {
+                let mut kept = Vec::<u8>::with_capacity(1000);
+                kept.shrink_to(100);
+                kept
+            })
+        });
+        assert_eq!((inner.net, inner.peak, outer.net, outer.peak), (100, 1000, 100, 5000));
+        assert_eq!(measure(|| drop(kept)).1, Allocated { net: -100, peak: 0 });
+    }
 
     #[test]
     fn releases_a_few_times_after_becoming_idle() {

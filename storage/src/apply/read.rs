@@ -180,6 +180,19 @@ impl StateMachine {
         self.store.leases.keys_owned(id)
     }
 
+    /// Returns the size of the keys that start with `prefix` and of their values. Visits those keys
+    /// in the index.
+    #[must_use]
+    pub fn prefix_bytes(&self, prefix: &[u8]) -> u64 {
+        let keys = self
+            .store
+            .index
+            .range(std::ops::Bound::Included(prefix), crate::mvcc::RangeEnd::Unbounded);
+        let keys = keys.take_while(|(key, _)| key.starts_with(prefix));
+        keys.filter_map(|(key, it)| Some(key.len() as u64 + u64::from(it.newest.value_len()?)))
+            .sum()
+    }
+
     /// Returns whether a key attached to the lease starts with `prefix`. Cost: O(log keys).
     #[must_use]
     pub fn lease_has_prefix(&self, id: LeaseId, prefix: &str) -> bool {

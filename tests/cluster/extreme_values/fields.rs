@@ -243,11 +243,31 @@ impl<'a> Type<'a> {
     /// Returns every field at or below this type, with variations of `base`. A type that contains
     /// itself is expanded once.
     pub(super) fn fields(self, base: &Value, path: &str, parents: &[&str]) -> Vec<Field> {
+        self.variations(base, path, parents, Self::extremes)
+    }
+
+    /// Like [`Type::fields`], for the lists, maps and strings. Each has one item.
+    pub(super) fn growable_fields(self, base: &Value) -> Vec<Field> {
+        self.variations(base, "", &[], |it| match &it.schema["additionalProperties"] {
+            item if item.is_object() => vec![json!({ "a": it.child(item).placeholder() })],
+            _ => {
+                Vec::from_iter(Some(it.placeholder()).filter(|it| it.is_array() || it.is_string()))
+            }
+        })
+    }
+
+    fn variations(
+        self,
+        base: &Value,
+        path: &str,
+        parents: &[&str],
+        values: fn(Self) -> Vec<Value>,
+    ) -> Vec<Field> {
         if !self.name.is_empty() && parents.contains(&self.name) {
             return Vec::new();
         }
         let parents = [parents, &[self.name]].concat();
-        let objects = self.extremes();
+        let objects = values(self);
         let mut fields =
             Vec::from_iter((!objects.is_empty()).then(|| Field { path: path.to_owned(), objects }));
         let mut descend = |schema, key: Option<&str>| {
@@ -255,7 +275,7 @@ impl<'a> Type<'a> {
             let existing = key.map_or(&base[0], |key| &base[key]);
             let inner = if existing.is_null() { child.placeholder() } else { existing.clone() };
             let path = key.map_or(format!("{path}[]"), |key| format!("{path}.{key}"));
-            for mut field in child.fields(&inner, &path, &parents) {
+            for mut field in child.variations(&inner, &path, &parents, values) {
                 for object in &mut field.objects {
                     *object = with(base, key, object.take());
                 }
@@ -289,7 +309,7 @@ fn with(parent: &Value, key: Option<&str>, value: Value) -> Value {
 }
 
 /// Varies the fields by which the items of a list must differ.
-fn distinct(mut item: Value, number: usize) -> Value {
+pub(super) fn distinct(mut item: Value, number: usize) -> Value {
     if item.is_string() {
         return format!("a{number}").into();
     }

@@ -71,6 +71,7 @@ static MEMBER: &[Flag] = &[
     set(&["quota-backend-bytes"], "quota-backend-bytes", Int, "0", "Storage size in bytes above which writes are rejected (0: 2 GiB, negative: no limit)."),
     set(&["max-txn-ops"], "max-txn-ops", Uint32, "128", "Maximum number of operations in a transaction."),
     set(&["max-request-bytes"], "max-request-bytes", Uint32, "1572864", "Maximum size of a client request in bytes, up to 10 MiB."),
+    set(&["memory-limit-bytes"], "memory-limit-bytes", Uint, "0", "Memory that this process may use; the Kubernetes API refuses work before it is reached (0: that of the cgroup or machine)."),
     set(&["max-delete-keys"], "max-delete-keys", Uint32, "250000", "Maximum number of keys that a request deletes or a lease holds; a delete pauses all writes (0: no limit)."),
     set(&["max-concurrent-streams", "experimental-max-concurrent-streams"], "max-concurrent-streams", Uint32, "4294967295", "Maximum number of concurrent streams per client connection."),
     set(&["enable-grpc-gateway"], "enable-grpc-gateway", Bool, "true", "Serve the HTTP/JSON gateway."),

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::{
     super::{
         connection::{ConnectionInfo, Environment},
-        service::{CallContext, HttpBody, LongRunning, STREAM_REQUESTS_MAX, Status},
+        service::{HttpBody, LongRunning, STREAM_REQUESTS_MAX, Status},
         uri_escape,
     },
     call_poll::CallPoll,
@@ -71,13 +71,7 @@ impl HttpCall {
         } else {
             request_body(receiver)
         };
-        let context = CallContext {
-            remote: info.remote,
-            certificate: info.certificate.clone(),
-            has_certificate: info.has_certificate,
-            is_tls: info.is_tls,
-            ..CallContext::default()
-        };
+        let context = info.call_context();
         let path = uri_escape::escape(head.path.value());
         let path = PathAndQuery::try_from(path.as_deref().unwrap_or(head.path.value()));
         let response = match path {

@@ -55,7 +55,7 @@ pub(super) enum Phase {
 }
 
 /// A client connection with header, half-close and write timeouts.
-pub(super) struct ClientIo {
+pub(in crate::net::transport) struct ClientIo {
     io: Box<dyn Duplex>,
     /// Buffered input. Bytes from `consumed` on have not been returned yet.
     received: Vec<u8>,
@@ -105,6 +105,14 @@ impl ClientIo {
             read_rate: ReadRateTracker::default(),
             stalled: None,
         }
+    }
+
+    /// Wraps a connection of another protocol, to which only the write timeouts apply.
+    #[cfg(feature = "kubernetes")]
+    pub(in crate::net::transport) fn passthrough(io: Box<dyn Duplex>, limits: Rc<Limits>) -> Self {
+        let mut io = Self::new(io, Vec::new(), Rc::default(), Duration::ZERO, limits);
+        io.upgrade(Bytes::new());
+        io
     }
 
     /// Switches to pass-through mode. `read` holds bytes that hyper read ahead, which are replayed

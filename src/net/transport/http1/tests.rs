@@ -12,7 +12,7 @@ use tokio::{
 use super::*;
 use crate::net::transport::{
     connection::Http1Limits,
-    service::{HttpHandler, NoServices},
+    service::{CallContext, HttpHandler, NoServices},
 };
 
 /// Much larger than the buffer of the duplex pipe.

@@ -66,6 +66,7 @@ use std::{
 use aggregated::RemoteDiscovery;
 pub use audit::{AuditAttributes, AuditContext, AuditTarget};
 use bytes::Bytes;
+pub use flow_control::Connection;
 use flow_control::{Flow, FlowControl};
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -131,7 +132,7 @@ pub(crate) struct Shared {
     /// Authorizes requests.
     pub(crate) authorizer: Authorizer,
     /// Divides the API's capacity among clients.
-    pub(crate) flow_control: FlowControl,
+    pub(crate) flow_control: Arc<FlowControl>,
     /// Whether this member's controllers are working.
     pub(crate) controller_health: ControllerHealth,
     /// Tunnels to the node agents.
@@ -143,11 +144,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(authenticator: Authenticator) -> Self {
+    pub(crate) fn new(authenticator: Authenticator, memory: Arc<crate::memory::Memory>) -> Self {
         Self {
             authenticator,
             authorizer: Authorizer::default(),
-            flow_control: FlowControl::default(),
+            flow_control: Arc::new(FlowControl::new(memory)),
             controller_health: ControllerHealth::default(),
             tunnels: Arc::default(),
             openapi: OpenApiCache::default(),
@@ -246,7 +247,7 @@ impl ApiServer {
             ctx.auditor.record(|request| request.is_allowed = Some(decision.is_ok()));
             decision?;
         }
-        let _reservation = filters::admit_size(&target, &mut ctx).await?;
+        filters::admit_size(&target, &mut ctx).await?;
         let deprecation_warning = target.resource.deprecation_warning.clone();
         let required = self.required_durability(&target, &ctx)?;
         let is_definition = target.resource.is(custom_resource_definitions());

@@ -19,7 +19,13 @@ mod tests;
 pub(crate) mod usage;
 mod watch;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -37,6 +43,7 @@ use self::{
 };
 pub use self::{history::Scope, watch::Watch};
 use crate::{
+    memory::{Memory, Pressure},
     object::{
         Key, Object,
         typed::{GroupKind, Kind, RetentionBudget},
@@ -44,6 +51,11 @@ use crate::{
     resources::pods,
     store::{ROOT, WatchEvent},
 };
+
+/// Why the cache is not loaded, and what to do.
+pub(crate) const OVERFULL: &str = "the Kubernetes objects do not fit into this member's memory, so it \
+    serves only the store; raise --memory-limit-bytes, or delete objects with 'tripod ctl del --prefix \
+    /registry/RESOURCE/NAMESPACE/'";
 
 /// The creation, update or deletion of an object.
 #[derive(Clone, Debug)]
@@ -121,6 +133,8 @@ pub struct WatchCache {
     progress_request: Notify,
     store_space: Mutex<(u64, u64)>,
     typed_forms: RetentionBudget,
+    pub(crate) memory: Arc<Memory>,
+    is_overfull: AtomicBool,
     /// Used only by the thread that feeds the cache.
     unclaimed: Mutex<Unclaimed>,
 }
@@ -147,6 +161,33 @@ fn parse_key<'a>(catalog: &'a Catalog, key: &[u8]) -> Option<(&'a Resource, Key)
 }
 
 impl WatchCache {
+    pub(crate) fn new(memory: Arc<Memory>) -> Self {
+        Self { typed_forms: RetentionBudget::new(Arc::clone(&memory)), memory, ..Self::default() }
+    }
+
+    /// Returns whether nothing has been listed yet.
+    pub(crate) fn is_unloaded(&self) -> bool {
+        self.state.read().listed_revision.is_none()
+    }
+
+    /// Returns whether the first list does not fit into memory.
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.is_overfull.load(Relaxed)
+    }
+
+    /// Returns whether to attempt the first list, of objects with `stored_bytes`.
+    pub(crate) fn may_load(&self, stored_bytes: u64) -> bool {
+        let fits = stored_bytes <= self.memory.limit_bytes() / 2;
+        self.is_overfull.fetch_or(!fits, Relaxed);
+        fits
+    }
+
+    /// Returns the measured memory of the current objects, and the part that `account` has.
+    pub(crate) fn object_memory(&self, account: &usage::Account) -> (u64, u64) {
+        let usage = &self.state.read().usage;
+        (usage.memory, usage.get(account).memory)
+    }
+
     fn decode(
         &self,
         resource: &Resource,
@@ -154,11 +195,17 @@ impl WatchCache {
         kv: &KeyValue,
         now: Duration,
     ) -> Option<Arc<Object>> {
-        let Some(mut object) = Object::decode(resource.detached(), key, kv, now) else {
+        let resource = resource.detached();
+        let (object, summary) =
+            tripod_allocator::measure(|| Object::decode(resource, key, kv, now));
+        let Some(mut object) = object else {
             let kind = &resource.kind;
             tracing::warn!(kind, name = %key, "ignoring stored value that is not a valid object");
             return None;
         };
+        // The indexes have an entry for each label and owner, in the cache and for the controllers.
+        object.memory = (kv.value.len() + size_of::<Object>()) as u64
+            + 3 * summary.net.max(0).unsigned_abs() as u64;
         object.budget = Some(self.typed_forms.clone());
         Some(Arc::new(object))
     }
@@ -173,9 +220,13 @@ impl WatchCache {
                 state.revision = state.revision.max(revision);
             }
         }
+        let is_short = self.memory.pressure() > Pressure::None;
         let revision = {
             let mut state = self.state.write();
             state.expire_history(observed_at);
+            if is_short {
+                state.shed(self.memory.heavy_bytes(), self.typed_forms.is_used());
+            }
             state.revision
         };
         self.revision.send_replace(revision);
@@ -191,7 +242,16 @@ impl WatchCache {
             };
             self.decode(resource, &key, kv, observed_at)
         };
-        let objects: Vec<_> = kvs.iter().filter_map(decode_pair).collect();
+        // Later lists must go through, because the controllers already act on the objects.
+        let is_first = self.is_unloaded();
+        let fits = |_: &&KeyValue| !is_first || self.memory.pressure() < Pressure::Critical;
+        let mut count = 0;
+        let listed = kvs.iter().take_while(fits).inspect(|_| count += 1);
+        let objects: Vec<_> = listed.filter_map(decode_pair).collect();
+        self.is_overfull.store(count < kvs.len(), Relaxed);
+        if self.is_overfull() {
+            return;
+        }
         let mut state = self.state.write();
         state.replace(revision, &objects);
         state.set_catalog(catalog);

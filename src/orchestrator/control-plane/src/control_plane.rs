@@ -16,8 +16,9 @@ use crate::{
     apiserver::{ApiServer, Shared},
     authn::{Authenticator, oidc::Oidc},
     ca::{self, ClusterCa},
-    cache::WatchCache,
+    cache::{OVERFULL, WatchCache},
     controllers::{self, Dependencies, Outages},
+    memory::Memory,
     outbound::{self, Network},
     registry::{
         Registry,
@@ -35,6 +36,9 @@ use crate::{
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Renewal interval of a member's API server Lease. The Lease survives two failed renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Delay before trying again to load more objects than fit into memory.
+const OVERFULL_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A failure to start the control plane.
 #[derive(Debug, thiserror::Error)]
@@ -81,10 +85,18 @@ impl ControlPlane {
             load(ca::FRONT_PROXY_STORAGE_KEY).await.map_err(failed("load the front-proxy CA"))?;
         let token_key = cluster.token_key().map_err(|error| error.to_string());
         let token_key = token_key.map_err(failed("load the token key"))?;
-        let (cache, env) = (Arc::<WatchCache>::default(), environment);
+        if !tripod_allocator::is_metered() {
+            tracing::warn!(
+                "the Kubernetes API cannot measure the memory of requests, so only the last resort \
+                 of the memory limit applies; wrap the global allocator in \
+                 tripod::orchestrator::Metered"
+            );
+        }
+        let memory = Arc::new(Memory::new(settings.memory_limit_bytes, Arc::clone(&environment)));
+        let (cache, env) = (Arc::new(WatchCache::new(Arc::clone(&memory))), environment);
         let mut authenticator = Authenticator::new(token_key, Arc::clone(&env), Arc::clone(&cache));
         authenticator.oidc = settings.oidc.clone().map(Oidc::new);
-        let shared = Arc::new(Shared::new(authenticator));
+        let shared = Arc::new(Shared::new(authenticator, memory));
         let transports = Some((network, Arc::clone(&shared.tunnels)));
         let mut outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
         outbound.pod_network = Some(settings.pods);
@@ -132,7 +144,24 @@ impl ControlPlane {
         // A restart begins with a list, which replaces whatever a panic left behind.
         let feed = || async {
             let mut source = self.store.watch();
+            while cache.is_unloaded() {
+                if cache.may_load(self.store.object_bytes()) {
+                    let Some(list) = source.next().await else { return };
+                    cache.apply(list, self.started.elapsed());
+                }
+                if cache.is_overfull() {
+                    tracing::error!("{OVERFULL}");
+                    source = self.store.watch();
+                    tokio::time::sleep(OVERFULL_BACKOFF).await;
+                    if self.store.is_stopped() {
+                        return;
+                    }
+                }
+            }
             loop {
+                if let Some((size, quota)) = self.store.size_and_quota() {
+                    cache.set_store_size(size, quota);
+                }
                 tokio::select! {
                     event = source.next() => match event {
                         Some(event) => cache.apply(event, self.started.elapsed()),
@@ -140,9 +169,6 @@ impl ControlPlane {
                     },
                     // A steady stream of requests would otherwise restart a list forever.
                     () = cache.progress_requested(), if source.is_watching() => source.request_progress(),
-                }
-                if let Some((size, quota)) = self.store.size_and_quota() {
-                    cache.set_store_size(size, quota);
                 }
             }
         };

@@ -25,6 +25,7 @@
 //! | `outbound` | HTTP client for webhooks, aggregated APIs and `proxy` |
 //! | `tunnels` | reverse tunnels to node agents |
 //! | `usage` | CPU and memory usage of nodes and pods |
+//! | `memory` | the memory limit, and the measured pressure |
 //! | `metrics` | counters, gauges and histograms |
 //! | `center_stats` | node and pod counts per center |
 //!
@@ -43,6 +44,7 @@ mod conditions;
 mod control_plane;
 pub mod controllers;
 mod conversion;
+mod memory;
 mod metrics;
 pub mod object;
 pub mod outbound;
@@ -64,4 +66,7 @@ mod volumes;
 
 pub use control_plane::{CertificateSink, Certificates, ControlPlane, Renewal, StartError};
 pub use k8s_openapi;
+/// Wraps an application's global allocator, so that the control plane can measure what each request
+/// takes: `#[global_allocator] static ALLOCATOR: Metered<System> = Metered(System);`.
+pub use tripod_allocator::Metered;
 pub use tripod_kube_api as objects;

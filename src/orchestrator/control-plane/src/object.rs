@@ -23,7 +23,7 @@ use tripod_storage::{KeyValue, Revision};
 pub use self::pod::{HostPort, NamedPort, Phase, PodInfo, ResourceList};
 use self::{
     projection::Projection,
-    typed::{Retained, RetentionBudget},
+    typed::{Decoded, RetentionBudget},
 };
 
 /// Finalizer that protects a claim while pods use it. Added on create.
@@ -107,6 +107,9 @@ pub struct Object {
     pub raw: Bytes,
     /// The estimated memory of this version in bytes, which counts against its namespace's limit.
     pub(crate) cost: u64,
+    /// What the watch cache holds for this version, from a measurement of its summary. Zero outside
+    /// of the cache.
+    pub(crate) memory: u64,
     /// When this member observed this version, on its monotonic clock.
     pub observed_at: Duration,
     /// `metadata.uid`.
@@ -130,7 +133,7 @@ pub struct Object {
     /// Offset in `raw` at which `resourceVersion` is inserted.
     splice_offset: Option<usize>,
     /// The typed form, once a controller has asked for it.
-    decoded: OnceLock<Arc<Retained>>,
+    decoded: Decoded,
     /// What `decoded` counts against. `None` for a short-lived object outside of the watch cache.
     pub(crate) budget: Option<RetentionBudget>,
 }
@@ -237,7 +240,8 @@ impl Object {
             pod: (resource.builtin_kind() == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
             cost: estimate_cost(resource, &kv.value),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
-            decoded: OnceLock::new(),
+            memory: 0,
+            decoded: Decoded::default(),
             budget: None,
         })
     }
@@ -311,6 +315,12 @@ impl Object {
     }
 }
 
+/// Returns an upper bound of the memory of an object's typed form. No measurement can replace it,
+/// because that form is built in one step.
+pub(crate) fn typed_bytes(resource: &Resource, json: &[u8]) -> usize {
+    footprint::structure_bytes(if resource.is_custom() { None } else { resource.schema() }, json)
+}
+
 /// Estimates the memory of an object in bytes from its JSON: the text, the summary and indexes, and
 /// the typed form.
 pub(crate) fn estimate_cost(resource: &Resource, json: &[u8]) -> u64 {
@@ -319,8 +329,7 @@ pub(crate) fn estimate_cost(resource: &Resource, json: &[u8]) -> u64 {
     /// The part of a typed form that is free for pods and Events. They are numerous, and a member
     /// never keeps them in typed form.
     const TRANSIENT_BYTES: usize = 32 << 10;
-    let schema = if resource.is_custom() { None } else { resource.schema() };
-    let mut typed = footprint::structure_bytes(schema, json);
+    let mut typed = typed_bytes(resource, json);
     if typed::is_numerous(resource) {
         typed = typed.saturating_sub(TRANSIENT_BYTES);
     }

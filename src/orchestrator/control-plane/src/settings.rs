@@ -14,6 +14,10 @@ pub trait Environment: Debug + Send + Sync {
     fn unix_time(&self) -> Duration;
     /// Returns an unpredictable random number.
     fn random(&self) -> u64;
+    /// Returns the resident memory of the process that no file backs, or 0 if it is unknown.
+    fn resident_bytes(&self) -> u64 {
+        0
+    }
 }
 
 /// Name prefix of simulated nodes, which have no agent.
@@ -203,6 +207,8 @@ pub struct Settings {
     pub pod_security_level: PodSecurityLevel,
     /// The storage limit of a namespace in bytes, or `None` to derive it from the number of nodes.
     pub namespace_storage_bytes: Option<u64>,
+    /// The memory that the whole process may use.
+    pub memory_limit_bytes: u64,
     /// Whether the member serves the API without running the controllers and the scheduler.
     pub safe_mode: bool,
     /// Whether the built-in default StorageClass is created.
@@ -231,6 +237,7 @@ impl Default for Settings {
             domain: "cluster.local".to_owned(),
             pod_security_level: PodSecurityLevel::default(),
             namespace_storage_bytes: None,
+            memory_limit_bytes: u64::MAX,
             safe_mode: false,
             has_default_storage_class: true,
             enable_metrics_api: true,

@@ -130,6 +130,9 @@ pub trait MemberStore: Store {
     /// Returns the bytes that the store uses, including history, and its quota, if it has one.
     fn size_and_quota(&self) -> Option<(u64, u64)>;
 
+    /// Returns the size of the keys and values under [`ROOT`], without reading the values.
+    fn object_bytes(&self) -> u64;
+
     /// Returns this member's term while it leads, and `None` otherwise: first the current state,
     /// and then each change. Ends when the member stops.
     fn leader_terms(&self) -> LocalBoxStream<'static, Option<u64>>;

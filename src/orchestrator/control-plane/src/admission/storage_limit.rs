@@ -16,8 +16,9 @@ use crate::{
     authz::node::{LEASE_NAMESPACE, node_name},
     ca::MASTERS_GROUP,
     cache::usage::Account,
-    object::estimate_cost,
-    resources::{events, leases, nodes, pods},
+    memory::{DECODED_BYTES_MAX, Pressure},
+    object::{estimate_cost, typed_bytes},
+    resources::{custom_resource_definitions, events, leases, nodes, pods},
     strategy::should_delete_after_update,
 };
 
@@ -35,6 +36,12 @@ const NODE_WRITE_RESERVE_DIVISOR: u64 = 8;
 /// JSON size to which a node may grow its Lease, and any other object or status.
 const NODE_LEASE_BYTES_MAX: usize = 16 << 10;
 const NODE_OBJECT_BYTES_MAX: usize = 256 << 10;
+/// The objects of all tenants may take this fraction of the memory limit.
+const OBJECT_MEMORY_DIVISOR: u64 = 4;
+/// An object with at most this many values is far below [`DECODED_BYTES_MAX`] in every form.
+const SMALL_OBJECT_VALUES: usize = 2000;
+/// JSON size to which an object may grow however short memory is, so that a pod gets its status.
+const SMALL_OBJECT_BYTES: usize = 16 << 10;
 const RETRY_AFTER_S: u64 = 10;
 
 /// How long a write is still allowed while the store fills up.
@@ -55,6 +62,7 @@ fn is_system_scope(attrs: &Attributes<'_>) -> bool {
 
 /// Rejects a write that takes a namespace or a node over its limits.
 pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    check_memory(attrs, object)?;
     if is_exempt(attrs) {
         return Ok(());
     }
@@ -99,6 +107,66 @@ pub(crate) fn validate_delete(attrs: &Attributes<'_>, new: &Value) -> Result<(),
     let is_repeated =
         attrs.old.is_some_and(|old| is_terminating(old) && (!has_grace(old) || has_grace(new)));
     check_history(attrs, new, if is_repeated { Priority::Ordinary } else { Priority::Essential })
+}
+
+fn count_values(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(items) => items.iter().map(count_values).sum(),
+        Value::Object(fields) => fields.values().map(count_values).sum(),
+        _ => 0,
+    }
+}
+
+/// Keeps each object, and all of them together, within the member's memory limit.
+fn check_memory(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    if !attrs.resource.is_stored()
+        || !attrs.creates(attrs.resource) && attrs.operation != Operation::Update
+    {
+        return Ok(());
+    }
+    let length = |object: &Value| object.to_string().len();
+    if count_values(object) > SMALL_OBJECT_VALUES {
+        let json = object.to_string();
+        // A definition is never decoded into its type, in which a schema would be very large.
+        let is_typed = !attrs.is(custom_resource_definitions());
+        let typed = if is_typed { typed_bytes(attrs.resource, json.as_bytes()) } else { 0 };
+        let bytes = typed.max(tripod_allocator::measure(|| object.clone()).1.peak);
+        if bytes > DECODED_BYTES_MAX && attrs.old.is_none_or(|old| json.len() > length(old)) {
+            return Err(Status::entity_too_large(&format!(
+                "the object takes {bytes} bytes of memory when it is decoded, but the limit is \
+                 {DECODED_BYTES_MAX}; shorten its lists"
+            )));
+        }
+    }
+    let memory = &attrs.cache.memory;
+    let account = Account::Namespace(attrs.namespace.into());
+    let ((total, own), budget) =
+        (attrs.cache.object_memory(&account), memory.limit_bytes() / OBJECT_MEMORY_DIVISOR);
+    let is_system = is_exempt(attrs) || is_system_scope(attrs) && node_name(attrs.user).is_none();
+    let is_over = match memory.pressure() {
+        _ if is_system => total > budget + budget / 2,
+        Pressure::Critical => true,
+        Pressure::High if own > memory.heavy_bytes() as u64 => true,
+        // Small namespaces keep a quarter more, whatever the large ones have taken.
+        _ if own < memory.heavy_bytes() as u64 / 8 => total > budget + budget / EXTRA_DIVISOR,
+        // A namespace takes at most as much as it leaves free.
+        _ => total + own > budget,
+    };
+    let is_slight = |old| {
+        let (from, to) = (length(old), length(object));
+        to <= from || to <= SMALL_OBJECT_BYTES
+    };
+    if !is_over || attrs.old.is_some_and(is_slight) {
+        return Ok(());
+    }
+    let message = format!(
+        "the member is short of memory: objects take {total} bytes, {own} of them in {account}, and \
+         its limit is {}; delete objects, or raise --memory-limit-bytes",
+        memory.limit_bytes()
+    );
+    let mut status = Status::too_many_requests(message, "MemoryLimit");
+    status.details["retryAfterSeconds"] = RETRY_AFTER_S.into();
+    Err(status)
 }
 
 /// Limits the size of what a node writes. The rest of a pod is not the node's, and does not count.

@@ -16,8 +16,8 @@ use tripod_kube_api::{
 use super::{
     Body, RequestContext,
     target::{Target, dry_run},
-    write::APPLY_CONTENT_TYPE,
 };
+use crate::memory::DECODED_BYTES_MAX;
 
 /// Maximum request body size, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -201,6 +201,18 @@ pub(super) async fn read(body: Body) -> Result<Bytes, Status> {
 
 /// Parses a body in any supported format. Also returns duplicate fields.
 pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
+    let (parsed, allocated) = tripod_allocator::measure(|| parse_unmeasured(content_type, bytes));
+    if allocated.net > DECODED_BYTES_MAX.cast_signed() {
+        return Err(Status::entity_too_large(&format!(
+            "the body takes {} bytes of memory when it is decoded, but the limit is \
+             {DECODED_BYTES_MAX}; shorten its lists",
+            allocated.net
+        )));
+    }
+    parsed
+}
+
+fn parse_unmeasured(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let parse_error = |error: String| {
         Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"))
     };
@@ -235,11 +247,6 @@ fn parse_yaml(text: &str) -> Result<(Value, Vec<String>), serde_saphyr::Error> {
 
 fn is_json_object(bytes: &[u8]) -> bool {
     bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{')
-}
-
-/// Returns whether a body is parsed as YAML.
-pub(super) fn is_yaml(content_type: &str, bytes: &[u8]) -> bool {
-    content_type == YAML || content_type == APPLY_CONTENT_TYPE && !is_json_object(bytes)
 }
 
 /// Parses an apply configuration, which is YAML or JSON.

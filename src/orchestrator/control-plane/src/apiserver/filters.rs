@@ -12,17 +12,14 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future::LocalBoxFuture, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{Method, body::Body as _};
-use tokio::{
-    sync::OwnedSemaphorePermit,
-    time::{Instant, timeout},
-};
-use tripod_kube_api::{protobuf, status::Status};
+use tokio::time::{Instant, timeout};
+use tripod_kube_api::status::Status;
 
 use super::{
     ApiRequest, ApiResponse, ApiServer, Body, RequestContext, Route, UpgradeHandler,
     audit::Auditor,
     body,
-    flow_control::{Charge, Flow, Rejection, flow_name},
+    flow_control::{Charge, Connection, Flow, Rejection, flow_name},
     negotiation::Accepts,
     response::{self, Content},
     seat::{MovableSeat, too_many_requests},
@@ -37,12 +34,6 @@ use crate::{
     resources::{leases, nodes},
 };
 
-/// Maximum number of objects and arrays in a request body.
-const COLLECTIONS_MAX: usize = 200_000;
-/// Approximate memory of a decoded object or array.
-const COLLECTION_BYTES: usize = 700;
-/// Approximate memory of any other decoded value, without its text.
-const VALUE_BYTES: usize = 96;
 /// Maximum length of a label or field selector. Both are evaluated for every object.
 const SELECTOR_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of requirements in a selector.
@@ -213,6 +204,12 @@ async fn contain<F: Future>(
 }
 
 impl ApiServer {
+    /// Registers a new client connection.
+    #[must_use]
+    pub fn connect(&self) -> Arc<Connection> {
+        Arc::new(Connection::new(Arc::clone(&self.shared.flow_control)))
+    }
+
     /// Handles one request.
     pub fn serve(self: Rc<Self>, api_request: ApiRequest) -> LocalBoxFuture<'static, ApiResponse> {
         // As an `async fn`, all handlers would be compiled in the caller's crate.
@@ -222,6 +219,8 @@ impl ApiServer {
     async fn respond(self: Rc<Self>, api_request: ApiRequest) -> ApiResponse {
         let started = Instant::now();
         let (mut head, body) = api_request.request.into_parts();
+        let connection = head.extensions.remove::<Arc<Connection>>();
+        let open = connection.as_deref().map(Connection::open_request);
         let certificate = api_request.certificate.as_ref();
         let user = match self.wait_for_first_list(head.uri.path()).await {
             Ok(()) => self.shared.authenticator.authenticate(&mut head.headers, certificate).await,
@@ -245,10 +244,13 @@ impl ApiServer {
         let path = head.uri.path();
         let mut info = RequestInfo::new(self.resolve(path), &ctx);
         let outcome = match user {
-            Ok(user) => self.admit_and_run(path, &mut info, user, ctx).await,
+            Ok(user) => self.admit_and_run(path, &mut info, user, connection, ctx).await,
             Err(status) => Err(status),
         };
-        let response = outcome.unwrap_or_else(|status| response::error(&status));
+        let mut response = outcome.unwrap_or_else(|status| response::error(&status));
+        let body = response.response.body_mut();
+        // The closure keeps the request open until its response is sent.
+        *body = std::mem::take(body).map_err(move |error| (&open, error).1).boxed_unsync();
         let (metrics, code) = (&self.registry.metrics, response.response.status());
         let (verb, dry_run) = (info.verb, if info.is_dry_run { "All" } else { "" });
         let [group, resource, scope, part, version] = info.labels();
@@ -303,6 +305,7 @@ impl ApiServer {
         path: &str,
         info: &mut RequestInfo,
         user: User,
+        connection: Option<Arc<Connection>>,
         mut ctx: RequestContext,
     ) -> Result<ApiResponse, Status> {
         ctx.user = if ctx.headers.keys().any(|name| name.as_str().starts_with("impersonate-")) {
@@ -315,6 +318,10 @@ impl ApiServer {
             user
         };
         let flow = self.flow_of(path, info, &ctx.user);
+        if let Some(connection) = connection {
+            let own = || Some(self.shared.flow_control.flow(flow_name(&ctx.user, false)?));
+            connection.join(flow.clone().or_else(own).as_ref());
+        }
         let mut limit = self.shared.flow_control.request_timeout;
         let timed_out =
             |_| Status::timeout("Timeout: request did not complete within the allotted timeout");
@@ -324,6 +331,9 @@ impl ApiServer {
             *info = RequestInfo::new(self.resolve(path), &ctx);
         }
         let seat = self.seat(flow.as_ref(), Self::lane(info)).await?;
+        if let Some(Err(reason)) = flow.as_ref().map(|it| it.check_memory(info.verb == "DELETE")) {
+            return Err(too_many_requests(&self.registry.metrics, reason));
+        }
         ctx.seat = seat.as_ref().map(Arc::downgrade);
         ctx.flow.clone_from(&flow);
         let guard = self.open_stream(info, &mut ctx)?;
@@ -421,26 +431,16 @@ fn may_be_new_resource(path: &str, route: &Route) -> bool {
 }
 
 /// Applies the size limits to an authorized request, and reads its body unless that is relayed.
-/// Returns the flow's reservation for the decoded body.
-pub(super) async fn admit_size(
-    target: &Target,
-    ctx: &mut RequestContext,
-) -> Result<Option<OwnedSemaphorePermit>, Status> {
+pub(super) async fn admit_size(target: &Target, ctx: &mut RequestContext) -> Result<(), Status> {
     if target.is_stream() {
-        return Ok(None);
+        return Ok(());
     }
     check_selectors(&ctx.query)?;
     // Without a body, no handler can decode one outside of these limits.
     let body = ctx.body.take().filter(|_| ![Method::GET, Method::HEAD].contains(&ctx.method));
-    let Some(body) = body else { return Ok(None) };
-    let bytes = body::read(body).await?;
-    let mut size = decoded_size(&bytes)?;
-    if body::is_yaml(ctx.content_type(), &bytes) {
-        size = size.max(decoded_yaml_size(&bytes));
-    }
-    ctx.body = Some(response::full_body(bytes));
-    let Some(flow) = &ctx.flow else { return Ok(None) };
-    Ok(flow.reserve_decoded(size).await)
+    let Some(body) = body else { return Ok(()) };
+    ctx.body = Some(response::full_body(body::read(body).await?));
+    Ok(())
 }
 
 /// Applies the limits of `flow` to a streaming response, and keeps `guard` until it ends.
@@ -474,64 +474,9 @@ pub(super) fn check_selectors(query: &Query) -> Result<(), Status> {
     Ok(())
 }
 
-/// Estimates the memory of a body once it is decoded, which can be a hundred times its length.
-fn decoded_size(body: &[u8]) -> Result<usize, Status> {
-    if body.starts_with(protobuf::MAGIC) {
-        // An empty message takes two bytes.
-        return Ok(body.len() / 2 * VALUE_BYTES);
-    }
-    let (mut collections, mut values, mut in_string) = (0, 0, false);
-    let mut bytes = body.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' if in_string => _ = bytes.next(),
-            b'"' => in_string = !in_string,
-            b'{' | b'[' if !in_string => collections += 1,
-            b',' | b'\n' if !in_string => values += 1,
-            _ => {}
-        }
-    }
-    if collections > COLLECTIONS_MAX {
-        let detail = format!("the body has more than {COLLECTIONS_MAX} objects and arrays");
-        return Err(Status::entity_too_large(&detail));
-    }
-    Ok(body.len() + collections * COLLECTION_BYTES + values * VALUE_BYTES)
-}
-
-/// Estimates the memory of a decoded YAML body. Its strings cannot be skipped without parsing it,
-/// so every indicator counts. With an alias, a short body can reach the parser's limits.
-fn decoded_yaml_size(body: &[u8]) -> usize {
-    let may_be_alias = |window: &[u8]| {
-        b" \t\r\n[{,:?".contains(&window[0])
-            && window[1] == b'*'
-            && !window[2].is_ascii_whitespace()
-    };
-    if body.contains(&b'&') && body.windows(3).any(may_be_alias) {
-        return usize::MAX;
-    }
-    let count = |set: &[u8]| body.iter().filter(|byte| set.contains(*byte)).count();
-    body.len() + count(b"{[:?-") * COLLECTION_BYTES + count(b",") * VALUE_BYTES
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn counts_yaml_blocks_and_aliases() {
-        let blocks = format!("# \"\n{}", "- a: b\n".repeat(1000));
-        assert!(decoded_yaml_size(blocks.as_bytes()) > 1000 * COLLECTION_BYTES);
-        assert_eq!(decoded_yaml_size(b"a: &a [x]\nb: [*a,*a]\n"), usize::MAX);
-        assert!(decoded_yaml_size(b"a: 'b && ls * x'\n") < 1000);
-    }
-
-    #[test]
-    fn counts_collections_outside_of_strings() {
-        let many = "{},".repeat(COLLECTIONS_MAX);
-        assert_eq!(decoded_size(format!("[{many}{{}}]").as_bytes()).unwrap_err().code, 413);
-        let text = format!(r#"["\"{many}"]"#);
-        assert_eq!(decoded_size(text.as_bytes()), Ok(text.len() + COLLECTION_BYTES));
-    }
 
     #[test]
     fn limits_requirements_but_not_values_of_a_selector() {

@@ -4,6 +4,11 @@
 //! limits on concurrent requests, CPU time and memory, so reaching them delays only that flow.
 //! Node heartbeats and each client's health checks are flows of their own, and `system:masters` is
 //! exempt.
+//!
+//! The memory of a request is measured while it runs. It only ranks the flows: whether they are
+//! refused or evicted depends on the [`Pressure`] of the whole process.
+
+mod connection;
 
 use std::{
     collections::HashMap,
@@ -24,7 +29,14 @@ use tokio::{
     time::{Instant, Sleep, sleep_until, timeout},
 };
 
-use crate::{authn::User, authz::node::node_name, ca::MASTERS_GROUP, registry::LockHolder};
+pub use self::connection::Connection;
+use crate::{
+    authn::User,
+    authz::node::node_name,
+    ca::MASTERS_GROUP,
+    memory::{Memory, Pressure},
+    registry::LockHolder,
+};
 
 /// Time to read a request and start its response, as in Kubernetes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,8 +57,14 @@ const CPU_BURST: Duration = Duration::from_millis(500);
 const HEAVY_REQUEST: Duration = Duration::from_millis(10);
 /// How much later other requests resume, and how often a full response budget is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Estimated memory of the decoded request bodies of a flow, in KiB.
-const DECODED_KIB_MAX: u32 = 64 << 10;
+/// Memory from which a request is large. It is then not paused for memory, so that it frees it.
+const LARGE_REQUEST_BYTES: usize = 8 << 20;
+/// Memory of a flow's large requests above which its other requests pause.
+const LARGE_REQUESTS_BYTES_MAX: usize = 32 << 20;
+/// For how long the peak of a request counts toward the weight of its flow.
+const PEAK_MEMORY_AGE: Duration = Duration::from_secs(5);
+/// Interval between evictions, in which the memory of the last one is freed.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Unsent response bytes of a flow above which its lists and watches pause. If other responses
 /// alone exceed it, new requests are rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -63,6 +81,8 @@ pub(super) enum Rejection {
     QueueFull,
     TimeOut,
     ConcurrencyLimit,
+    /// Not a reason of Kubernetes.
+    MemoryLimit,
 }
 
 impl Rejection {
@@ -71,6 +91,7 @@ impl Rejection {
             Self::QueueFull => "queue-full",
             Self::TimeOut => "time-out",
             Self::ConcurrencyLimit => "concurrency-limit",
+            Self::MemoryLimit => "memory-limit",
         }
     }
 }
@@ -117,27 +138,56 @@ pub(crate) struct FlowControl {
     /// The flows by name, and their number after the last sweep.
     flows: Mutex<(HashMap<String, Arc<Flow>>, usize)>,
     executing: Arc<AtomicUsize>,
+    memory: Arc<Memory>,
+    evicted_at: Mutex<Option<Instant>>,
     pub(super) request_timeout: Duration,
 }
 
 impl Default for FlowControl {
     fn default() -> Self {
-        Self {
-            flows: Mutex::default(),
-            executing: Arc::default(),
-            request_timeout: REQUEST_TIMEOUT,
-        }
+        Self::new(Arc::default())
     }
 }
 
 impl FlowControl {
+    pub(super) fn new(memory: Arc<Memory>) -> Self {
+        let (flows, executing, evicted_at) = Default::default();
+        Self { flows, executing, memory, evicted_at, request_timeout: REQUEST_TIMEOUT }
+    }
+
+    /// Closes the connections of the heaviest flows if memory is critically short.
+    fn relieve(&self) {
+        if self.memory.pressure() < Pressure::Critical {
+            return;
+        }
+        let (now, mut evicted_at) = (Instant::now(), self.evicted_at.lock());
+        if evicted_at.is_some_and(|at| now < at + EVICTION_INTERVAL) {
+            return;
+        }
+        *evicted_at = Some(now);
+        let flows = &self.flows.lock().0;
+        let weights: Vec<_> = flows.iter().map(|(name, it)| (name, it, it.held_bytes())).collect();
+        let heaviest = weights.iter().map(|(_, _, bytes)| *bytes).max().unwrap_or(0);
+        for (name, flow, bytes) in weights {
+            if bytes >= self.memory.heavy_bytes().max(heaviest / 2) {
+                let connections = flow.connections.close_all();
+                tracing::warn!(
+                    flow = name,
+                    bytes,
+                    connections,
+                    "closing connections to free memory"
+                );
+            }
+        }
+    }
+
     pub(super) fn flow(&self, name: String) -> Arc<Flow> {
         let (flows, swept_len) = &mut *self.flows.lock();
         if flows.len() >= SWEEP_FLOWS_MIN.max(*swept_len * 2) {
             flows.retain(|_, flow| Arc::strong_count(flow) > 1 || !flow.is_idle());
             *swept_len = flows.len();
         }
-        Arc::clone(flows.entry(name).or_insert_with(|| Arc::new(Flow::new(&self.executing))))
+        Arc::clone(flows.entry(name).or_insert_with_key(|name| Arc::new(Flow::new(name, self))))
     }
 }
 
@@ -152,7 +202,15 @@ pub(super) struct Flow {
     executing: Arc<AtomicUsize>,
     long_running: Arc<AtomicUsize>,
     buffer_bytes: Arc<AtomicUsize>,
-    decoded_kib: Arc<Semaphore>,
+    memory: Arc<Memory>,
+    /// Whether it is served even while memory is critically short.
+    is_essential: bool,
+    connections: connection::Connections,
+    /// What its requests have allocated and not freed, and the part of the large ones.
+    request_bytes: Arc<AtomicUsize>,
+    large_request_bytes: Arc<AtomicUsize>,
+    /// The time and size of its last large peak.
+    peak: Mutex<Option<(Instant, usize)>>,
     response_bytes: Arc<AtomicUsize>,
     /// The part of `response_bytes` from requests that do not pause.
     unpaced_bytes: Arc<AtomicUsize>,
@@ -161,13 +219,18 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    fn new(executing: &Arc<AtomicUsize>) -> Self {
+    fn new(name: &str, control: &FlowControl) -> Self {
         Self {
             lanes: Mutex::default(),
-            executing: Arc::clone(executing),
+            executing: Arc::clone(&control.executing),
             long_running: Arc::default(),
             buffer_bytes: Arc::default(),
-            decoded_kib: Arc::new(Semaphore::new(DECODED_KIB_MAX as usize)),
+            memory: Arc::clone(&control.memory),
+            is_essential: name.starts_with("heartbeat ") || name.starts_with("health "),
+            connections: connection::Connections::default(),
+            request_bytes: Arc::default(),
+            large_request_bytes: Arc::default(),
+            peak: Mutex::default(),
             response_bytes: Arc::default(),
             unpaced_bytes: Arc::default(),
             paid_until: Mutex::default(),
@@ -179,6 +242,33 @@ impl Flow {
         self.response_bytes.load(Relaxed) == 0
             && self.long_running.load(Relaxed) == 0
             && self.paid_until.lock().values().all(|until| *until <= now)
+    }
+
+    /// Returns the memory that closing the flow's connections would free.
+    fn held_bytes(&self) -> usize {
+        let counters = [&self.request_bytes, &self.response_bytes, &self.buffer_bytes];
+        counters.iter().map(|bytes| bytes.load(Relaxed)).sum::<usize>() + self.connections.bytes()
+    }
+
+    fn is_heavy(&self) -> bool {
+        let peak = self.peak.lock().filter(|(at, _)| at.elapsed() < PEAK_MEMORY_AGE);
+        self.held_bytes() + peak.map_or(0, |(_, bytes)| bytes) >= self.memory.heavy_bytes()
+    }
+
+    /// Rejects a new request while memory is short. A heavy flow may still delete objects.
+    pub(super) fn check_memory(&self, is_delete: bool) -> Result<(), Rejection> {
+        let is_refused = match self.memory.pressure() {
+            Pressure::None => false,
+            Pressure::High => !is_delete && self.is_heavy(),
+            Pressure::Critical => !self.is_essential || self.is_heavy(),
+        };
+        if is_refused { Err(Rejection::MemoryLimit) } else { Ok(()) }
+    }
+
+    /// Returns whether requests that are not large must let others free their memory first.
+    fn awaits_memory(&self) -> bool {
+        self.large_request_bytes.load(Relaxed) > LARGE_REQUESTS_BYTES_MAX
+            || !self.is_essential && self.memory.pressure() == Pressure::Critical
     }
 
     /// Waits for a seat. Requests that depend on another server have their own `lane`, so that
@@ -221,13 +311,6 @@ impl Flow {
         if fits { Ok(charge) } else { Err(Rejection::ConcurrencyLimit) }
     }
 
-    /// Waits until the flow may decode a body into `bytes` of memory. A larger body than the
-    /// whole budget waits until it is alone.
-    pub(super) async fn reserve_decoded(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX).min(DECODED_KIB_MAX);
-        Arc::clone(&self.decoded_kib).acquire_many_owned(kib).await.ok()
-    }
-
     /// Counts response bytes that the client has not received yet.
     pub(super) fn charge_response(&self, bytes: usize) -> Charge {
         Charge::new(&self.response_bytes, bytes).0
@@ -246,7 +329,8 @@ impl Flow {
     }
 
     /// Runs `work`, pausing it between polls while the flow is over its CPU share. With
-    /// `is_bulk_read`, it also pauses while the flow has too many unsent response bytes.
+    /// `is_bulk_read`, it also pauses while the flow has too many unsent response bytes. It pauses for
+    /// memory unless it holds much of it.
     ///
     /// Limiting concurrency is not enough: requests share a thread, so a single busy one at a
     /// time would delay all others. A pause is put off while `work` holds an object's lock, which
@@ -255,6 +339,7 @@ impl Flow {
         let holder = LockHolder::new(std::ptr::from_ref(self).addr());
         let (thread, mut work) = (thread::current().id(), pin!(holder.scope(work)));
         let (mut pause, mut used) = (None::<Pin<Box<Sleep>>>, Duration::ZERO);
+        let (mut held, mut charges) = (0_usize, None);
         poll_fn(|context| {
             let started = loop {
                 if let Some(sleep) = &mut pause {
@@ -262,8 +347,9 @@ impl Flow {
                 }
                 let now = Instant::now();
                 let paid_until = self.paid_until.lock().get(&thread).copied().unwrap_or(now);
-                let is_full =
-                    is_bulk_read && self.response_bytes.load(Relaxed) > RESPONSE_BYTES_MAX;
+                let is_full = is_bulk_read
+                    && self.response_bytes.load(Relaxed) > RESPONSE_BYTES_MAX
+                    || held < LARGE_REQUEST_BYTES && self.awaits_memory();
                 if paid_until <= now && !is_full || holder.defer_pause() {
                     pause = None;
                     break now;
@@ -272,7 +358,16 @@ impl Flow {
                 let delay = if is_first { Duration::ZERO } else { RECHECK_INTERVAL };
                 pause = Some(Box::pin(sleep_until(paid_until.max(now) + delay)));
             };
-            let poll = work.as_mut().poll(context);
+            let (poll, allocated) = tripod_allocator::measure(|| work.as_mut().poll(context));
+            if held + allocated.peak >= LARGE_REQUEST_BYTES {
+                *self.peak.lock() = Some((started, held + allocated.peak));
+            }
+            held = held.saturating_add_signed(allocated.net);
+            let large = if held < LARGE_REQUEST_BYTES { 0 } else { held };
+            charges.replace([
+                Charge::new(&self.request_bytes, held),
+                Charge::new(&self.large_request_bytes, large),
+            ]);
             let elapsed = started.elapsed();
             used += elapsed;
             let mut paid_until = self.paid_until.lock();
@@ -332,6 +427,51 @@ mod tests {
         assert!(try_seat(&control.flow("b".to_owned()), "").unwrap().is_ok());
         drop(seats);
         assert!(queued.remove(0).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn requests_pause_behind_the_measured_memory_of_their_flow() {
+        let (memory, set_resident_mib) = crate::memory::tests::limited();
+        let control = FlowControl::new(memory);
+        let [heavy, light, heartbeat] = ["a", "b", "heartbeat a"].map(|it| control.flow(it.into()));
+        let runs = |flow: &Flow| flow.pace(false, async {}).now_or_never().is_some();
+        let mut large = Box::pin(heavy.pace(false, async {
+            let _held = std::hint::black_box(vec![0_u8; LARGE_REQUESTS_BYTES_MAX + 1]);
+            tokio::task::yield_now().await;
+        }));
+        assert!((&mut large).now_or_never().is_none());
+        assert_eq!([&heavy, &light].map(|flow| runs(flow)), [false, true]);
+        large.await;
+        assert!(runs(&heavy));
+        let admitted = |mib, is_delete| {
+            set_resident_mib(mib);
+            [&heavy, &light, &heartbeat].map(|flow| flow.check_memory(is_delete).is_ok())
+        };
+        assert_eq!(admitted(499, false), [true; 3]);
+        assert_eq!(admitted(500, false), [false, true, true], "its peak still counts");
+        assert_eq!(admitted(500, true), [true; 3]);
+        assert_eq!(admitted(667, true), [false, false, true]);
+    }
+
+    #[tokio::test]
+    async fn only_the_heaviest_flows_lose_their_connections() {
+        let (memory, set_resident_mib) = crate::memory::tests::limited();
+        let control = Arc::new(FlowControl::new(memory));
+        let connect = |flows: &[&str]| {
+            let connection = Connection::new(Arc::clone(&control));
+            flows.iter().for_each(|name| connection.join(Some(&control.flow((*name).into()))));
+            connection
+        };
+        let (heavy, light, admin) = (connect(&["a", "c"]), connect(&["b"]), connect(&[]));
+        admin.join(None);
+        let _unsent = control.flow("a".into()).charge_response(20 << 20);
+        let silent: Vec<_> = (0..300).map(|_| connect(&[])).collect();
+        let closed = |mib| {
+            set_resident_mib(mib);
+            [&heavy, &light, &admin, &silent[0]].map(|it| it.evicted().now_or_never().is_some())
+        };
+        assert_eq!(closed(666), [false; 4]);
+        assert_eq!(closed(667), [true, false, false, true]);
     }
 
     #[tokio::test]

@@ -14,6 +14,15 @@ use super::{
 };
 use crate::metrics::{Family, Metrics};
 
+const MEMORY_LIMIT: Family<0> =
+    Family::new("tripod_memory_limit_bytes", "Memory that the process may use.", []);
+const MEMORY_PRESSURE: Family<0> = Family::new(
+    "tripod_memory_pressure",
+    "1 above half of the memory limit, and 2 above two thirds.",
+    [],
+);
+const OBJECT_MEMORY: Family<0> =
+    Family::new("tripod_object_memory_bytes", "Memory of the objects in the watch cache.", []);
 const STORAGE_OBJECTS: Family<1> =
     Family::new("apiserver_storage_objects", "Number of stored objects.", ["resource"]);
 const SAFE_MODE: &str = "disabled by --safe-mode";
@@ -72,6 +81,14 @@ impl ApiServer {
         for resource in cache.catalog().stored() {
             let count = i64::try_from(cache.count(resource)).unwrap_or(i64::MAX);
             current.gauge(&STORAGE_OBJECTS, [&resource.qualified_name()]).set(count);
+        }
+        let objects = cache.object_memory(&crate::cache::usage::Account::Namespace("".into())).0;
+        for (family, value) in [
+            (&MEMORY_LIMIT, cache.memory.limit_bytes()),
+            (&MEMORY_PRESSURE, cache.memory.pressure() as u64),
+            (&OBJECT_MEMORY, objects),
+        ] {
+            current.gauge(family, []).set(i64::try_from(value).unwrap_or(i64::MAX));
         }
         Reply::new(Content::Bytes {
             content_type: "text/plain; version=0.0.4; charset=utf-8",

@@ -23,7 +23,12 @@ const REJECTED: Family<1> = Family::new(
 /// Counts a rejection and returns its status.
 pub(super) fn too_many_requests(metrics: &Metrics, rejection: Rejection) -> Status {
     metrics.counter(&REJECTED, [rejection.label()]).inc();
-    let message = "Too many requests, please try again later.";
+    let message = match rejection {
+        Rejection::MemoryLimit => {
+            "the member is short of memory; try again later, or raise --memory-limit-bytes"
+        }
+        _ => "Too many requests, please try again later.",
+    };
     let mut status = Status::too_many_requests(message, rejection.label());
     status.details["retryAfterSeconds"] = 1.into();
     status

@@ -19,6 +19,9 @@ impl ApiServer {
         if cache.revision() > 0 || matches!(path.split('/').nth(1), Some("healthz" | "livez")) {
             return Ok(());
         }
+        if cache.is_overfull() {
+            return Err(Status::unavailable(crate::cache::OVERFULL));
+        }
         let listed = tokio::time::timeout(FIRST_LIST_TIMEOUT, cache.wait_for_revision(1)).await;
         listed.map_err(|_| Status::unavailable("the watch cache is loading; retry the request"))
     }
@@ -45,7 +48,8 @@ mod tests {
         let (store, env) = (Arc::<MemoryStore>::default(), Arc::new(FakeEnvironment::default()));
         let cache = Arc::clone(&store.cache);
         let key = ClusterCa::generate(1_000_000_000).unwrap().token_key().unwrap();
-        let shared = Shared::new(Authenticator::new(key, env.clone(), Arc::clone(&cache)));
+        let shared =
+            Shared::new(Authenticator::new(key, env.clone(), Arc::clone(&cache)), Arc::default());
         let registry = Registry::new(Arc::clone(&cache), store, env, Arc::default(), "ca".into());
         let server = ApiServer::new(registry, Arc::new(shared));
         let get = |path: &str| {

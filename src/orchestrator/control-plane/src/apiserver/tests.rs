@@ -79,7 +79,11 @@ impl Fixture {
             let resource = find_by_kind("rbac.authorization.k8s.io/v1", kind).unwrap();
             registry.create(resource, "", object, false).await.unwrap();
         }
-        let shared = Shared { flow_control, tunnels, ..Shared::new(authenticator) };
+        let shared = Shared {
+            flow_control: Arc::new(flow_control),
+            tunnels,
+            ..Shared::new(authenticator, Arc::default())
+        };
         Self { api: ApiServer::new(registry, Arc::new(shared)), store }
     }
 

@@ -69,7 +69,7 @@ pub(super) struct State {
     pub(super) unreadable: BTreeMap<Key, Arc<Object>>,
     pub(super) subscribers: Vec<Weak<Mutex<Backlog>>>,
     /// The revision of the last relist, if any.
-    listed_revision: Option<Revision>,
+    pub(super) listed_revision: Option<Revision>,
     object_bytes: usize,
     history_bytes: usize,
     /// The revision at some monotonic times within [`HISTORY_AGE_MAX`], oldest first.
@@ -223,7 +223,26 @@ impl State {
                 self.history_bytes -= history.evict();
             }
         }
-        while self.history_bytes > TOTAL_HISTORY_BYTES_BASE + self.object_bytes / HISTORY_SHARE {
+        self.trim_all_history(TOTAL_HISTORY_BYTES_BASE);
+    }
+
+    /// Drops what can be rebuilt: the typed forms if there are any, and the history and the backlog
+    /// of the controllers beyond `bytes_max` and their share.
+    pub(super) fn shed(&mut self, bytes_max: usize, has_typed_forms: bool) {
+        self.trim_all_history(bytes_max);
+        for backlog in self.subscribers.iter().filter_map(Weak::upgrade) {
+            let mut backlog = backlog.lock();
+            if backlog.bytes > bytes_max + self.object_bytes / HISTORY_SHARE {
+                *backlog = Backlog::lost();
+            }
+        }
+        for collection in self.collections.values().filter(|_| has_typed_forms) {
+            collection.objects.in_namespace("").for_each(|object| object.drop_typed_form());
+        }
+    }
+
+    fn trim_all_history(&mut self, base_bytes: usize) {
+        while self.history_bytes > base_bytes + self.object_bytes / HISTORY_SHARE {
             // Evict from the resource that exceeds its share the most.
             let excess = |collection: &&mut Collection| {
                 collection.history.bytes().saturating_sub(collection.bytes / HISTORY_SHARE)

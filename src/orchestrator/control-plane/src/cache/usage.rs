@@ -57,6 +57,8 @@ pub(crate) struct AccountUsage {
     pub(crate) objects: u64,
     /// The [`Object::cost`] of all Events.
     pub(crate) events: u64,
+    /// The [`Object::memory`] of all objects.
+    pub(crate) memory: u64,
     /// The JSON size of all objects.
     pub(crate) stored: u64,
     /// The JSON size of recent writes.
@@ -67,6 +69,8 @@ pub(crate) struct AccountUsage {
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     live: HashMap<Account, AccountUsage>,
+    /// The [`Object::memory`] of the objects of all accounts.
+    pub(super) memory: u64,
     /// Bytes written in the current and the previous period.
     written: [HashMap<Account, u64>; 2],
     period_start: Duration,
@@ -81,6 +85,7 @@ impl Usage {
     /// Forgets all objects before a relist. The store still has their history.
     pub(super) fn clear_objects(&mut self) {
         self.live.clear();
+        self.memory = 0;
     }
 
     pub(super) fn replace(&mut self, old: Option<&Object>, new: Option<&Object>) {
@@ -98,6 +103,8 @@ impl Usage {
         let usage = self.live.entry(account.clone()).or_default();
         let is_event = object.resource.is(events());
         apply(if is_event { &mut usage.events } else { &mut usage.objects }, object.cost);
+        apply(&mut usage.memory, object.memory);
+        apply(&mut self.memory, object.memory);
         apply(&mut usage.stored, object.raw.len() as u64);
         if usage.stored == 0 {
             self.live.remove(&account);
@@ -135,7 +142,10 @@ mod tests {
             usage.record_write(object);
         }
         let (objects, events) = (all[0].cost, all[1].cost);
-        assert_eq!(usage.get(&account), AccountUsage { objects, events, stored: 30, written: 30 });
+        assert_eq!(
+            usage.get(&account),
+            AccountUsage { objects, events, memory: 0, stored: 30, written: 30 }
+        );
         all.iter().for_each(|object| usage.replace(Some(object), None));
         for (periods, written) in [(1, 30), (2, 0)] {
             usage.record_write(&object(config_maps(), "b", periods));

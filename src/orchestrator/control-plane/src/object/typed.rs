@@ -10,11 +10,13 @@ use std::{
 };
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use tripod_kube_api::kinds::Resource;
 
 use super::Object;
+use crate::memory::{Memory, Pressure};
 
 /// Cost of an object above which its typed form is not retained.
 const RETAINED_COST_MAX: u64 = 256 << 10;
@@ -28,28 +30,50 @@ pub(super) fn is_numerous(resource: &Resource) -> bool {
 
 /// The total cost of the objects of one watch cache that retain a typed form. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RetentionBudget(Arc<AtomicU64>);
+pub(crate) struct RetentionBudget(Arc<(AtomicU64, Arc<Memory>)>);
+
+/// The typed form of an object, while it is retained.
+#[derive(Debug, Default)]
+pub(super) struct Decoded(Mutex<Option<Arc<Retained>>>);
+
+impl Clone for Decoded {
+    fn clone(&self) -> Self {
+        Self(Mutex::new(self.0.lock().clone()))
+    }
+}
 
 /// A typed form, which counts against a budget until it is dropped.
 #[derive(Debug)]
-pub(super) struct Retained {
+struct Retained {
     value: Arc<dyn Any + Send + Sync>,
     budget: RetentionBudget,
     cost: u64,
 }
 
 impl RetentionBudget {
-    /// Returns `None` if the budget has no room for `cost`.
+    pub(crate) fn new(memory: Arc<Memory>) -> Self {
+        Self(Arc::new((AtomicU64::new(0), memory)))
+    }
+
+    /// Returns whether enough is retained to be worth a visit of all objects.
+    pub(crate) fn is_used(&self) -> bool {
+        self.0.0.load(Relaxed) > self.0.1.heavy_bytes() as u64
+    }
+
+    /// Returns `None` if the budget has no room for `cost`, or if memory is short.
     fn retain(self, value: Arc<dyn Any + Send + Sync>, cost: u64) -> Option<Retained> {
-        let add = |total| Some(total + cost).filter(|total| *total <= RETAINED_TOTAL_MAX);
-        self.0.fetch_update(Relaxed, Relaxed, add).ok()?;
+        let (total, memory) = &*self.0;
+        let total_max = RETAINED_TOTAL_MAX.min(memory.limit_bytes() / 16);
+        let has_room = memory.pressure() == Pressure::None;
+        let add = |total| Some(total + cost).filter(|total| has_room && *total <= total_max);
+        total.fetch_update(Relaxed, Relaxed, add).ok()?;
         Some(Retained { value, budget: self, cost })
     }
 }
 
 impl Drop for Retained {
     fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.cost, Relaxed);
+        self.budget.0.0.fetch_sub(self.cost, Relaxed);
     }
 }
 
@@ -145,24 +169,30 @@ impl Object {
     /// kind, or if it does not fit `K`, which is logged.
     ///
     /// Each version is decoded once. To bound memory, pods, Events and objects that take over
-    /// 256 KiB are decoded on every call instead, as are all others once they total 256 MiB.
+    /// 256 KiB are decoded on every call instead, as are all others once they total 256 MiB or a
+    /// sixteenth of the memory limit, and while memory is short.
     #[must_use]
     pub fn typed<K: Kind>(self: &Arc<Self>) -> Option<Typed<K>> {
         if !GroupKind::of::<K>().matches(&self.resource) {
             return None;
         }
         // Another controller may use a different type for the same kind.
-        let retained = self.decoded.get().and_then(|it| Arc::clone(&it.value).downcast().ok());
+        let decoded = self.decoded.0.lock().clone();
+        let retained = decoded.as_ref().and_then(|it| Arc::clone(&it.value).downcast().ok());
         let value = retained.or_else(|| self.deserialize::<K>().map(Arc::new))?;
-        if self.decoded.get().is_none()
+        if decoded.is_none()
             && !is_numerous(&self.resource)
             && self.cost <= RETAINED_COST_MAX
             && let Some(retained) =
                 self.budget.clone().unwrap_or_default().retain(Arc::<K>::clone(&value), self.cost)
         {
-            self.decoded.get_or_init(|| Arc::new(retained));
+            *self.decoded.0.lock() = Some(Arc::new(retained));
         }
         Some(Typed { object: Arc::clone(self), value })
+    }
+
+    pub(crate) fn drop_typed_form(&self) {
+        self.decoded.0.lock().take();
     }
 
     fn deserialize<K: Kind>(&self) -> Option<K> {
