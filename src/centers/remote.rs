@@ -46,7 +46,9 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
             (state.remote_members().to_vec(), is_raised)
         };
         let remote = remote_member_ids(&status, &site_policy.leader_preference);
-        let expected = site_policy.expected_remote_members;
+        // A failback may leave out remote members that are lost.
+        let is_promoted = node.state().read().promoted_site().is_some();
+        let expected = if is_promoted { 0 } else { site_policy.expected_remote_members };
         if let Some(next) = tracker.next_ack_set(&ack_set, &remote, expected, &status) {
             let ids: Vec<String> = next.iter().map(|id| format!("{id:x}")).collect();
             tracing::info!(
@@ -56,11 +58,10 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
             let change = fenced(status.term, Command::RemoteMembers { ids: next });
             tracker.is_current = propose(&node, change).await;
         }
-        // Without a remote site, or on a promoted one, there is nothing to wait for.
-        let is_promoted = node.state().read().promoted_site().is_some();
         // The leader's own syncs delay the responses that it sees.
         let sync_time = status.members.get(&status.node_id).and_then(|member| member.sync_time);
         let silence_max = node.config().election_timeout() + 4 * sync_time.unwrap_or_default();
+        // Without a remote site, or on a promoted one, there is nothing to wait for.
         let is_available =
             remote.is_empty() || is_promoted || is_available(&ack_set, &status, silence_max);
         let has_timed_out = tracker.has_timed_out(is_available, Instant::now());
