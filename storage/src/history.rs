@@ -52,6 +52,11 @@ impl BlockInfo {
         let average_bytes = u64::from(self.bytes / self.count.max(1));
         u64::from(self.bytes).saturating_sub(average_bytes * self.dead.len() as u64)
     }
+
+    /// Returns the most that the live changes can take.
+    fn live_bytes_max(&self) -> u64 {
+        if self.dead.len() < self.count as usize { self.bytes.into() } else { 0 }
+    }
 }
 
 /// The change history: stored blocks, sealed blocks waiting for a flush, and one open block.
@@ -76,6 +81,8 @@ pub(crate) struct History {
     cache: Mutex<Vec<Arc<Block>>>,
     /// Estimated size of all live changes.
     pub(crate) live_bytes: u64,
+    /// The sum of [`BlockInfo::live_bytes_max`].
+    block_bytes: u64,
 }
 
 impl History {
@@ -91,6 +98,7 @@ impl History {
             dirty: BTreeSet::new(),
             cache: Mutex::new(Vec::new()),
             live_bytes: 0,
+            block_bytes: 0,
         }
     }
 
@@ -122,6 +130,7 @@ impl History {
             dead,
         };
         self.live_bytes += info.live_bytes();
+        self.block_bytes += info.live_bytes_max();
         self.blocks.insert(block.first(), info);
     }
 
@@ -129,7 +138,13 @@ impl History {
     pub(crate) fn unregister(&mut self, first: Rev) -> Option<BlockInfo> {
         let info = self.blocks.remove(&first)?;
         self.live_bytes = self.live_bytes.saturating_sub(info.live_bytes());
+        self.block_bytes -= info.live_bytes_max();
         Some(info)
+    }
+
+    /// Returns by how much `live_bytes` can grow without a write, as blocks are rewritten.
+    pub(crate) fn uncertain_bytes(&self) -> u64 {
+        (self.block_bytes + self.builder.bytes()).saturating_sub(self.live_bytes)
     }
 
     /// Switches to `engine`, which must contain the same blocks.
@@ -314,7 +329,9 @@ impl History {
         }
         let Some((&first, info)) = self.blocks.range_mut(..=rev).next_back() else { return };
         let average_bytes = u64::from(info.bytes / info.count.max(1));
+        let before = info.live_bytes_max();
         if info.dead.insert(rev) {
+            self.block_bytes -= before - info.live_bytes_max();
             self.dirty.insert(first);
             self.live_bytes = self.live_bytes.saturating_sub(average_bytes);
         }

@@ -80,9 +80,11 @@ impl StateMachine {
         })
     }
 
-    /// Deletes are always allowed, so their tombstones count in advance.
+    /// Deletes are always allowed, so their tombstones count in advance. A writer could also mislead
+    /// the estimate of the size in use, by deleting only the small keys of each block.
     fn reaches_reserve(&self, used: u64) -> bool {
-        let used = used + self.store.index.quotas.tombstone_bytes();
+        let used =
+            used + self.store.index.quotas.tombstone_bytes() + self.store.history.uncertain_bytes();
         self.reaches_quota(used + used / (RESERVE_DIVISOR - 1))
     }
 

@@ -87,6 +87,27 @@ fn writers_with_a_quota_cannot_raise_the_alarm() {
     assert_eq!(machine.alarms(), []);
 }
 
+#[test]
+fn deleting_the_small_keys_of_each_block_gains_no_space() {
+    let options = Options { quota_bytes: 1 << 20, ..options() };
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::default()), options).unwrap();
+    machine.apply_ok(Command::raise_cluster_version(4));
+    machine.apply_ok(set("a/", u64::MAX, 0));
+    let rounds = (0..1000).take_while(|round| {
+        let small = (0..11).map(|i| put(&format!("a/small/{i}"), ""));
+        let large = (0..4).map(|i| put(&format!("a/{round}/{i}"), &"x".repeat(1900)));
+        let success = small.chain(large).map(TxnOp::Put).collect();
+        let mut commands = [Command::Txn(Txn { success, ..Txn::default() })];
+        machine.admit(&mut QuotaLedger::default(), 1, &mut commands);
+        let [command] = commands;
+        let is_written = machine.apply_one(command).outcome.is_ok();
+        let _ = machine.apply_one(Command::Compact(Compact { revision: machine.revision() }));
+        while machine.compact_step(usize::MAX).unwrap() {}
+        is_written
+    });
+    assert!((100..(1 << 20) / (4 * 1900)).contains(&rounds.count()));
+}
+
 fn from_snapshot(machine: &mut StateMachine) -> StateMachine {
     let engine = Arc::new(MemoryEngine::default());
     let (mut export, mut importer) = (machine.export(), Importer::new(engine.clone()).unwrap());
