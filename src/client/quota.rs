@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tripod_storage::{
-    Command,
+    Command, Rejected,
     auth::{AccessRequest, Caller},
     prefix_end,
     quota::{QUOTAS_MAX, Quota, Usage},
@@ -21,19 +21,20 @@ const BURST: Duration = Duration::from_secs(1);
 pub(super) struct RequestRates(Mutex<BTreeMap<Arc<str>, Instant>>);
 
 impl RequestRates {
-    /// Counts a request. If it exceeds the rate, returns how long to wait instead.
-    fn admit(&self, user: &Arc<str>, per_s: u32, now: Instant) -> Result<(), Duration> {
+    /// Counts a request, and returns how long it must wait for its turn. Unless it `may_wait`, such a
+    /// request is not counted.
+    fn admit(&self, user: &Arc<str>, per_s: u32, may_wait: bool, now: Instant) -> Duration {
         let mut users = self.0.lock();
         if users.len() > 2 * QUOTAS_MAX {
             users.retain(|_, until| *until > now);
         }
         let until = users.entry(Arc::clone(user)).or_insert(now);
         let next = now.max(*until) + Duration::from_secs(1) / per_s;
-        if next > now + BURST {
-            return Err(next - (now + BURST));
+        let wait = next.saturating_duration_since(now + BURST);
+        if may_wait || wait.is_zero() {
+            *until = next;
         }
-        *until = next;
-        Ok(())
+        wait
     }
 }
 
@@ -54,17 +55,30 @@ impl Client {
     /// Fails if the cluster is unavailable.
     pub async fn quotas(&self) -> ClientResult<Vec<(Quota, Usage)>> {
         self.read_auth(AccessRequest::Authenticated, |state| {
-            let is_visible = |(quota, _): &(Quota, Usage)| match quota {
-                Quota::Prefix { prefix, .. } => {
-                    let watch =
-                        AccessRequest::Watch { key: prefix, range_end: &prefix_end(prefix) };
-                    self.authorize(state, &watch).is_ok()
+            let mut visible = Vec::new();
+            for (quota, usage) in state.quotas() {
+                let access = match (&quota, &self.caller) {
+                    (Quota::User { name, .. }, Caller::User { name: own, .. })
+                        if **own == **name =>
+                    {
+                        Ok(())
+                    }
+                    (Quota::User { name, .. }, _) => {
+                        self.authorize(state, &AccessRequest::User(name))
+                    }
+                    (Quota::Prefix { prefix: key, .. }, _) => self.authorize(
+                        state,
+                        &AccessRequest::Watch { key, range_end: &prefix_end(key) },
+                    ),
+                };
+                match access {
+                    Ok(()) => visible.push((quota, usage)),
+                    // The client must log in again, and would not learn that from a shorter list.
+                    Err(Error::Rejected(stale @ Rejected::AuthOldRevision)) => return Err(stale),
+                    Err(_) => {}
                 }
-                Quota::User { name, .. } => {
-                    self.authorize(state, &AccessRequest::User(name)).is_ok()
-                }
-            };
-            Ok(state.quotas().into_iter().filter(is_visible).collect())
+            }
+            Ok(visible)
         })
         .await
     }
@@ -74,22 +88,31 @@ impl Client {
     /// # Errors
     /// Returns [`Error::RateQuota`] if it exceeds the caller's quota.
     pub(crate) fn check_request_rate(&self) -> Result<(), Error> {
-        self.admit_request(&self.caller).map_err(|(error, _)| self.metrics.rejected(error))
-    }
-
-    /// Counts a message of a stream, once the quota of `caller` allows it. A rejection would end the
-    /// stream for all of its watchers.
-    pub(crate) async fn pace_request(&self, caller: &Caller) {
-        while let Err((_, wait)) = self.admit_request(caller) {
-            tokio::time::sleep(wait).await;
+        match self.request_rate(&self.caller) {
+            Some((user, per_s))
+                if !self.request_rates.admit(user, per_s, false, Instant::now()).is_zero() =>
+            {
+                Err(self.metrics.rejected(Error::RateQuota { user: user.to_string(), per_s }))
+            }
+            _ => Ok(()),
         }
     }
 
-    fn admit_request(&self, caller: &Caller) -> Result<(), (Error, Duration)> {
-        let Caller::User { name, .. } = caller else { return Ok(()) };
-        let Some(per_s) = self.node.state().read().requests_per_s_max(name) else { return Ok(()) };
-        let admitted = self.request_rates.admit(name, per_s, Instant::now());
-        admitted.map_err(|wait| (Error::RateQuota { user: name.to_string(), per_s }, wait))
+    /// Counts a message of a stream, and returns how long it must wait, if at all. A rejection would
+    /// end the stream for all of its watchers.
+    pub(crate) fn pace_request(&self, caller: &Caller) -> Option<Duration> {
+        let (user, per_s) = self.request_rate(caller)?;
+        Some(self.request_rates.admit(user, per_s, true, Instant::now())).filter(|it| !it.is_zero())
+    }
+
+    /// Returns the name and the limit of a caller that has one.
+    fn request_rate<'a>(&self, caller: &'a Caller) -> Option<(&'a Arc<str>, u32)> {
+        match caller {
+            Caller::User { name, .. } if self.auth_enabled() => {
+                Some((name, self.node.state().read().requests_per_s_max(name)?))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -102,11 +125,13 @@ mod tests {
         let (rates, start, user) = (RequestRates::default(), Instant::now(), "a".into());
         let admitted = |at_ms| {
             let now = start + Duration::from_millis(at_ms);
-            (0..100).filter(|_| rates.admit(&user, 10, now).is_ok()).count()
+            (0..100).filter(|_| rates.admit(&user, 10, false, now).is_zero()).count()
         };
         assert_eq!([0, 99, 100, 600, 60_000].map(admitted), [10, 0, 1, 5, 10]);
         let now = start + Duration::from_secs(60);
-        assert_eq!(rates.admit(&user, 10, now), Err(Duration::from_millis(100)));
-        assert_eq!(rates.admit(&"b".into(), 10, now), Ok(()));
+        let waits_ms =
+            [false, true, true].map(|may_wait| rates.admit(&user, 10, may_wait, now).as_millis());
+        assert_eq!(waits_ms, [100, 100, 200]);
+        assert!(rates.admit(&"b".into(), 10, false, now).is_zero());
     }
 }

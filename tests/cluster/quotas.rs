@@ -79,6 +79,8 @@ async fn tenant_is_limited_and_others_are_not() -> Result<()> {
     ensure!((5..=10 + 5 * started.elapsed().as_secs()).contains(&admitted), "{admitted}");
     ensure!(rejected.iter().all(|it| it.message().contains("limited to 5 per")), "{rejected:?}");
     futures::future::try_join_all((0..200).map(|_| auth::put(&client, &root, "/other"))).await?;
+    book.sh("tripod ctl quota set user root --max-requests-per-second 1")?;
+    book.sh("tripod ctl quota delete user root")?;
     book.run("tripod ctl quota delete prefix")?;
     book.run("tripod ctl quota delete user")?;
     // A member answers a write once it has applied it, and so the deletion.

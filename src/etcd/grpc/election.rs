@@ -75,6 +75,7 @@ pub(super) async fn observe(
     let request: LeaderRequest = decode(request)?;
     let call_client = rpc.client_for_call(&context).await;
     let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
+    client.check_request_rate()?;
     let mut observer = client.observe(&request.name);
     loop {
         let changes = tokio::select! {

@@ -65,8 +65,11 @@ pub(super) async fn run(
         tokio::select! {
             request = requests.recv(), if open => match request {
                 Some(request) => {
-                    let caller = rpc.caller(&context).await;
-                    rpc.client.pace_request(&caller).await;
+                    let mut caller = rpc.caller(&context).await;
+                    if let Some(wait) = rpc.client.pace_request(&caller) {
+                        Box::pin(tokio::time::sleep(wait)).await;
+                        caller = rpc.caller(&context).await;
+                    }
                     session.set_caller(caller);
                     handle_request(&mut session, decode(request)?);
                 }

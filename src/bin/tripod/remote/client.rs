@@ -30,6 +30,8 @@ use super::{
 
 /// Delay before an endpoint or a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a request is repeated for a user over its rate, which is at least one per second.
+const RATE_QUOTA_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// How long an endpoint may take to respond before the next one is tried as well.
 const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(300);
@@ -221,10 +223,20 @@ impl Client {
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
         let attempts = async {
+            let mut waited = Duration::ZERO;
             loop {
                 let connection = self.connection().await?;
                 let error = match request(connection).await {
                     Ok(response) => return Ok(response.into_inner()),
+                    // The quota of a user refused it, so it had no effect.
+                    Err(status)
+                        if status.message().starts_with("etcdserver: too many requests: user")
+                            && waited < RATE_QUOTA_WAIT_MAX =>
+                    {
+                        waited += RETRY_BACKOFF;
+                        sleep(RETRY_BACKOFF).await;
+                        continue;
+                    }
                     Err(status) => Error::from(status),
                 };
                 if retry == Retry::Never || !error.is_unavailable() {
