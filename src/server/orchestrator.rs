@@ -62,8 +62,7 @@ use crate::{
 
 /// Maximum number of HTTP/2 streams of a connection. Kubernetes clients then open another one.
 const STREAMS_MAX: u32 = 1000;
-/// Request bytes that a client may send ahead on a connection, as in Kubernetes, and on a stream.
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+/// Request bytes that a client may send ahead on a stream, as in Kubernetes.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// The part of the memory limit that allows one API thread. A request can take a third of it before
 /// it can be measured.
@@ -246,7 +245,8 @@ fn bind(address: SocketAddr, acceptor: Acceptor, config: &Config) -> Option<Boun
         limits: Limits {
             streams_max: STREAMS_MAX,
             stream_window_bytes: STREAM_WINDOW_BYTES,
-            connection_window_bytes: CONNECTION_WINDOW_BYTES,
+            // Requests that wait for a seat must not use up the window of those that have one.
+            connection_window_bytes: STREAMS_MAX * STREAM_WINDOW_BYTES,
             // Flow control bounds these, and is fair among clients.
             thread_request_bytes_max: usize::MAX,
             thread_response_bytes_max: usize::MAX,
@@ -347,6 +347,10 @@ fn advertise_address(listen_ip: IpAddr) -> IpAddr {
 struct ApiHandler(Rc<ApiServer>, AuditLog, Option<Arc<Connection>>);
 
 impl HttpHandler for ApiHandler {
+    fn received(&self, bytes: usize) {
+        self.2.iter().for_each(|connection| connection.received(bytes));
+    }
+
     fn accept(&self) -> Option<(Rc<dyn HttpHandler>, LocalBoxFuture<'static, ()>)> {
         let connection = self.0.connect();
         let handler = Self(Rc::clone(&self.0), self.1.clone(), Some(Arc::clone(&connection)));

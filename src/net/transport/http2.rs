@@ -73,7 +73,9 @@ pub(super) async fn serve(
     // Errors are caused by the client and are not reported.
     let poll = |connection: Pin<&mut http2::Connection<_, _, _>>, context: &mut Context<'_>| {
         turn_bytes.set(TURN_BYTES);
-        connection.poll(context).map(drop)
+        let polled = connection.poll(context).map(drop);
+        environment.http.received(TURN_BYTES - turn_bytes.get());
+        polled
     };
     let serving = std::future::poll_fn(|context| poll(connection.as_mut(), context));
     if environment.drain.run_until_draining(serving).await.is_none() {

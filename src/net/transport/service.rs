@@ -363,6 +363,9 @@ pub trait HttpHandler: 'static {
     fn accept(&self) -> Option<(Rc<dyn HttpHandler>, LocalBoxFuture<'static, ()>)> {
         None
     }
+
+    /// Tells the handler of one connection that hyper has read `bytes` of HTTP/2 from it.
+    fn received(&self, _bytes: usize) {}
 }
 
 #[cfg(test)]

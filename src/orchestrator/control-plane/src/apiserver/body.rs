@@ -1,7 +1,7 @@
 //! Decodes JSON, YAML and protobuf request bodies and checks them against the kind's schema.
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use http_body_util::BodyExt as _;
 use hyper::{Method, header::CONTENT_TYPE};
 use serde_json::Value;
 use tripod_kube_api::{
@@ -191,12 +191,18 @@ fn decode_error_message(object: &Value, kind: &str, reason: &str) -> String {
     format!("{kind} in version {version:?} cannot be handled as a {kind}: {reason}")
 }
 
-pub(super) async fn read(body: Body) -> Result<Bytes, Status> {
-    match Limited::new(body, BODY_BYTES_MAX).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(Status::too_large(BODY_BYTES_MAX)),
-        Err(error) => Err(Status::bad_request(format!("failed to read request body: {error}"))),
+/// Copies each chunk, so that the body is measured with its request, and frees the transport's buffers.
+pub(super) async fn read(mut body: Body) -> Result<Bytes, Status> {
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let failed = |error| Status::bad_request(format!("failed to read request body: {error}"));
+        let Ok(chunk) = frame.map_err(failed)?.into_data() else { continue };
+        if bytes.len() + chunk.len() > BODY_BYTES_MAX {
+            return Err(Status::too_large(BODY_BYTES_MAX));
+        }
+        bytes.extend_from_slice(&chunk);
     }
+    Ok(bytes.into())
 }
 
 /// Parses a body in any supported format. Also returns duplicate fields.

@@ -172,21 +172,9 @@ impl Drop for Counted {
 /// Accounts for a watch or a stream for as long as it is open.
 pub(super) type StreamGuard = Arc<(Counted, Option<[Charge; 2]>)>;
 
-/// Response bytes that count against a flow until the transport drops them.
-struct ChargedBytes {
-    bytes: Bytes,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for ChargedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 fn charged(flow: Option<&Flow>, bytes: Bytes) -> Bytes {
     let Some(flow) = flow else { return bytes };
-    Bytes::from_owner(ChargedBytes { _charge: flow.charge_response(bytes.len()), bytes })
+    flow.charge_response(bytes.len()).with(bytes)
 }
 
 /// Runs `work` within the limits of `flow`, and turns a panic into an error.
@@ -220,7 +208,7 @@ impl ApiServer {
         let started = Instant::now();
         let (mut head, body) = api_request.request.into_parts();
         let connection = head.extensions.remove::<Arc<Connection>>();
-        let open = connection.as_deref().map(Connection::open_request);
+        let open = connection.as_deref().map(|it| it.open_request(!body.is_end_stream()));
         let certificate = api_request.certificate.as_ref();
         let user = match self.wait_for_first_list(head.uri.path()).await {
             Ok(()) => self.shared.authenticator.authenticate(&mut head.headers, certificate).await,
@@ -248,9 +236,10 @@ impl ApiServer {
             Err(status) => Err(status),
         };
         let mut response = outcome.unwrap_or_else(|status| response::error(&status));
-        let body = response.response.body_mut();
-        // The closure keeps the request open until its response is sent.
-        *body = std::mem::take(body).map_err(move |error| (&open, error).1).boxed_unsync();
+        if let Some(open) = open {
+            let body = response.response.body_mut();
+            *body = open.respond(std::mem::take(body));
+        }
         let (metrics, code) = (&self.registry.metrics, response.response.status());
         let (verb, dry_run) = (info.verb, if info.is_dry_run { "All" } else { "" });
         let [group, resource, scope, part, version] = info.labels();
@@ -375,7 +364,11 @@ impl ApiServer {
                 upgrade(Box::new(move |io| {
                     Box::pin(async move {
                         // After a panic there is no response left to send, so the session just ends.
-                        let _ = contain(flow.as_deref(), false, handler(io)).await;
+                        let session = contain(None, false, handler(io));
+                        let _ = match &flow {
+                            Some(flow) => flow.pace_session(session).await,
+                            None => session.await,
+                        };
                         drop(guard);
                     })
                 }));
@@ -413,8 +406,7 @@ impl ApiServer {
             let bytes = std::mem::take(body).collect().await.map_err(Status::internal)?.to_bytes();
             let mut bytes = charged(flow.as_deref(), bytes);
             if let Some(flow) = flow.filter(|_| !info.is_bulk_read()) {
-                let charge = flow.charge_unpaced(bytes.len());
-                bytes = Bytes::from_owner(ChargedBytes { bytes, _charge: charge });
+                bytes = flow.charge_unpaced(bytes.len()).with(bytes);
             }
             *body = response::full_body(bytes);
         }

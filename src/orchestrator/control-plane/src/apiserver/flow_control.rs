@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -61,6 +62,10 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 const LARGE_REQUEST_BYTES: usize = 8 << 20;
 /// Memory of a flow's large requests above which its other requests pause.
 const LARGE_REQUESTS_BYTES_MAX: usize = 32 << 20;
+/// Interval at which one of those requests goes on anyway.
+const TURN_INTERVAL: Duration = Duration::from_millis(250);
+/// A flow that holds less keeps its connections. That is a node with its heartbeats.
+const EVICTED_BYTES_MIN: usize = 256 << 10;
 /// For how long the peak of a request counts toward the weight of its flow.
 const PEAK_MEMORY_AGE: Duration = Duration::from_secs(5);
 /// Interval between evictions, in which the memory of the last one is freed.
@@ -104,6 +109,20 @@ impl Charge {
     /// Returns the charge and the counter's previous value.
     fn new(counter: &Arc<AtomicUsize>, amount: usize) -> (Self, usize) {
         (Self(Arc::clone(counter), amount), counter.fetch_add(amount, Relaxed))
+    }
+
+    /// Keeps the charge until the transport drops `bytes`.
+    pub(super) fn with(self, bytes: Bytes) -> Bytes {
+        struct Charged {
+            bytes: Bytes,
+            _charge: Charge,
+        }
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        Bytes::from_owner(Charged { bytes, _charge: self })
     }
 }
 
@@ -155,21 +174,24 @@ impl FlowControl {
         Self { flows, executing, memory, evicted_at, request_timeout: REQUEST_TIMEOUT }
     }
 
-    /// Closes the connections of the heaviest flows if memory is critically short.
+    /// Closes the connections of the heaviest flows if memory is short.
     fn relieve(&self) {
-        if self.memory.pressure() < Pressure::Critical {
-            return;
-        }
+        let bytes_min = match self.memory.pressure() {
+            Pressure::None => return,
+            Pressure::High => self.memory.share(8),
+            Pressure::Critical => EVICTED_BYTES_MIN,
+        };
         let (now, mut evicted_at) = (Instant::now(), self.evicted_at.lock());
         if evicted_at.is_some_and(|at| now < at + EVICTION_INTERVAL) {
             return;
         }
         *evicted_at = Some(now);
         let flows = &self.flows.lock().0;
-        let weights: Vec<_> = flows.iter().map(|(name, it)| (name, it, it.held_bytes())).collect();
+        let flows = flows.iter().filter(|(_, flow)| flow.connections.bytes() > 0);
+        let weights: Vec<_> = flows.map(|(name, it)| (name, it, it.held_bytes())).collect();
         let heaviest = weights.iter().map(|(_, _, bytes)| *bytes).max().unwrap_or(0);
         for (name, flow, bytes) in weights {
-            if bytes >= self.memory.heavy_bytes().max(heaviest / 2) {
+            if bytes >= bytes_min.max(heaviest / 2) {
                 let connections = flow.connections.close_all();
                 tracing::warn!(
                     flow = name,
@@ -211,6 +233,7 @@ pub(super) struct Flow {
     large_request_bytes: Arc<AtomicUsize>,
     /// The time and size of its last large peak.
     peak: Mutex<Option<(Instant, usize)>>,
+    next_turn: Mutex<Option<Instant>>,
     response_bytes: Arc<AtomicUsize>,
     /// The part of `response_bytes` from requests that do not pause.
     unpaced_bytes: Arc<AtomicUsize>,
@@ -231,6 +254,7 @@ impl Flow {
             request_bytes: Arc::default(),
             large_request_bytes: Arc::default(),
             peak: Mutex::default(),
+            next_turn: Mutex::default(),
             response_bytes: Arc::default(),
             unpaced_bytes: Arc::default(),
             paid_until: Mutex::default(),
@@ -265,10 +289,23 @@ impl Flow {
         if is_refused { Err(Rejection::MemoryLimit) } else { Ok(()) }
     }
 
-    /// Returns whether requests that are not large must let others free their memory first.
-    fn awaits_memory(&self) -> bool {
-        self.large_request_bytes.load(Relaxed) > LARGE_REQUESTS_BYTES_MAX
-            || !self.is_essential && self.memory.pressure() == Pressure::Critical
+    fn is_starved(&self) -> bool {
+        !self.is_essential && self.memory.pressure() == Pressure::Critical
+    }
+
+    /// Returns whether a request that is not large may go on. While large ones hold too much, one
+    /// gets its turn now and then, because they may be waiting for a lock behind it.
+    fn has_memory_for_request(&self, now: Instant, has_turn: &mut bool) -> bool {
+        let is_short = self.large_request_bytes.load(Relaxed) > LARGE_REQUESTS_BYTES_MAX;
+        if !is_short && !self.is_starved() {
+            return true;
+        }
+        let mut next_turn = self.next_turn.lock();
+        *has_turn = next_turn.is_some_and(|at| at <= now && now < at + TURN_INTERVAL);
+        if next_turn.is_none_or(|at| at <= now) {
+            *next_turn = Some(now + TURN_INTERVAL);
+        }
+        *has_turn
     }
 
     /// Waits for a seat. Requests that depend on another server have their own `lane`, so that
@@ -329,17 +366,27 @@ impl Flow {
     }
 
     /// Runs `work`, pausing it between polls while the flow is over its CPU share. With
-    /// `is_bulk_read`, it also pauses while the flow has too many unsent response bytes. It pauses for
-    /// memory unless it holds much of it.
+    /// `is_bulk_read`, it also pauses while the flow has too many unsent response bytes, or memory is
+    /// critically short. Other work [waits for its turn](Self::has_memory_for_request).
     ///
     /// Limiting concurrency is not enough: requests share a thread, so a single busy one at a
     /// time would delay all others. A pause is put off while `work` holds an object's lock, which
     /// other flows may wait for.
     pub(super) async fn pace<F: Future>(&self, is_bulk_read: bool, work: F) -> F::Output {
+        self.run(is_bulk_read, true, work).await
+    }
+
+    /// Like [`Self::pace`], for a session. Its buffers are reserved and not measured, because other
+    /// tasks free them.
+    pub(super) async fn pace_session<F: Future>(&self, work: F) -> F::Output {
+        self.run(false, false, work).await
+    }
+
+    async fn run<F: Future>(&self, is_bulk_read: bool, is_measured: bool, work: F) -> F::Output {
         let holder = LockHolder::new(std::ptr::from_ref(self).addr());
         let (thread, mut work) = (thread::current().id(), pin!(holder.scope(work)));
         let (mut pause, mut used) = (None::<Pin<Box<Sleep>>>, Duration::ZERO);
-        let (mut held, mut charges) = (0_usize, None);
+        let (mut held, mut charges, mut has_turn) = (0_usize, None, !is_measured);
         poll_fn(|context| {
             let started = loop {
                 if let Some(sleep) = &mut pause {
@@ -347,9 +394,12 @@ impl Flow {
                 }
                 let now = Instant::now();
                 let paid_until = self.paid_until.lock().get(&thread).copied().unwrap_or(now);
-                let is_full = is_bulk_read
-                    && self.response_bytes.load(Relaxed) > RESPONSE_BYTES_MAX
-                    || held < LARGE_REQUEST_BYTES && self.awaits_memory();
+                let is_full = if is_bulk_read {
+                    self.response_bytes.load(Relaxed) > RESPONSE_BYTES_MAX || self.is_starved()
+                } else {
+                    let is_free = has_turn || held >= LARGE_REQUEST_BYTES;
+                    !is_free && !self.has_memory_for_request(now, &mut has_turn)
+                };
                 if paid_until <= now && !is_full || holder.defer_pause() {
                     pause = None;
                     break now;
@@ -362,7 +412,7 @@ impl Flow {
             if held + allocated.peak >= LARGE_REQUEST_BYTES {
                 *self.peak.lock() = Some((started, held + allocated.peak));
             }
-            held = held.saturating_add_signed(allocated.net);
+            held = held.saturating_add_signed(if is_measured { allocated.net } else { 0 });
             let large = if held < LARGE_REQUEST_BYTES { 0 } else { held };
             charges.replace([
                 Charge::new(&self.request_bytes, held),
@@ -441,6 +491,7 @@ mod tests {
         }));
         assert!((&mut large).now_or_never().is_none());
         assert_eq!([&heavy, &light].map(|flow| runs(flow)), [false, true]);
+        heavy.pace(false, async {}).await;
         large.await;
         assert!(runs(&heavy));
         let admitted = |mib, is_delete| {
