@@ -248,7 +248,10 @@ impl WatchCache {
         let mut count = 0;
         let listed = kvs.iter().take_while(fits).inspect(|_| count += 1);
         let objects: Vec<_> = listed.filter_map(decode_pair).collect();
-        self.is_overfull.store(count < kvs.len(), Relaxed);
+        // The indexes are yet to be built.
+        let bytes: u64 = objects.iter().map(|object| object.memory).sum();
+        let is_too_large = is_first && bytes > self.memory.limit_bytes() / 2;
+        self.is_overfull.store(count < kvs.len() || is_too_large, Relaxed);
         if self.is_overfull() {
             return;
         }

@@ -40,7 +40,8 @@ const NODE_OBJECT_BYTES_MAX: usize = 256 << 10;
 const OBJECT_MEMORY_DIVISOR: u64 = 4;
 /// An object with at most this many values is far below [`DECODED_BYTES_MAX`] in every form.
 const SMALL_OBJECT_VALUES: usize = 2000;
-/// JSON size to which an object may grow however short memory is, so that a pod gets its status.
+/// JSON size to which a status, a heartbeat or a step toward deletion may take an object, however
+/// short memory is.
 const SMALL_OBJECT_BYTES: usize = 16 << 10;
 const RETRY_AFTER_S: u64 = 10;
 
@@ -154,7 +155,11 @@ fn check_memory(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
     };
     let is_slight = |old| {
         let (from, to) = (length(old), length(object));
-        to <= from || to <= SMALL_OBJECT_BYTES
+        let finalizers = |object| items(object, "metadata.finalizers").count();
+        let is_routine = attrs.subresource == "status"
+            || is_system_scope(attrs)
+            || finalizers(object) < finalizers(old);
+        to <= from || is_routine && to <= SMALL_OBJECT_BYTES
     };
     if !is_over || attrs.old.is_some_and(is_slight) {
         return Ok(());
