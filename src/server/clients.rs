@@ -22,8 +22,8 @@ use crate::{
     },
 };
 
-/// What a thread may buffer in each direction, however low the memory limit: one largest request.
-const THREAD_BUFFER_BYTES_MIN: usize = 32 << 20;
+/// The part of the memory limit that allows one thread. A sixteenth of it holds the largest request.
+const THREAD_MEMORY_BYTES: u64 = 256 << 20;
 /// The effective duration of a keepalive setting of zero, which disables it.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -57,12 +57,17 @@ pub(super) fn resolve_listen_url(url: &Url) -> Result<Address, StartError> {
         .ok_or_else(|| resolve_error(io::ErrorKind::AddrNotAvailable.into()))
 }
 
+fn workers(config: &Config) -> NonZeroUsize {
+    let cores = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
+    NonZeroUsize::new(config.memory_share(THREAD_MEMORY_BYTES))
+        .map_or(NonZeroUsize::MIN, |it| it.min(cores))
+}
+
 /// Returns the limits of client connections. As in etcd, zero disables a keepalive setting.
 fn h2_limits(config: &Config) -> Limits {
     let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
     let (default, share) = (Limits::default(), config.memory_share(16));
-    let thread_share = (share / std::thread::available_parallelism().map_or(1, NonZeroUsize::get))
-        .max(THREAD_BUFFER_BYTES_MIN);
+    let thread_share = share / workers(config).get();
     Limits {
         stream_budget: StreamBudget::new(share.min(STREAM_BUDGET_BYTES_MAX)),
         thread_request_bytes_max: default.thread_request_bytes_max.min(thread_share),
@@ -96,6 +101,7 @@ pub(super) fn bind_clients(
     let connections_max = Some(frontend::connections_max(frontends, config.memory_share(1)));
     let frontend = Frontend {
         listen,
+        workers: Some(workers(config)),
         distribution,
         limits,
         reuse_port,

@@ -114,11 +114,18 @@ pub(crate) struct BufferedBytes {
     pub(crate) responses: usize,
 }
 
-/// Total bytes buffered by all connections on a thread.
+/// Total bytes buffered by the connections on a thread. Each protocol has the limits for itself,
+/// because only HTTP/2 includes large responses.
 #[derive(Debug, Default)]
-pub struct BufferUsage(Cell<BufferedBytes>);
+pub struct BufferUsage {
+    pub(super) http1: BufferTotal,
+    pub(super) http2: BufferTotal,
+}
 
-impl BufferUsage {
+#[derive(Debug, Default)]
+pub(super) struct BufferTotal(Cell<BufferedBytes>);
+
+impl BufferTotal {
     pub(crate) fn get(&self) -> BufferedBytes {
         self.0.get()
     }

@@ -321,7 +321,7 @@ impl Calls {
     pub(super) fn run(&mut self, core: &mut Core) -> bool {
         let limits = &self.environment.limits;
         core.set_memory_pressure(
-            self.environment.buffered.get().responses > limits.thread_response_bytes_max,
+            self.environment.buffered.http2.get().responses > limits.thread_response_bytes_max,
         );
         self.flush_direct_messages(core);
         core.take_writable(&mut self.writable);
@@ -353,7 +353,7 @@ impl Calls {
     fn update_usage(&mut self, responses: usize) {
         let usage = BufferedBytes { requests: self.buffered_bytes, responses };
         if usage != self.accounted {
-            self.environment.buffered.update(self.accounted, usage);
+            self.environment.buffered.http2.update(self.accounted, usage);
             self.accounted = usage;
         }
     }
@@ -381,7 +381,7 @@ impl Calls {
     fn request_bytes_max(&self) -> usize {
         let limits = &self.environment.limits;
         let under_pressure =
-            self.environment.buffered.get().requests > limits.thread_request_bytes_max;
+            self.environment.buffered.http2.get().requests > limits.thread_request_bytes_max;
         if under_pressure { limits.pressure_bytes_max } else { limits.request_bytes_max }
     }
 
@@ -389,7 +389,7 @@ impl Calls {
     fn may_run(&self, core: &Core) -> bool {
         let limits = &self.environment.limits;
         let under_pressure =
-            self.environment.buffered.get().responses > limits.thread_response_bytes_max;
+            self.environment.buffered.http2.get().responses > limits.thread_response_bytes_max;
         let (small_max, total_max) = match under_pressure {
             true => (limits.pressure_bytes_max, limits.pressure_bytes_max),
             false => (limits.small_response_bytes_max, limits.total_response_bytes_max),
@@ -593,6 +593,6 @@ impl Slot {
 
 impl Drop for Calls {
     fn drop(&mut self) {
-        self.environment.buffered.update(self.accounted, BufferedBytes::default());
+        self.environment.buffered.http2.update(self.accounted, BufferedBytes::default());
     }
 }

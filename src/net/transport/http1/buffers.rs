@@ -24,6 +24,8 @@ pub(super) struct Buffers {
     limits: Rc<Limits>,
     /// What the handler has read of the request. It is assumed to keep that until it responds.
     request_bytes: RefCell<Option<Arc<AtomicUsize>>>,
+    /// The request's `Content-Length`.
+    request_length: Cell<Option<u64>>,
     response_bytes: Cell<usize>,
     reported: Cell<BufferedBytes>,
 }
@@ -31,8 +33,8 @@ pub(super) struct Buffers {
 impl Buffers {
     pub(super) fn new(environment: &Environment) -> Self {
         let (thread, limits) = (Rc::clone(&environment.buffered), Rc::clone(&environment.limits));
-        let (request_bytes, response_bytes, reported) = Default::default();
-        Self { thread, limits, request_bytes, response_bytes, reported }
+        let (request_bytes, request_length, response_bytes, reported) = Default::default();
+        Self { thread, limits, request_bytes, request_length, response_bytes, reported }
     }
 
     pub(super) fn count_request(
@@ -42,6 +44,7 @@ impl Buffers {
         if body.size_hint().upper().is_some_and(|it| it <= self.limits.pressure_bytes_max as u64) {
             return body.boxed_unsync();
         }
+        self.request_length.set(body.size_hint().exact());
         let bytes = Arc::clone(self.request_bytes.borrow_mut().insert(Arc::default()));
         let count = move |frame: &hyper::body::Frame<Bytes>| {
             bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len), Relaxed);
@@ -65,9 +68,13 @@ impl Buffers {
         }
         let requests = self.request_bytes.borrow().as_ref().map_or(0, |bytes| bytes.load(Relaxed));
         let own = BufferedBytes { requests, responses: self.response_bytes.get() };
-        self.thread.update(self.reported.replace(own), own);
-        let (total, limits) = (self.thread.get(), &self.limits);
-        own.requests > limits.pressure_bytes_max && total.requests > limits.thread_request_bytes_max
+        self.thread.http1.update(self.reported.replace(own), own);
+        let (total, limits) = (self.thread.http1.get(), &self.limits);
+        // A complete request may already be taking effect.
+        let is_complete = self.request_length.get() == Some(requests as u64);
+        !is_complete
+            && own.requests > limits.pressure_bytes_max
+            && total.requests > limits.thread_request_bytes_max
             || own.responses > limits.pressure_bytes_max
                 && total.responses > limits.thread_response_bytes_max
     }
@@ -75,6 +82,6 @@ impl Buffers {
 
 impl Drop for Buffers {
     fn drop(&mut self) {
-        self.thread.update(self.reported.get(), BufferedBytes::default());
+        self.thread.http1.update(self.reported.get(), BufferedBytes::default());
     }
 }
