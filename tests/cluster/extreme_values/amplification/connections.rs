@@ -29,9 +29,10 @@ const SENDERS: usize = 16;
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
 /// The attacks that have been worst, which every sample includes.
-const KNOWN: [&str; 3] = [
+const KNOWN: [&str; 4] = [
+    "Anonymous: a long path on HTTP/2 streams with a window of one byte",
     "Anonymous: GET /api on HTTP/2 streams without a window",
-    "Tenant: POST /api/v1/namespaces/a/configmaps with an unfinished body",
+    "Tenant: POST /api/v1/namespaces/a/configmaps with sparse DATA",
     "Store: POST /v3/kv/put with an unfinished body",
 ];
 
@@ -64,7 +65,13 @@ fn stream_inputs(block: &[u8], has_body: bool) -> Vec<(&'static str, Vec<u8>)> {
         let fields = if id == 1 { vec![0x40, 1, b'a', 1, b'b'] } else { vec![0x80 | 62; 1500] };
         frame(HEADERS, END_HEADERS, id, &[block, &fields].concat())
     };
+    // With one byte of window, a server may take the whole response and buffer it.
+    let one_byte = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 1]);
     let mut inputs = vec![
+        (
+            "on HTTP/2 streams with a window of one byte",
+            http2(&[one_byte, on_streams(1000, open)].concat()),
+        ),
         ("on HTTP/2 streams without a window", http2(&on_streams(1000, open))),
         ("on more HTTP/2 streams than are allowed", http2(&on_streams(20_000, open))),
         ("on HTTP/2 streams that are reset", http2(&on_streams(5000, reset))),
@@ -74,6 +81,10 @@ fn stream_inputs(block: &[u8], has_body: bool) -> Vec<(&'static str, Vec<u8>)> {
     let data = [&[0, 0, 16, 0, 0][..], &[b' '; 15_000]].concat();
     let unfinished = |id| [open(id), frame(DATA, 0, id, &data)].concat();
     inputs.extend(has_body.then(|| ("with unfinished DATA", http2(&on_streams(64, unfinished)))));
+    // Each piece of the body may keep a read buffer alive, which an ignored frame fills.
+    let piece = |id| [frame(DATA, 0, id, &[b' '; 256]), frame(0xee, 0, 0, &[0; 8000])].concat();
+    let sparse = |id| [open(id), piece(id).repeat(100)].concat();
+    inputs.extend(has_body.then(|| ("with sparse DATA", http2(&on_streams(64, sparse)))));
     inputs
 }
 
@@ -131,6 +142,16 @@ fn generate() -> Vec<Attack> {
         };
         attacks.extend(stream_inputs(&call(path), true).into_iter().map(attack));
     }
+    // An error repeats the path. 15,000 is 127 + 0x19 + 128 * 0x74 as an HPACK integer.
+    let path = [&[4, 127, 0x99, 0x74, b'/'][..], &[b'a'; 14_999]].concat();
+    let block =
+        [header(":method", "GET"), header(":scheme", "http"), header(":authority", "a"), path];
+    let (how, input) = stream_inputs(&block.concat(), false).remove(0);
+    attacks.push(Attack {
+        name: format!("Anonymous: a long path {how}"),
+        port: Port::Anonymous,
+        input,
+    });
     for port in [Port::Anonymous, Port::Store, Port::Peer] {
         attacks.push(Attack { name: format!("{port:?}: silence"), port, input: Vec::new() });
     }
