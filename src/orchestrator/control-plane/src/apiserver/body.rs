@@ -208,11 +208,12 @@ pub(super) async fn read(mut body: Body) -> Result<Bytes, Status> {
 /// Parses a body in any supported format. Also returns duplicate fields.
 pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let (parsed, allocated) = tripod_allocator::measure(|| parse_unmeasured(content_type, bytes));
-    if allocated.net > DECODED_BYTES_MAX.cast_signed() {
+    // A parser that gives up at its own limits has freed what it built.
+    let bytes = if parsed.is_ok() { allocated.net.max(0).unsigned_abs() } else { allocated.peak };
+    if bytes > DECODED_BYTES_MAX {
         return Err(Status::entity_too_large(&format!(
-            "the body takes {} bytes of memory when it is decoded, but the limit is \
-             {DECODED_BYTES_MAX}; shorten its lists",
-            allocated.net
+            "the body takes {bytes} bytes of memory when it is decoded, but the limit is \
+             {DECODED_BYTES_MAX}; shorten its lists"
         )));
     }
     parsed

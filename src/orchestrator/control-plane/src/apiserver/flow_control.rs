@@ -519,6 +519,7 @@ mod tests {
         let silent: Vec<_> = (0..300).map(|_| connect(&[])).collect();
         let closed = |mib| {
             set_resident_mib(mib);
+            control.evicted_at.lock().take();
             [&heavy, &light, &admin, &silent[0]].map(|it| it.evicted().now_or_never().is_some())
         };
         assert_eq!(closed(666), [false; 4]);
