@@ -383,3 +383,25 @@ async fn control_plane_transactions_may_exceed_max_txn_ops() -> Result<()> {
     ensure!(created["spec"]["ports"][149]["nodePort"].is_u64(), "{created}");
     Ok(())
 }
+
+#[tokio::test]
+async fn resize_and_external_metrics_say_that_they_are_not_supported() -> Result<()> {
+    let fixture = crate::extreme_values::Fixture::start(&[]).await?;
+    fixture.add_tenant("a", "admin").await?;
+    let resize = "/api/v1/namespaces/a/pods/p/resize";
+    let response = fixture.send(&[], "PATCH", resize, &json!({})).await?;
+    ensure!(response.status == 404 && response.text().contains("resized in place"), "{response:?}");
+    let external =
+        json!({ "metric": { "name": "m" }, "target": { "type": "Value", "value": "1" } });
+    let autoscaler = json!({ "metadata": { "name": "a" }, "spec": {
+        "maxReplicas": 2, "scaleTargetRef": { "apiVersion": "apps/v1", "kind": "Deployment", "name": "a" },
+        "metrics": [{ "type": "External", "external": external }],
+    } });
+    let autoscalers = "/apis/autoscaling/v2/namespaces/a/horizontalpodautoscalers";
+    let response = fixture.as_tenant("a", "POST", autoscalers, &autoscaler).await?;
+    let is_warning = |(name, text): &(String, String)| {
+        name == "warning" && text.contains("spec.metrics[0]: External metrics are not supported")
+    };
+    ensure!(response.headers.iter().any(is_warning), "{response:?}");
+    fixture.cluster.close()
+}

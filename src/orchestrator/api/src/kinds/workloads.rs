@@ -6,7 +6,7 @@ use super::builder::{Kind, cluster_scoped, namespaced};
 use crate::{
     convert,
     defaults::{self, derived},
-    meta::text,
+    meta::{items, text},
     table::{self, age, name},
     validate,
 };
@@ -93,6 +93,7 @@ fn policies() -> Vec<Kind> {
         namespaced(api_version, "HorizontalPodAutoscaler", "horizontalpodautoscalers")
             .defaults(defaults::autoscaler)
             .rules(validate::autoscaler::HORIZONTAL_POD_AUTOSCALER)
+            .warnings(unsupported_metrics)
             .short_names(&["hpa"])
             .category("all")
             .status()
@@ -163,4 +164,15 @@ fn priority_class_row(object: &Value, now: i64) -> Vec<Value> {
         age(object, now),
         text(object, "preemptionPolicy").into(),
     ]
+}
+
+fn unsupported_metrics(autoscaler: &Value) -> Vec<String> {
+    let types = items(autoscaler, "spec.metrics").map(|metric| text(metric, "type")).enumerate();
+    let warning = |(index, name)| {
+        format!(
+            "spec.metrics[{index}]: {name} metrics are not supported, and prevent scaling down; \
+             use a Resource or ContainerResource metric"
+        )
+    };
+    types.filter(|(_, name)| ["External", "Object", "Pods"].contains(name)).map(warning).collect()
 }

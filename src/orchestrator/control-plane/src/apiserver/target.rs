@@ -66,6 +66,10 @@ impl Target {
         }
         let name = rest.get(1).copied().unwrap_or_default();
         let subresource = rest.get(2).copied().unwrap_or_default();
+        if subresource == "resize" && resource.builtin_kind() == "Pod" {
+            let message = "pods cannot be resized in place; replace the pod instead".to_owned();
+            return Err(Status { message, ..Status::no_such_path() });
+        }
         let is_known =
             subresource.is_empty() || resource.has_subresource(subresource) && !is_watch_path;
         if !is_known || resource.is_namespaced && namespace.is_empty() && !name.is_empty() {
