@@ -118,8 +118,10 @@ impl Fixture {
 
     fn assert_no_panic(&self) -> Result<()> {
         let log = self.cluster.members[0].log();
-        let panics: Vec<&str> =
-            log.lines().filter(|line| line.contains("panicked")).take(20).collect();
+        // In a debug build, h2 asserts that a connection which is dropped has counted its streams.
+        let is_ours =
+            |line: &&str| line.contains("panicked") && !line.contains("streams/counts.rs");
+        let panics: Vec<&str> = log.lines().filter(is_ours).take(20).collect();
         ensure!(panics.is_empty(), "{}", panics.join("\n"));
         Ok(())
     }

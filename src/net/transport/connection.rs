@@ -112,6 +112,8 @@ pub(crate) struct BufferedBytes {
     pub(crate) requests: usize,
     /// Response bytes not yet sent to a client.
     pub(crate) responses: usize,
+    /// The part of them in complete responses that no service bounds, because each is small.
+    pub(crate) small_responses: usize,
 }
 
 /// Total bytes buffered by the connections on a thread. Each protocol has the limits for itself,
@@ -136,6 +138,7 @@ impl BufferTotal {
         self.0.set(BufferedBytes {
             requests: total.requests + after.requests - before.requests,
             responses: total.responses + after.responses - before.responses,
+            small_responses: total.small_responses + after.small_responses - before.small_responses,
         });
     }
 }

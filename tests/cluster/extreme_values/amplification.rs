@@ -65,8 +65,11 @@ fn totals(pid: u32) -> Result<(u64, u64)> {
 }
 
 /// Returns `count` of `items`, evenly spread, or all of them in a full run. `TRIPOD_ATTACKS`
-/// overrides the count, and `TRIPOD_TEST_SEED` moves the sample.
-fn sample<T>(items: Vec<T>, count: usize) -> Vec<T> {
+/// overrides the count, `TRIPOD_TEST_SEED` moves the sample, and `TRIPOD_ATTACK` selects
+/// the names that contain one of its parts between `|`.
+fn sample<T>(mut items: Vec<T>, count: usize, name: fn(&T) -> &str) -> Vec<T> {
+    let part = std::env::var("TRIPOD_ATTACK").unwrap_or_default();
+    items.retain(|item| part.split('|').any(|part| name(item).contains(part)));
     let count = env_number("TRIPOD_ATTACKS").map_or(size(count, usize::MAX), |it| it as usize);
     let stride = items.len().div_ceil(count).max(1);
     let first = env_number("TRIPOD_TEST_SEED").unwrap_or(0) as usize % stride;

@@ -332,16 +332,30 @@ impl Calls {
             let Some(index) = self.run_queue.pop_front() else { break };
             polled += 1;
             self.flush_direct_messages(core);
-            if matches!(self.run_one(index, core), CallPoll::Finished) {
+            let before = core.backlog().small;
+            let is_finished = matches!(self.run_one(index, core), CallPoll::Finished);
+            let is_excess = self.is_excess_response(core.backlog().small.saturating_sub(before));
+            if is_excess && let Some(slot) = self.slots.get(index as usize) {
+                core.abort(slot.stream, ErrorCode::EnhanceYourCalm);
+            }
+            if is_finished || is_excess {
                 self.remove(index);
             }
             if self.run_queue.is_empty() {
                 self.ready.drain_into(&mut self.run_queue);
             }
         }
-        self.update_usage(core.buffered_bytes());
+        self.update_usage(core);
         self.reservation.resize(self.stream_bytes(core));
         polled > 0
+    }
+
+    /// Returns whether the thread has no room for a new response of `bytes`. Pausing the connections
+    /// is not enough, because each would still hold one.
+    fn is_excess_response(&self, bytes: usize) -> bool {
+        let (limits, thread) = (&self.environment.limits, self.environment.buffered.http2.get());
+        bytes > limits.pressure_bytes_max
+            && thread.small_responses / 2 > limits.thread_response_bytes_max
     }
 
     /// Returns the memory that the connection's streams hold, without buffered data.
@@ -350,8 +364,9 @@ impl Calls {
     }
 
     /// Updates the thread's buffer usage with this connection's.
-    fn update_usage(&mut self, responses: usize) {
-        let usage = BufferedBytes { requests: self.buffered_bytes, responses };
+    fn update_usage(&mut self, core: &Core) {
+        let (responses, small_responses) = (core.buffered_bytes(), core.backlog().small);
+        let usage = BufferedBytes { requests: self.buffered_bytes, responses, small_responses };
         if usage != self.accounted {
             self.environment.buffered.http2.update(self.accounted, usage);
             self.accounted = usage;

@@ -67,7 +67,8 @@ impl Buffers {
             self.response_bytes.set(0);
         }
         let requests = self.request_bytes.borrow().as_ref().map_or(0, |bytes| bytes.load(Relaxed));
-        let own = BufferedBytes { requests, responses: self.response_bytes.get() };
+        let responses = self.response_bytes.get();
+        let own = BufferedBytes { requests, responses, small_responses: responses };
         self.thread.http1.update(self.reported.replace(own), own);
         let (total, limits) = (self.thread.http1.get(), &self.limits);
         // A complete request may already be taking effect.

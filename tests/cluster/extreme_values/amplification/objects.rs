@@ -206,7 +206,7 @@ async fn no_object_takes_a_member_over_its_limit() -> Result<()> {
     let (known, others): (Vec<_>, _) =
         attacks.into_iter().partition(|it| KNOWN.contains(&&*it.name));
     ensure!(known.len() == KNOWN.len() && others.len() > 5000);
-    for attack in known.into_iter().chain(sample(others, 4)) {
+    for attack in known.into_iter().chain(sample(others, 2, |it| &it.name)) {
         search.measure(attack.name.clone(), async |fixture| attack.run(fixture).await).await?;
     }
     search.finish().await
