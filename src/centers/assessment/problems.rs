@@ -196,7 +196,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (
             ProblemKind::SlowLink,
             "Round trips to the other voters are too long for an election",
-            view.replicas(raft.map_or(&[], |raft| &raft.slow_links)),
+            slow_links(view, raft.map_or(&[], |raft| &raft.slow_links)),
         ),
         (
             ProblemKind::Lagging,
@@ -228,6 +228,12 @@ fn diverged(view: &View<'_>) -> Vec<String> {
     };
     ids.extend(view.reports().filter(differs).map(|report| report.member_id));
     view.replicas(&ids)
+}
+
+/// A member does not answer while it syncs, so a slow disk also lengthens its round trips.
+fn slow_links(view: &View<'_>, ids: &[u64]) -> Vec<String> {
+    let slow_disks = slow_disks(view);
+    view.replicas(ids).into_iter().filter(|name| !slow_disks.contains(name)).collect()
 }
 
 /// Asks the members themselves too, because a very slow one does not answer the leader's probes.

@@ -501,3 +501,10 @@ fn restarts_wait_for_catch_up_quorum_and_site_durability() {
     let only_remote_left = install(keep(&[1, 2, 5]), "p2 d1 d2 r2 r3", "0.10.0");
     assert_eq!(assess(&only_remote_left).upgrade.next, None, "the leader still goes last");
 }
+
+#[test]
+fn slow_disk_is_not_also_blamed_on_the_link() {
+    let slow = healthy().raft("p1", |raft| (raft.slow_disks, raft.slow_links) = (vec![2], vec![2]));
+    let kinds: Vec<_> = assess(&slow).problems.iter().map(|problem| problem.kind).collect();
+    assert_eq!(kinds, [ProblemKind::SlowDisk]);
+}
