@@ -456,8 +456,11 @@ impl Member {
         let request_bytes = config.max_request_bytes as usize;
         let v2 = config.enable_v2.then(|| Arc::clone(&self.v2));
         let (cors, hosts) = (config.cors.clone(), config.host_whitelist.clone());
-        let diagnostics =
-            observe::Diagnostics { recovery: recovery.clone(), ..self.diagnostics.clone() };
+        let diagnostics = observe::Diagnostics {
+            recovery: recovery.clone(),
+            reads: Default::default(),
+            ..self.diagnostics.clone()
+        };
         let (slow_request, grpc_gateway, ui) =
             (config.warning_unary_request_duration, config.enable_grpc_gateway, config.enable_ui);
         let has_recovery_api = recovery.is_some();

@@ -3,6 +3,7 @@
 use std::{num::NonZeroUsize, rc::Rc, sync::Arc};
 
 use futures::future::LocalBoxFuture;
+use tokio::sync::Semaphore;
 
 use super::{
     StartError, clients, console::ConsoleData, health::Health, security, supervisor::Recovery,
@@ -27,6 +28,7 @@ use crate::{
 
 /// Connection limit across all metrics listeners, which serve only scrapers and probes.
 const CONNECTIONS_MAX: usize = 1024;
+const READS_MAX: usize = 32;
 
 /// Creates the metrics source that a member's threads share.
 pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
@@ -51,6 +53,17 @@ pub(super) struct Diagnostics {
     pub(super) history: History,
     /// Set on the client port of a member that has the recovery API.
     pub(super) recovery: Option<Arc<Recovery>>,
+    pub(super) reads: ReadSlots,
+}
+
+/// Bounds the reports that are being rendered, or that wait for a client which does not read.
+#[derive(Clone)]
+pub(super) struct ReadSlots(Arc<Semaphore>);
+
+impl Default for ReadSlots {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(READS_MAX)))
+    }
 }
 
 impl std::fmt::Debug for Diagnostics {
@@ -61,12 +74,15 @@ impl std::fmt::Debug for Diagnostics {
 
 impl Diagnostics {
     /// Runs `read` on the blocking pool, because reading `/proc` and formatting take a millisecond
-    /// or more.
+    /// or more. Returns `None` if there are too many reads.
     async fn run_blocking<T: Send + 'static>(
         self,
         read: impl FnOnce(&MetricsSource) -> T + Send + 'static,
     ) -> Option<T> {
-        tokio::task::spawn_blocking(move || read(&self.source)).await.ok()
+        let slot = Arc::clone(&self.reads.0).try_acquire_owned().ok()?;
+        let (result, _slot) =
+            tokio::task::spawn_blocking(move || (read(&self.source), slot)).await.ok()?;
+        Some(result)
     }
 }
 

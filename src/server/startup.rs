@@ -183,6 +183,7 @@ impl StartingMember {
         let mut source = observe::source(client.clone(), config);
         source.backups = backup_monitor;
         let diagnostics = observe::Diagnostics {
+            reads: Default::default(),
             source,
             has_profiles: config.enable_pprof,
             history,

@@ -14,7 +14,8 @@ use crate::{metrics::CONTENT_TYPE, net::transport::service::HttpBody};
 
 /// The data source of the metrics and debug endpoints. The server implements it.
 pub trait Observer: 'static {
-    /// Renders all metrics in the Prometheus text format, compressed if `gzip` is set.
+    /// Renders all metrics in the Prometheus text format, compressed if `gzip` is set. The result
+    /// is empty if too many are being rendered.
     fn metrics(&self, gzip: bool) -> LocalBoxFuture<'static, Vec<u8>>;
 
     /// Renders the JSON document for `/debug/vars`.
@@ -39,7 +40,11 @@ pub(super) async fn metrics(
     request_headers: &HeaderMap,
 ) -> Response<HttpBody> {
     let gzip = accepts_gzip(request_headers);
-    let mut response = response::full(StatusCode::OK, observer.metrics(gzip).await);
+    let metrics = observer.metrics(gzip).await;
+    if metrics.is_empty() {
+        return response::text(StatusCode::SERVICE_UNAVAILABLE, "too many scrapes at once; retry");
+    }
+    let mut response = response::full(StatusCode::OK, metrics);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
     if gzip {

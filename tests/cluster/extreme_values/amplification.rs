@@ -47,6 +47,7 @@ struct Search {
     quiet_p99: Duration,
     peak_bytes: u64,
     costs: Vec<Cost>,
+    failures: Vec<String>,
 }
 
 /// Returns the number after `name` in a file of `/proc/PID`.
@@ -79,8 +80,8 @@ fn sample<T>(mut items: Vec<T>, count: usize, name: fn(&T) -> &str) -> Vec<T> {
 impl Search {
     async fn start() -> Result<Self> {
         let fixture = Fixture::start_with_memory_limit(LIMIT_BYTES).await?;
-        let (quiet_p99, costs) = Default::default();
-        let mut search = Self { fixture, quiet_p99, peak_bytes: 0, costs };
+        let (quiet_p99, costs, failures) = Default::default();
+        let mut search = Self { fixture, quiet_p99, peak_bytes: 0, costs, failures };
         search.fixture.assert_others_are_served("before").await?;
         let wait = async |_: &Fixture| {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -91,14 +92,21 @@ impl Search {
         Ok(search)
     }
 
-    /// Runs `run`, which returns the bytes that it sent. Fails if the member exceeds its limit,
-    /// raises an alarm, or fails a write of the innocent client.
+    /// Runs `run`, which returns the bytes that it sent. If the member exceeds its limit, raises an
+    /// alarm or fails a write of the innocent client, it is restarted and [`Search::finish`] fails.
     async fn measure(
         &mut self,
         attack: String,
         run: impl AsyncFnOnce(&Fixture) -> Result<u64>,
     ) -> Result<()> {
-        let cost = self.cost(attack.clone(), run).await.context(attack)?;
+        let cost = match self.cost(attack.clone(), run).await {
+            Ok(cost) => cost,
+            Err(error) => {
+                eprintln!("{attack}: FAILED: {error:#}");
+                self.failures.push(attack);
+                return self.fixture.restart().await;
+            }
+        };
         let Cost { attack, sent_bytes, memory_bytes, p99, .. } = &cost;
         eprintln!("{attack}: {sent_bytes} bytes take {} MiB; p99 {p99:.1?}", mib(*memory_bytes));
         self.costs.push(cost);
@@ -172,6 +180,7 @@ impl Search {
             it.p99.div_duration_f64(quiet)
         });
         eprintln!("\n{} attacks, at most {} MiB resident", self.costs.len(), mib(self.peak_bytes));
+        ensure!(self.failures.is_empty(), "these attacks succeeded: {:#?}", self.failures);
         self.fixture.cluster.close()
     }
 }

@@ -29,10 +29,11 @@ const SENDERS: usize = 16;
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
 /// The attacks that have been worst, which every sample includes.
-const KNOWN: [&str; 4] = [
+const KNOWN: [&str; 5] = [
+    "Anonymous: GET /api on HTTP/2 streams without a window",
     "Store: GET /kv/large on HTTP/2 streams with a window of one byte",
     "Anonymous: a long path on HTTP/2 streams with a window of one byte",
-    "Anonymous: GET /api on HTTP/2 streams without a window",
+    "Store: GET /metrics on HTTP/2 streams without a window",
     "Store: POST /v3/kv/put with an unfinished body",
 ];
 
@@ -209,7 +210,7 @@ async fn no_connection_takes_a_member_over_its_limit() -> Result<()> {
     let (known, others): (Vec<_>, _) =
         generate().into_iter().partition(|it| KNOWN.contains(&&*it.name));
     assert_eq!(known.len(), KNOWN.len());
-    for attack in known.into_iter().chain(sample(others, 2, |it| &it.name)) {
+    for attack in known.into_iter().chain(sample(others, 1, |it| &it.name)) {
         search.measure(attack.name.clone(), async |fixture| attack.run(fixture).await).await?;
     }
     search.finish().await

@@ -245,6 +245,7 @@ async fn member_starts_and_can_be_emptied_whatever_is_stored() -> Result<()> {
         let fill = async |fixture: &Fixture| fill(fixture, &namespace, &path, object).await;
         search.measure(format!("as many {path} as are accepted"), fill).await?;
     }
+    ensure!(search.failures.is_empty(), "{:?}", search.failures);
     let fixture = &mut search.fixture;
     fixture.assert_others_are_served("small").await?;
     fixture.restart().await?;
