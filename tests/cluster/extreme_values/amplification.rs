@@ -3,6 +3,9 @@
 //! Attacks are generated from the OpenAPI schemas ([`objects`]) and from the ports and protocols
 //! ([`connections`]). Each is measured on a real member with a limit of 1 GiB, beside an innocent
 //! writer. CI runs a sample; see `docs/multi-tenancy.md` for the full run.
+//!
+//! The costs include those of the innocent writer, and memory that an earlier attack has left to the
+//! allocator is not counted again.
 
 mod connections;
 mod objects;
@@ -71,9 +74,10 @@ fn totals(pid: u32) -> Result<(u64, u64)> {
 fn sample<T>(mut items: Vec<T>, count: usize, name: fn(&T) -> &str) -> Vec<T> {
     let part = std::env::var("TRIPOD_ATTACK").unwrap_or_default();
     items.retain(|item| part.split('|').any(|part| name(item).contains(part)));
-    let count = env_number("TRIPOD_ATTACKS").map_or(size(count, usize::MAX), |it| it as usize);
+    let number = |name| env_number(name).and_then(|number| usize::try_from(number).ok());
+    let count = number("TRIPOD_ATTACKS").unwrap_or(size(count, usize::MAX));
     let stride = items.len().div_ceil(count).max(1);
-    let first = env_number("TRIPOD_TEST_SEED").unwrap_or(0) as usize % stride;
+    let first = number("TRIPOD_TEST_SEED").unwrap_or(0) % stride;
     items.into_iter().skip(first).step_by(stride).collect()
 }
 

@@ -29,11 +29,10 @@ const SENDERS: usize = 16;
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
 /// The attacks that have been worst, which every sample includes.
-const KNOWN: [&str; 5] = [
+const KNOWN: [&str; 4] = [
     "Anonymous: GET /api on HTTP/2 streams without a window",
     "Store: GET /kv/large on HTTP/2 streams with a window of one byte",
     "Anonymous: a long path on HTTP/2 streams with a window of one byte",
-    "Store: GET /metrics on HTTP/2 streams without a window",
     "Store: POST /v3/kv/put with an unfinished body",
 ];
 
@@ -188,7 +187,8 @@ impl Attack {
             let _ = timeout(Duration::from_secs(1), write).await;
             Some(connection)
         };
-        let count = CONNECTIONS.min(LIMIT_BYTES as usize * 5 / 4 / self.input.len().max(1));
+        let count =
+            CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
         let deadline = sleep(Duration::from_secs(size(10, 20) as u64));
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(SENDERS);
         let connections: Vec<_> = sending.take_until(deadline).collect().await;
