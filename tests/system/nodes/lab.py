@@ -321,7 +321,8 @@ def push(name, tag, command, environment, files=None):
     layer.close()
     digest = lambda data: "sha256:" + hashlib.sha256(data).hexdigest()
     raw = archive.getvalue()
-    compressed = gzip.compress(raw, 1)
+    # With the time in its header, one layer has two digests, and containerd fetches only the first.
+    compressed = gzip.compress(raw, 1, mtime=0)
     config = json.dumps({
         "architecture": "amd64", "os": "linux", "config": {"Env": ["PATH=/bin", *environment], "Cmd": command},
         "rootfs": {"type": "layers", "diff_ids": [digest(raw)]}}).encode()
