@@ -31,6 +31,9 @@ pub enum DecodeError {
     /// The body is not valid JSON.
     #[error("{0}")]
     Syntax(String),
+    /// The body has too many objects.
+    #[error("exceeded max of {OBJECTS_MAX} nested objects")]
+    TooLarge,
     /// A string has an invalid format, e.g. a malformed quantity.
     #[error("{0}")]
     InvalidValue(String),
@@ -135,7 +138,7 @@ pub(crate) fn fits_depth(value: &Value, levels: usize) -> bool {
 fn count_object(objects: &mut usize) -> Result<(), DecodeError> {
     *objects += 1;
     if *objects > OBJECTS_MAX {
-        return Err(DecodeError::Syntax(format!("exceeded max of {OBJECTS_MAX} nested objects")));
+        return Err(DecodeError::TooLarge);
     }
     Ok(())
 }

@@ -158,6 +158,9 @@ fn normalize_to_schema(object: &mut Value, schema: Option<&Schema>) -> Result<Ve
     let Some(schema_type) = schema else { return Ok(Vec::new()) };
     let unknown_fields = decode::normalize(object, schema_type);
     unknown_fields.map_err(|error| {
+        if error == decode::DecodeError::TooLarge {
+            return Status::entity_too_large(&error.to_string());
+        }
         let kind =
             if schema_type.is_custom() { text(object, "kind") } else { schema_type.go_name() };
         Status::bad_request(decode_error_message(object, kind, &error.to_string()))
@@ -208,8 +211,7 @@ pub(super) async fn read(mut body: Body) -> Result<Bytes, Status> {
 /// Parses a body in any supported format. Also returns duplicate fields.
 pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let (parsed, allocated) = tripod_allocator::measure(|| parse_unmeasured(content_type, bytes));
-    // A parser that gives up at its own limits has freed what it built.
-    let bytes = if parsed.is_ok() { allocated.net.max(0).unsigned_abs() } else { allocated.peak };
+    let bytes = allocated.net.max(0).unsigned_abs();
     if bytes > DECODED_BYTES_MAX {
         return Err(Status::entity_too_large(&format!(
             "the body takes {bytes} bytes of memory when it is decoded, but the limit is \

@@ -244,7 +244,7 @@ async fn limits_apply_to_a_resource_that_is_defined_during_the_request() {
     };
     fixture.store.lag();
     registry.update(definitions, "", name, Subresource::Status, false, establish).await.unwrap();
-    let body = full_body(format!("{{\"a\":[{}{{}}]}}", "{},".repeat(200_000)).into());
+    let body = full_body(format!("{{\"a\":[{}{{}}]}}", r#"{"a":0},"#.repeat(100_000)).into());
     let mut response =
         pin!(fixture.serve(request("a", Method::POST, "/apis/a.example/v1/widgets", body)));
     assert!((&mut response).now_or_never().is_none(), "the request waits for the cache");
