@@ -48,7 +48,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::NoLeader => Some(restore_quorum(view)),
             ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(unfence(view)),
             ProblemKind::Promoted => Some(fail_back(view, problems)),
-            ProblemKind::Alarm => clear_alarm(view),
+            ProblemKind::Alarm => clear_alarm(view, problems),
             ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
             ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
             ProblemKind::Unreachable => check_unreachable(view),
@@ -158,9 +158,11 @@ fn check_backups(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
     is_only_problem.then(|| step(reason, "journalctl -u tripod --grep backup"))
 }
 
-fn clear_alarm(view: &View<'_>) -> Option<NextStep> {
+fn clear_alarm(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
     let is_active = |name: &str| view.alarms().iter().any(|alarm| alarm == name);
-    if is_active("CORRUPT") {
+    // A member that has been wiped has no hash to compare, and must be added again first.
+    let is_replacing = problems.iter().any(|problem| problem.kind == ProblemKind::LostData);
+    if is_active("CORRUPT") && !is_replacing {
         let reason = "Find the member whose hash differs and replace it, then disarm the alarm.";
         return Some(step(reason, "tripod ctl endpoint hashkv --cluster"));
     }

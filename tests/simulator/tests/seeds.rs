@@ -72,6 +72,7 @@ regressions! {
     diverged_member_does_not_wait_for_the_remote_site = 662_085,
     first_ack_set_has_all_remote_members = 662_179,
     slow_disk_is_not_blamed_on_the_link = 663_183,
+    wiped_member_is_added_despite_a_corrupt_alarm = 670_207,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
 }
