@@ -13,7 +13,7 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Quota {
-    /// Limits the keys that start with `prefix`, whoever writes them.
+    /// Limits the keys that start with `prefix`. It applies to all clients.
     Prefix {
         /// 1 to 1,024 bytes. It must not overlap the prefix of another quota.
         prefix: Bytes,
