@@ -26,6 +26,7 @@ mod receiving;
 mod stream_call;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod wake;
 
 pub use budget::StreamBudget;

@@ -324,15 +324,18 @@ impl Calls {
         core.take_writable(&mut self.writable);
         self.run_queue.extend(self.writable.drain(..));
         self.ready.drain_into(&mut self.run_queue);
-        let (mut polled, buffered_max) = (0, core.buffered_bytes() + POLL_BUDGET_BYTES);
+        let (mut polled, mut buffered_max) = (0, core.buffered_bytes() + POLL_BUDGET_BYTES);
         while polled < POLL_BUDGET && core.buffered_bytes() < buffered_max && self.may_run(core) {
             let Some(index) = self.run_queue.pop_front() else { break };
             polled += 1;
             self.flush_direct_messages(core);
             let before = core.backlog().small;
             let is_finished = matches!(self.run_one(index, core), CallPoll::Finished);
-            let is_excess = self.is_excess_response(core.backlog().small.saturating_sub(before));
+            let produced = core.backlog().small.saturating_sub(before);
+            let is_excess = self.is_excess_response(produced);
             if is_excess && let Some(slot) = self.slots.get(index as usize) {
+                // It took as long to produce as one that is kept.
+                buffered_max = buffered_max.saturating_sub(produced);
                 core.abort(slot.stream, ErrorCode::EnhanceYourCalm);
             }
             if is_finished || is_excess {

@@ -34,6 +34,8 @@ use crate::net::transport::limits::Limits;
 const READ_BYTES: usize = 128 << 10;
 /// Maximum number of iterations before yielding to other tasks.
 const ITERATIONS_MAX: usize = 8;
+/// The same among many connections. The second one finds out that a small request was all.
+const ITERATIONS_MIN: usize = 2;
 /// Capacity retained for a partial frame.
 const PARTIAL_FRAME_CAPACITY: usize = 1024;
 /// An output buffer above this size is freed instead of being reused.
@@ -57,8 +59,9 @@ pub(crate) async fn serve(
     info: ConnectionInfo,
     environment: Rc<Environment>,
 ) {
+    let drain = environment.drain.subscribe();
     let mut driver = Driver::new(io, received, info, environment);
-    std::future::poll_fn(|context| driver.poll(context)).await;
+    super::turns::share(drain, |context, is_crowded| driver.poll(context, is_crowded)).await;
 }
 
 /// The shutdown phase of the connection.
@@ -127,12 +130,13 @@ impl Driver {
         }
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    fn poll(&mut self, context: &mut Context<'_>, is_crowded: bool) -> Poll<()> {
         self.calls.register(context.waker());
         self.drain.register(context.waker());
         let mut spare = SPARE_OUTPUT.take();
         self.core.swap_buffer(&mut spare);
-        let outcome = self.run_loop(context);
+        let outcome =
+            self.run_loop(context, if is_crowded { ITERATIONS_MIN } else { ITERATIONS_MAX });
         self.core.swap_buffer(&mut spare);
         if spare.capacity() <= SPARE_BYTES_MAX {
             SPARE_OUTPUT.set(spare);
@@ -143,12 +147,12 @@ impl Driver {
         }
     }
 
-    fn run_loop(&mut self, context: &mut Context<'_>) -> Result<(), Finished> {
+    fn run_loop(&mut self, context: &mut Context<'_>, iterations: usize) -> Result<(), Finished> {
         let now = now();
         if now >= self.timer_deadline || self.drain.is_draining() {
             self.handle_timeouts(now)?;
         }
-        for _ in 0..ITERATIONS_MAX {
+        for _ in 0..iterations {
             // Reading is skipped, so no read waker fires once the output has drained.
             let skipped =
                 self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD;
