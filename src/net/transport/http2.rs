@@ -1,20 +1,29 @@
 //! Serves an HTTP/2 connection with hyper, for a port without gRPC.
 //!
 //! Each request is a task of its own. The handler must bound their memory across connections.
+//!
+//! hyper cannot reset a stream whose response it has taken, so a client that reads responses of known
+//! length too slowly loses its connection.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     convert::Infallible,
     io::{self, Cursor},
     pin::{Pin, pin},
     rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
+use futures::future::select;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{
     Method, Request, Response, StatusCode,
-    body::Incoming,
+    body::{Body, Frame, Incoming, SizeHint},
     header::{HOST, HeaderValue},
     rt::Executor,
     server::conn::http2,
@@ -26,6 +35,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
 use super::{
     connection::{ConnectionInfo, Environment},
     http1::ClientIo,
+    read_rate::MinReadRate,
     service::{Duplex, HttpBody, LongRunning},
 };
 
@@ -53,10 +63,15 @@ pub(super) async fn serve(
     let (reader, writer) = tokio::io::split(ClientIo::passthrough(io, Rc::clone(limits)));
     let reader =
         TurnReader { io: Cursor::new(received).chain(reader), left: Rc::clone(&turn_bytes) };
-    let shared = Rc::clone(&environment);
+    let token = Rc::<RefCell<Token>>::default();
+    let (shared, current) = (Rc::clone(&environment), Rc::clone(&token));
     let service = service_fn(move |request| {
-        let response = respond(request, &info, &shared);
-        async { Ok::<_, Infallible>(response.await) }
+        let (response, current) = (respond(request, &info, &shared), Rc::clone(&current));
+        let track = move |body: HttpBody| {
+            let token = body.size_hint().exact().map(|_| Arc::clone(&*current.borrow()));
+            Tracked(body, token)
+        };
+        async move { Ok::<_, Infallible>(response.await.map(track)) }
     });
     let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
@@ -78,7 +93,8 @@ pub(super) async fn serve(
         polled
     };
     let serving = std::future::poll_fn(|context| poll(connection.as_mut(), context));
-    if environment.drain.run_until_draining(serving).await.is_none() {
+    let overdue = pin!(too_slow(&token, limits.min_read_rate()));
+    if environment.drain.run_until_draining(select(serving, overdue)).await.is_none() {
         connection.as_mut().graceful_shutdown();
         let closing = std::future::poll_fn(|context| poll(connection.as_mut(), context));
         let _ = tokio::time::timeout(limits.drain_timeout, closing).await;
@@ -125,6 +141,62 @@ fn respond(
     }
 }
 
+/// Shared by the responses of known length that start in one period, until they are sent. It leads to
+/// the bytes that the connection has sent of such responses.
+type Token = Arc<Arc<AtomicUsize>>;
+
+/// Resolves once responses have waited for a whole period in which the client read too little.
+async fn too_slow(current: &RefCell<Token>, rate: MinReadRate) {
+    let (sent, mut earlier) = (Arc::clone(&**current.borrow()), Vec::<Token>::new());
+    loop {
+        tokio::time::sleep(rate.window).await;
+        earlier.retain(|token| Arc::strong_count(token) > 1);
+        if sent.swap(0, Relaxed) < rate.bytes_min && !earlier.is_empty() {
+            return;
+        }
+        earlier.push(current.replace(Arc::new(Arc::clone(&sent))));
+    }
+}
+
+/// A body or one of its chunks. A stream, which a client may stop reading, has no token.
+struct Tracked<T>(T, Option<Token>);
+
+impl bytes::Buf for Tracked<Bytes> {
+    fn remaining(&self) -> usize {
+        self.0.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.1.iter().for_each(|sent| _ = sent.fetch_add(count, Relaxed));
+        bytes::Buf::advance(&mut self.0, count);
+    }
+}
+
+impl Body for Tracked<HttpBody> {
+    type Data = Tracked<Bytes>;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Self::Data>>>> {
+        let polled = Pin::new(&mut self.0).poll_frame(context);
+        polled.map_ok(|frame| frame.map_data(|bytes| Tracked(bytes, self.1.clone())))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
 /// Reads at most `left` bytes, and then lets other tasks run.
 struct TurnReader<R> {
     io: R,
@@ -145,5 +217,71 @@ impl<R: AsyncRead + Unpin> AsyncRead for TurnReader<R> {
         let polled = Pin::new(&mut self.io).poll_read(context, buffer);
         self.left.set(left.saturating_sub(buffer.filled().len() - before));
         polled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::LocalBoxFuture;
+    use http_body_util::{Empty, Full};
+    use hyper::client::conn::http2 as client;
+
+    use super::*;
+    use crate::net::transport::service::{CallContext, HttpHandler, NoServices};
+
+    struct Handler;
+
+    impl HttpHandler for Handler {
+        fn handle(
+            &self,
+            request: Request<HttpBody>,
+            _: CallContext,
+        ) -> LocalBoxFuture<'static, Response<HttpBody>> {
+            let bytes = Bytes::from_static(&[0; 1000]);
+            let body = if request.uri() == "/watch" {
+                StreamBody::new(futures::stream::repeat_with(move || {
+                    Ok(Frame::data(bytes.clone()))
+                }))
+                .boxed_unsync()
+            } else {
+                Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+            };
+            Box::pin(async { Response::new(body) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_response_ends_the_connection_unless_it_is_a_stream() {
+        let environment = Rc::new(Environment {
+            services: Rc::new(NoServices("")),
+            http: Rc::new(Handler),
+            limits: Rc::default(),
+            http1: crate::net::transport::connection::Http1Limits::default(),
+            drain: Rc::default(),
+            buffered: Rc::default(),
+        });
+        let (io, server) = tokio::io::duplex(1 << 16);
+        let test = async {
+            let window = environment.limits.read_rate_window;
+            let served =
+                serve(Box::new(server), Vec::new(), ConnectionInfo::default(), environment);
+            let served = tokio::task::spawn_local(served);
+            let mut builder = client::Builder::new(LocalExecutor);
+            let handshake = builder.initial_stream_window_size(500).handshake(TokioIo::new(io));
+            let (mut sender, connection) = handshake.await.unwrap();
+            tokio::task::spawn_local(connection);
+            let mut get = async |path: &str| {
+                let request = Request::get(format!("http://a{path}")).body(Empty::<Bytes>::new());
+                sender.send_request(request.unwrap()).await.unwrap()
+            };
+            get("/read").await.into_body().collect().await.unwrap();
+            let _watch = get("/watch").await;
+            tokio::time::sleep(window * 3).await;
+            let _unread = get("/unread").await;
+            tokio::time::sleep(window / 2).await;
+            assert!(!served.is_finished());
+            tokio::time::timeout(window * 2, served).await.unwrap().unwrap();
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
     }
 }
