@@ -55,7 +55,9 @@ fn main() {
     );
     relax_required(&mut definitions, &metadata);
     write(&out.join("types.rs"), &render_types(&definitions, &metadata));
-    documents::write(&out, &definitions);
+    let mut described = kinds::described();
+    described.extend(definitions);
+    documents::write(&out, &described);
 }
 
 fn write(path: &Path, text: &str) {

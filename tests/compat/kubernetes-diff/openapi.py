@@ -42,8 +42,9 @@ def facts(document):
 
 
 report = Report("openapi")
-groups = [path for path in SERVERS[0].call("GET", "/openapi/v3")[1]["paths"] if path == "api/v1" or path.count("/") == 2]
-for path in ["v2", *(f"v3/{group}" for group in groups if not group.startswith("."))]:
+indexes = [server.call("GET", "/openapi/v3")[1]["paths"] for server in SERVERS]
+report.compare("v3 index", *({path: path in index for path in indexes[0]} for index in indexes))
+for path in ["v2", *(f"v3/{root}" for root in indexes[0] if root in indexes[1])]:
     a, b = (facts(server.call("GET", f"/openapi/{path}")[1]) for server in SERVERS)
     for name, fact in a.items():
         # A missing type or operation is reported once.

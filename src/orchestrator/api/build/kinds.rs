@@ -9,6 +9,17 @@ use schemars::generate::SchemaSettings;
 
 use super::Definitions;
 
+/// Returns the schemas of the types that are described, but never decoded.
+pub(super) fn described() -> Definitions {
+    let mut generator = SchemaSettings::openapi3().into_generator();
+    generator.subschema_for::<meta::v1::APIGroupList>();
+    generator.subschema_for::<meta::v1::APIResourceList>();
+    generator.subschema_for::<meta::v1::APIVersions>();
+    generator.subschema_for::<meta::v1::WatchEvent<()>>();
+    generator.subschema_for::<k8s_openapi::apimachinery::pkg::version::Info>();
+    generator.take_definitions(true)
+}
+
 macro_rules! kinds {
     ($($module:path: $($kind:ident)+;)+) => {
         /// Returns the schemas of the kinds, and of all types that they refer to.

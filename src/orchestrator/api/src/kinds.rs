@@ -120,7 +120,7 @@ mod tests {
             let resource = declared.build(ResourceId(0), &[]);
             let spec = resource.schema().and_then(|schema| schema.field("spec"));
             assert_eq!(spec.map(|field| field.number), Some(2), "{kind}");
-            let document = crate::openapi::v3(&[resource]).to_string();
+            let document = crate::openapi::v3(&[resource], "api/v1").to_string();
             assert!(document.contains(&format!(".{kind}Spec\":")), "{kind}");
         }
     }

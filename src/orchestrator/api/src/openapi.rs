@@ -8,10 +8,13 @@ mod builtin;
 mod gnostic;
 mod paths;
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value, json};
 
 use self::builtin::Definitions;
 use crate::{
+    kinds,
     resource::Resource,
     resource_info::{fingerprint, schema_name},
     structural,
@@ -38,10 +41,25 @@ pub fn hash<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
     format!("{:016X}", fingerprint(parts))
 }
 
-/// Builds the OpenAPI v3 document of some resources.
+/// Returns the paths of the built-in discovery documents above the group versions, such as `apis/apps`.
+pub fn discovery_roots() -> impl Iterator<Item = String> {
+    let groups = kinds::builtin().iter().map(|it| &it.group).filter(|group| !group.is_empty());
+    let groups: BTreeSet<_> = groups.map(|group| format!("apis/{group}")).collect();
+    ["api", "apis", "version"].map(str::to_owned).into_iter().chain(groups)
+}
+
+/// Returns the path of a group version, such as `apis/apps/v1`.
 #[must_use]
-pub fn v3(resources: &[Resource]) -> Value {
-    let (paths, schemas) = paths_and_schemas(resources, Dialect::V3);
+pub fn root(group: &str, version: &str) -> String {
+    if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
+}
+
+/// Builds the OpenAPI v3 document of a [`root`] and its resources, or of one of [`discovery_roots`].
+#[must_use]
+pub fn v3(resources: &[Resource], root: &str) -> Value {
+    let is_described = !resources.iter().any(|resource| resource.is_custom());
+    let roots = is_described.then(|| root.to_owned());
+    let (paths, schemas) = paths_and_schemas(resources, roots, Dialect::V3);
     let mut document = json!({ "openapi": "3.0.0", "info": info() });
     document["paths"] = paths.into();
     document["components"]["schemas"] = schemas.into();
@@ -51,7 +69,10 @@ pub fn v3(resources: &[Resource]) -> Value {
 /// Builds the OpenAPI v2 document of some resources.
 #[must_use]
 pub fn v2(resources: &[Resource]) -> Value {
-    let (paths, schemas) = paths_and_schemas(resources, Dialect::V2);
+    let builtin = resources.iter().filter(|resource| !resource.is_custom());
+    let roots: BTreeSet<_> = builtin.map(|it| root(&it.group, &it.version)).collect();
+    let roots = discovery_roots().chain(roots);
+    let (paths, schemas) = paths_and_schemas(resources, roots, Dialect::V2);
     let mut document = json!({ "swagger": "2.0", "info": info() });
     document["paths"] = paths.into();
     document["definitions"] = schemas.into();
@@ -64,12 +85,16 @@ fn info() -> Value {
 
 fn paths_and_schemas(
     resources: &[Resource],
+    roots: impl IntoIterator<Item = String>,
     dialect: Dialect,
 ) -> (Map<String, Value>, Map<String, Value>) {
     let mut schemas = Schemas { definitions: Definitions::load(), all: Map::new(), dialect };
     let mut paths = Map::new();
     for resource in resources {
         paths::add(resource, &mut schemas, &mut paths);
+    }
+    for root in roots {
+        paths::add_discovery(&root, &mut schemas, &mut paths);
     }
     (paths, schemas.all)
 }
@@ -151,7 +176,6 @@ fn group_version_kind((group, version, kind): (&str, &str, &str)) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds;
 
     fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
         match value {
@@ -166,7 +190,7 @@ mod tests {
 
     #[test]
     fn every_reference_resolves() {
-        for document in [v2(kinds::builtin()), v3(kinds::builtin())] {
+        for document in [v2(kinds::builtin()), v3(kinds::builtin(), "api/v1")] {
             let mut found = Vec::new();
             references(&document, &mut found);
             assert!(found.len() > 500, "{}", found.len());

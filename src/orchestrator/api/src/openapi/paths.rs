@@ -1,7 +1,5 @@
 //! The paths and operations of a resource, with the IDs from which generated clients take the names
 //! of their methods.
-//!
-//! Absent: `pretty`, the deprecated paths under `watch/`, and those of discovery and `proxy`.
 
 use serde_json::{Map, Value, json};
 
@@ -17,6 +15,7 @@ const DELETE: &str = "dryRun gracePeriodSeconds:integer orphanDependents:boolean
 const STREAMS: &str = "container stderr:boolean stdin:boolean stdout:boolean tty:boolean";
 const LOG: &str = "container follow:boolean limitBytes:integer previous:boolean \
                    sinceSeconds:integer tailLines:integer timestamps:boolean";
+const PROXY_METHODS: [&str; 7] = ["delete", "get", "head", "options", "patch", "post", "put"];
 const PATCH_TYPES: [&str; 4] = [
     "application/apply-patch+yaml",
     "application/json-patch+json",
@@ -52,17 +51,32 @@ pub(super) fn add(resource: &Resource, schemas: &mut Schemas, paths: &mut Map<St
     // The verbs of a terminating custom resource are not part of the document's hash.
     let verbs =
         if resource.is_custom() { crate::resource_info::STORAGE_VERBS } else { resource.verbs };
+    let (all_url, all_suffix) =
+        (&format!("{root}/{}", resource.plural), &format!("{}ForAllNamespaces", resource.kind));
+    let all =
+        resource.is_namespaced.then_some(Path { url: all_url, suffix: all_suffix, ..collection });
     for verb in verbs {
-        let path =
-            if ["create", "list", "deletecollection"].contains(verb) { collection } else { item };
-        path.add_operation(verb, schemas, paths);
+        let targets = match *verb {
+            "list" => vec![Some(collection), all],
+            "create" | "deletecollection" => vec![Some(collection)],
+            "watch" => continue,
+            _ => vec![Some(item)],
+        };
+        targets.iter().flatten().for_each(|path| path.add_operation(verb, schemas, paths));
     }
-    if resource.is_namespaced && verbs.contains(&"list") {
-        let (url, suffix) =
-            (&format!("{root}/{}", resource.plural), &format!("{}ForAllNamespaces", resource.kind));
-        Path { url, suffix, ..collection }.add_operation("list", schemas, paths);
+    if verbs.contains(&"watch") && !resource.is_custom() {
+        let lists = [
+            (Some(collection), format!("{suffix}List")),
+            (all, format!("{}ListForAllNamespaces", resource.kind)),
+        ];
+        let lists =
+            lists.into_iter().filter_map(|(path, suffix)| Some(("watchlist", path?, suffix)));
+        for (verb, path, suffix) in lists.chain([("watch", item, suffix.clone())]) {
+            let url = &path.url.replacen(&root, &format!("{root}/watch"), 1);
+            Path { url, suffix: &suffix, ..path }.add_operation(verb, schemas, paths);
+        }
     }
-    for sub in resource.subresources.iter().filter(|sub| sub.name != "proxy") {
+    for sub in &resource.subresources {
         let path = Path {
             url: &format!("{}/{}", item.url, sub.name),
             suffix: &format!("{suffix}{}", capitalize(sub.name)),
@@ -71,7 +85,57 @@ pub(super) fn add(resource: &Resource, schemas: &mut Schemas, paths: &mut Map<St
             schema: &sub.kind.map_or_else(|| schema.clone(), |kind| schemas.kind(kind)),
             resource,
         };
-        sub.verbs.iter().for_each(|verb| path.add_operation(verb, schemas, paths));
+        if sub.name != "proxy" {
+            sub.verbs.iter().for_each(|verb| path.add_operation(verb, schemas, paths));
+            continue;
+        }
+        let (url, suffix) =
+            (&format!("{}/{{path}}", path.url), &format!("{}WithPath", path.suffix));
+        for path in [path, Path { url, suffix, ..path }] {
+            PROXY_METHODS.iter().for_each(|method| path.add_operation(method, schemas, paths));
+        }
+    }
+}
+
+/// Returns a group's name in operation IDs, and in tags.
+fn group_names(group: &str) -> (String, String) {
+    let group = if group.is_empty() { "core" } else { group };
+    let name: String =
+        group.trim_end_matches(".k8s.io").split(['.', '-']).map(capitalize).collect();
+    let tag = format!("{}{}", name[..1].to_lowercase(), &name[1..]);
+    (name, tag)
+}
+
+/// Adds the discovery path below `root`: `version`, `api`, `apis`, or a group with or without a version.
+pub(super) fn add_discovery(root: &str, schemas: &mut Schemas, paths: &mut Map<String, Value>) {
+    let of_version = |group, version| {
+        let (name, tag) = group_names(group);
+        let id = format!("get{name}{}APIResources", capitalize(version));
+        (id, format!("{tag}_{version}"), "APIResourceList")
+    };
+    let (id, tag, kind) = match root.split('/').collect::<Vec<_>>()[..] {
+        ["api"] => ("getCoreAPIVersions".to_owned(), "core".to_owned(), "APIVersions"),
+        ["apis"] => ("getAPIVersions".to_owned(), "apis".to_owned(), "APIGroupList"),
+        ["api", version] => of_version("", version),
+        ["apis", group, version] => of_version(group, version),
+        ["apis", group] => {
+            let (name, tag) = group_names(group);
+            (format!("get{name}APIGroup"), tag, "APIGroup")
+        }
+        _ => ("getCodeVersion".to_owned(), "version".to_owned(), "Info"),
+    };
+    let schema = reference(&schemas.builtin(&format!("meta.v1.{kind}")), schemas.dialect);
+    let responses = json!({ "200": response("OK", &schema, schemas.dialect) });
+    let operation = json!({ "operationId": id, "tags": [tag], "responses": responses });
+    paths.insert(format!("/{root}/"), json!({ "get": operation }));
+}
+
+fn response(description: &str, schema: &Value, dialect: Dialect) -> Value {
+    match dialect {
+        Dialect::V2 => json!({ "description": description, "schema": schema }),
+        Dialect::V3 => json!({
+            "description": description, "content": { "application/json": { "schema": schema } },
+        }),
     }
 }
 
@@ -79,6 +143,8 @@ impl Path<'_> {
     fn add_operation(&self, verb: &str, schemas: &mut Schemas, paths: &mut Map<String, Value>) {
         // The method, the action, the start of the ID, and the parameters.
         let (method, mut action, mut id, mut parameters): (_, _, _, &[&str]) = match verb {
+            method if self.subresource == "proxy" => (method, "connect", "connect", &[]),
+            "watch" | "watchlist" => ("get", verb, "watch", &[SELECT, WATCH]),
             "get" if self.subresource == "log" => ("get", "get", "read", &[LOG]),
             "get" => ("get", "get", "read", &[]),
             "list" => ("get", "list", "list", &[SELECT, WATCH]),
@@ -94,9 +160,7 @@ impl Path<'_> {
             (action, id, parameters, infix) = ("connect", "connect", streams, capitalize(method));
         }
         let dialect = schemas.dialect;
-        let group = if self.resource.group.is_empty() { "core" } else { &self.resource.group };
-        let group: String =
-            group.trim_end_matches(".k8s.io").split(['.', '-']).map(capitalize).collect();
+        let (group, tag) = group_names(&self.resource.group);
         let version = &self.resource.version;
         let parameters = parameters.iter().flat_map(|list| list.split(' ')).map(|parameter| {
             let (name, value_type) = parameter.split_once(':').unwrap_or((parameter, "string"));
@@ -104,7 +168,7 @@ impl Path<'_> {
         });
         let mut operation = json!({
             "operationId": format!("{id}{group}{}{infix}{}", capitalize(version), self.suffix),
-            "tags": [format!("{}{}_{version}", group[..1].to_lowercase(), &group[1..])],
+            "tags": [format!("{tag}_{version}")],
             "parameters": parameters.collect::<Vec<_>>(),
             "x-kubernetes-action": action,
             "x-kubernetes-group-version-kind": group_version_kind(self.kind),
@@ -115,7 +179,9 @@ impl Path<'_> {
             let names =
                 self.url.split('/').filter_map(|it| it.strip_prefix('{')?.strip_suffix('}'));
             let parameter = |name| json!({ "name": name, "in": "path", "required": true });
-            let parameters = names.map(|name| with_type(parameter(name), "string", dialect));
+            let pretty = (action != "connect").then(|| json!({ "name": "pretty", "in": "query" }));
+            let parameters = names.map(parameter).chain(pretty);
+            let parameters = parameters.map(|parameter| with_type(parameter, "string", dialect));
             json!({ "parameters": parameters.collect::<Vec<_>>() })
         });
         entry[method] = operation;
@@ -152,6 +218,7 @@ impl Path<'_> {
         let dialect = schemas.dialect;
         let schema = match action {
             _ if action == "connect" || self.subresource == "log" => json!({ "type": "string" }),
+            "watch" | "watchlist" => reference(&schemas.builtin("meta.v1.WatchEvent"), dialect),
             "list" => reference(&schemas.list(self.resource, self.schema), dialect),
             "delete" if self.resource.returns_deleted_object => reference(self.schema, dialect),
             "delete" | "deletecollection" => reference(&schemas.builtin("meta.v1.Status"), dialect),
@@ -161,12 +228,7 @@ impl Path<'_> {
         for (code, description) in
             [("200", "OK")].into_iter().chain(is_write.then_some(("201", "Created")))
         {
-            operation["responses"][code] = match dialect {
-                Dialect::V2 => json!({ "description": description, "schema": schema }),
-                Dialect::V3 => json!({
-                    "description": description, "content": { "application/json": { "schema": schema } },
-                }),
-            };
+            operation["responses"][code] = response(description, &schema, dialect);
         }
     }
 }
@@ -175,6 +237,7 @@ fn stream_parameters(subresource: &str) -> Option<&'static [&'static str]> {
     match subresource {
         "attach" => Some(&[STREAMS]),
         "exec" => Some(&["command", STREAMS]),
+        "proxy" => Some(&["path"]),
         "portforward" => Some(&["ports:integer"]),
         _ => None,
     }

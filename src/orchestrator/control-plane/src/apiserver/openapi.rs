@@ -27,13 +27,19 @@ const PROTOBUF_CONTENT_TYPE: &str = "application/com.github.proto-openapi.spec.v
 enum Document {
     V2Json,
     V2Protobuf,
-    V3 { group: String, version: String },
+    V3 {
+        group: String,
+        version: String,
+    },
+    /// The v3 document of a discovery path.
+    V3Discovery(String),
 }
 
 impl Document {
     fn resources(&self, catalog: &Catalog) -> Vec<Resource> {
         match self {
             Self::V3 { group, version } => catalog.in_version(group, version).cloned().collect(),
+            Self::V3Discovery(_) => Vec::new(),
             _ => catalog.groups().flat_map(|group| catalog.in_group(group)).cloned().collect(),
         }
     }
@@ -42,7 +48,10 @@ impl Document {
         let bytes = match self {
             Self::V2Json => serde_json::to_vec(&openapi::v2(resources))?,
             Self::V2Protobuf => openapi::encode_v2(&openapi::v2(resources)),
-            Self::V3 { .. } => serde_json::to_vec(&openapi::v3(resources))?,
+            Self::V3 { group, version } => {
+                serde_json::to_vec(&openapi::v3(resources, &openapi::root(group, version)))?
+            }
+            Self::V3Discovery(root) => serde_json::to_vec(&openapi::v3(&[], root))?,
         };
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&bytes)?;
@@ -82,6 +91,9 @@ impl OpenApiCache {
             ["v3"] => return Ok(index(&catalog).into()),
             ["v3", "api", version] => (v3("", version), "application/json"),
             ["v3", "apis", group, version] => (v3(group, version), "application/json"),
+            ["v3", root @ ..] if openapi::discovery_roots().any(|it| it == root.join("/")) => {
+                (Document::V3Discovery(root.join("/")), "application/json")
+            }
             _ => return Err(Status::no_such_path()),
         };
         let Encoded { gzipped, etag } = self.get(catalog, document).await?;
@@ -96,7 +108,7 @@ impl OpenApiCache {
 
     async fn get(&self, catalog: Arc<Catalog>, document: Document) -> Result<Encoded, Status> {
         let resources = document.resources(&catalog);
-        if resources.is_empty() {
+        if resources.is_empty() && matches!(document, Document::V3 { .. }) {
             return Err(Status::no_such_path());
         }
         let hash = openapi::hash(&resources);
@@ -121,12 +133,14 @@ impl OpenApiCache {
 /// Lists the v3 documents.
 fn index(catalog: &Catalog) -> Value {
     let mut paths = Map::new();
+    let mut add = |root: String, hash: String| {
+        let url = format!("/openapi/v3/{root}?hash={hash}");
+        paths.insert(root, json!({ "serverRelativeURL": url }));
+    };
+    openapi::discovery_roots().for_each(|root| add(root, openapi::hash([])));
     for group in catalog.groups() {
         for version in catalog.versions(group) {
-            let root = if group.is_empty() { "api".to_owned() } else { format!("apis/{group}") };
-            let hash = openapi::hash(catalog.in_version(group, version));
-            let url = format!("/openapi/v3/{root}/{version}?hash={hash}");
-            paths.insert(format!("{root}/{version}"), json!({ "serverRelativeURL": url }));
+            add(openapi::root(group, version), openapi::hash(catalog.in_version(group, version)));
         }
     }
     json!({ "paths": paths })
