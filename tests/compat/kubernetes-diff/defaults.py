@@ -16,9 +16,9 @@ COLLECTIONS = {
     "/api/v1/namespaces": ["labels"],
     "/api/v1/services": ["labels"],
     "/apis/apiregistration.k8s.io/v1/apiservices": ["conditions"],
-    "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas": [],
-    "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations": [],
-    "/apis/networking.k8s.io/v1/ipaddresses": [],
+    "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas": ["spec"],
+    "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations": ["spec"],
+    "/apis/networking.k8s.io/v1/ipaddresses": ["spec", "labels"],
     "/apis/networking.k8s.io/v1/servicecidrs": ["spec", "conditions"],
     "/apis/scheduling.k8s.io/v1/priorityclasses": ["value", "preemptionPolicy"],
 }

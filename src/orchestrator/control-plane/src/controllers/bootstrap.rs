@@ -1,6 +1,7 @@
 //! Creates the objects that every cluster has: the system namespaces, the default roles and classes,
-//! the APIServices of the built-in groups, and the `kubernetes` Service and ServiceCIDR.
+//! the APIServices of the built-in groups, and the `kubernetes` Service with its ServiceCIDR and IPAddress.
 
+mod flow_control;
 mod roles;
 
 use std::{
@@ -17,7 +18,8 @@ use k8s_openapi::{
             ServicePort, ServiceSpec,
         },
         discovery::v1::{self as discovery, Endpoint, EndpointConditions, EndpointSlice},
-        networking::v1::{ServiceCIDR, ServiceCIDRSpec},
+        flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration},
+        networking::v1::{IPAddress, ServiceCIDR, ServiceCIDRSpec},
         rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding},
         scheduling::v1::PriorityClass,
         storage::v1::StorageClass,
@@ -28,6 +30,7 @@ use k8s_openapi::{
     },
     kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec},
 };
+use serde_json::{Value, json};
 use tripod_kube_api::{catalog::Catalog, local_volume};
 use tripod_storage::Revision;
 
@@ -107,6 +110,9 @@ impl Controller for BootstrapController {
             .watches::<RoleBinding>(on_system_deletion)
             .watches::<APIService>(on_deletion)
             .watches::<ServiceCIDR>(|_, _| vec![singleton_key()])
+            .watches::<IPAddress>(on_deletion)
+            .watches::<FlowSchema>(on_deletion)
+            .watches::<PriorityLevelConfiguration>(on_deletion)
             .watches::<PriorityClass>(on_deletion)
             .watches::<StorageClass>(on_deletion)
             .watches::<Service>(on_service_change)
@@ -140,7 +146,10 @@ impl Controller for BootstrapController {
             plan.push(create_if_missing(&key, &default_storage_class(), snapshot));
         }
         roles::sync(snapshot, &mut plan);
+        flow_control::sync(snapshot, &mut plan);
         plan.push(self.sync_service_cidr(snapshot, now));
+        let address = self.settings.api_address().to_string();
+        plan.push(create_if_missing(&Key::new("", &address), &api_ip_address(&address), snapshot));
         let catalog = Catalog::builtin();
         for group in catalog.groups() {
             for version in catalog.versions(group) {
@@ -157,6 +166,21 @@ fn metadata(name: &str, labels: &[(&str, &str)]) -> ObjectMeta {
     let owned = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
     let labels = (!labels.is_empty()).then(|| owned.collect());
     ObjectMeta { name: Some(name.to_owned()), labels, ..ObjectMeta::default() }
+}
+
+fn typed<K: Kind>(object: &Value) -> K {
+    serde_json::from_slice(object.to_string().as_bytes()).expect("the default objects are valid")
+}
+
+/// Unlike in Kubernetes, the cluster IPs of other Services get no such object.
+fn api_ip_address(address: &str) -> IPAddress {
+    let labels = json!({
+        "ipaddress.kubernetes.io/ip-family": "IPv4", "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
+    });
+    let parent = json!({ "resource": "services", "namespace": "default", "name": SERVICE });
+    typed(
+        &json!({ "metadata": { "name": address, "labels": labels }, "spec": { "parentRef": parent } }),
+    )
 }
 
 fn default_storage_class() -> StorageClass {
@@ -339,7 +363,6 @@ fn endpoint_slice(name: &str, port: u16, ips: &BTreeSet<Ipv4Addr>) -> EndpointSl
 mod tests {
     use std::sync::Arc;
 
-    use serde_json::{Value, json};
     use tripod_kube_api::meta::items;
     use tripod_storage::KeyValue;
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::create_if_missing;
+use super::{create_if_missing, typed};
 use crate::{
     authz::roles::{self, aggregation_sources, labels_and_aggregation},
     resources::namespaces,
@@ -51,10 +50,6 @@ fn default_object(name: &str, mut object: Value) -> Value {
     object["metadata"] = json!({ "name": name, "labels": labels, "annotations": annotations });
     object["aggregationRule"] = aggregation_rule;
     object
-}
-
-fn typed<K: DeserializeOwned>(object: &Value) -> K {
-    serde_json::from_slice(object.to_string().as_bytes()).expect("the default roles are valid")
 }
 
 /// Returns the write that creates or upgrades the default role `role`, if one is due.
