@@ -15,7 +15,8 @@ from lab import Lab
 
 def diagnostics(lab):
     """Yields pod and Event diagnostics after a failed check."""
-    for args in (("get", "pods", "-o", "wide"), ("get", "events", "--sort-by=.lastTimestamp"), ("get", "pods", "--field-selector=status.phase!=Running", "-o", "yaml")):
+    for args in (("get", "pods", "-o", "wide"), ("get", "events", "--all-namespaces", "--field-selector=type=Warning", "--sort-by=.lastTimestamp"),
+                 ("get", "events", "--sort-by=.lastTimestamp"), ("get", "pods", "--field-selector=status.phase!=Running", "-o", "yaml")):
         try:
             yield from lab.kubectl(*args).splitlines()[-60:]
         except Exception as error:  # the API server may be the cause of the failure

@@ -1,6 +1,14 @@
 //! Client for the Container Runtime Interface (CRI).
 
-use std::{num::NonZeroU32, path::Path, time::Duration};
+use std::{
+    num::NonZeroU32,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use tonic::transport::{Channel, Endpoint};
 
@@ -28,6 +36,7 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct CriClient {
     channel: Channel,
     pod_pids_max: Option<NonZeroU32>,
+    failed_pings: Arc<AtomicU64>,
 }
 
 /// An error reported by the container runtime.
@@ -80,7 +89,7 @@ impl CriClient {
         pod_pids_max: Option<NonZeroU32>,
     ) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::try_from(format!("unix:{}", socket.display()))?;
-        Ok(Self { channel: endpoint.connect_lazy(), pod_pids_max })
+        Ok(Self { channel: endpoint.connect_lazy(), pod_pids_max, failed_pings: Arc::default() })
     }
 
     /// Runs a command in a container. The runtime kills it after `timeout`.
@@ -101,7 +110,14 @@ impl CriClient {
 
     /// Checks that the runtime responds within [`HEALTH_TIMEOUT`].
     pub(crate) async fn ping(&self) -> Result<proto::VersionResponse, CriError> {
-        self.version(proto::VersionRequest { version: "v1".to_owned() }).await
+        let response = self.version(proto::VersionRequest { version: "v1".to_owned() }).await;
+        self.failed_pings.fetch_add(response.is_err().into(), Relaxed);
+        response
+    }
+
+    /// Returns how often [`Self::ping`] has failed, for this client and its clones.
+    pub(crate) fn failed_pings(&self) -> u64 {
+        self.failed_pings.load(Relaxed)
     }
 
     /// Sets a sandbox's cgroup parent if the runtime or a PID limit needs one. The runtime's default

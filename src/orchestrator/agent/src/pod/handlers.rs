@@ -114,11 +114,15 @@ impl HandlerTarget {
     ) -> HandlerResult {
         let action = action.ok_or_else(|| HandlerError::NotRun("no handler is set".to_owned()))?;
         let is_exec = matches!(action, Action::Exec(_));
+        let (runtime, failed_pings) = (&self.agent.runtime, self.agent.runtime.failed_pings());
         let result = tokio::time::timeout(timeout, self.dispatch(action, timeout, is_probe)).await;
         if is_exec && result.is_err() {
             // A runtime that hangs would otherwise fail the liveness probes of healthy containers.
-            let health = self.agent.runtime.ping().await;
-            health.map_err(|error| HandlerError::NotRun(error.message))?;
+            runtime.ping().await.map_err(|error| HandlerError::NotRun(error.message))?;
+        }
+        // It may also have been restarted in the meantime, and respond again.
+        if is_exec && !matches!(result, Ok(Ok(_))) && runtime.failed_pings() != failed_pings {
+            return Err(HandlerError::NotRun("containerd failed while the command ran".to_owned()));
         }
         let message = |_| format!("timed out after {} s", timeout.as_secs());
         result.map_err(message).map_err(HandlerError::Failed)?

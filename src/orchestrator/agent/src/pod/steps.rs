@@ -124,6 +124,7 @@ impl Worker {
                 let sequel = if restarts { ", will be restarted" } else { "" };
                 let message = format!("Container {name} {reason}{sequel}");
                 self.agent.record_event(pod, false, "Killing", &message);
+                tracing::info!(pod = pod.name(), container = name, reason, "stopping container");
                 worker_state.restarting.extend(restarts.then(|| id.clone()));
                 tokio::select! {
                     stopped = self.stop(Some(pod), observed, &id, &name, grace_s) => {
@@ -132,7 +133,17 @@ impl Worker {
                     () = self.wait_for_shorter_grace(grace_s) => {}
                 }
             }
-            (Step::StopAll { grace_s }, pod) => self.stop_all(pod, observed, grace_s).await,
+            (Step::StopAll { grace_s }, pod) => {
+                if let Some(pod) =
+                    pod.filter(|pod| observed.sandbox().is_none() && !pod.is_terminating())
+                {
+                    tracing::warn!(
+                        pod = pod.name(),
+                        "the pod's sandbox is not ready; stopping its containers"
+                    );
+                }
+                self.stop_all(pod, observed, grace_s).await;
+            }
             _ => {}
         }
     }
