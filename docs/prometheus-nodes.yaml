@@ -1,21 +1,17 @@
-# A Prometheus configuration that scrapes the kubelet's and cAdvisor's metrics of all nodes through the API server.
-# Prometheus runs in a pod, whose service account may list and watch `nodes`, and get `nodes/proxy`.
+# A Prometheus configuration that scrapes the kubelet's and cAdvisor's metrics of all nodes.
+# Prometheus runs in a pod, whose service account may list and watch `nodes`, and get `nodes/metrics`.
 scrape_configs:
 - job_name: kubelet
   scheme: https
-  tls_config: {ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt}
+  # Like a kubelet's default certificate, that of an agent does not name its address.
+  tls_config: {insecure_skip_verify: true}
   authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
   kubernetes_sd_configs: [{role: node}]
-  relabel_configs:
-  - {target_label: __address__, replacement: "kubernetes.default.svc:443"}
-  - {source_labels: [__meta_kubernetes_node_name], target_label: node}
-  - {source_labels: [node], target_label: __metrics_path__, replacement: /api/v1/nodes/$1/proxy/metrics}
+  relabel_configs: [{source_labels: [__meta_kubernetes_node_name], target_label: node}]
 - job_name: cadvisor
   scheme: https
-  tls_config: {ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt}
+  metrics_path: /metrics/cadvisor
+  tls_config: {insecure_skip_verify: true}
   authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
   kubernetes_sd_configs: [{role: node}]
-  relabel_configs:
-  - {target_label: __address__, replacement: "kubernetes.default.svc:443"}
-  - {source_labels: [__meta_kubernetes_node_name], target_label: node}
-  - {source_labels: [node], target_label: __metrics_path__, replacement: /api/v1/nodes/$1/proxy/metrics/cadvisor}
+  relabel_configs: [{source_labels: [__meta_kubernetes_node_name], target_label: node}]

@@ -114,7 +114,7 @@ def extended_token(lab):
 def prometheus(lab):
     """Prometheus, in a pod with the documented configuration, gets what the standard dashboards query."""
     space = Namespace(lab, "monitoring")
-    lab.kubectl("create", "clusterrole", "scraper", "--verb=get,list,watch", "--resource=nodes,nodes/proxy")
+    lab.kubectl("create", "clusterrole", "scraper", "--verb=get,list,watch", "--resource=nodes,nodes/metrics")
     lab.kubectl("create", "clusterrolebinding", "scraper", "--clusterrole=scraper", "--serviceaccount=monitoring:default")
     config = (ROOT / "docs/prometheus-nodes.yaml").read_text() + "global: {scrape_interval: 3s}\n"
     space.kubectl("create", "configmap", "config", f"--from-literal=prometheus.yml={config}")
@@ -142,6 +142,11 @@ def prometheus(lab):
         'kubelet_volume_stats_available_bytes{namespace="monitoring", persistentvolumeclaim="data"} < kubelet_volume_stats_capacity_bytes',
     ]:
         poll(lambda: query(expression), expression)
+    token = space.kubectl("create", "token", "default").strip()
+    for credential, path, status in [("", "metrics", "401"), ("wrong", "metrics", "401"), (token, "stats/summary", "403"), (token, "pods", "404")]:
+        assert_equal(lab.machines["lan"].run("curl", "-sk", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", "-H", f"Authorization: Bearer {credential}",
+                                             f"https://{NODES['a']}:10250/{path}").stdout, status)
+    assert_contains(lab.kubectl("get", "--raw", "/api/v1/nodes/a:10250/proxy/metrics/cadvisor"), 'pod="busy"')
     summary = json.loads(lab.kubectl("get", "--raw", "/api/v1/nodes/a/proxy/stats/summary"))
     (containers,) = (item["containers"] for item in summary["pods"] if item["podRef"]["name"] == "busy")
     assert_equal((summary["node"]["nodeName"], containers[0]["memory"]["workingSetBytes"] > 8e6), ("a", True))

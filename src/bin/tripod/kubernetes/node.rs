@@ -59,6 +59,9 @@ pub(crate) struct NodeArgs {
     /// Port for Ingress traffic over HTTPS; open only while an Ingress exists
     #[arg(long, value_name = "PORT", default_value_t = 443, value_parser = clap::value_parser!(u16).range(1..))]
     ingress_https_port: u16,
+    /// HTTPS port for the kubelet's and cAdvisor's metrics, which need a bearer token; 0 for none
+    #[arg(long, value_name = "PORT", default_value_t = 10250)]
+    metrics_port: u16,
     /// Unsafe sysctls that pods may set, e.g. kernel.msgmax or 'net.core.*'
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     allowed_unsafe_sysctls: Vec<String>,
@@ -218,6 +221,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         image_archives: args.image_archives,
         address: args.node_ip,
         ingress: (!args.disable_ingress).then_some(ingress),
+        metrics_port: args.metrics_port,
         allowed_unsafe_sysctls: args.allowed_unsafe_sysctls,
         seccomp_default: args.seccomp_default,
         pod_pids_max: args.pod_max_pids,

@@ -22,6 +22,7 @@
 mod backend;
 mod certificates;
 mod checkpoint;
+mod memory;
 mod proxy;
 mod routes;
 mod server;

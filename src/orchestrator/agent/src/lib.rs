@@ -138,6 +138,8 @@ pub struct Options {
     pub address: Option<Ipv4Addr>,
     /// The ports of the built-in Ingress controller, or `None` to turn it off.
     pub ingress: Option<IngressPorts>,
+    /// The port of the kubelet's metrics on the node's address, or 0 for none.
+    pub metrics_port: u16,
     /// Unsafe sysctls that pods may set: names, or prefixes followed by `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Whether containers without a seccomp profile get `RuntimeDefault` instead of none.
@@ -221,6 +223,8 @@ pub(crate) struct AgentContext {
     pub(crate) credentials: credentials::Credentials,
     /// The node address advertised to other nodes.
     pub(crate) address: Ipv4Addr,
+    /// The open metrics port, or 0.
+    pub(crate) metrics_port: u16,
 }
 
 impl AgentContext {
@@ -292,7 +296,9 @@ async fn run_node(
         archived.extend(images::digests_in(archive).await?);
     }
     let informers = informer::Informers::new(client.clone(), &options.name);
+    let listener = metrics::server::bind(address, options.metrics_port).await;
     let agent = AgentContext {
+        metrics_port: if listener.is_some() { options.metrics_port } else { 0 },
         options: Arc::new(options),
         client,
         informers,
@@ -315,6 +321,7 @@ async fn run_node(
         () = supervisor.run(&agent.options, &agent.runtime) => Ok(()),
         () = network.run() => Ok(()),
         () = Box::pin(ingress.run(&agent)) => Ok(()),
+        () = Box::pin(metrics::server::run(&agent, listener)) => Ok(()),
         () = streams::serve(&agent) => Ok(()),
         () = Box::pin(local_volumes::run(&agent)) => Ok(()),
         () = agent.usage.run(&agent.runtime) => Ok(()),

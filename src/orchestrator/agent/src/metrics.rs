@@ -1,9 +1,12 @@
 //! The kubelet's `/metrics`, `/metrics/cadvisor` and `/stats/summary`, as far as the standard
 //! dashboards use them. They are measured for each request.
 
+pub(crate) mod server;
+
 use std::{
     collections::BTreeMap,
     fmt::{Display, Write as _},
+    time::Duration,
 };
 
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -20,6 +23,8 @@ use crate::{
     stats::{self, ContainerSample},
 };
 
+/// How long a request waits for the others.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The columns of `/proc/net/dev` that cAdvisor reports.
 const NETWORK_COLUMNS: [(usize, &str); 8] = [
     (0, "receive_bytes"),
@@ -68,7 +73,8 @@ struct RunningPod {
 pub(crate) async fn render(agent: &AgentContext, path: &str) -> Result<String, String> {
     // Many scrapers must not multiply the load on the runtime.
     static TURN: Mutex<()> = Mutex::const_new(());
-    let _turn = TURN.lock().await;
+    let turn = tokio::time::timeout(TURN_TIMEOUT, TURN.lock()).await;
+    let _turn = turn.map_err(|_| "an earlier request still waits for containerd")?;
     let pods = running_pods(agent).await.map_err(|error| format!("containerd: {error}"))?;
     match path {
         "/metrics" => Ok(kubelet(agent, &pods)),
@@ -142,7 +148,7 @@ async fn cadvisor(agent: &AgentContext, pods: &[RunningPod]) -> String {
                 ("name", id),
             ];
             let labels = [&own[..], &pod].concat();
-            let cpu = std::time::Duration::from_nanos(sample.cpu_total_ns.unwrap_or(0));
+            let cpu = Duration::from_nanos(sample.cpu_total_ns.unwrap_or(0));
             let cpu_labels = [&labels[..], &[("cpu", "total")]].concat();
             out.add("container_cpu_usage_seconds_total", &cpu_labels, cpu.as_secs_f64());
             out.add("container_memory_working_set_bytes", &labels, sample.memory_bytes);

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 use k8s_openapi::{
     api::{
         coordination::v1::{Lease, LeaseSpec},
-        core::v1::{Node, NodeAddress, NodeCondition, NodeStatus, NodeSystemInfo},
+        core::v1::{
+            DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeStatus,
+            NodeSystemInfo,
+        },
     },
     apimachinery::pkg::{
         api::resource::Quantity,
@@ -18,6 +21,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tripod_kube_api::usage::AGENT_VERSION_MARK;
 
 use crate::{
     AgentContext, ApiError, Client, Error, RETRY_INTERVAL,
@@ -170,6 +174,9 @@ async fn status(agent: &AgentContext) -> (NodeStatus, bool) {
         allocatable: Some(allocatable),
         conditions: Some(conditions),
         addresses: Some(addresses.into()),
+        daemon_endpoints: Some(NodeDaemonEndpoints {
+            kubelet_endpoint: Some(DaemonEndpoint { port: agent.metrics_port.into() }),
+        }),
         node_info: Some(system_info(runtime)),
         ..NodeStatus::default()
     };
@@ -190,7 +197,7 @@ fn system_info(container_runtime_version: String) -> NodeSystemInfo {
         kernel_version: rustix::system::uname().release().to_string_lossy().into_owned(),
         os_image: os_image.to_owned(),
         container_runtime_version,
-        kubelet_version: concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")).to_owned(),
+        kubelet_version: format!("v1.36.0{AGENT_VERSION_MARK}{}", env!("CARGO_PKG_VERSION")),
         operating_system: "linux".to_owned(),
         architecture: architecture().to_owned(),
         ..NodeSystemInfo::default()

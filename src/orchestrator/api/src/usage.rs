@@ -51,3 +51,16 @@ pub struct UsageReport {
     /// The pods whose running containers all ran throughout the window, by UID.
     pub pods: BTreeMap<String, PodUsage>,
 }
+
+/// What the `kubeletVersion` of a node with an agent contains.
+pub const AGENT_VERSION_MARK: &str = "-tripod.";
+
+/// Returns the content type of the document that an agent serves at a `path` of the kubelet's API.
+#[must_use]
+pub fn metrics_content_type(path: &str) -> Option<&'static str> {
+    match path {
+        "/metrics" | "/metrics/cadvisor" => Some("text/plain; version=0.0.4; charset=utf-8"),
+        "/stats/summary" => Some("application/json"),
+        _ => None,
+    }
+}

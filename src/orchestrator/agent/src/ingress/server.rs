@@ -3,7 +3,12 @@
 //! The server has its own threads and a share of the open file limit, so that traffic cannot keep
 //! the agent from managing pods or renewing its Lease.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use hyper::{
     header::HeaderValue,
@@ -30,6 +35,7 @@ use tokio_rustls::TlsAcceptor;
 use super::{
     backend::BUFFER_BYTES_MAX,
     certificates::Certificates,
+    memory::{Connections, Counted, Link},
     proxy::{Peer, Proxy},
     routes::Routes,
     socket::{IdleTimeout, Socket},
@@ -188,12 +194,30 @@ async fn accept(
 }
 
 async fn serve_connection(stream: Box<dyn Stream>, is_http2: bool, proxy: Arc<Proxy>, peer: Peer) {
+    // Like the memory that it measures, this belongs to the process.
+    static CONNECTIONS: LazyLock<Connections> = LazyLock::new(Connections::default);
+    let served = CONNECTIONS.serve(|link| serve_http(stream, is_http2, proxy, peer, link));
+    if let Some(Err(error)) = served.await {
+        tracing::debug!(%error, "ingress connection failed");
+    }
+}
+
+async fn serve_http(
+    stream: Box<dyn Stream>,
+    is_http2: bool,
+    proxy: Arc<Proxy>,
+    peer: Peer,
+    link: Link,
+) -> hyper::Result<()> {
     let context = Arc::new((proxy, peer));
     let service = service_fn(move |request| {
-        let context = Arc::clone(&context);
-        async move { Ok::<_, Infallible>(context.0.handle(request, &context.1).await) }
+        let (context, link) = (Arc::clone(&context), Arc::clone(&link));
+        async move {
+            let response = context.0.handle(request, &context.1).await;
+            Ok::<_, Infallible>(response.map(|body| Counted { body, _link: link }))
+        }
     });
-    let result = if is_http2 {
+    if is_http2 {
         http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .max_concurrent_streams(HTTP2_STREAMS_MAX)
@@ -211,8 +235,5 @@ async fn serve_connection(stream: Box<dyn Stream>, is_http2: bool, proxy: Arc<Pr
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades()
             .await
-    };
-    if let Err(error) = result {
-        tracing::debug!(%error, "ingress connection failed");
     }
 }

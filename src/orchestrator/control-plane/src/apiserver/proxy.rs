@@ -17,6 +17,7 @@ use serde_json::Value;
 use tripod_kube_api::{
     meta::{items, text},
     status::Status,
+    usage::metrics_content_type,
 };
 
 use super::{
@@ -70,12 +71,13 @@ impl ApiServer {
         self.admit_connect(&target, &ctx).await?;
         let object = self.registry.get(&target.resource, &target.namespace, name).await?;
         if target.resource.is(nodes()) {
-            let is_api = |api: &Endpoint| port.is_empty() || port == api.address.port().to_string();
-            if let Some(kubelet) = self.kubelet(name)?.filter(is_api) {
+            let is_api = port.is_empty()
+                || port.parse().ok().is_some_and(|it| Some(it) == outbound::reported_port(&object));
+            if let Some(kubelet) = self.kubelet(name)?.filter(|_| is_api) {
                 return self.proxy_to_kubelet(&kubelet, &target, ctx).await;
-            } else if port.is_empty() && target.proxy_path == "/metrics/resource" {
+            } else if is_api && target.proxy_path == "/metrics/resource" {
                 return Ok(self.resource_series(Some(name)));
-            } else if port.is_empty() {
+            } else if is_api {
                 return self.agent_metrics(name, &target.proxy_path).await;
             }
         }
@@ -112,16 +114,12 @@ impl ApiServer {
 
     /// Serves the part of the kubelet's API that an agent has.
     async fn agent_metrics(&self, node: &str, path: &str) -> Result<Reply, Status> {
-        let content_type = match path {
-            "/metrics" | "/metrics/cadvisor" => "text/plain; version=0.0.4; charset=utf-8",
-            "/stats/summary" => "application/json",
-            _ => {
-                return Err(Status::bad_request(
-                    "the node agent serves only /metrics, /metrics/cadvisor, /metrics/resource and \
-                     /stats/summary; for another server on the node, specify NAME:PORT",
-                ));
-            }
-        };
+        let content_type = metrics_content_type(path).ok_or_else(|| {
+            Status::bad_request(
+                "the node agent serves only /metrics, /metrics/cadvisor, /metrics/resource and \
+                 /stats/summary; for another server on the node, specify NAME:PORT",
+            )
+        })?;
         let request = serde_json::json!({ "kind": "metrics", "path": path });
         let tunnel = self.shared.tunnels.open(node, &self.registry.env.uid(), request).await;
         let tunnel = tunnel.map_err(|error| {

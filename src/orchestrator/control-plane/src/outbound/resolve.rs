@@ -3,7 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
-use tripod_kube_api::meta::{items, text};
+use tripod_kube_api::{
+    meta::{items, text},
+    usage::AGENT_VERSION_MARK,
+};
 
 use super::Error;
 use crate::{
@@ -38,10 +41,16 @@ pub(crate) fn is_routable(address: IpAddr) -> bool {
     !is_special && !address.to_canonical().is_multicast()
 }
 
-/// Returns the port of a Node's kubelet. An agent reports none.
-pub(crate) fn kubelet_port(node: &Value) -> Option<u16> {
+/// Returns the port of a Node's kubelet, or that of its agent's metrics.
+pub(crate) fn reported_port(node: &Value) -> Option<u16> {
     let port = node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64()?;
     u16::try_from(port).ok().filter(|port| *port != 0)
+}
+
+/// Returns the port of a Node's kubelet. An agent is reached through its tunnel instead.
+pub(crate) fn kubelet_port(node: &Value) -> Option<u16> {
+    let is_agent = text(node, "status.nodeInfo.kubeletVersion").contains(AGENT_VERSION_MARK);
+    reported_port(node).filter(|_| !is_agent)
 }
 
 /// Returns a Service from the cache.
