@@ -8,11 +8,13 @@ The steps are those of docs/kubelet.md.
 """
 
 import json
+import pathlib
 
 import runner
 from lab import MEMBERS, NODES, Lab, wait_for
 from tools import assert_contains, assert_equal, http_get
 
+HERE = pathlib.Path(__file__).resolve().parent
 TOKEN = "abcdef.0123456789abcdef"
 # The kubelet would set these for the whole host, so it is shown the values that it wants.
 SYSCTLS = {"vm/overcommit_memory": 1, "vm/panic_on_oom": 0, "kernel/panic": 10, "kernel/panic_on_oops": 1,
@@ -80,11 +82,20 @@ class KubeletLab(Lab):
                       "--bootstrap-kubeconfig", self.kubeconfig_with("bootstrap", TOKEN), "--kubeconfig", machine.dir / "kubelet.kubeconfig")
 
 
+def create(lab, api_version, kind, name, **spec):
+    metadata = {"name": name, "labels": {"app": name}}
+    lab.kubectl("create", "-f", "-", input=json.dumps({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec}))
+
+
+def create_pod(lab, name, **spec):
+    mounts = [{"name": volume["name"], "mountPath": f"/{volume['name']}"} for volume in spec.get("volumes", [])]
+    command = ["sh", "-c", "echo first; echo second; exec httpd -f -p 80 -h /www"]
+    container = {"name": "web", "image": "lab.test/web:1", "command": command, "volumeMounts": mounts}
+    create(lab, "v1", "Pod", name, containers=[container], terminationGracePeriodSeconds=1, **spec)
+
+
 def start_pod(lab, name, **spec):
-    container = {"name": "web", "image": "lab.test/web:1", "command": ["sh", "-c", "echo first; echo second; exec httpd -f -p 80 -h /www"]}
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
-           "spec": {"containers": [container], "terminationGracePeriodSeconds": 1, **spec}}
-    lab.kubectl("create", "-f", "-", input=json.dumps(pod))
+    create_pod(lab, name, **spec)
     lab.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=110s")
 
 
@@ -113,13 +124,14 @@ def streams(lab):
 
 
 def metrics(lab):
-    """The kubelet's and cAdvisor's metrics are served through the proxy, whose readers cannot run commands."""
+    """The kubelet's and cAdvisor's metrics are served through the proxy, whose readers cannot run commands, and `kubectl top` works."""
     lab.kubectl("create", "clusterrole", "scraper", "--verb=get", "--resource=nodes/proxy")
     scraper = lab.account("scraper", "scraper")
     get = lambda path: lab.kubectl("--kubeconfig", scraper, "get", "--raw", f"/api/v1/nodes/a/proxy/{path}")
     wait_for(lambda: "kubelet_running_pods 1" in get("metrics"), "the kubelet's metrics")
     assert_contains(get("metrics/cadvisor"), "container_cpu_usage_seconds_total")
     assert_contains(get("stats/summary"), '"nodeName": "a"')
+    wait_for(lambda: "web " in lab.kubectl("top", "pod") and "a " in lab.kubectl("top", "node", "a", "--no-headers"), "the usage", 110)
     token = json.loads(scraper.read_text())["users"][0]["user"]["token"]
     status = lab.machines["lan"].run(
         "curl", "-sk", "--http1.1", "--noproxy", "*", "-m", "20", "-o", "/dev/null", "-w", "%{http_code}", "-H", f"Authorization: Bearer {token}",
@@ -168,5 +180,39 @@ def kube_scheduler(lab):
         assert_equal([line for line in lines if "forbidden" in line and "system:anonymous" not in line and "kube-root-ca.crt" not in line], [])
 
 
+def csi_volumes(lab):
+    """The kubelet mounts the inline and the persistent volumes of a CSI driver that needs no attachment."""
+    driver = "files.lab.test"
+    create(lab, "storage.k8s.io/v1", "CSIDriver", driver, attachRequired=False, volumeLifecycleModes=["Ephemeral", "Persistent"])
+    lab.machines["a"].start("csi", HERE.parents[2] / "target/tools/python/bin/python", "-B", HERE / "csi_driver.py")
+    wait_for(lambda: driver in lab.kubectl("get", "csinode", "a", "-o", "json"), "the driver's registration")
+    common = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
+    create(lab, "v1", "PersistentVolume", "files", capacity={"storage": "1"}, csi={"driver": driver, "volumeHandle": "a"}, **common)
+    create(lab, "v1", "PersistentVolumeClaim", "files", resources={"requests": {"storage": "1"}}, **common)
+    start_pod(lab, "files", volumes=[{"name": "inline", "csi": {"driver": driver}}, {"name": "claim", "persistentVolumeClaim": {"claimName": "files"}}])
+    assert_equal(lab.kubectl("exec", "files", "--", "cat", "/inline/note", "/claim/note"), "published" * 2)
+
+
+def missing_features(lab):
+    """A kubelet and kube-scheduler supply no resizing, image volumes, devices, IPv6 or external metrics."""
+    # This needs the scheduler of `kube_scheduler`.
+    create(lab, "resource.k8s.io/v1", "DeviceClass", "any")
+    create(lab, "resource.k8s.io/v1", "ResourceSlice", "a", driver="lab.test", nodeName="a", devices=[{"name": "one"}],
+           pool={"name": "a", "generation": 1, "resourceSliceCount": 1})
+    create(lab, "resource.k8s.io/v1", "ResourceClaim", "device", devices={"requests": [{"name": "it", "exactly": {"deviceClassName": "any"}}]})
+    create_pod(lab, "device", schedulerName="upstream", resourceClaims=[{"name": "it", "resourceClaimName": "device"}])
+    create_pod(lab, "image", volumes=[{"name": "files", "image": {"reference": "lab.test/web:2"}}])
+    create(lab, "v1", "Service", "six", ipFamilyPolicy="PreferDualStack", ports=[{"port": 1}])
+    create(lab, "apps/v1", "ReplicaSet", "idle", selector={"matchLabels": {"a": "b"}},
+           template={"metadata": {"labels": {"a": "b"}}, "spec": {"schedulerName": "none", "containers": [{"name": "a", "image": "a"}]}})
+    metric = {"type": "External", "external": {"metric": {"name": "a"}, "target": {"type": "Value", "value": "1"}}}
+    create(lab, "autoscaling/v2", "HorizontalPodAutoscaler", "idle", maxReplicas=2, metrics=[metric],
+           scaleTargetRef={"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "idle"})
+    for name, text in [("pod/device", 'cannot get resource "resourceclaims"'), ("pod/image", "no volume plugin matched"), ("hpa/idle", "only Resource and")]:
+        wait_for(lambda: text in lab.kubectl("events", "--for", name), f"the Event of {name}", 110)
+    assert_equal(lab.kubectl("get", "service", "six", "-o", "jsonpath={.spec.ipFamilies[*]}"), "IPv4")
+    assert_contains(lab.kubectl("get", "--raw", "/api/v1/namespaces/default/pods/image/resize", check=False).stderr, "cannot be resized")
+
+
 if __name__ == "__main__":
-    runner.main(__doc__, [streams, metrics, impostor, kube_proxy, kube_scheduler], always=[serving_certificate], make_lab=KubeletLab, members=["m1"], nodes=["a"])
+    runner.main(__doc__, [streams, metrics, impostor, kube_proxy, kube_scheduler, csi_volumes, missing_features], always=[serving_certificate], make_lab=KubeletLab, members=["m1"], nodes=["a"])

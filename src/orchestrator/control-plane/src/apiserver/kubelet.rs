@@ -1,8 +1,12 @@
-//! Logs, exec, attach, port-forward and `proxy` for nodes that run a kubelet instead of an agent.
+//! Logs, exec, attach, port-forward, `proxy` and usage for nodes that run a kubelet instead of an agent.
 //!
 //! Invariant: the member presents its kubelet client certificate only to a server with a serving
 //! certificate of the cluster CA for the node's name, and never at a loopback address or a member's port.
 
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::StreamExt as _;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{
     Request, Response, StatusCode,
@@ -10,7 +14,12 @@ use hyper::{
     header::{HOST, HeaderValue},
 };
 use serde_json::Value;
-use tripod_kube_api::{meta::text, status::Status};
+use tokio::time::{Instant, sleep_until, timeout};
+use tripod_kube_api::{
+    meta::{is_condition_true, text},
+    status::Status,
+    usage::AGENT_VERSION_MARK,
+};
 
 use super::{
     ApiServer, Body, RequestContext,
@@ -18,17 +27,24 @@ use super::{
     target::Query,
 };
 use crate::{
+    object::Object,
     outbound::{Endpoint, Identity, Tls, Trust, kubelet_port},
     resources::nodes,
 };
 
 /// Maximum size of an error response that is passed on.
 const ERROR_BYTES_MAX: usize = 4096;
+/// A kubelet measures its containers about this often.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of kubelets that are asked at a time, and size of an answer: about 1,500 containers.
+const POLLS_MAX: usize = 16;
+const SUMMARY_BYTES_MAX: usize = 1 << 20;
 
 impl ApiServer {
     /// Returns the API of the kubelet on `node`, or `None` if the node has none.
     pub(super) fn kubelet(&self, node: &str) -> Result<Option<Endpoint>, Status> {
-        // An agent may have taken the place of a kubelet, whose port stays in the status.
+        // An agent may have taken the place of a kubelet, and not have reported yet.
         if self.shared.tunnels.is_connected(node) {
             return Ok(None);
         }
@@ -60,6 +76,46 @@ impl ApiServer {
                  kubernetes.io/kubelet-serving request is approved"
             ))
         })
+    }
+
+    /// Asks the kubelets for the usage that agents report by themselves. Never returns.
+    pub(crate) async fn poll_kubelets(&self) {
+        loop {
+            let next = Instant::now() + POLL_INTERVAL;
+            let mut polled = self.registry.cache.objects(nodes(), "");
+            polled.retain(|node| {
+                // Parsing thousands of other nodes would hold up the controllers.
+                let json = std::str::from_utf8(&node.raw).unwrap_or_default();
+                let version =
+                    json.split(r#""kubeletVersion":""#).nth(1).and_then(|it| it.split('"').next());
+                version.is_some_and(|version| !version.contains(AGENT_VERSION_MARK))
+                    && json.contains(r#""kubeletEndpoint":{"Port":"#)
+                    && !json.contains(r#""kubeletEndpoint":{"Port":0"#)
+                    && is_condition_true(&node.value(), "Ready")
+            });
+            self.registry.usage.prune(self.registry.env.now());
+            let poll = async |node: Arc<Object>| {
+                let (name, usage) = (&*node.key.name, &self.registry.usage);
+                let Ok(Some(kubelet)) = self.kubelet(name) else { return };
+                match timeout(POLL_TIMEOUT, self.kubelet_summary(&kubelet)).await {
+                    Ok(Ok(summary)) => {
+                        usage.insert_summary(name, &summary, self.registry.env.now())
+                    }
+                    failed => {
+                        tracing::debug!(node = name, ?failed, "failed to get a kubelet's usage")
+                    }
+                }
+            };
+            futures::stream::iter(polled).for_each_concurrent(POLLS_MAX, poll).await;
+            sleep_until(next).await;
+        }
+    }
+
+    async fn kubelet_summary(&self, kubelet: &Endpoint) -> Result<Bytes, Status> {
+        let request = Request::get("/stats/summary?only_cpu_and_memory=true").body(Body::default());
+        let response = self.call_kubelet(kubelet, request.map_err(Status::internal)?).await?;
+        let body = Limited::new(check(kubelet, response).await?.into_body(), SUMMARY_BYTES_MAX);
+        Ok(body.collect().await.map_err(Status::internal)?.to_bytes())
     }
 
     /// Streams a container's log. `options` has the validated parameters of the request.
