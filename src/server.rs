@@ -274,6 +274,7 @@ impl Member {
         member.diagnostics.source.audit_log = audit_log;
         if let Some(recovery) = &recovery {
             *recovery.encryption.lock() = Arc::clone(member.client.encryption());
+            *recovery.kubernetes.lock() = member.client.kubernetes().clone();
         }
         if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());

@@ -245,6 +245,9 @@ pub fn assess(observations: &Observations) -> Assessment {
     let mut problems = problems::find(&view);
     let advice = advice::next_step(&view, &problems);
     let advice = advice.filter(|_| !certificates::is_locked_out(&certificate_warnings));
+    let shortage = problems::memory_shortage(&view);
+    let last_resort = shortage.is_some().then(advice::free_memory);
+    problems.extend(shortage);
     problems.extend(certificates::problems(&certificate_warnings));
     let health = if problems.iter().any(|problem| problem.kind == ProblemKind::SplitBrain) {
         Health::SplitBrain
@@ -267,7 +270,7 @@ pub fn assess(observations: &Observations) -> Assessment {
         upgrade: upgrade::assess(&view),
         links: links::between_centers(&view),
         rpo: rpo(&view),
-        next: advice.or_else(|| certificates::next_step(&certificate_warnings)),
+        next: advice.or_else(|| certificates::next_step(&certificate_warnings)).or(last_resort),
         trusted_cas: certificates::trusted_cas(observations),
         certificate_warnings,
         problems,

@@ -39,12 +39,23 @@ pub struct Workload {
     pub pods: u32,
 }
 
-/// Counts nodes and pods per center.
-type WorkloadCounter = Box<dyn Fn() -> Vec<Workload> + Send + Sync>;
+/// What a member reports about its Kubernetes API.
+pub(crate) trait KubernetesState: Send + Sync {
+    /// Counts nodes and pods per center.
+    fn workloads(&self) -> Vec<Workload>;
+    /// Says why the API refuses work for lack of memory, if it does.
+    fn memory_shortage(&self) -> Option<&'static str>;
+}
 
-/// Holds the workload counter once the Kubernetes API has started.
+/// Holds the state of the Kubernetes API once that has started.
 #[derive(Clone, Default)]
-pub(crate) struct Workloads(Arc<OnceLock<WorkloadCounter>>);
+pub(crate) struct Workloads(Arc<OnceLock<Box<dyn KubernetesState>>>);
+
+impl Workloads {
+    pub(crate) fn memory_shortage(&self) -> Option<String> {
+        self.0.get()?.memory_shortage().map(str::to_owned)
+    }
+}
 
 impl fmt::Debug for Workloads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -94,7 +105,7 @@ impl Client {
 
     /// Counts the nodes and pods in this member's watch cache. Needs no leader.
     pub(crate) fn workloads(&self) -> Vec<Workload> {
-        self.workloads.0.get().map(|count| count()).unwrap_or_default()
+        self.workloads.0.get().map(|state| state.workloads()).unwrap_or_default()
     }
 
     /// Returns this member's state of encryption at rest.
@@ -102,11 +113,15 @@ impl Client {
         &self.encryption
     }
 
-    /// Sets the workload counter for all clients of this member.
+    pub(crate) fn kubernetes(&self) -> &Workloads {
+        &self.workloads
+    }
+
+    /// Sets that state for all clients of this member.
     #[cfg(feature = "kubernetes")]
-    pub(crate) fn set_workload_counter(&self, count: WorkloadCounter) {
+    pub(crate) fn set_kubernetes_state(&self, state: Box<dyn KubernetesState>) {
         // The Kubernetes API starts only once.
-        let _ = self.workloads.0.set(count);
+        let _ = self.workloads.0.set(state);
     }
 }
 

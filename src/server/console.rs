@@ -146,6 +146,7 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             format_version_max: node.member_version(id).unwrap_or(0),
             raft: Some(raft.clone()),
             peers: contacts.clone().collect(),
+            memory_shortage: client.kubernetes().memory_shortage().filter(|_| id == status.node_id),
             certificates: tls.certificates,
             trusted_cas: tls.trusted_cas,
             certificate_errors: tls.certificate_errors,

@@ -76,7 +76,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Open the peer port in both directions, or find what resets its connections; the members' logs give the errors. Then check again.",
                 center_command(view, "status"),
             )),
-            ProblemKind::Certificate => None,
+            ProblemKind::Memory | ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
             // A learner that was removed waits until it is added again.
@@ -86,6 +86,13 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
         })
         .or_else(|| check_backups(view, problems))
         .or_else(|| (!problems.is_empty()).then(|| check_network(view)))
+}
+
+/// Returns the step for [`ProblemKind::Memory`]. It comes after all others, because the store still works.
+pub(super) fn free_memory() -> NextStep {
+    let reason = "If this persists, delete Kubernetes objects, or raise memory-limit-bytes. The log of \
+                  those members has the figures.";
+    step(reason, "journalctl -u tripod --grep memory")
 }
 
 /// Returns `tripod center ARGS` for this deployment.

@@ -57,6 +57,8 @@ pub enum ProblemKind {
     /// Members reach each other's client ports, but not their peer ports, or only with connections
     /// that keep breaking.
     PeerLink,
+    /// The Kubernetes API of members refuses work, because they are short of memory.
+    Memory,
     /// A certificate that a member or the operator presents has expired.
     Certificate,
 }
@@ -83,6 +85,15 @@ pub(super) fn find(view: &View<'_>) -> Vec<Problem> {
         problems.extend(incomplete_ack_set(view).or_else(|| unconfirmed_history(view)));
     }
     problems
+}
+
+pub(super) fn memory_shortage(view: &View<'_>) -> Option<Problem> {
+    let short = view.reachable().filter_map(|(member, report)| {
+        Some(format!("{} ({})", member.name, report.memory_shortage.as_ref()?))
+    });
+    let short = short.collect::<Vec<_>>().join(", ");
+    let message = format!("The Kubernetes API is short of memory: {short}.");
+    (!short.is_empty()).then_some(Problem { kind: ProblemKind::Memory, message })
 }
 
 /// A member can vote for a leader, and answer its heartbeats, with a history that conflicts with it.

@@ -108,6 +108,8 @@ pub struct MemberReport {
     pub error: Option<String>,
     /// Why it cannot join its cluster, if it has no data.
     pub join_error: Option<String>,
+    /// What its Kubernetes API refuses for lack of memory, if anything.
+    pub memory_shortage: Option<String>,
     /// The data directories that it set aside when it rejoined.
     pub archives: Vec<Archive>,
     /// The certificates and CRLs that it uses.

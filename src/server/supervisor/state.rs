@@ -122,6 +122,8 @@ pub(in crate::server) struct Recovery {
     pub(in crate::server) audit_log: crate::audit::AuditLog,
     /// That of the member that started last.
     pub(in crate::server) encryption: Mutex<Arc<Encryption>>,
+    /// Likewise.
+    pub(in crate::server) kubernetes: Mutex<crate::client::overview::Workloads>,
     state: watch::Sender<State>,
     lifecycle: watch::Receiver<lifecycle::State>,
     /// Serializes updates. Readers never wait for the disk.
@@ -152,6 +154,7 @@ impl Recovery {
             audit_log: crate::server::audit::open(&config)?,
             config,
             encryption: Mutex::default(),
+            kubernetes: Mutex::default(),
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
             lifecycle,
             writer: Mutex::default(),
@@ -372,6 +375,7 @@ impl Recovery {
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err).or(key_error).or(damage),
             join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
+            memory_shortage: node.and_then(|_| self.kubernetes.lock().memory_shortage()),
             archives,
             certificates: tls.certificates,
             trusted_cas: tls.trusted_cas,

@@ -175,6 +175,17 @@ impl WatchCache {
         self.is_overfull.load(Relaxed)
     }
 
+    /// Says what the API refuses for lack of memory, if anything.
+    #[must_use]
+    pub fn memory_shortage(&self) -> Option<&'static str> {
+        match self.memory.level() {
+            _ if self.is_overfull() => Some("the objects do not fit, so it serves only the store"),
+            // One tenant can cause high pressure, and only it is then refused.
+            Pressure::None | Pressure::High => None,
+            Pressure::Critical => Some("all tenants are refused"),
+        }
+    }
+
     /// Returns whether to attempt the first list, of objects with `stored_bytes`.
     pub(crate) fn may_load(&self, stored_bytes: u64) -> bool {
         let fits = stored_bytes <= self.memory.limit_bytes() / 2;

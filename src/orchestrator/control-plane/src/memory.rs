@@ -46,6 +46,10 @@ pub(crate) struct Memory {
     sample: Mutex<Sample>,
 }
 
+fn is_due(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
+    last.is_none_or(|last| now >= last + interval)
+}
+
 impl Memory {
     pub(crate) fn new(limit_bytes: u64, environment: Arc<dyn Environment>) -> Self {
         Self { limit: Some((limit_bytes, environment)), sample: Mutex::default() }
@@ -68,18 +72,27 @@ impl Memory {
     /// Measures the pressure. Unless there is none, the calling thread also returns its free memory.
     pub(crate) fn pressure(&self) -> Pressure {
         thread_local!(static RELEASED_AT: Cell<Option<Instant>> = const { Cell::new(None) });
+        let level = self.level();
+        if level > Pressure::None && is_due(RELEASED_AT.get(), Instant::now(), RELEASE_INTERVAL) {
+            RELEASED_AT.set(Some(Instant::now()));
+            tripod_allocator::release_memory();
+        }
+        level
+    }
+
+    /// Only measures the pressure, as a thread of the store must.
+    pub(crate) fn level(&self) -> Pressure {
         let Some((limit_bytes, environment)) = &self.limit else { return Pressure::None };
         let now = Instant::now();
-        let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| now >= at + interval);
         let mut sample = self.sample.lock();
-        if is_due(sample.at, SAMPLE_INTERVAL) {
+        if is_due(sample.at, now, SAMPLE_INTERVAL) {
             (sample.at, sample.resident_bytes) = (Some(now), environment.resident_bytes());
         }
         let resident_bytes = sample.resident_bytes;
         if resident_bytes < limit_bytes / 2 {
             return Pressure::None;
         }
-        if is_due(sample.warned_at, WARNING_INTERVAL) {
+        if is_due(sample.warned_at, now, WARNING_INTERVAL) {
             sample.warned_at = Some(now);
             tracing::warn!(
                 resident_bytes,
@@ -87,11 +100,6 @@ impl Memory {
                 "over half of the memory limit is in use, so the Kubernetes API refuses work; \
                  delete objects, or raise --memory-limit-bytes"
             );
-        }
-        drop(sample);
-        if is_due(RELEASED_AT.get(), RELEASE_INTERVAL) {
-            RELEASED_AT.set(Some(now));
-            tripod_allocator::release_memory();
         }
         if resident_bytes < limit_bytes / 3 * 2 { Pressure::High } else { Pressure::Critical }
     }
