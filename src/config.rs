@@ -13,6 +13,7 @@
 
 mod audit;
 mod auth_token;
+mod authentication;
 mod backup;
 mod center_member;
 mod cluster;
@@ -40,6 +41,7 @@ use std::{
 
 pub use audit::AuditLogConfig;
 pub use auth_token::{AuthToken, AuthTokenError, JwtOptions};
+pub use authentication::Authentication;
 pub use backup::Backup;
 pub use center_member::CenterMember;
 pub use cluster::{ClusterError, InitialCluster};
@@ -201,6 +203,8 @@ pub struct Config {
     pub orchestrator: Orchestrator,
     /// The provider with which people sign in to the Kubernetes API.
     pub oidc: Oidc,
+    /// The other ways to authenticate to the Kubernetes API.
+    pub authentication: Authentication,
 
     // ---- clustering
     /// Peer URLs advertised to other members.
@@ -379,6 +383,7 @@ impl Default for Config {
             when_site_lost: WhenSiteLost::Fail,
             orchestrator: Orchestrator::default(),
             oidc: Oidc::default(),
+            authentication: Authentication::default(),
             initial_advertise_peer_urls: url(DEFAULT_PEER_URL),
             advertise_client_urls: url(DEFAULT_CLIENT_URL),
             initial_cluster: InitialCluster::default(),

@@ -4,14 +4,13 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::Orchestrator;
-
 const ALGORITHMS: [&str; 8] =
     ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384"];
 
 /// An OpenID Connect provider, which is not used unless `issuer_url` is set. The fields mean what
 /// kube-apiserver's `--oidc-*` flags mean.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "centers", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Oidc {
     /// The HTTPS URL that tokens have as their issuer, or empty.
@@ -51,11 +50,11 @@ impl Default for Oidc {
 }
 
 impl Oidc {
-    pub(super) fn validate(&self, orchestrator: &Orchestrator) -> Result<(), String> {
+    pub(crate) fn validate(&self, has_kubernetes_api: bool) -> Result<(), String> {
         if *self == Self::default() {
             return Ok(());
         }
-        if orchestrator.listen.is_empty() {
+        if !has_kubernetes_api {
             return Err("OIDC applies only to the Kubernetes API; set --orchestrator-listen".into());
         }
         let url = &self.issuer_url;
@@ -95,9 +94,8 @@ mod tests {
             client_id: client_id.clone(),
             ..Oidc::default()
         };
-        let api = Orchestrator { listen: "[::]:6443".to_owned(), ..Orchestrator::default() };
-        assert_eq!(valid().validate(&api), Ok(()));
-        assert!(valid().validate(&Orchestrator::default()).is_err());
+        assert_eq!(valid().validate(true), Ok(()));
+        assert!(valid().validate(false).is_err());
         for (invalid, flag) in [
             (Oidc { groups_claim: "groups".into(), ..Oidc::default() }, "issuer-url"),
             (Oidc { client_id: String::new(), ..valid() }, "client-id"),
@@ -105,7 +103,7 @@ mod tests {
             (Oidc { required_claims: vec!["a".into()], ..valid() }, "required-claim"),
             (Oidc { signing_algs: vec!["HS256".into()], ..valid() }, "signing-algs"),
         ] {
-            assert!(invalid.validate(&api).is_err_and(|error| error.contains(flag)), "{invalid:?}");
+            assert!(invalid.validate(true).is_err_and(|error| error.contains(flag)), "{invalid:?}");
         }
     }
 }

@@ -167,7 +167,12 @@ impl Config {
             return Err(ConfigError::CenterMembers { name: self.name.clone() });
         }
         self.orchestrator.validate().map_err(ConfigError::Orchestrator)?;
-        self.oidc.validate(&self.orchestrator).map_err(ConfigError::Orchestrator)?;
+        self.oidc
+            .validate(!self.orchestrator.listen.is_empty())
+            .map_err(ConfigError::Orchestrator)?;
+        self.authentication
+            .validate(self)
+            .map_err(|it| ConfigError::Orchestrator(it.to_owned()))?;
         self.backup.validate().map_err(ConfigError::Backup)?;
         urls(self)?;
         self.validate_timing()?;

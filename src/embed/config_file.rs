@@ -111,6 +111,10 @@ fn parse(text: &str, dir: &Path) -> Result<Config, String> {
         &mut config.backup.s3_ca_file,
         &mut config.orchestrator.encryption_key_file,
         &mut config.oidc.ca_file,
+        &mut config.authentication.config_file,
+        &mut config.authentication.token_file,
+        &mut config.authentication.webhook_config_file,
+        &mut config.authentication.requestheader_client_ca_file,
     ];
     paths.into_iter().for_each(resolve);
     Ok(config)

@@ -91,6 +91,8 @@ pub struct Settings {
     pub client_key_file: PathBuf,
     /// PEM file of trusted CAs. As in etcd, setting it on a listener requires client certificates.
     pub trusted_ca_file: PathBuf,
+    /// PEM file of further CAs that a listener accepts, whose certificates are those of proxies.
+    pub proxy_ca_file: PathBuf,
     /// Accept clients without a certificate. A presented certificate must still be valid.
     pub client_cert_optional: bool,
     /// Certificate revocation list, in PEM or DER.

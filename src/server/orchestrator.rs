@@ -2,6 +2,7 @@
 //! runs its tasks on threads.
 
 mod audit;
+mod authentication;
 mod certificates;
 mod files;
 mod network;
@@ -12,7 +13,7 @@ use std::{
     net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
     num::NonZeroUsize,
     rc::Rc,
-    sync::Arc,
+    sync::{Arc, Weak},
     thread,
     time::Duration,
 };
@@ -29,29 +30,30 @@ use tokio::task::LocalSet;
 use tripod_control_plane::{
     ControlPlane,
     apiserver::{ApiRequest, ApiServer, Certificate, Connection},
+    cache::WatchCache,
     center_stats::{CenterStats, center_stats},
     objects::load_balancer::{Mode, Pool},
     registry::Registry,
     runtime::controller::ControllerFactory,
-    settings::{Environment, OidcSettings, Settings},
+    settings::{Environment, Settings},
 };
 
 use super::{StartError, thread_local_client};
 use crate::{
     audit::AuditLog,
     centers::lost,
-    client::{Client, overview::Workload},
-    config::{Config, Oidc, Orchestrator},
+    client::{
+        Client,
+        overview::{KubernetesState, Workload},
+    },
+    config::{Config, Orchestrator},
     etcd::gateway::reject_cross_origin,
     net::{
         frontend::{
             BoundFrontend, Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls,
             Protocols, connections_max,
         },
-        tls::{
-            Acceptor,
-            in_memory::{self, Roots},
-        },
+        tls::Acceptor,
         transport::{
             connection::{Http1Limits, Http2},
             limits::Limits,
@@ -131,6 +133,18 @@ impl Host {
     }
 }
 
+// The recovery API outlives the member, and must not keep its objects in memory.
+impl KubernetesState for Weak<WatchCache> {
+    fn workloads(&self) -> Vec<Workload> {
+        let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
+        self.upgrade().iter().flat_map(|cache| center_stats(cache)).map(workload).collect()
+    }
+
+    fn memory_shortage(&self) -> Option<&'static str> {
+        self.upgrade()?.memory_shortage()
+    }
+}
+
 /// The system clock and random number generator.
 #[derive(Debug, Default)]
 struct SystemEnvironment;
@@ -185,7 +199,7 @@ pub(super) async fn start(
         Arc::new(SystemNetwork::new(config, address.port())),
     );
     let settings = Settings {
-        oidc: oidc_settings(&config.oidc)?,
+        authentication: Arc::new(authentication::methods(config, &network)?),
         memory_limit_bytes: config.memory_limit(),
         ..settings(&config.orchestrator)?
     };
@@ -198,13 +212,10 @@ pub(super) async fn start(
     let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), address.ip()];
     addresses.extend(default_route_address());
     let renewal = control_plane.issue_certificates(&addresses, sink).map_err(failed)?;
-    let bound = bind(address, files.acceptor()?, config);
+    let bound =
+        bind(address, files.acceptor(&config.authentication.requestheader_client_ca_file)?, config);
 
-    let cache = Arc::clone(&control_plane.registry().cache);
-    client.set_workload_counter(Box::new(move || {
-        let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
-        center_stats(&cache).into_iter().map(workload).collect()
-    }));
+    client.set_kubernetes_state(Box::new(Arc::downgrade(&control_plane.registry().cache)));
     lost::register_handler(client.node());
     let host = Host { control_plane, client, quota_bytes };
     let api_host = host.clone();
@@ -287,30 +298,6 @@ fn settings(config: &Orchestrator) -> Result<Settings, StartError> {
     })
 }
 
-fn oidc_settings(config: &Oidc) -> Result<Option<OidcSettings>, StartError> {
-    if config.issuer_url.is_empty() {
-        return Ok(None);
-    }
-    let mut ca_pem = Vec::new();
-    if !config.ca_file.as_os_str().is_empty() {
-        let action = format!("read --oidc-ca-file {}", config.ca_file.display());
-        ca_pem = std::fs::read(&config.ca_file).map_err(|error| start_error(&action, error))?;
-        in_memory::connector(Roots::Pem(&ca_pem), None).map_err(|it| start_error(&action, it))?;
-    }
-    let claims = config.required_claims.iter().filter_map(|claim| claim.split_once('='));
-    Ok(Some(OidcSettings {
-        issuer_url: config.issuer_url.clone(),
-        client_id: config.client_id.clone(),
-        ca_pem,
-        username_claim: config.username_claim.clone(),
-        username_prefix: config.username_prefix.clone(),
-        groups_claim: config.groups_claim.clone(),
-        groups_prefix: config.groups_prefix.clone(),
-        required_claims: claims.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-        signing_algorithms: config.signing_algs.clone(),
-    }))
-}
-
 /// Groups the configured ranges by center, in the order of each center's first range.
 fn load_balancer_pools(config: &Orchestrator) -> Result<Vec<Pool>, StartError> {
     let ranges =
@@ -376,9 +363,9 @@ impl HttpHandler for ApiHandler {
         }
         let api = Rc::clone(&self.0);
         let audited = AuditedRequest::start(&self.1, &mut request, context.remote);
-        let certificate = context.certificate.as_ref().and_then(|subject| {
-            let (name, groups) = (subject.common_name.clone()?, subject.organizations.clone());
-            Some(Certificate { name, groups })
+        let certificate = context.certificate.as_ref().map(|subject| {
+            let name = subject.common_name.clone().unwrap_or_default();
+            Certificate { name, groups: subject.organizations.clone(), is_proxy: subject.is_proxy }
         });
         let upgrade = context.upgrade.map(|upgrade| {
             let on_upgrade: Box<dyn FnOnce(tripod_control_plane::apiserver::UpgradeHandler)> =

@@ -165,6 +165,7 @@ fn from_files(config: &Config, files: &TlsFiles) -> Settings {
         client_cert_file: files.client_cert_file.clone(),
         client_key_file: files.client_key_file.clone(),
         trusted_ca_file: files.trusted_ca_file.clone(),
+        proxy_ca_file: std::path::PathBuf::new(),
         crl_file: files.crl_file.clone(),
         allowed_cn: files.allowed_cn.clone(),
         allowed_hostname: files.allowed_hostname.clone(),

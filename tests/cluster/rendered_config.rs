@@ -36,6 +36,11 @@ fn manifests(subnet: u16) -> [Value; 5] {
             manifest["centers"][0]["load-balancer"] = pool;
         }
         if manifest["pod-security"] == "restricted" {
+            manifest["oidc"] = json!({
+                "issuer-url": "https://127.0.0.1:1", "client-id": "c", "ca-file": "ca.pem",
+                "username-claim": "email", "username-prefix": "sso:", "groups-claim": "groups",
+                "groups-prefix": "sso:", "required-claims": ["a=b"], "signing-algs": ["ES256"],
+            });
             // A target that cannot work must not keep the member from serving.
             manifest["backup"] = json!({
                 "target": "s3://bucket/prefix", "name": "nightly", "interval": "24h", "keep": 7,
@@ -72,6 +77,8 @@ fn render_and_start(document: &Value) -> Result<()> {
                 let kubeconfig =
                     deployment.path(&member.name).join("data/kubernetes/admin.kubeconfig");
                 ensure!(kubeconfig.is_file(), "the node agent's kubeconfig is missing");
+                let asks_provider = deployment.members[0].log().contains("OIDC provider");
+                ensure!(asks_provider == manifest.oidc.is_some());
             }
             Ok(())
         })?;

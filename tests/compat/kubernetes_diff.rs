@@ -33,6 +33,14 @@ fn reads_credentials_policies_and_defaults_match_kube_apiserver() -> Result<()> 
 }
 
 #[test]
+fn optional_authenticators_match_kube_apiserver() -> Result<()> {
+    let mut command = Command::new(repository().join("tests/compat/kubernetes-diff/probes.sh"));
+    command.arg(tripod()).arg("authenticators.py").env("BASE_PORT", "12850");
+    eprint!("{}", run_with_timeout(&mut command, TIMEOUT)?);
+    Ok(())
+}
+
+#[test]
 fn audit_events_match_kube_apiserver() -> Result<()> {
     let (here, logs) = (repository().join("tests/compat/kubernetes-diff"), tempfile::tempdir()?);
     let mut command = Command::new(here.join("pair.sh"));

@@ -328,7 +328,8 @@ fn with_environment(
     Ok(settings)
 }
 
-/// Builds a layer from settings. If a flag is repeated, the last value wins, but OIDC lists add up.
+/// Builds a layer from settings. If a flag is repeated, the last value wins, but kube-apiserver's
+/// lists add up.
 fn build_layer(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
     check_alias_conflicts(settings.iter().map(|setting| (setting.name, setting.value.as_str())))?;
     let bootstrap = ["initial-cluster", "discovery", "discovery-endpoints", "discovery-srv"];
@@ -367,9 +368,9 @@ fn build_layer(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer,
                 check(single).map_err(invalid)?;
                 let mut parsed = parsed;
                 // As in kube-apiserver. Otherwise a required claim would be dropped in silence.
-                if let Some(field) = key.strip_prefix("oidc.")
+                if let Some((section @ ("oidc" | "authentication"), field)) = key.split_once('.')
                     && let Some(Value::Array(earlier)) =
-                        layer.get("oidc").and_then(|it| it.get(field))
+                        layer.get(section).and_then(|it| it.get(field))
                     && let Value::Array(list) = &mut parsed
                 {
                     list.splice(..0, earlier.iter().cloned());

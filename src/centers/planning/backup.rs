@@ -35,12 +35,9 @@ pub fn settings(manifest: &Manifest, dir: &Path) -> Option<Backup> {
     })
 }
 
-/// Returns the section of a member's configuration file. JSON values are valid YAML.
+/// Returns the section of a member's configuration file.
 pub(super) fn config_section(manifest: &Manifest) -> String {
-    let Some(settings) = settings(manifest, Path::new("")) else { return String::new() };
-    let settings = serde_json::to_value(settings).expect("the paths are UTF-8");
-    let set = settings.as_object().into_iter().flatten().filter(|(_, value)| *value != "");
-    set.fold("backup:\n".to_owned(), |text, (key, value)| text + &format!("  {key}: {value}\n"))
+    super::deploy::section("backup", settings(manifest, Path::new("")))
 }
 
 /// Returns the target if it is a directory outside the member's.

@@ -237,6 +237,7 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
             text += &format!("  load-balancer-pools: [{}]\n", pools.join(", "));
         }
     }
+    text += &section("oidc", manifest.oidc.as_ref().map(|oidc| &oidc.value));
     text += &manifest.audit_log.render();
     if manifest.tls {
         text += "client-cert-roles: true\n";
@@ -248,6 +249,14 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
         }
     }
     text
+}
+
+/// Renders the settings that are not empty as a section. JSON values are valid YAML.
+pub(super) fn section(name: &str, settings: Option<impl Serialize>) -> String {
+    let Some(settings) = settings else { return String::new() };
+    let settings = serde_json::to_value(settings).expect("the paths are UTF-8");
+    let set = settings.as_object().into_iter().flatten().filter(|(_, value)| *value != "");
+    set.fold(format!("{name}:\n"), |text, (key, value)| text + &format!("  {key}: {value}\n"))
 }
 
 /// Returns an enum variant's name as spelled in the configuration file.

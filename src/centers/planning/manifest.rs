@@ -18,7 +18,7 @@ use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, FormatVers
 
 use crate::{
     centers::planning::{durability::majority, lifetime::Lifetime},
-    config::{Backup, ConfigError, Orchestrator, PoolRange},
+    config::{Backup, ConfigError, Oidc, Orchestrator, PoolRange},
     durability::{Durability, WhenSiteLost},
 };
 
@@ -99,6 +99,10 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub kubernetes_certificate_lifetime: Option<Spanned<String>>,
+    /// With `kubernetes`, the provider with which people sign in. Its `ca-file` is a path on the members.
+    #[serde(default)]
+    #[schemars(with = "Option<Oidc>")]
+    pub oidc: Option<Spanned<Oidc>>,
     /// The audit log of Kubernetes requests and administrative calls.
     #[serde(default)]
     pub audit_log: super::audit::AuditLog,
@@ -485,6 +489,14 @@ impl Manifest {
             if let Err(reason) = checked {
                 return invalid(*location, reason);
             }
+        }
+        if let Some(Spanned { value, referenced: location, .. }) = &self.oidc {
+            let checked = if self.kubernetes {
+                value.validate(true)
+            } else {
+                Err("it requires kubernetes: true".into())
+            };
+            checked.or_else(|reason| invalid(*location, format!("oidc: {reason}")))?;
         }
         self.validate_pools()
     }

@@ -381,7 +381,11 @@ async fn handshake(
             let has_certificate = client.is_some();
             let certificate = client.filter(|_| tls.common_name_is_user).map(|cert_info| {
                 let CertInfo { common_name, organizations, .. } = cert_info;
-                Rc::new(CertificateIdentity { common_name, organizations })
+                Rc::new(CertificateIdentity {
+                    common_name,
+                    organizations,
+                    is_proxy: session.is_proxy,
+                })
             });
             let info = ConnectionInfo { certificate, has_certificate, is_tls: true, ..info };
             Some((session, info))

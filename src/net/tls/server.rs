@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -37,6 +38,8 @@ pub struct Handshake {
     pub stream: TlsStream<TcpStream>,
     /// The verified client certificate, if any.
     pub client: Option<CertInfo>,
+    /// Whether it is from `proxy_ca_file`, and not from `trusted_ca_file`.
+    pub is_proxy: bool,
     /// The configuration that the handshake used, and when it ended.
     verified: (Arc<LoadedConfig>, UnixTime),
 }
@@ -84,6 +87,8 @@ impl HandshakeError {
 struct LoadedConfig {
     config: Arc<ServerConfig>,
     policy: Option<Arc<ClientPolicy>>,
+    /// With a `proxy_ca_file`, the parts of `policy` for clients and for proxies.
+    parts: Option<[ClientPolicy; 2]>,
     report: CertificateReport,
 }
 
@@ -122,6 +127,7 @@ impl Acceptor {
             settings.cert_file.clone(),
             settings.key_file.clone(),
             settings.trusted_ca_file.clone(),
+            settings.proxy_ca_file.clone(),
             settings.crl_file.clone(),
         ];
         let requests_client_cert = !settings.trusted_ca_file.as_os_str().is_empty();
@@ -189,14 +195,14 @@ impl Acceptor {
         };
         let verified = (Arc::clone(&loaded), UnixTime::now());
         let Some(policy) = &loaded.policy else {
-            return Ok(Handshake { stream, client: None, verified });
+            return Ok(Handshake { stream, client: None, is_proxy: false, verified });
         };
         let connection = stream.get_ref().1;
         let no_certificate =
             || HandshakeError::Failed(io::Error::other("no client certificate was presented"));
         let chain = connection.peer_certificates().and_then(<[_]>::split_first);
         if chain.is_none() && !policy.client_auth_mandatory() {
-            return Ok(Handshake { stream, client: None, verified });
+            return Ok(Handshake { stream, client: None, is_proxy: false, verified });
         }
         let (leaf, intermediates) = chain.ok_or_else(no_certificate)?;
         // On resumption, rustls reports the original certificate without verifying it again.
@@ -206,7 +212,13 @@ impl Acceptor {
                 .map_err(HandshakeError::ResumptionRejected)?;
         }
         let client = Some(CertInfo::parse(leaf).ok_or_else(no_certificate)?);
-        Ok(Handshake { stream, client, verified })
+        let is_from = |part: &ClientPolicy| part.check(leaf, intermediates, verified.1).is_ok();
+        // A client's certificate that has just expired must not pass for a proxy's.
+        let is_proxy = match &loaded.parts {
+            Some(parts) => parts.iter().position(is_from).ok_or_else(no_certificate)? == 1,
+            None => false,
+        };
+        Ok(Handshake { stream, client, is_proxy, verified })
     }
 
     /// Returns a future that resolves once the client certificate of `handshake` has been revoked or
@@ -247,11 +259,29 @@ impl LoadedConfig {
         let provider = suites::provider(&settings.cipher_suites)?;
         let certified =
             settings.files.certified_key(&settings.cert_file, &settings.key_file, &provider)?;
+        let mut parts = None;
         let policy = if settings.trusted_ca_file.as_os_str().is_empty() {
             None
         } else {
-            let roots = settings.files.root_store(&settings.trusted_ca_file)?;
-            Some(Arc::new(ClientPolicy::new(settings, roots, Arc::clone(&provider))?))
+            let read = |file: &PathBuf, roots| {
+                let own = Settings { trusted_ca_file: file.clone(), ..settings.clone() };
+                ClientPolicy::new(&own, roots, Arc::clone(&provider))
+            };
+            let (clients, proxies) = (&settings.trusted_ca_file, &settings.proxy_ca_file);
+            let mut roots = settings.files.root_store(clients)?;
+            if !proxies.as_os_str().is_empty() {
+                let theirs = settings.files.root_store(proxies)?;
+                if theirs.roots.iter().any(|root| roots.roots.contains(root)) {
+                    let reason = "proxies need a CA of their own, but this one also signs clients";
+                    return Err(Error::File { path: proxies.clone(), reason: reason.to_owned() });
+                }
+                parts = Some([read(clients, roots.clone())?, read(proxies, theirs.clone())?]);
+                roots.extend(theirs.roots);
+            }
+            let mut policy = read(clients, roots)?;
+            // Removing one of these closes its connections.
+            policy.pinned.0.extend(parts.iter().flat_map(|[_, proxies]| proxies.pinned.0.clone()));
+            Some(Arc::new(policy))
         };
         let trusted = policy.as_ref().map_or(&[][..], |policy| &policy.pinned.0);
         let revoked = policy.as_ref().map(|policy| &policy.revoked);
@@ -268,6 +298,6 @@ impl LoadedConfig {
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
         config.alpn_protocols = settings.protocols.iter().map(|name| name.to_vec()).collect();
-        Ok(Self { config: Arc::new(config), policy, report })
+        Ok(Self { config: Arc::new(config), policy, parts, report })
     }
 }

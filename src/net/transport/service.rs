@@ -141,6 +141,8 @@ pub struct CertificateIdentity {
     pub common_name: Option<String>,
     /// Organizations, used as the user's groups by Kubernetes.
     pub organizations: Vec<String>,
+    /// Whether it is the certificate of an authenticating proxy, which only the Kubernetes API accepts.
+    pub is_proxy: bool,
 }
 
 impl CertificateIdentity {

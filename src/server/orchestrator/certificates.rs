@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tripod_control_plane::{
     CertificateSink, Certificates,
     ca::{CertAndKey, ClusterCa, rotation},
+    outbound::Identity,
 };
 
 use super::{files::Files, network::SystemNetwork};
@@ -53,7 +54,8 @@ impl CertificateSink for CertificateFiles {
             root("kubernetes-front-proxy-ca", &front_proxy_ca),
         ];
         self.inventory.set("kubernetes", statuses.concat());
-        self.network.set_identities(front_proxy, kubelet_client);
+        self.network.set_identity(Identity::FrontProxy, front_proxy);
+        self.network.set_identity(Identity::KubeletClient, kubelet_client);
         Ok(())
     }
 

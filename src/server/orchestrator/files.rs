@@ -56,11 +56,12 @@ impl Files {
     }
 
     /// Returns an acceptor that uses the files from the first handshake after they are written.
-    pub(super) fn acceptor(&self) -> Result<Acceptor, tls::Error> {
+    pub(super) fn acceptor(&self, proxy_ca_file: &Path) -> Result<Acceptor, tls::Error> {
         let settings = Settings {
             cert_file: self.dir.join(SERVER),
             key_file: self.dir.join(SERVER),
             trusted_ca_file: self.dir.join(CA),
+            proxy_ca_file: proxy_ca_file.to_owned(),
             client_cert_optional: true,
             protocols: &[b"h2", b"http/1.1"],
             ..Settings::default()

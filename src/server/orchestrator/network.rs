@@ -1,6 +1,6 @@
 //! Sockets, DNS and TLS for the control plane's outbound requests.
 
-use std::{io, net::SocketAddr};
+use std::{collections::HashMap, io, net::SocketAddr};
 
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -18,7 +18,7 @@ use crate::{
 /// Implements [`Network`] on the operating system.
 #[derive(Debug)]
 pub(super) struct SystemNetwork {
-    identities: RwLock<Vec<(Identity, CertAndKey)>>,
+    identities: RwLock<HashMap<Identity, CertAndKey>>,
     member_ports: Vec<u16>,
 }
 
@@ -34,10 +34,9 @@ impl SystemNetwork {
         Self { identities: RwLock::default(), member_ports: ports.chain([api_port]).collect() }
     }
 
-    /// Sets the client certificates of later handshakes.
-    pub(super) fn set_identities(&self, front_proxy: CertAndKey, kubelet_client: CertAndKey) {
-        *self.identities.write() =
-            vec![(Identity::FrontProxy, front_proxy), (Identity::KubeletClient, kubelet_client)];
+    /// Sets a client certificate of later handshakes.
+    pub(super) fn set_identity(&self, identity: Identity, certificate: CertAndKey) {
+        self.identities.write().insert(identity, certificate);
     }
 }
 
@@ -66,8 +65,8 @@ impl Network for SystemNetwork {
             Trust::Any => Roots::Any,
         };
         let identities = self.identities.read();
-        let identity = identities.iter().find(|(identity, _)| Some(*identity) == tls.identity);
-        let identity = identity.map(|(_, it)| (it.certificate.as_str(), it.key.as_str()));
+        let identity = tls.identity.and_then(|identity| identities.get(&identity));
+        let identity = identity.map(|it| (it.certificate.as_str(), it.key.as_str()));
         let (connector, host) = (in_memory::connector(roots, identity), tls.server_name.clone());
         Box::pin(async move {
             Ok(Box::new(in_memory::connect(connector?, host, connection).await?) as Connection)

@@ -24,6 +24,7 @@ const SECTIONS: &[&str] = &[
     "audit-log",
     "orchestrator",
     "oidc",
+    "authentication",
 ];
 
 /// Reads the file at `path`.

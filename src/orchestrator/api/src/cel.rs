@@ -121,13 +121,38 @@ impl Program {
     /// # Errors
     /// [`Error`] if the evaluation fails, costs more than [`COST_MAX`] or yields no boolean.
     pub fn matches(&self, variables: &[(&str, &Json)]) -> Result<bool, Error> {
+        self.test(&self.bind(variables), &mut { COST_MAX })
+    }
+
+    /// Evaluates to a string or null, or with `may_be_list` to a list of them. Returns the strings
+    /// that are not empty.
+    ///
+    /// # Errors
+    /// [`Error`] if the evaluation fails, costs more than [`COST_MAX`] or yields another type.
+    pub fn strings(
+        &self,
+        variables: &[(&str, &Json)],
+        may_be_list: bool,
+    ) -> Result<Vec<String>, Error> {
+        let mut meter = Meter { left: COST_MAX };
+        let value = eval::evaluate(&self.root, &self.bind(variables), &mut meter)?;
+        let is_list = may_be_list && value.list_len().is_some();
+        let items = if is_list { meter.items(&value)? } else { vec![value].into() };
+        let mut strings = Vec::new();
+        for item in items.iter().filter(|item| item.type_name() != "null_type") {
+            meter.charge_bytes(item.byte_count())?;
+            strings.extend(Some(item.to_str()?.to_owned()).filter(|text| !text.is_empty()));
+        }
+        Ok(strings)
+    }
+
+    fn bind<'a>(&self, variables: &[(&str, &'a Json)]) -> Vec<Binding<'a>> {
         let bind = |(declared, _): &(String, bool)| Binding {
             value: variables.iter().find(|(name, _)| name == declared).map(|(_, value)| *value),
             declaration: None,
             is_optional: false,
         };
-        let bindings: Vec<Binding<'_>> = self.variables.iter().map(bind).collect();
-        self.test(&bindings, &mut { COST_MAX })
+        self.variables.iter().map(bind).collect()
     }
 
     /// Returns whether the expression refers to a variable.

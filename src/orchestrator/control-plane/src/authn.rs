@@ -1,8 +1,12 @@
-//! Authentication by client certificate or bearer token: that of a service account, a
-//! [bootstrap token](bootstrap), or an [ID token](oidc).
+//! Authentication by client certificate, by the headers of a proxy, or by bearer token: a static one,
+//! that of a service account, a [bootstrap token](bootstrap), an [ID token](oidc), or one that a
+//! [webhook] knows.
 
 mod bootstrap;
-pub(crate) mod oidc;
+pub(crate) mod config;
+pub(crate) mod methods;
+mod oidc;
+pub(crate) mod webhook;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,11 +23,12 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tripod_kube_api::{kinds::find_by_kind, meta::text, status::Status, time};
 
-use self::oidc::Oidc;
+use self::{methods::Methods, oidc::Oidc};
 use crate::{
     ca::{BoundObject, Claims, ISSUER, TokenKey},
     cache::WatchCache,
     object::Object,
+    outbound::Client,
     resources::{nodes, service_accounts},
     settings::Environment,
 };
@@ -35,6 +40,8 @@ pub struct Certificate {
     pub name: String,
     /// Organizations: the groups.
     pub groups: Vec<String>,
+    /// Whether the CA of authenticating proxies has issued it. It then names no user.
+    pub is_proxy: bool,
 }
 
 /// An authenticated or anonymous user.
@@ -53,6 +60,7 @@ pub struct User {
 /// The group of node agents.
 pub(crate) const NODES_GROUP: &str = "system:nodes";
 const AUTHENTICATED: &str = "system:authenticated";
+const UNAUTHENTICATED: &str = "system:unauthenticated";
 const ANONYMOUS: &str = "system:anonymous";
 /// Prefix of the keys that Kubernetes defines for [`User::extra`].
 const EXTRA_PREFIX: &str = "authentication.kubernetes.io/";
@@ -71,6 +79,13 @@ pub(crate) const REPLACED_ANNOTATION: &str = "tripod.io/replaced-token";
 /// retired. It covers `new` too, so that removing that from the Secret revokes both.
 pub(crate) fn replacement_digest(old: &str, new: &[u8]) -> String {
     STANDARD.encode(digest(&SHA256, &[old.as_bytes(), b" ", new].concat()))
+}
+
+/// What a token is looked up by, so that the time of a comparison says nothing about it.
+type TokenDigest = Box<[u8]>;
+
+fn token_digest(token: &str) -> TokenDigest {
+    digest(&SHA256, token.as_bytes()).as_ref().into()
 }
 
 /// Returns whether a Secret contains `token` or its replacement.
@@ -127,9 +142,18 @@ impl User {
     fn anonymous() -> Self {
         Self {
             name: ANONYMOUS.to_owned(),
-            groups: vec!["system:unauthenticated".to_owned()],
+            groups: vec![UNAUTHENTICATED.to_owned()],
             ..Self::default()
         }
+    }
+
+    /// Adds the group of all users with credentials, unless their source has said otherwise.
+    fn authenticated(mut self) -> Self {
+        let is_decided = self.is_in_group(AUTHENTICATED) || self.is_in_group(UNAUTHENTICATED);
+        if !is_decided && self.name != ANONYMOUS {
+            self.groups.push(AUTHENTICATED.to_owned());
+        }
+        self
     }
 
     /// Returns the user's `UserInfo`.
@@ -171,15 +195,14 @@ pub(crate) struct Authenticator {
     key: RwLock<TokenKey>,
     env: Arc<dyn Environment>,
     cache: Arc<WatchCache>,
-    /// The provider with which people sign in, if any.
-    pub(crate) oidc: Option<Oidc>,
+    pub(crate) methods: Arc<Methods>,
 }
 
 impl Authenticator {
     /// Creates an authenticator. `cache` is used to look up the objects that tokens refer to.
     #[must_use]
     pub(crate) fn new(key: TokenKey, env: Arc<dyn Environment>, cache: Arc<WatchCache>) -> Self {
-        Self { key: key.into(), env, cache, oidc: None }
+        Self { key: key.into(), env, cache, methods: Arc::default() }
     }
 
     /// Replaces the keys that sign and verify tokens.
@@ -187,25 +210,40 @@ impl Authenticator {
         *self.key.write() = key;
     }
 
-    /// Returns the user of a request, and removes its token from `headers`. As in Kubernetes, a
-    /// certificate takes precedence over a token.
+    /// Returns the user of a request for `path`, and removes its credentials from `headers`. As in
+    /// Kubernetes, a certificate takes precedence over a token.
     ///
     /// # Errors
-    /// Returns `Unauthorized` if the token is invalid or expired.
+    /// Returns `Unauthorized` if the credentials are invalid, or if there are none but must be.
     pub(crate) async fn authenticate(
         &self,
+        path: &str,
         headers: &mut HeaderMap,
         certificate: Option<&Certificate>,
+        client: &Arc<Client>,
     ) -> Result<User, Status> {
-        let token = take_token(headers);
-        if let Some(certificate) = certificate.filter(|certificate| !certificate.name.is_empty()) {
-            let mut groups = certificate.groups.clone();
-            groups.push(AUTHENTICATED.to_owned());
-            return Ok(User { name: certificate.name.clone(), groups, ..User::default() });
+        let (token, proxy) = (take_token(headers), &self.methods.proxy);
+        let proxied = proxy.take_user(headers);
+        let may_be_anonymous = certificate.is_none_or(|certificate| !certificate.is_proxy);
+        match certificate {
+            Some(Certificate { name, is_proxy: true, .. }) => {
+                let is_allowed =
+                    proxy.allowed_names.is_empty() || proxy.allowed_names.contains(name);
+                if let Some(user) = proxied.filter(|_| is_allowed) {
+                    return Ok(user.authenticated());
+                }
+            }
+            Some(Certificate { name, groups, .. }) if !name.is_empty() => {
+                let (name, groups) = (name.clone(), groups.clone());
+                return Ok(User { name, groups, ..User::default() }.authenticated());
+            }
+            _ => {}
         }
-        let Some(token) = token? else { return Ok(User::anonymous()) };
-        let user = self.authenticate_token(&token, &[]).await;
-        user.map(|(user, _)| user).ok_or_else(Status::unauthorized)
+        let user = match token? {
+            Some(token) => self.authenticate_token(&token, &[], client).await.map(|(user, _)| user),
+            None => (may_be_anonymous && self.methods.allows_anonymous(path)).then(User::anonymous),
+        };
+        user.ok_or_else(Status::unauthorized)
     }
 
     /// Returns the token's user and the matching `audiences`, which default to the API server.
@@ -214,19 +252,31 @@ impl Authenticator {
         &self,
         token: &str,
         audiences: &[&str],
+        client: &Arc<Client>,
     ) -> Option<(User, Vec<String>)> {
         if let Some(found) = self.service_account(token, audiences) {
             return Some(found);
         }
-        // The other tokens are meant for the API server alone.
-        if !audiences.is_empty() && !audiences.contains(&ISSUER) {
-            return None;
+        let Methods { static_tokens, providers, signing_algorithms, webhook, .. } = &*self.methods;
+        let audiences = if audiences.is_empty() { &[ISSUER][..] } else { audiences };
+        // These tokens are meant for the API server alone.
+        if audiences.contains(&ISSUER) {
+            let known = static_tokens.get(&token_digest(token)).cloned();
+            let user = match known
+                .or_else(|| bootstrap::authenticate(&self.cache, token, self.env.now()))
+            {
+                None => {
+                    Box::pin(Oidc::authenticate(providers, signing_algorithms, token, &*self.env))
+                        .await
+                }
+                user => user,
+            };
+            if let Some(user) = user {
+                return Some((user.authenticated(), vec![ISSUER.to_owned()]));
+            }
         }
-        let user = match bootstrap::authenticate(&self.cache, token, self.env.now()) {
-            Some(user) => user,
-            None => Box::pin(self.oidc.as_ref()?.authenticate(token, &*self.env)).await?,
-        };
-        Some((user, vec![ISSUER.to_owned()]))
+        let reviewed = Box::pin(webhook.as_ref()?.authenticate(token, audiences, client)).await;
+        reviewed.map(|(user, audiences)| (user.authenticated(), audiences))
     }
 
     /// Authenticates a service account token, unless its account or bound object was deleted.

@@ -176,5 +176,8 @@ fn is_self_review(action: &Action<'_>, user: &User) -> bool {
         ("authentication.k8s.io", "selfsubjectreviews")
             | ("authorization.k8s.io", "selfsubjectaccessreviews" | "selfsubjectrulesreviews")
     );
-    is_review && action.verb == "create" && user.name != "system:anonymous"
+    is_review
+        && action.verb == "create"
+        && user.name != "system:anonymous"
+        && !user.is_in_group("system:unauthenticated")
 }

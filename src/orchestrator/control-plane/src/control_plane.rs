@@ -14,7 +14,7 @@ pub use self::certificates::{CertificateSink, Certificates, Renewal};
 use crate::{
     aggregation,
     apiserver::{ApiServer, Shared},
-    authn::{Authenticator, oidc::Oidc},
+    authn::Authenticator,
     ca::{self, ClusterCa},
     cache::{OVERFULL, WatchCache},
     controllers::{self, Dependencies, Outages},
@@ -95,7 +95,7 @@ impl ControlPlane {
         let memory = Arc::new(Memory::new(settings.memory_limit_bytes, Arc::clone(&environment)));
         let (cache, env) = (Arc::new(WatchCache::new(Arc::clone(&memory))), environment);
         let mut authenticator = Authenticator::new(token_key, Arc::clone(&env), Arc::clone(&cache));
-        authenticator.oidc = settings.oidc.clone().map(Oidc::new);
+        authenticator.methods = Arc::clone(&settings.authentication);
         let shared = Arc::new(Shared::new(authenticator, memory));
         let transports = Some((network, Arc::clone(&shared.tunnels)));
         let mut outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);
@@ -219,8 +219,10 @@ impl ControlPlane {
                 }
             }
         };
+        let api = self.api_server();
         tokio::select! {
             () = self.shared.controller_health.supervise("controller-manager", lead) => {}
+            () = api.poll_kubelets(), if self.registry.settings.enable_metrics_api => {}
             () = self.renew_lease(name, api_address) => {}
         }
     }

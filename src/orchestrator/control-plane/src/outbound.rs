@@ -26,7 +26,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 pub(crate) use resolve::{
-    Endpoint, is_routable, kubelet_port, port_endpoints, service, service_endpoints,
+    Endpoint, is_routable, kubelet_port, port_endpoints, reported_port, service, service_endpoints,
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -43,6 +43,7 @@ const ENDPOINT_ATTEMPTS_MAX: usize = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of the excerpt of an error response, in bytes.
 const EXCERPT_BYTES_MAX: usize = 256;
+const RESPONDED: &str = "the server responded with";
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
@@ -83,6 +84,8 @@ pub enum Identity {
     FrontProxy,
     /// For kubelets.
     KubeletClient,
+    /// For the authentication webhook.
+    TokenWebhook,
 }
 
 /// Sockets, DNS and TLS, as supplied by the host.
@@ -110,6 +113,12 @@ pub trait Network: Debug + Send + Sync {
 pub struct Error(String);
 
 impl Error {
+    /// Returns the message without the excerpt of an error response.
+    pub(crate) fn without_body(&self) -> &str {
+        let status = self.0.split_once(": ").filter(|(start, _)| start.starts_with(RESPONDED));
+        status.map_or(&self.0, |(start, _)| start)
+    }
+
     /// Describes `error` and its causes.
     fn caused_by(error: &dyn std::error::Error) -> Self {
         let causes = std::iter::successors(Some(error), |error| error.source());
@@ -158,10 +167,20 @@ impl Destination {
         Ok(Self { service: None, port, path, tls: tls(host) })
     }
 
+    /// Presents a client certificate of the member, if the host has that one.
+    #[must_use]
+    pub fn with_identity(mut self, identity: Identity) -> Self {
+        self.tls.identity = Some(identity);
+        self
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        &self.path
+    }
+
     /// Parses the `spec` of an APIService. Requests carry the front-proxy client certificate.
     pub(crate) fn from_api_service(spec: &Value) -> Result<Self, Error> {
-        let mut destination = Self::from_client_config(spec)?;
-        destination.tls.identity = Some(Identity::FrontProxy);
+        let mut destination = Self::from_client_config(spec)?.with_identity(Identity::FrontProxy);
         if spec["insecureSkipTLSVerify"] == true {
             destination.tls.trust = Trust::Any;
         }
@@ -242,7 +261,7 @@ impl Client {
             response.map_err(|_| Error("context deadline exceeded".to_owned()))??;
         if !status.is_success() {
             let excerpt = String::from_utf8_lossy(&body[..body.len().min(EXCERPT_BYTES_MAX)]);
-            return Err(Error(format!("the server responded with {status}: {excerpt}")));
+            return Err(Error(format!("{RESPONDED} {status}: {excerpt}")));
         }
         serde_json::from_slice(&body)
             .map_err(|error| Error(format!("failed to parse the response as JSON: {error}")))

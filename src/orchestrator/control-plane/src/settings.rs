@@ -1,9 +1,15 @@
 //! Cluster settings, such as CIDRs and the DNS domain, and the injected clock and random source.
 
-use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, time::Duration};
+use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, sync::Arc, time::Duration};
 
 use ipnet::Ipv4Net;
 use tripod_kube_api::{load_balancer::Pool, time};
+
+pub use crate::authn::{
+    config::Configuration,
+    methods::{Methods, ProxyHeaders},
+    webhook::Webhook,
+};
 
 /// The namespace of node Leases.
 pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -169,29 +175,6 @@ impl std::fmt::Display for PodSecurityLevel {
     }
 }
 
-/// An OpenID Connect provider. The fields mean what kube-apiserver's `--oidc-*` flags mean.
-#[derive(Clone, Debug)]
-pub struct OidcSettings {
-    /// The HTTPS URL that tokens have as their issuer.
-    pub issuer_url: String,
-    /// The audience that tokens must have.
-    pub client_id: String,
-    /// The PEM-encoded CAs of the provider's HTTPS server. Empty trusts those of the system.
-    pub ca_pem: Vec<u8>,
-    /// The claim with the user name.
-    pub username_claim: String,
-    /// Put before a user name. Empty means `ISSUER#` unless the claim is `email`; `-` means nothing.
-    pub username_prefix: String,
-    /// The claim with the groups, or empty.
-    pub groups_claim: String,
-    /// Put before each group.
-    pub groups_prefix: String,
-    /// The names and values of the claims that a token must have.
-    pub required_claims: Vec<(String, String)>,
-    /// The accepted algorithms, such as `RS256`.
-    pub signing_algorithms: Vec<String>,
-}
-
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -219,8 +202,8 @@ pub struct Settings {
     pub load_balancer_pools: Vec<Pool>,
     /// The lifetime of the certificates that members and the CSR signer issue.
     pub certificate_lifetime: Duration,
-    /// The provider with which people sign in, if any.
-    pub oidc: Option<OidcSettings>,
+    /// The optional ways to authenticate.
+    pub authentication: Arc<Methods>,
     /// The number of simulated nodes.
     pub simulated_nodes: u32,
     /// Whether three nodes are simulated while `simulated_nodes` is zero and no real node is ready.
@@ -243,7 +226,7 @@ impl Default for Settings {
             enable_metrics_api: true,
             load_balancer_pools: Vec::new(),
             certificate_lifetime: Duration::from_secs(365 * 24 * 3600),
-            oidc: None,
+            authentication: Arc::default(),
             simulated_nodes: 0,
             is_demo: false,
         }

@@ -210,8 +210,12 @@ impl ApiServer {
         let connection = head.extensions.remove::<Arc<Connection>>();
         let open = connection.as_deref().map(|it| it.open_request(!body.is_end_stream()));
         let certificate = api_request.certificate.as_ref();
-        let user = match self.wait_for_first_list(head.uri.path()).await {
-            Ok(()) => self.shared.authenticator.authenticate(&mut head.headers, certificate).await,
+        let (path, client) = (head.uri.path(), &self.registry.outbound);
+        let user = match self.wait_for_first_list(path).await {
+            Ok(()) => {
+                let authenticator = &self.shared.authenticator;
+                authenticator.authenticate(path, &mut head.headers, certificate, client).await
+            }
             Err(status) => Err(status),
         };
         let query = Query::parse(head.uri.query().unwrap_or_default());
@@ -229,7 +233,6 @@ impl ApiServer {
             auditor: Auditor(head.extensions.remove()),
         };
         ctx.auditor.record(|request| request.user = user.as_ref().ok().cloned());
-        let path = head.uri.path();
         let mut info = RequestInfo::new(self.resolve(path), &ctx);
         let outcome = match user {
             Ok(user) => self.admit_and_run(path, &mut info, user, connection, ctx).await,

@@ -58,8 +58,9 @@ impl ApiServer {
             "TokenReview" => {
                 let requested: Vec<&str> =
                     items(&spec, "audiences").filter_map(Value::as_str).collect();
-                let authenticator = &self.shared.authenticator;
-                match authenticator.authenticate_token(text(&spec, "token"), &requested).await {
+                let (token, client) = (text(&spec, "token"), &self.registry.outbound);
+                match self.shared.authenticator.authenticate_token(token, &requested, client).await
+                {
                     Some((user, audiences)) => {
                         json!({ "authenticated": true, "user": user.info(), "audiences": audiences })
                     }

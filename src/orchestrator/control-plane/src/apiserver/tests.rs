@@ -120,7 +120,7 @@ impl Fixture {
 
 /// An empty `user` is anonymous.
 fn request(user: &str, method: Method, path: &str, body: Body) -> ApiRequest {
-    let certificate = Some(Certificate { name: user.to_owned(), groups: Vec::new() });
+    let certificate = Some(Certificate { name: user.to_owned(), ..Certificate::default() });
     let request = Request::builder().method(method).uri(path).body(body).unwrap();
     ApiRequest { request, certificate, upgrade: None }
 }

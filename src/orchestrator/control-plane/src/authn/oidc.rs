@@ -3,7 +3,7 @@
 //! One task per member fetches the provider's keys. A request never contacts the provider, so
 //! clients without credentials cannot make the member flood it.
 //!
-//! Absent: distributed claims, ES512, and more than one provider.
+//! Absent: distributed claims and ES512.
 //! Source: <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#openid-connect-tokens>.
 
 use std::time::Duration;
@@ -22,10 +22,10 @@ use tokio::{
 };
 use tripod_kube_api::meta::{items, text};
 
-use super::{User, credential_id};
+use super::{User, config::Provider};
 use crate::{
     outbound::{Client, Destination},
-    settings::{Environment, OidcSettings},
+    settings::Environment,
 };
 
 /// Age at which the keys are fetched again, so that a withdrawn one stops working.
@@ -39,26 +39,24 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const KEY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of keys. A token without a key ID is checked against each.
 const KEYS_MAX: usize = 32;
-/// How far the provider's clock may be ahead, in seconds.
-const CLOCK_SKEW_S: f64 = 300.0;
 
 /// A provider and its current keys.
 #[derive(Debug)]
-pub(crate) struct Oidc {
-    settings: OidcSettings,
+pub(super) struct Oidc {
+    provider: Provider,
     /// JSON Web Keys. A failed fetch keeps them, so that people can work while the provider is down.
     keys: watch::Sender<Vec<Value>>,
     fetch_requested: Notify,
 }
 
 impl Oidc {
-    pub(crate) fn new(settings: OidcSettings) -> Self {
-        Self { settings, keys: watch::Sender::default(), fetch_requested: Notify::new() }
+    pub(super) fn new(provider: Provider) -> Self {
+        Self { provider, keys: watch::Sender::default(), fetch_requested: Notify::new() }
     }
 
     /// Keeps the keys current. Never returns.
-    pub(crate) async fn run(&self, client: &Client) {
-        let (issuer, mut last) = (&self.settings.issuer_url, None);
+    pub(super) async fn run(&self, client: &Client) {
+        let (issuer, mut last) = (&self.provider.issuer.url, None);
         loop {
             let outcome = self.fetch_keys(client).await.map(|it| drop(self.keys.send_replace(it)));
             match &outcome {
@@ -67,8 +65,8 @@ impl Oidc {
                 Err(error) => tracing::warn!(
                     issuer,
                     error,
-                    "failed to fetch the keys of the OIDC provider; retrying. Check \
-                     --oidc-issuer-url and --oidc-ca-file"
+                    "failed to fetch the keys of the OIDC provider; retrying. Check its URL and \
+                     its CA"
                 ),
             }
             if last.insert(outcome).is_ok() {
@@ -81,8 +79,10 @@ impl Oidc {
     }
 
     async fn fetch_keys(&self, client: &Client) -> Result<Vec<Value>, String> {
+        let issuer = &self.provider.issuer;
         let get = async |url: &str| {
-            let config = json!({ "url": url, "caBundle": STANDARD.encode(&self.settings.ca_pem) });
+            let config =
+                json!({ "url": url, "caBundle": STANDARD.encode(&issuer.certificate_authority) });
             let destination = Destination::from_client_config(&config);
             let destination = destination.map_err(|error| error.to_string())?;
             let uri = url.parse::<hyper::Uri>().map_err(|error| error.to_string())?;
@@ -91,10 +91,11 @@ impl Oidc {
             let response = client.fetch_json(&destination, request, FETCH_TIMEOUT).await;
             response.map_err(|error| format!("GET {url}: {error}"))
         };
-        let issuer = &self.settings.issuer_url;
-        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let usual =
+            || format!("{}/.well-known/openid-configuration", issuer.url.trim_end_matches('/'));
+        let url = issuer.discovery_url.clone().unwrap_or_else(usual);
         let discovery = get(&url).await?;
-        if discovery["issuer"] != *issuer {
+        if discovery["issuer"] != issuer.url {
             return Err(format!(
                 "{url} names another issuer, {:.200}",
                 discovery["issuer"].to_string()
@@ -107,44 +108,47 @@ impl Oidc {
         Ok(items(&set, "keys").filter(|key| key["use"] != "enc").take(KEYS_MAX).cloned().collect())
     }
 
-    /// Returns the user of a valid ID token.
+    /// Returns the user of a valid ID token of one of the `providers`. Its algorithm must be among
+    /// `algorithms`, if there are any.
     pub(super) async fn authenticate(
-        &self,
+        providers: &[Self],
+        algorithms: &[String],
         token: &str,
         env: &(dyn Environment + 'static),
     ) -> Option<User> {
-        let (signed, signature) = token.rsplit_once('.')?;
+        let (signed, signature) = token.rsplit_once('.').filter(|_| !providers.is_empty())?;
         let (header, claims) = signed.split_once('.')?;
-        let (algorithm, key_id) = {
+        let (oidc, algorithm, key_id) = {
             let header = decode(header)?;
             // Tokens of other issuers, such as expired ones of service accounts, cause no fetch.
             let issuer = decode(claims)?.get_mut("iss")?.take();
-            if issuer != self.settings.issuer_url || !header["crit"].is_null() {
+            let oidc = providers.iter().find(|it| issuer == it.provider.issuer.url);
+            let Some(oidc) = oidc.filter(|_| header["crit"].is_null()) else {
                 let issuer = format!("{:.200}", issuer.as_str().unwrap_or_default());
                 tracing::debug!(
                     issuer,
-                    "ignored a token that is not from --oidc-issuer-url or has critical headers"
+                    "ignored a token of another issuer or with critical headers"
                 );
                 return None;
-            }
-            (text(&header, "alg").to_owned(), text(&header, "kid").to_owned())
+            };
+            (oidc, text(&header, "alg").to_owned(), text(&header, "kid").to_owned())
         };
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         let is_signed = |keys: &[Value]| {
             let mut keys = keys.iter().filter(|key| key_id.is_empty() || key["kid"] == key_id);
             keys.any(|key| verify(key, &algorithm, signed.as_bytes(), &signature).is_some())
         };
-        let mut keys = self.keys.subscribe();
-        let user = if !self.settings.signing_algorithms.contains(&algorithm) {
-            Err("its algorithm is not in --oidc-signing-algs")
+        let mut keys = oidc.keys.subscribe();
+        let user = if !algorithms.is_empty() && !algorithms.contains(&algorithm) {
+            Err("its algorithm is not in --oidc-signing-algs".to_owned())
         } else if is_signed(&keys.borrow())
-            || self.refresh(&mut keys).await && is_signed(&keys.borrow())
+            || oidc.refresh(&mut keys).await && is_signed(&keys.borrow())
         {
-            user_of(&self.settings, &decode(claims)?, env.unix_time().as_secs_f64())
+            oidc.provider.user(&decode(claims)?, env.unix_time().as_secs_f64())
         } else if keys.borrow().is_empty() {
-            Err("the provider's keys have not been fetched")
+            Err("the provider's keys have not been fetched".to_owned())
         } else {
-            Err("no key of the provider has signed it")
+            Err("no key of the provider has signed it".to_owned())
         };
         user.inspect_err(|reason| tracing::debug!(reason, "rejected an ID token")).ok()
     }
@@ -182,44 +186,4 @@ fn verify(key: &Value, algorithm: &str, message: &[u8], signature: &[u8]) -> Opt
     // Some providers keep the sign byte of the modulus.
     let n: Vec<u8> = bytes("n")?.into_iter().skip_while(|byte| *byte == 0).collect();
     RsaPublicKeyComponents { n, e: bytes("e")? }.verify(parameters, message, signature).ok()
-}
-
-/// Returns the strings of a claim that is absent, a string or a list of strings.
-fn strings(claim: &Value) -> Option<Vec<&str>> {
-    match claim {
-        Value::Null => Some(Vec::new()),
-        Value::Array(list) => list.iter().map(Value::as_str).collect(),
-        one => Some(vec![one.as_str()?]),
-    }
-}
-
-/// Returns the user that verified `claims` name at the Unix time `now_s`, or why they name none.
-fn user_of(settings: &OidcSettings, claims: &Value, now_s: f64) -> Result<User, &'static str> {
-    let require = |condition: bool, reason| if condition { Ok(()) } else { Err(reason) };
-    let audiences = strings(&claims["aud"]).unwrap_or_default();
-    require(audiences.contains(&settings.client_id.as_str()), "its audience is another client")?;
-    require(claims["exp"].as_f64().is_some_and(|end| now_s < end), "it has expired")?;
-    let start = claims.get("nbf").map_or(Some(0.0), Value::as_f64);
-    require(start.is_some_and(|start| start <= now_s + CLOCK_SKEW_S), "it is not valid yet")?;
-    let has = |(name, value): &(String, String)| claims[name] == *value;
-    require(
-        settings.required_claims.iter().all(has),
-        "a claim of --oidc-required-claim is missing, not a string or has another value",
-    )?;
-    let is_email = settings.username_claim == "email";
-    let is_verified = claims.get("email_verified").is_none_or(|verified| verified == true);
-    require(!is_email || is_verified, "its email address is not verified")?;
-    let name = claims[&settings.username_claim].as_str().filter(|name| !name.is_empty());
-    let name = name.ok_or("it lacks the claim with the user name")?;
-    let name = match settings.username_prefix.as_str() {
-        "" if !is_email => format!("{}#{name}", settings.issuer_url),
-        "-" => name.to_owned(),
-        prefix => format!("{prefix}{name}"),
-    };
-    let groups = Some(&settings.groups_claim).filter(|claim| !claim.is_empty());
-    let groups = groups.map_or(Some(Vec::new()), |claim| strings(&claims[claim]));
-    let groups = groups.ok_or("its groups are not strings")?.into_iter();
-    let groups = groups.map(|group| format!("{}{group}", settings.groups_prefix));
-    let groups = groups.chain([super::AUTHENTICATED.to_owned()]).collect();
-    Ok(User { name, groups, uid: String::new(), extra: credential_id(text(claims, "jti")) })
 }

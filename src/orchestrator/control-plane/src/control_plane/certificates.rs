@@ -80,14 +80,12 @@ impl ControlPlane {
         Ok(renewal)
     }
 
-    /// Follows the stored records and the keys of the OIDC provider, and renews the certificates,
+    /// Follows the stored records and the keys of the OIDC providers, and renews the certificates,
     /// until the store stops.
     pub async fn run_renewal(&self, renewal: Renewal) {
-        let certificates = self.keep_certificates(renewal);
-        let Some(oidc) = &self.shared.authenticator.oidc else { return certificates.await };
         tokio::select! {
-            () = certificates => {}
-            () = Box::pin(oidc.run(&self.registry.outbound)) => {}
+            () = self.keep_certificates(renewal) => {}
+            () = Box::pin(self.shared.authenticator.methods.run(&self.registry.outbound)) => {}
         }
     }
 

@@ -1,0 +1,146 @@
+//! The ways to authenticate that an administrator can add to the built-in ones.
+
+use std::{collections::HashMap, sync::Arc};
+
+use hyper::HeaderMap;
+use percent_encoding::percent_decode_str;
+
+use super::{
+    TokenDigest, User,
+    config::{Anonymous, Configuration},
+    oidc::Oidc,
+    token_digest,
+    webhook::Webhook,
+};
+use crate::outbound::Client;
+
+/// The optional ways to authenticate. By default there is none, and requests may be anonymous.
+#[derive(Debug, Default)]
+pub struct Methods {
+    /// The signature algorithms of ID tokens, such as `RS256`. Empty accepts all that are supported.
+    pub signing_algorithms: Vec<String>,
+    /// The server that is asked about the tokens that nothing else accepts.
+    pub webhook: Option<Arc<Webhook>>,
+    /// The headers in which an authenticating proxy names its user.
+    pub proxy: ProxyHeaders,
+    pub(super) providers: Vec<Oidc>,
+    pub(super) static_tokens: HashMap<TokenDigest, User>,
+    anonymous: Option<Anonymous>,
+}
+
+/// The lowercase header names of an authenticating proxy. The fields mean what kube-apiserver's
+/// `--requestheader-*` flags mean.
+#[derive(Debug, Default)]
+pub struct ProxyHeaders {
+    /// The common names that its certificate may have. Empty allows all.
+    pub allowed_names: Vec<String>,
+    /// The first of these with a value is the user name.
+    pub username: Vec<String>,
+    /// The first of these with a value is the UID.
+    pub uid: Vec<String>,
+    /// All values of these are groups.
+    pub groups: Vec<String>,
+    /// The rest of a name with such a prefix is a percent-encoded key of the user's `extra`.
+    pub extra_prefixes: Vec<String>,
+}
+
+impl Methods {
+    /// Creates the methods of a configuration.
+    #[must_use]
+    pub fn new(config: Configuration) -> Self {
+        let providers = config.jwt.into_iter().map(Oidc::new).collect();
+        Self { providers, anonymous: config.anonymous, ..Self::default() }
+    }
+
+    /// Adds the tokens of a CSV file, whose columns are the token, the user name, the UID, and
+    /// optionally groups between commas.
+    ///
+    /// # Errors
+    /// Returns a message that names the first invalid line, and quotes no token.
+    pub fn add_static_tokens(&mut self, file: &[u8]) -> Result<(), String> {
+        let reader = csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(file);
+        for record in reader.into_records() {
+            let record = record.map_err(|error| error.to_string())?;
+            let line = record.position().map_or(0, csv::Position::line);
+            let (token, name, uid, groups) = match Vec::from_iter(&record)[..] {
+                [token, name, uid] => (token, name, uid, ""),
+                [token, name, uid, groups] => (token, name, uid, groups),
+                _ => ("", "", "", ""),
+            };
+            let groups = groups.split(',').filter(|it| !it.is_empty()).map(str::to_owned).collect();
+            let user =
+                User { name: name.to_owned(), groups, uid: uid.to_owned(), ..User::default() };
+            if token.is_empty() || name.is_empty() {
+                return Err(format!("line {line}: expected TOKEN,USER,UID[,\"GROUP,GROUP\"]"));
+            }
+            if self.static_tokens.insert(token_digest(token), user).is_some() {
+                return Err(format!("line {line}: an earlier line has the same token"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers all requests without credentials with status 401.
+    ///
+    /// # Errors
+    /// Fails if the configuration already says where they are allowed.
+    pub fn reject_anonymous(&mut self) -> Result<(), &'static str> {
+        let earlier = self.anonymous.replace(Anonymous::default());
+        earlier.map_or(Ok(()), |_| {
+            Err("--authentication-config has an `anonymous` section; use only one")
+        })
+    }
+
+    pub(super) fn allows_anonymous(&self, path: &str) -> bool {
+        self.anonymous.as_ref().is_none_or(|it| it.allows(path))
+    }
+
+    /// Keeps the keys of the providers current. Never returns.
+    pub(crate) async fn run(&self, client: &Client) {
+        futures::future::join_all(self.providers.iter().map(|it| it.run(client))).await;
+        std::future::pending().await
+    }
+}
+
+impl ProxyHeaders {
+    /// Removes the headers, so that no other server believes them, and returns the user they name.
+    pub(super) fn take_user(&self, headers: &mut HeaderMap) -> Option<User> {
+        let is_extra = |name: &&hyper::header::HeaderName| {
+            self.extra_prefixes.iter().any(|prefix| name.as_str().starts_with(prefix))
+        };
+        let extra: Vec<_> = headers.keys().filter(is_extra).map(ToString::to_string).collect();
+        let mut take = |names: &[String]| {
+            let mut values = Vec::new();
+            for name in names {
+                let all = headers.get_all(name).iter().filter(|value| !value.is_empty());
+                values.extend(all.map(|it| String::from_utf8_lossy(it.as_bytes()).into_owned()));
+                headers.remove(name);
+            }
+            values
+        };
+        let [name, uid] = [&self.username, &self.uid].map(|names| take(names).into_iter().next());
+        let mut user =
+            User { groups: take(&self.groups), uid: uid.unwrap_or_default(), ..User::default() };
+        for header in extra.chunks(1) {
+            let key =
+                self.extra_prefixes.iter().find_map(|prefix| header[0].strip_prefix(prefix))?;
+            let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
+            user.extra.entry(key).or_default().extend(take(header));
+        }
+        Some(User { name: name?, ..user })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_file_errors_name_the_line_but_not_the_token() {
+        for second in ["secret,b", ",b,2", "secret,,2", "first,b,2", "secret,b,2,one,two"] {
+            let file = format!("first,a,1,\"one,two\"\n{second}\n");
+            let error = Methods::default().add_static_tokens(file.as_bytes()).unwrap_err();
+            assert!(error.starts_with("line 2: ") && !error.contains("secret"), "{error}");
+        }
+    }
+}
