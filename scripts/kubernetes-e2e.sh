@@ -67,6 +67,8 @@ modernize() {
   sed -i -e 's/unknown field "foo"/unknown field "spec.foo"/; s/missing required field "name"/spec.bars[0].name: Required value/' \
     -e 's/(?s)RESOURCE:/(?s)FIELD:/' test/e2e/apimachinery/crd_publish_openapi.go
   sed -i 's/bytes.Equal(patch,/bytes.Equal(bytes.Replace(patch, []byte(`"creationTimestamp":null,`), nil, 1),/' pkg/controller/daemon/update.go
+  # Later releases repeat this update of a pod's status after a conflict with the node's own.
+  sed -i '/podStatusUpdate, err := /i podStatusUpdated.ResourceVersion = ""' test/e2e/common/pods.go
   sed -i 's/ClientID: audience}/ClientID: audience, SupportedSigningAlgs: []string{oidc.ES256}}/' \
     test/images/agnhost/openidmetadata/openidmetadata.go
 }
