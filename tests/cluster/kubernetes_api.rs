@@ -386,7 +386,7 @@ async fn control_plane_transactions_may_exceed_max_txn_ops() -> Result<()> {
 
 #[tokio::test]
 async fn resize_and_external_metrics_say_that_they_are_not_supported() -> Result<()> {
-    let fixture = crate::extreme_values::Fixture::start(&[]).await?;
+    let fixture = tripod_test_support::tenants::Fixture::start(&[]).await?;
     fixture.add_tenant("a", "admin").await?;
     let resize = "/api/v1/namespaces/a/pods/p/resize";
     let response = fixture.send(&[], "PATCH", resize, &json!({})).await?;

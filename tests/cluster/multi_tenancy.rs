@@ -12,85 +12,15 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
-use tripod_test_support::{cluster::START_TIMEOUT, http::HttpResponse, wait};
-
-use crate::extreme_values::{Fixture, sleep_template};
+use tripod_test_support::{
+    cluster::START_TIMEOUT,
+    http::HttpResponse,
+    tenants::{Fixture, expect, sleep_template, workload},
+    wait,
+};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
 const PODS: &str = "/api/v1/namespaces/a/pods";
-
-impl Fixture {
-    /// Creates a namespace whose service accounts have `role` in it.
-    pub(super) async fn add_tenant(&self, namespace: &str, role: &str) -> Result<()> {
-        self.call("POST", "/api/v1/namespaces", json!({ "metadata": { "name": namespace } }))
-            .await?;
-        let binding = json!({
-            "metadata": { "name": "tenant" }, "roleRef": { "kind": "ClusterRole", "name": role },
-            "subjects": [{ "kind": "Group", "name": format!("system:serviceaccounts:{namespace}") }],
-        });
-        let path =
-            format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/rolebindings");
-        self.call("POST", &path, binding).await?;
-        wait::eventually("the tenant's permissions", START_TIMEOUT, || async {
-            expect(200, self.as_tenant(namespace, "GET", &path, &Value::Null).await?)
-        })
-        .await
-        .map(drop)
-    }
-
-    pub(super) async fn send(
-        &self,
-        headers: &[(&str, &str)],
-        method: &str,
-        path: &str,
-        body: &Value,
-    ) -> Result<HttpResponse> {
-        let address = (Ipv4Addr::LOCALHOST, self.port.number).into();
-        self.kube.request(address, method, path, headers, body).await
-    }
-
-    pub(super) async fn as_tenant(
-        &self,
-        namespace: &str,
-        method: &str,
-        path: &str,
-        body: &Value,
-    ) -> Result<HttpResponse> {
-        let user = format!("system:serviceaccount:{namespace}:default");
-        self.send(&[("impersonate-user", &user)], method, path, body).await
-    }
-
-    pub(super) async fn text(&self, path: &str) -> Result<String> {
-        Ok(expect(200, self.send(&[], "GET", path, &Value::Null).await?)?.text())
-    }
-
-    /// Rolls out a Deployment as a new tenant, and writes to the store directly.
-    pub(super) async fn assert_others_are_served(&self, namespace: &str) -> Result<()> {
-        self.add_tenant(namespace, "admin").await?;
-        let path = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
-        expect(201, self.as_tenant(namespace, "POST", &path, &workload(2)).await?)?;
-        self.wait_for(&path, "/items/0/status/availableReplicas", json!(2)).await?;
-        self.cluster.members[0].client().put(namespace.to_owned(), "written").await?;
-        Ok(())
-    }
-}
-
-pub(super) fn expect(status: u16, response: HttpResponse) -> Result<HttpResponse> {
-    ensure!(
-        response.status == status,
-        "expected {status}: {} {}",
-        response.status,
-        response.text()
-    );
-    Ok(response)
-}
-
-fn workload(replicas: i32) -> Value {
-    let mut template = sleep_template("infinity");
-    template["metadata"] = json!({ "labels": { "app": "a" } });
-    let spec = json!({ "replicas": replicas, "selector": { "matchLabels": { "app": "a" } }, "template": template });
-    json!({ "metadata": { "name": "a" }, "spec": spec })
-}
 
 fn config_map(name: &str, fill: usize) -> Value {
     json!({ "metadata": { "name": name }, "data": { "a": (fill % 10).to_string().repeat(200_000) } })

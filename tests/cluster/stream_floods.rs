@@ -14,9 +14,8 @@ use tripod_test_support::{
         END_HEADERS, HEADERS, PING, PREFACE, PUT, SETTINGS, WATCH, call, frame, header, on_streams,
     },
     target::mib,
+    tenants::Fixture,
 };
-
-use crate::extreme_values::Fixture;
 
 const STREAMS: u32 = 65_000;
 /// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.

@@ -2,6 +2,7 @@
 //!
 //! Run `scripts/setup.sh`, then `cargo test --test system` as root.
 
+mod amplification;
 mod backup;
 mod centers;
 mod deployed_benchmark;

@@ -13,13 +13,13 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::client::TlsStream;
-use tripod_test_support::{cluster::START_TIMEOUT, target::size, wait};
-
-use super::{
-    Fixture,
-    fields::{Field, Type},
+use tripod_test_support::{
+    cluster::START_TIMEOUT,
+    fields::{Field, Type, required_name},
+    target::size,
+    tenants::{Fixture, expect},
+    wait,
 };
-use crate::multi_tenancy::expect;
 
 /// Pods that the extreme replica counts of one kind may add.
 const PODS_MAX: usize = 25;
@@ -127,18 +127,12 @@ struct Kind<'a> {
 impl Kind<'_> {
     /// Gives `object` a valid name that is unique for `serial`, and returns it.
     fn name(&self, object: &mut Value, serial: usize) -> String {
-        let mut grouped = |prefix: &str| {
-            object["spec"]["group"] = format!("{prefix}{serial}.example.com").into();
-            format!("{prefix}.{prefix}{serial}.example.com")
-        };
-        let name = match self.plural {
-            "apiservices" => grouped("v1"),
-            "customresourcedefinitions" => grouped("things"),
-            "ipaddresses" => format!("2001:db8::1:{serial:x}"),
-            "bindings" => "seed".to_owned(),
-            _ if !self.is_stored => return String::new(),
-            _ if serial == 0 => "seed".to_owned(),
-            _ => format!("f{serial}"),
+        let name = match required_name(self.plural, object, serial) {
+            Some(name) => name,
+            None if self.plural == "bindings" => "seed".to_owned(),
+            None if !self.is_stored => return String::new(),
+            None if serial == 0 => "seed".to_owned(),
+            None => format!("f{serial}"),
         };
         object["metadata"]["name"] = name.as_str().into();
         if let Some(template) = self.template(object) {
@@ -193,11 +187,6 @@ impl<'a> Attack<'a> {
                 fixture.call("POST", &format!("/api/v1/namespaces/{namespace}/pods"), pod).await?;
                 seed["target"] = json!({ "name": "simulated-0001" });
             }
-            "events" => {
-                seed = json!({ "involvedObject": { "namespace": namespace }, "regarding": { "namespace": namespace },
-                    "eventTime": "2020-01-01T00:00:00.000000Z", "type": "Normal", "reason": "A", "action": "A",
-                    "reportingComponent": "a", "reportingController": "a", "reportingInstance": "a" });
-            }
             "localsubjectaccessreviews" => {
                 seed["spec"]["resourceAttributes"]["namespace"] = namespace.into()
             }
@@ -220,7 +209,7 @@ impl<'a> Attack<'a> {
     }
 
     async fn send_fields(&mut self, fields: Vec<Field>, tally: &mut Tally) -> Result<()> {
-        for Field { path: field, objects } in fields {
+        for Field { path: field, objects, .. } in fields {
             tally.fields += 1;
             let count = objects.len();
             for (number, object) in objects.into_iter().enumerate() {

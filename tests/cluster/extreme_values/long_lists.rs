@@ -3,9 +3,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
-use tripod_test_support::target::mib;
-
-use super::{Fixture, fields::Type};
+use tripod_test_support::{fields::Type, target::mib, tenants::Fixture};
 
 const LIMIT_BYTES: u64 = 24 << 20;
 /// Short enough that controllers may retain the typed form.

@@ -108,6 +108,19 @@ impl Kube {
         headers: &[(&str, &str)],
         body: &Value,
     ) -> Result<HttpResponse> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.request_text(address, method, path, headers, &body).await
+    }
+
+    /// Like [`Kube::request`], with a body that is already encoded.
+    pub async fn request_text(
+        &self,
+        address: SocketAddr,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Result<HttpResponse> {
         tokio::time::timeout(CALL_TIMEOUT, self.exchange(address, method, path, headers, body))
             .await
             .context("request timed out")?
@@ -152,12 +165,11 @@ impl Kube {
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
-        body: &Value,
+        body: &str,
     ) -> Result<HttpResponse> {
         let mut stream = self.connect_to(address, &[]).await?;
         let headers: String =
             headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        let body = if body.is_null() { String::new() } else { body.to_string() };
         let content_type =
             if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
         // HTTP/1.0 has no chunked encoding, so the response ends when the connection closes.

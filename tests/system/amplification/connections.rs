@@ -1,35 +1,42 @@
 //! Opens, floods and stalls connections and streams on every port.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{fs, net::Ipv4Addr, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncWrite, AsyncWriteExt as _},
-    net::TcpStream,
+    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
     time::{sleep, timeout},
 };
 use tripod::net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
+    cluster::START_TIMEOUT,
     frames::{
         DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, PUT, RST_STREAM, SETTINGS, WATCH, call,
         frame, header, on_streams,
     },
+    namespaces,
     target::size,
+    tenants::Fixture,
+    tls::Certificates,
+    wait,
 };
 
-use super::{LIMIT_BYTES, Search, sample};
-use crate::extreme_values::Fixture;
+use super::{LIMIT_BYTES, Search, agent, sample};
 
-/// Number of connections of an attack, and of those that are sending at a time.
+/// Number of connections of an attack.
 const CONNECTIONS: usize = 2000;
-const SENDERS: usize = 16;
+/// The host of an Ingress.
+const HOST: &str = "a.test";
+const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
 /// The attacks that have been worst, which every sample includes.
-const KNOWN: [&str; 4] = [
+const KNOWN: [&str; 5] = [
+    "SecureIngress: GET / on HTTP/2 streams without a window",
     "Anonymous: GET /api on HTTP/2 streams without a window",
     "Store: GET /kv/large on HTTP/2 streams with a window of one byte",
     "Anonymous: a long path on HTTP/2 streams with a window of one byte",
@@ -43,6 +50,11 @@ enum Port {
     Tenant,
     Store,
     Peer,
+    /// The agent's ports.
+    Ingress,
+    SecureIngress,
+    Metrics,
+    Dns,
 }
 
 /// What each connection sends. It then stays open, and reads nothing.
@@ -105,9 +117,17 @@ fn generate() -> Vec<Attack> {
         (Port::Store, "POST", "/v3/watch"),
         (Port::Store, "PUT", "/v2/keys/a"),
         (Port::Peer, "POST", "/"),
+        (Port::Ingress, "GET", "/"),
+        (Port::Ingress, "POST", "/"),
+        (Port::SecureIngress, "GET", "/"),
+        (Port::SecureIngress, "POST", "/"),
+        (Port::Metrics, "GET", "/metrics/cadvisor"),
     ] {
-        let user = (port == Port::Tenant)
-            .then_some(("impersonate-user", "system:serviceaccount:a:default"));
+        let user = match port {
+            Port::Tenant => Some(("impersonate-user", "system:serviceaccount:a:default")),
+            Port::Metrics => Some(("authorization", "Bearer a")),
+            _ => None,
+        };
         let line = user.map(|(name, user)| format!("{name}: {user}\r\n")).unwrap_or_default();
         let head = format!("{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{line}");
         let fields = [
@@ -118,7 +138,9 @@ fn generate() -> Vec<Attack> {
         ];
         let block: Vec<u8> =
             fields.into_iter().chain(user).flat_map(|(name, it)| header(name, it)).collect();
-        let mut inputs = stream_inputs(&block, method != "GET");
+        let has_http2 = ![Port::Ingress, Port::Metrics].contains(&port);
+        let mut inputs =
+            if has_http2 { stream_inputs(&block, method != "GET") } else { Vec::new() };
         inputs.push(("with an unfinished head", format!("{head}a: {}", "a".repeat(60_000)).into()));
         inputs.push(match method {
             "GET" => ("pipelined", format!("{head}\r\n").repeat(50).into()),
@@ -152,7 +174,16 @@ fn generate() -> Vec<Attack> {
         port: Port::Anonymous,
         input,
     });
-    for port in [Port::Anonymous, Port::Store, Port::Peer] {
+    // A query for the A record of `a.`, which is forwarded, after its length.
+    let query = [0, 19, 0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1];
+    for (how, input) in
+        [("pipelined queries", query.repeat(3000)), ("an unfinished query", vec![255; 65_000])]
+    {
+        attacks.push(Attack { name: format!("Dns: {how}"), port: Port::Dns, input });
+    }
+    for port in
+        [Port::Anonymous, Port::Store, Port::Peer, Port::SecureIngress, Port::Metrics, Port::Dns]
+    {
         attacks.push(Attack { name: format!("{port:?}: silence"), port, input: Vec::new() });
     }
     attacks
@@ -163,16 +194,21 @@ impl Attack {
         let member = &fixture.cluster.members[0];
         let socket = |port| TcpStream::connect((Ipv4Addr::LOCALHOST, port));
         let protocols: &[&[u8]] = if self.input.starts_with(PREFACE) { &[b"h2"] } else { &[] };
+        let on_agent = |port| TcpStream::connect((agent::ADDRESS, port));
+        let tls = async |socket| {
+            let connector =
+                Connector::new(Settings { protocols, ..Settings::default() }, Trust::Insecure)?;
+            anyhow::Ok(connector.connect(socket, HOST).await?)
+        };
         Ok(match self.port {
             Port::Store => Box::new(socket(member.client_port()).await?),
             Port::Peer => Box::new(socket(member.peer_port()).await?),
             Port::Tenant => Box::new(fixture.kube.connect(fixture.port.number, protocols).await?),
-            Port::Anonymous => {
-                let trust = Trust::File(member.data_dir.join("kubernetes/ca.crt"));
-                let connector =
-                    Connector::new(Settings { protocols, ..Settings::default() }, trust)?;
-                Box::new(connector.connect(socket(fixture.port.number).await?, "127.0.0.1").await?)
-            }
+            Port::Anonymous => Box::new(tls(socket(fixture.port.number).await?).await?),
+            Port::Ingress => Box::new(on_agent(80).await?),
+            Port::SecureIngress => Box::new(tls(on_agent(443).await?).await?),
+            Port::Metrics => Box::new(tls(on_agent(10250).await?).await?),
+            Port::Dns => Box::new(TcpStream::connect((CLUSTER_DNS, 53)).await?),
         })
     }
 
@@ -189,8 +225,8 @@ impl Attack {
         };
         let count =
             CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
-        let deadline = sleep(Duration::from_secs(size(10, 20) as u64));
-        let sending = futures::stream::iter(0..count).map(send).buffer_unordered(SENDERS);
+        let deadline = sleep(Duration::from_secs(8));
+        let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));
         let connections: Vec<_> = sending.take_until(deadline).collect().await;
         sleep(Duration::from_secs(1)).await;
         // A handshake takes about a kilobyte.
@@ -198,15 +234,84 @@ impl Attack {
     }
 }
 
+/// Creates an Ingress whose backend answers a GET with a megabyte, and is slow to read anything else.
+async fn serve_ingress(fixture: &Fixture) -> Result<()> {
+    // The kernel's buffers would otherwise take gigabytes.
+    for name in ["tcp_rmem", "tcp_wmem"] {
+        fs::write(format!("/proc/sys/net/ipv4/{name}"), "4096 65536 262144")?;
+    }
+    let listener = TcpListener::bind((agent::ADDRESS, 9000)).await?;
+    let head = "HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\n";
+    let response = bytes::Bytes::from(head.to_owned() + &"a".repeat(1_000_000));
+    tokio::spawn(async move {
+        loop {
+            let (Ok((mut socket, _)), response) = (listener.accept().await, response.clone())
+            else {
+                continue;
+            };
+            tokio::spawn(async move {
+                if socket.read_u8().await? == b'G' {
+                    socket.write_all(&response).await?;
+                } else {
+                    sleep(Duration::from_secs(10)).await;
+                }
+                tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+            });
+        }
+    });
+    let certificates = Certificates::generate()?;
+    let [certificate, key] =
+        ["member", "member-key"].map(|it| fs::read_to_string(certificates.path(it)));
+    let (ports, backend) =
+        (json!([{ "port": 9000 }]), json!({ "name": "a", "port": { "number": 9000 } }));
+    let tls = json!([{ "hosts": [HOST], "secretName": "a" }]);
+    for (prefix, plural, mut object) in [
+        (
+            "api/v1",
+            "secrets",
+            json!({ "stringData": { "tls.crt": certificate?, "tls.key": key? }, "type": "kubernetes.io/tls" }),
+        ),
+        ("api/v1", "services", json!({ "spec": { "ports": ports } })),
+        (
+            "api/v1",
+            "endpoints",
+            json!({ "subsets": [{ "addresses": [{ "ip": agent::ADDRESS }], "ports": ports }] }),
+        ),
+        (
+            "apis/networking.k8s.io/v1",
+            "ingresses",
+            json!({ "spec": { "defaultBackend": { "service": backend }, "tls": tls } }),
+        ),
+    ] {
+        object["metadata"]["name"] = "a".into();
+        fixture.call("POST", &format!("/{prefix}/namespaces/a/{plural}"), object).await?;
+    }
+    wait::eventually("the Ingress", START_TIMEOUT, || async {
+        let socket = TcpStream::connect((agent::ADDRESS, 443)).await?;
+        let mut stream =
+            Connector::new(Settings::default(), Trust::Insecure)?.connect(socket, HOST).await?;
+        stream.write_all(b"GET / HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n").await?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await?;
+        ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_connection_takes_a_member_over_its_limit() -> Result<()> {
+async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
     tripod_test_support::process::require_open_files(4 * CONNECTIONS as u64)?;
-    let mut search = Search::start().await?;
+    let mut search = Search::start(&[]).await?;
     let (fixture, value) = (&search.fixture, "a".repeat(1_000_000));
     fixture.add_tenant("a", "admin").await?;
     let large: Value = json!({ "metadata": { "name": "large" }, "data": { "a": value } });
     fixture.call("POST", CONFIG_MAPS, large).await?;
     fixture.cluster.members[0].client().put("large", value).await?;
+    serve_ingress(fixture).await?;
     let (known, others): (Vec<_>, _) =
         generate().into_iter().partition(|it| KNOWN.contains(&&*it.name));
     assert_eq!(known.len(), KNOWN.len());

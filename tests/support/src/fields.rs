@@ -48,6 +48,11 @@ fn example(type_name: &str) -> Option<Value> {
         "EndpointAddress" | "HostAlias" | "HostIP" | "PodIP" => json!({ "ip": "192.0.2.1" }),
         "EndpointSlice" => json!({ "addressType": "IPv4", "endpoints": [] }),
         "EndpointSubset" => json!({ "addresses": [{ "ip": "192.0.2.1" }] }),
+        "Event" => json!({
+            "involvedObject": { "namespace": "a" }, "regarding": { "namespace": "a" },
+            "eventTime": "2020-01-01T00:00:00.000000Z", "type": "Normal", "reason": "A", "action": "A",
+            "reportingComponent": "a", "reportingController": "a", "reportingInstance": "a",
+        }),
         "HorizontalPodAutoscaler" => {
             let target = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": "seed" });
             json!({ "spec": { "maxReplicas": 2, "scaleTargetRef": target } })
@@ -164,29 +169,51 @@ fn cluster_example(type_name: &str) -> Option<Value> {
     Some(json!({ "spec": spec }))
 }
 
+/// Returns a name that is unique for `serial` if the kind's names have a special form, and makes
+/// `object` agree with it.
+pub fn required_name(plural: &str, object: &mut Value, serial: usize) -> Option<String> {
+    let prefix = match plural {
+        "apiservices" => "v1",
+        "customresourcedefinitions" => "things",
+        "ipaddresses" => return Some(format!("2001:db8::1:{serial:x}")),
+        _ => return None,
+    };
+    object["spec"]["group"] = format!("{prefix}{serial}.example.com").into();
+    Some(format!("{prefix}.{prefix}{serial}.example.com"))
+}
+
 /// A schema, and the document that its references point into.
 #[derive(Clone, Copy)]
-pub(super) struct Type<'a> {
+pub struct Type<'a> {
     schemas: &'a Value,
+    /// The last segment of `full_name`. Both are empty for a type without a name.
     name: &'a str,
+    full_name: &'a str,
     schema: &'a Value,
 }
 
 /// A field, and objects that each have one of its extreme values.
-pub(super) struct Field {
-    pub(super) path: String,
-    pub(super) objects: Vec<Value>,
+pub struct Field {
+    pub path: String,
+    /// The type that declares it and its path from there, which is the same wherever that type occurs.
+    pub declaration: String,
+    pub objects: Vec<Value>,
 }
 
 impl<'a> Type<'a> {
-    pub(super) fn named(schemas: &'a Value, name: &'a str) -> Self {
-        Self { schemas, name: name.rsplit('.').next().unwrap_or(name), schema: &schemas[name] }
+    pub fn named(schemas: &'a Value, name: &'a str) -> Self {
+        Self {
+            schemas,
+            name: name.rsplit('.').next().unwrap_or(name),
+            full_name: name,
+            schema: &schemas[name],
+        }
     }
 
     fn child(self, schema: &'a Value) -> Self {
         match schema["$ref"].as_str().or(schema["allOf"][0]["$ref"].as_str()) {
             Some(path) => Self::named(self.schemas, path.rsplit('/').next().unwrap_or(path)),
-            None => Self { name: "", schema, ..self },
+            None => Self { name: "", full_name: "", schema, ..self },
         }
     }
 
@@ -195,7 +222,7 @@ impl<'a> Type<'a> {
     }
 
     /// Returns a small value that is likely to be valid.
-    pub(super) fn placeholder(self) -> Value {
+    pub fn placeholder(self) -> Value {
         match self.schema["type"].as_str() {
             _ if self.name == "Quantity" => json!("1"),
             _ if self.name == "Time" => json!("2020-01-01T00:00:00Z"),
@@ -242,12 +269,12 @@ impl<'a> Type<'a> {
 
     /// Returns every field at or below this type, with variations of `base`. A type that contains
     /// itself is expanded once.
-    pub(super) fn fields(self, base: &Value, path: &str, parents: &[&str]) -> Vec<Field> {
+    pub fn fields(self, base: &Value, path: &str, parents: &[&str]) -> Vec<Field> {
         self.variations(base, path, parents, Self::extremes)
     }
 
     /// Like [`Type::fields`], for the lists, maps and strings. Each has one item.
-    pub(super) fn growable_fields(self, base: &Value) -> Vec<Field> {
+    pub fn growable_fields(self, base: &Value) -> Vec<Field> {
         self.variations(base, "", &[], |it| match &it.schema["additionalProperties"] {
             item if item.is_object() => vec![json!({ "a": it.child(item).placeholder() })],
             _ => {
@@ -268,14 +295,20 @@ impl<'a> Type<'a> {
         }
         let parents = [parents, &[self.name]].concat();
         let objects = values(self);
-        let mut fields =
-            Vec::from_iter((!objects.is_empty()).then(|| Field { path: path.to_owned(), objects }));
+        let mut fields = Vec::from_iter((!objects.is_empty()).then(|| Field {
+            path: path.to_owned(),
+            declaration: String::new(),
+            objects,
+        }));
         let mut descend = |schema, key: Option<&str>| {
             let child = self.child(schema);
             let existing = key.map_or(&base[0], |key| &base[key]);
             let inner = if existing.is_null() { child.placeholder() } else { existing.clone() };
-            let path = key.map_or(format!("{path}[]"), |key| format!("{path}.{key}"));
-            for mut field in child.variations(&inner, &path, &parents, values) {
+            let below = key.map_or(format!("{path}[]"), |key| format!("{path}.{key}"));
+            for mut field in child.variations(&inner, &below, &parents, values) {
+                if field.declaration.is_empty() && !self.name.is_empty() {
+                    field.declaration = format!("{}{}", self.full_name, &field.path[path.len()..]);
+                }
                 for object in &mut field.objects {
                     *object = with(base, key, object.take());
                 }
@@ -309,7 +342,7 @@ fn with(parent: &Value, key: Option<&str>, value: Value) -> Value {
 }
 
 /// Varies the fields by which the items of a list must differ.
-pub(super) fn distinct(mut item: Value, number: usize) -> Value {
+pub fn distinct(mut item: Value, number: usize) -> Value {
     if item.is_string() {
         return format!("a{number}").into();
     }

@@ -1,0 +1,96 @@
+//! A real agent beside the member, on a node that gets only the pods which name it.
+
+use std::{
+    fs::{self, File},
+    net::Ipv4Addr,
+    process::{Child, Command},
+};
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tripod_test_support::{
+    binary::{tool_path, tripod},
+    cluster::START_TIMEOUT,
+    namespaces,
+    process::run,
+    tenants::{Fixture, MEMORY_LIMIT},
+    wait,
+};
+
+pub(super) const NODE: &str = "real";
+pub(super) const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 1);
+/// The only image of the node. Its command ends at once.
+pub(super) const IMAGE: &str = "redis:7.0";
+
+pub(super) struct Agent {
+    command: Command,
+    process: Child,
+    dir: TempDir,
+}
+
+impl Agent {
+    pub(super) async fn start(fixture: &Fixture) -> Result<Self> {
+        ensure!(namespaces::is_inside(), "an agent would change this machine's network");
+        let machine = format!(
+            "ip link add eth0 type veth peer name wire; ip link set wire up; ip link set eth0 up
+             ip address add {ADDRESS}/24 dev eth0; ip route add default via 192.168.77.9
+             for dir in /run /var/lib/cni /var/log; do mkdir -p $dir; mount -t tmpfs tmpfs $dir; done"
+        );
+        run(Command::new("sh").args(["-ec", &machine]))?;
+        let dir = tempfile::tempdir()?;
+        let mut command = Command::new(MEMORY_LIMIT[0]);
+        command.args(&MEMORY_LIMIT[1..]).arg(tripod()).current_dir(&dir);
+        command.args(["node", "--name", NODE, "--eviction-hard=", &format!("--node-ip={ADDRESS}")]);
+        for (flag, path) in [
+            (
+                "--kubeconfig",
+                fixture.cluster.members[0].data_dir.join("kubernetes/admin.kubeconfig"),
+            ),
+            ("--data-dir", dir.path().join("node")),
+            ("--containerd", dir.path().join("c.sock")),
+            ("--image-archive", tool_path("shop-images/redis.tar")?),
+        ] {
+            command.arg(flag).arg(path);
+        }
+        let process = command.stderr(File::create(dir.path().join("log"))?).spawn()?;
+        let cordon = json!({ "spec": { "unschedulable": true } });
+        let path = format!("/api/v1/nodes/{NODE}");
+        let register = || fixture.kube.call(fixture.port.number, "PATCH", &path, &cordon);
+        wait::eventually("the node", START_TIMEOUT * 3, register).await?;
+        Ok(Self { command, process, dir })
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
+    pub(super) fn restart(&mut self) -> Result<()> {
+        self.process.kill()?;
+        self.process.wait()?;
+        self.process = self.command.spawn()?;
+        Ok(())
+    }
+
+    /// Runs a pod to its end, and waits until the agent has removed all pods with their cgroups.
+    pub(super) async fn assert_runs_pods(&self, fixture: &Fixture) -> Result<()> {
+        let pods = "/api/v1/namespaces/default/pods";
+        let spec = json!({ "nodeName": NODE, "restartPolicy": "Never", "containers": [{ "name": "a", "image": IMAGE }] });
+        fixture.call("POST", pods, json!({ "metadata": { "name": "last" }, "spec": spec })).await?;
+        let path = format!("{pods}/last");
+        fixture.wait_for(&path, "/status/phase", json!("Succeeded")).await?;
+        fixture.call("DELETE", &path, Value::Null).await?;
+        wait::eventually("the removal of the pods", START_TIMEOUT * 6, || async {
+            let left: Vec<_> = fs::read_dir(self.dir.path().join("node/pods"))?.collect();
+            ensure!(left.is_empty(), "{left:?}");
+            Ok(())
+        })
+        .await?;
+        let log = fs::read_to_string(self.dir.path().join("log"))?;
+        let is_ours =
+            |line: &&str| line.contains("panicked") && !line.contains("streams/counts.rs");
+        let panics: Vec<_> = log.lines().filter(is_ours).take(20).collect();
+        ensure!(panics.is_empty(), "{panics:?}");
+        Ok(())
+    }
+}

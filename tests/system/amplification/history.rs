@@ -1,0 +1,116 @@
+//! Fills the store with the history of each kind, as a tenant and as a node, by every write that is
+//! still accepted.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tripod_test_support::{namespaces, tenants::Fixture};
+
+use super::{
+    Attacker, Search,
+    kinds::{self, Kind},
+    remove, sample,
+};
+
+/// These have the ratio of the defaults.
+const QUOTA_BYTES: u64 = 32 << 20;
+const NAMESPACE_BYTES: u64 = 2 << 20;
+/// The sizes of an object that are tried, until one is accepted.
+const SIZES: [usize; 2] = [250_000, 14_000];
+const OBJECTS_MAX: usize = 100;
+const FINALIZERS: usize = 32;
+/// The attacks that have been worst, which every sample includes.
+const KNOWN: [&str; 2] = ["history of configmaps by a tenant", "history of leases by a node"];
+
+/// Returns the bytes sent, and whether any object was stored. `owner` is the new namespace or node.
+async fn run(fixture: &Fixture, kind: &Kind, owner: &str, is_node: bool) -> Result<(u64, bool)> {
+    let (attacker, namespace) = if is_node {
+        let namespace = if kind.plural == "leases" { "kube-node-lease" } else { "default" };
+        (Attacker::new(fixture, format!("system:node:{owner}")), namespace)
+    } else {
+        fixture.add_tenant(owner, "cluster-admin").await?;
+        (Attacker::tenant(fixture, owner), owner)
+    };
+    let finalizers: Vec<_> = (0..FINALIZERS).map(|i| format!("example.com/{i}")).collect();
+    let (collection, mut paths, mut stored_bytes) = (kind.path(namespace), Vec::new(), 0);
+    for bytes in SIZES {
+        while paths.len() < OBJECTS_MAX {
+            let name = if paths.is_empty() {
+                owner.to_owned()
+            } else {
+                format!("{owner}-{}", paths.len())
+            };
+            let mut object = kind.seed.clone();
+            object["metadata"]["name"] = name.as_str().into();
+            object["metadata"]["annotations"] = json!({ "a": "a".repeat(bytes) });
+            object["metadata"]["finalizers"] = json!(finalizers);
+            if !attacker.send("POST", &collection, "json", &object.to_string()).await {
+                break;
+            }
+            paths.push(format!("{collection}/{name}"));
+            stored_bytes = stored_bytes.max(bytes as u64);
+        }
+    }
+    let patch = async |path: &str, metadata| {
+        let patch = json!({ "metadata": metadata }).to_string();
+        attacker.send("PATCH", path, "merge-patch+json", &patch).await
+    };
+    if let Some(first) = paths.first() {
+        for path in [first, &format!("{first}/status")] {
+            // A few bytes store the whole object again.
+            for version in 0..QUOTA_BYTES * 5 / 4 / stored_bytes {
+                if !patch(path, json!({ "annotations": { "b": version.to_string() } })).await {
+                    break;
+                }
+            }
+        }
+    }
+    for path in &paths {
+        for policy in ["Orphan", "Foreground", "Background"] {
+            attacker
+                .send("DELETE", &format!("{path}?propagationPolicy={policy}"), "json", "")
+                .await;
+        }
+        for first in 1..=FINALIZERS {
+            if !patch(path, json!({ "finalizers": finalizers[first..] })).await {
+                break;
+            }
+        }
+    }
+    for path in &paths {
+        remove(fixture, path).await;
+    }
+    Ok((attacker.sent_bytes.get(), !paths.is_empty()))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_tenant_or_node_raises_nospace() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
+    let mut search =
+        Search::start(&[&quota, &format!("--namespace-storage-bytes={NAMESPACE_BYTES}")]).await?;
+    search.store_bytes_max = 0;
+    let kinds = kinds::all(&search.fixture).await?;
+    let attacks = kinds.iter().flat_map(|kind| {
+        let writers = [("node", true), ("tenant", false)].into_iter();
+        let writers = writers.filter(|(_, is_node)| *is_node || kind.is_namespaced);
+        writers.map(move |(writer, is_node)| {
+            (format!("history of {} by a {writer}", kind.plural), kind, is_node)
+        })
+    });
+    let (known, others): (Vec<_>, _) = attacks.partition(|it| KNOWN.contains(&&*it.0));
+    ensure!(known.len() == KNOWN.len());
+    for (serial, (name, kind, is_node)) in
+        known.into_iter().chain(sample(others, 1, |it| &it.0)).enumerate()
+    {
+        let attack = async |fixture: &Fixture| {
+            let (sent_bytes, has_stored) =
+                run(fixture, kind, &format!("h{serial}"), is_node).await?;
+            ensure!(has_stored || serial >= KNOWN.len(), "nothing was stored");
+            Ok(sent_bytes)
+        };
+        search.measure(name, attack).await?;
+    }
+    search.finish().await
+}
