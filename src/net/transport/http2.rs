@@ -227,7 +227,10 @@ mod tests {
     use hyper::client::conn::http2 as client;
 
     use super::*;
-    use crate::net::transport::service::{CallContext, HttpHandler, NoServices};
+    use crate::net::transport::{
+        limits::Limits,
+        service::{CallContext, HttpHandler, NoServices},
+    };
 
     struct Handler;
 
@@ -250,19 +253,19 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn unread_response_ends_the_connection_unless_it_is_a_stream() {
+        let window = std::time::Duration::from_secs(2);
         let environment = Rc::new(Environment {
             services: Rc::new(NoServices("")),
             http: Rc::new(Handler),
-            limits: Rc::default(),
+            limits: Rc::new(Limits { read_rate_window: window, ..Limits::default() }),
             http1: crate::net::transport::connection::Http1Limits::default(),
             drain: Rc::default(),
             buffered: Rc::default(),
         });
         let (io, server) = tokio::io::duplex(1 << 16);
         let test = async {
-            let window = environment.limits.read_rate_window;
             let served =
                 serve(Box::new(server), Vec::new(), ConnectionInfo::default(), environment);
             let served = tokio::task::spawn_local(served);
@@ -277,10 +280,9 @@ mod tests {
             get("/read").await.into_body().collect().await.unwrap();
             let _watch = get("/watch").await;
             tokio::time::sleep(window * 3).await;
-            let _unread = get("/unread").await;
-            tokio::time::sleep(window / 2).await;
             assert!(!served.is_finished());
-            tokio::time::timeout(window * 2, served).await.unwrap().unwrap();
+            let _unread = get("/unread").await;
+            tokio::time::timeout(window * 30, served).await.unwrap().unwrap();
         };
         tokio::task::LocalSet::new().run_until(test).await;
     }

@@ -31,6 +31,9 @@ const SHORT_TURNS_PER_PARDON: u8 = 8;
 
 thread_local!(static THREAD: Rc<Turns> = Rc::default());
 
+/// By time used, and then by arrival, with the length of the last turn.
+type Queue = BTreeMap<(Duration, u64), (oneshot::Sender<()>, Duration)>;
+
 /// The queue of a thread. Each connection holds a reference.
 #[derive(Default)]
 struct Turns {
@@ -41,8 +44,7 @@ struct Turns {
     /// The time of the free turns since connections last left the queue.
     free: Cell<Duration>,
     arrivals: Cell<u64>,
-    /// By time used, and then by arrival, with the length of the last turn.
-    waiting: RefCell<BTreeMap<(Duration, u64), (oneshot::Sender<()>, Duration)>>,
+    waiting: RefCell<Queue>,
     /// Alive while the queue has a task.
     dispatcher: RefCell<Weak<()>>,
 }
