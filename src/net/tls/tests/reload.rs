@@ -139,3 +139,31 @@ async fn resumed_session_keeps_identity_until_revoked() {
     }
     assert!(server.outcomes.recv().await.unwrap().is_err(), "resumed sessions are verified too");
 }
+
+#[tokio::test]
+async fn proxies_have_a_ca_of_their_own_until_it_is_replaced() {
+    let (pki, proxies) = (Pki::new(), Pki::new());
+    let with = |proxy_ca_file| Settings { proxy_ca_file, ..pki.settings() };
+    let error = test_acceptor(with(pki.path("ca")), TEST_TIMEOUT, 8).unwrap_err().to_string();
+    assert!(error.contains("a CA of their own"), "{error}");
+
+    write(&pki, "proxy", &proxies.ca.issue(&subject("proxy")).unwrap());
+    let acceptor = Arc::new(test_acceptor(with(proxies.path("ca")), TEST_TIMEOUT, 8).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut handshakes = Vec::new();
+    for name in ["client", "proxy"] {
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (connector, accepted) = (pki.connector(Some(name)), listener.accept().await.unwrap().0);
+        let both = tokio::join!(connector.connect(socket, "localhost"), acceptor.accept(accepted));
+        handshakes.push(both.1.unwrap());
+    }
+    assert!(!handshakes[0].is_proxy && handshakes[1].is_proxy);
+    replace(&proxies.path("ca"), &fs::read(Pki::new().path("ca")).unwrap());
+    tokio::select! {
+        biased;
+        () = acceptor.distrusted(&handshakes[0]) => panic!("the client is still trusted"),
+        closed = tokio::time::timeout(TEST_TIMEOUT, acceptor.distrusted(&handshakes[1])) => {
+            closed.unwrap();
+        }
+    }
+}

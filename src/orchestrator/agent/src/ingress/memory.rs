@@ -40,6 +40,26 @@ struct State {
     warned_at: Option<Instant>,
 }
 
+impl State {
+    /// Closes the heaviest connections with a quarter of the weight. Returns whether there were any.
+    fn evict(&mut self) -> bool {
+        // The map, `serve` and the connection hold three references.
+        let weight = |(id, link): (&usize, &Link)| (Arc::strong_count(link).max(3) - 2, *id);
+        let mut weights: Vec<_> = self.links.iter().map(weight).collect();
+        weights.sort_unstable();
+        let mut total: usize = weights.iter().map(|(weight, _)| weight).sum();
+        let kept = WEIGHT_KEPT.max(total / 4 * 3);
+        let has_too_many = total > kept;
+        while total > kept
+            && let Some((weight, id)) = weights.pop()
+        {
+            total -= weight;
+            self.links.remove(&id).inspect(|link| link.notify_one());
+        }
+        has_too_many
+    }
+}
+
 struct Registration<'a>(&'a Connections, usize);
 
 impl Drop for Registration<'_> {
@@ -68,7 +88,7 @@ impl Connections {
         .await
     }
 
-    /// Closes a quarter of the weight if memory is short.
+    /// Evicts connections if memory is short.
     fn relieve(&self) {
         let Some(mut state) = self.0.try_lock() else { return };
         if state.sampled_at.is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL) {
@@ -81,24 +101,12 @@ impl Connections {
         if resident_bytes < RESIDENT_BYTES_MAX {
             return;
         }
-        // The map, `serve` and the connection hold three references.
-        let weight = |(id, link): (&usize, &Link)| (Arc::strong_count(link).max(3) - 2, *id);
-        let mut weights: Vec<_> = state.links.iter().map(weight).collect();
-        weights.sort_unstable();
-        let mut total: usize = weights.iter().map(|(weight, _)| weight).sum();
-        let kept = WEIGHT_KEPT.max(total / 4 * 3);
-        if total > kept && state.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        if state.evict() && state.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             state.warned_at = Some(Instant::now());
             tracing::warn!(
                 resident_bytes,
                 "closing the busiest Ingress connections to free memory"
             );
-        }
-        while total > kept
-            && let Some((weight, id)) = weights.pop()
-        {
-            total -= weight;
-            state.links.remove(&id).inspect(|link| link.notify_one());
         }
         drop(state);
         tripod_allocator::release_memory();
@@ -128,5 +136,28 @@ impl<B: Body + Unpin> Body for Counted<B> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn evicts_the_connections_with_the_most_requests_and_keeps_a_few() {
+        let connections = Connections::default();
+        let mut open = [1, 100, 1, 30].map(|requests| {
+            Box::pin(connections.serve(move |link| async move {
+                let _held = vec![link; 1 + requests];
+                std::future::pending::<()>().await;
+            }))
+        });
+        assert!(open.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert!(connections.0.lock().evict());
+        assert!(!connections.0.lock().evict());
+        let closed = open.each_mut().map(|it| it.now_or_never().is_some());
+        assert_eq!(closed, [false, true, false, false]);
     }
 }
