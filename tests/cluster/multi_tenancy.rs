@@ -1,7 +1,5 @@
 //! One tenant cannot harm the store, the nodes or another tenant through the Kubernetes API.
 
-use std::net::Ipv4Addr;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::{
     Engine as _,
@@ -14,7 +12,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tripod_test_support::{
     cluster::START_TIMEOUT,
-    http::HttpResponse,
     tenants::{Fixture, expect, sleep_template, workload},
     wait,
 };

@@ -135,7 +135,7 @@ fn totals(pid: u32) -> Result<(u64, u64)> {
 
 /// Returns `count` of `items`, evenly spread, or all of them in a full run. `TRIPOD_ATTACKS`
 /// overrides the count, `TRIPOD_TEST_SEED` moves the sample, and `TRIPOD_ATTACK` selects
-/// the names that contain one of its parts between `|`.
+/// the names that contain one of its parts between `|`. `TRIPOD_ATTACKS_DONE` resumes a run.
 fn sample<T>(mut items: Vec<T>, count: usize, name: fn(&T) -> &str) -> Vec<T> {
     let part = std::env::var("TRIPOD_ATTACK").unwrap_or_default();
     items.retain(|item| part.split('|').any(|part| name(item).contains(part)));
@@ -143,7 +143,8 @@ fn sample<T>(mut items: Vec<T>, count: usize, name: fn(&T) -> &str) -> Vec<T> {
     let count = number("TRIPOD_ATTACKS").unwrap_or(size(count, usize::MAX));
     let stride = items.len().div_ceil(count).max(1);
     let first = number("TRIPOD_TEST_SEED").unwrap_or(0) % stride;
-    items.into_iter().skip(first).step_by(stride).collect()
+    let done = number("TRIPOD_ATTACKS_DONE").unwrap_or(0);
+    items.into_iter().skip(first).step_by(stride).skip(done).collect()
 }
 
 impl Search {

@@ -23,7 +23,7 @@ use super::{
 
 /// The JSON sizes that are tried, until one is accepted: the limits of a body and of an object, and less.
 const SIZES: [usize; 5] = [3_000_000, 1_400_000, 350_000, 60_000, 10_000];
-/// The namespaces from which each attack runs at once.
+/// The namespaces from which an attack runs at once.
 const TENANTS: [&str; 3] = ["a", "b", "c"];
 /// How long a pod stays, if its container does not start.
 const POD_START_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -67,7 +67,10 @@ impl Attack<'_> {
 
     /// Returns the bytes sent, and whether an object was accepted. `serial` makes the names unique.
     async fn run(&self, fixture: &Fixture, serial: usize) -> (u64, bool) {
-        let tenants = TENANTS.iter().enumerate().map(async |(index, namespace)| {
+        // Only a list or a map grows when it is decoded, so a text needs no company.
+        let is_text = self.field.objects[0].pointer(&self.pointer).is_some_and(Value::is_string);
+        let count = if is_text { 1 } else { TENANTS.len() };
+        let tenants = TENANTS[..count].iter().enumerate().map(async |(index, namespace)| {
             let attacker = Attacker::tenant(fixture, namespace);
             let is_accepted =
                 self.run_in(&attacker, namespace, serial * TENANTS.len() + index).await;
