@@ -27,11 +27,11 @@ pub enum Error {
          or authenticate with a client certificate (--client-cert-auth) or as a user"
     )]
     Reserved,
-    /// An anonymous caller tried to change members or users while the Kubernetes API is enabled.
+    /// An anonymous caller tried to change members, users or quotas while the Kubernetes API is enabled.
     #[error(
-        "etcdserver: permission denied: members and users are reserved while the Kubernetes API \
-         is enabled; authenticate with a client certificate (--client-cert-auth) or as a user, or \
-         start this member with --allow-anonymous-admin"
+        "etcdserver: permission denied: members, users and quotas are reserved while the Kubernetes \
+         API is enabled; authenticate with a client certificate (--client-cert-auth) or as a user, or \
+         start 'tripod serve' with --allow-anonymous-admin"
     )]
     ReservedAdmin,
     /// The role of the client certificate does not allow the request.

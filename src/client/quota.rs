@@ -49,7 +49,8 @@ impl Client {
         Ok((header, ()))
     }
 
-    /// Returns the quotas of the prefixes and users that the caller may read, with their usage.
+    /// Returns the quotas of the prefixes and users that the caller may read, with their usage. A
+    /// caller who may set a quota sees it too.
     ///
     /// # Errors
     /// Fails if the cluster is unavailable.
@@ -71,7 +72,8 @@ impl Client {
                         &AccessRequest::Watch { key, range_end: &prefix_end(key) },
                     ),
                 };
-                match access {
+                let set = Command::SetQuota(Box::new(quota.clone()));
+                match self.authorize(state, &AccessRequest::Command(&set)).or(access) {
                     Ok(()) => visible.push((quota, usage)),
                     // The client must log in again, and would not learn that from a shorter list.
                     Err(Error::Rejected(stale @ Rejected::AuthOldRevision)) => return Err(stale),

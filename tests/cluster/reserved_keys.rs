@@ -98,6 +98,10 @@ async fn only_root_reads_secrets_or_writes_objects() -> Result<()> {
     check_anonymous_access(&client).await?;
     let mut http = cluster.members[0].http();
     let statuses = tokio::task::spawn_blocking(move || -> Result<_> {
+        // Whoever may set a quota finds it again, although it covers keys that are reserved.
+        let quota = json!({ "quota": { "prefix": "Lw==", "max_keys": 100_000 } });
+        ensure!(http.post("/v3/maintenance/quota/set", &quota)?.status == 200);
+        ensure!(http.post("/v3/maintenance/quota/list", &json!({}))?.text().contains("Lw=="));
         // "/registry/a" in base64.
         let json = http.post("/v3/kv/put", &json!({ "key": "L3JlZ2lzdHJ5L2E=" }))?.status;
         Ok((json, http.get(&format!("/kv/{CA_KEY}"))?.status, http.get("/kv/mine")?.status))
