@@ -202,8 +202,8 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
     if let Some(bytes) = manifest.max_request_bytes {
         text += &format!("max-request-bytes: {bytes}\n");
     }
-    if let Some(bytes) = manifest.memory_limit_bytes {
-        text += &format!("memory-limit-bytes: {bytes}\n");
+    if let Some(bytes) = &manifest.memory_limit_bytes {
+        text += &format!("memory-limit-bytes: {}\n", bytes.value);
     }
     if let Some(keys) = manifest.max_delete_keys {
         text += &format!("max-delete-keys: {keys}\n");

@@ -84,7 +84,8 @@ pub struct Manifest {
     pub max_delete_keys: Option<u32>,
     /// Memory that each member may use, at least 256 MiB. The default is that of its cgroup or machine.
     #[serde(default)]
-    pub memory_limit_bytes: Option<u64>,
+    #[schemars(with = "Option<u64>")]
+    pub memory_limit_bytes: Option<Spanned<u64>>,
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,
@@ -411,12 +412,12 @@ impl Manifest {
         {
             return invalid(max.referenced, ConfigError::ClusterVersionMax(max.value).to_string());
         }
-        let root = self.cluster.referenced;
-        if let Some(bytes @ ..crate::config::memory::MEMORY_LIMIT_BYTES_MIN) =
-            self.memory_limit_bytes
+        if let Some(limit) = &self.memory_limit_bytes
+            && limit.value < crate::config::memory::MEMORY_LIMIT_BYTES_MIN
         {
-            return invalid(root, ConfigError::MemoryLimit(bytes).to_string());
+            return invalid(limit.referenced, ConfigError::MemoryLimit(limit.value).to_string());
         }
+        let root = self.cluster.referenced;
         if self.centers.is_empty() || self.centers.len() > CENTERS_MAX {
             return invalid(root, format!("a cluster must have 1 to {CENTERS_MAX} centers"));
         }
