@@ -87,6 +87,8 @@ impl MemberError {
                 Kind::InvalidData
             }
             E::Fenced { .. } => Kind::Fenced,
+            #[cfg(feature = "kubernetes")]
+            E::Kubernetes { .. } => Kind::Other,
             E::Raft(_) | E::Stopped | E::Failed(_) => Kind::Other,
         };
         Self::new(kind, error)

@@ -27,6 +27,15 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
+    /// A setting of the Kubernetes API is unusable, or its control plane cannot start.
+    #[error("cannot {action}: {reason}")]
+    #[cfg(feature = "kubernetes")]
+    Kubernetes {
+        /// The operation that failed.
+        action: String,
+        /// The cause.
+        reason: String,
+    },
     /// A peer listener could not be bound.
     #[error("cannot listen on {url} for peers; is another member running there?")]
     Listen {

@@ -9,7 +9,6 @@ mod network;
 mod store;
 
 use std::{
-    io,
     net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
     num::NonZeroUsize,
     rc::Rc,
@@ -171,7 +170,7 @@ impl Environment for SystemEnvironment {
 }
 
 fn start_error(action: &str, reason: impl std::fmt::Display) -> StartError {
-    StartError::Io { action: action.to_owned(), source: io::Error::other(reason.to_string()) }
+    StartError::Kubernetes { action: action.to_owned(), reason: reason.to_string() }
 }
 
 /// Starts the API server, watch cache and controllers. If the port is in use, the API is not served

@@ -85,6 +85,11 @@ fn oidc_methods(oidc: &Oidc) -> Result<Methods, StartError> {
     };
     let mut mappings = json!({ "username": { "claim": oidc.username_claim, "prefix": prefix } });
     if !oidc.groups_claim.is_empty() {
+        if oidc.groups_prefix.is_empty() {
+            tracing::warn!(
+                "the OIDC provider can name any group, including system:masters; set --oidc-groups-prefix"
+            );
+        }
         mappings["groups"] = json!({ "claim": oidc.groups_claim, "prefix": oidc.groups_prefix });
     }
     let rules = oidc.required_claims.iter().filter_map(|claim| claim.split_once('='));
@@ -124,7 +129,8 @@ fn webhook(
         let mut fields = section.as_object().into_iter().flatten();
         let is_known = |name: &str| known.contains(&name.trim_end_matches("-data"));
         if let Some((name, _)) = fields.find(|(name, value)| !is_known(name) && **value != false) {
-            return Err(format!("{name} is not supported; use certificates or a token"));
+            let known = known.join(", ");
+            return Err(format!("{name} is not supported; expected one of {known}"));
         }
     }
     let dir = settings.webhook_config_file.parent().unwrap_or(Path::new(""));

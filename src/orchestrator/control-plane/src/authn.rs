@@ -232,6 +232,11 @@ impl Authenticator {
                 if let Some(user) = proxied.filter(|_| is_allowed) {
                     return Ok(user.authenticated());
                 }
+                tracing::debug!(
+                    name,
+                    is_allowed,
+                    "ignored a proxy that is not allowed or names no user"
+                );
             }
             Some(Certificate { name, groups, .. }) if !name.is_empty() => {
                 let (name, groups) = (name.clone(), groups.clone());

@@ -55,7 +55,7 @@ use crate::{
 /// Why the cache is not loaded, and what to do.
 pub(crate) const OVERFULL: &str = "the Kubernetes objects do not fit into this member's memory, so it \
     serves only the store; raise --memory-limit-bytes, or delete objects with 'tripod ctl del --prefix \
-    /registry/RESOURCE/NAMESPACE/'";
+    /registry/RESOURCE/NAMESPACE/', which needs a client certificate or a user of the store";
 
 /// The creation, update or deletion of an object.
 #[derive(Clone, Debug)]

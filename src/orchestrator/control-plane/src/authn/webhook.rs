@@ -106,7 +106,13 @@ impl Webhook {
         let call = tokio::spawn(async move {
             let _permit = permit;
             match webhook.review(&spec, &client).await {
-                Ok(review) => webhook.remember(key, answer(&review["status"], &spec["audiences"])),
+                Ok(review) => {
+                    let (status, token) = (&review["status"], text(&spec, "token"));
+                    if let Some(error) = status["error"].as_str().filter(|it| !it.is_empty()) {
+                        webhook.warn(&format!("{:.200}", error.replace(token, "TOKEN")));
+                    }
+                    webhook.remember(key, answer(status, &spec["audiences"]))
+                }
                 Err(error) => webhook.warn(&error),
             }
         });
@@ -146,7 +152,7 @@ impl Webhook {
             *warned_at = Some(Instant::now());
             tracing::warn!(
                 error,
-                "failed to call the authentication webhook, so its tokens are rejected; check the \
+                "the authentication webhook failed, so a token is rejected; check the \
                  server in --authentication-token-webhook-config-file"
             );
         }
