@@ -402,7 +402,7 @@ impl Member {
     async fn stop(mut self, close: fn(&FrontendHandle)) {
         #[cfg(feature = "kubernetes")]
         if let Some(orchestrator) = self.orchestrator.take() {
-            self.frontends.extend(orchestrator.stop_serving());
+            orchestrator.stop_serving(close).await;
         }
         while let Some(frontend) = self.frontends.pop() {
             close(&frontend);

@@ -86,9 +86,21 @@ impl OrchestratorHandle {
         self.host.with_client(client).registry().clone()
     }
 
-    /// Returns the API front end for the caller to stop. The other threads exit with the store.
-    pub(super) fn stop_serving(self) -> Option<FrontendHandle> {
-        self.handle
+    /// Stops the API front end with `close`. The other threads exit with the store.
+    pub(super) async fn stop_serving(self, close: fn(&FrontendHandle)) {
+        let Some(handle) = self.handle else { return };
+        close(&handle);
+        // A halted thread never ends, and the runtime would wait for one of its own blocking threads.
+        let (sender, mut joined) = tokio::sync::oneshot::channel();
+        let _ = thread::Builder::new().spawn(move || drop(sender.send(handle.join())));
+        loop {
+            match tokio::time::timeout(Duration::from_secs(1), &mut joined).await {
+                Ok(Ok(Err(error))) => tracing::error!(%error, "failed to stop the Kubernetes API"),
+                Err(_) if !self.host.control_plane.registry().cache.is_stalled() => continue,
+                _ => {}
+            }
+            return;
+        }
     }
 }
 
@@ -136,7 +148,8 @@ impl Host {
 impl KubernetesState for Weak<WatchCache> {
     fn workloads(&self) -> Vec<Workload> {
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
-        self.upgrade().iter().flat_map(|cache| center_stats(cache)).map(workload).collect()
+        let cache = self.upgrade().filter(|cache| !cache.is_stalled());
+        cache.iter().flat_map(|cache| center_stats(cache)).map(workload).collect()
     }
 
     fn memory_shortage(&self) -> Option<&'static str> {

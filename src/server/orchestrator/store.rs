@@ -10,6 +10,7 @@ use futures::{
 use tokio::sync::watch;
 use tripod_control_plane::store::{
     MemberStore, Promotion, ROOT, Source, Store, StoreError, WatchEvent, WriteDurability,
+    uninterrupted, unwatched,
 };
 use tripod_raft::LeaderState;
 use tripod_storage::{
@@ -82,7 +83,7 @@ impl Store for StoreClient {
         linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>> {
         let client = self.client.clone();
-        Box::pin(async move { Ok(encryption::range(&client, range, linearizable).await?) })
+        uninterrupted(async move { Ok(encryption::range(&client, range, linearizable).await?) })
     }
 
     fn txn(
@@ -91,7 +92,7 @@ impl Store for StoreClient {
         term: Option<u64>,
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>> {
         let client = self.client.clone();
-        Box::pin(async move { Ok(encryption::txn(&client, txn, term).await?) })
+        uninterrupted(async move { Ok(encryption::txn(&client, txn, term).await?) })
     }
 
     fn effective_durability(
@@ -103,12 +104,14 @@ impl Store for StoreClient {
             Some(WriteDurability::Site) => self.client.with_durability(Durability::Site),
             None => self.client.with_default_durability(),
         };
-        client.operation_durability().map(Into::into).map_err(|error| to_store_error(&error))
+        unwatched(|| client.operation_durability())
+            .map(Into::into)
+            .map_err(|error| to_store_error(&error))
     }
 
     fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
         let client = self.client.clone();
-        Box::pin(async move {
+        uninterrupted(async move {
             let reached = client.confirm_applied(Durability::Site).await;
             reached.map(Into::into).map_err(|error| to_store_error(&error))
         })
@@ -145,14 +148,16 @@ impl MemberStore for StoreClient {
     }
 
     fn membership(&self) -> (FormatVersion, Vec<String>) {
-        let names = self.client.members().iter().map(|member| member.name.clone()).collect();
+        let names = unwatched(|| self.client.members()).iter().map(|it| it.name.clone()).collect();
         (self.client.node().cluster_version(), names)
     }
 
     fn promotion(&self) -> Option<Promotion> {
-        let state = self.client.node().state().read();
-        let site = state.promoted_site()?.to_owned();
-        Some(Promotion { site, fork_revision: state.promotions().last()?.fork_revision })
+        unwatched(|| {
+            let state = self.client.node().state().read();
+            let site = state.promoted_site()?.to_owned();
+            Some(Promotion { site, fork_revision: state.promotions().last()?.fork_revision })
+        })
     }
 
     fn monitor_centers(

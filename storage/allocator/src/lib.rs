@@ -6,7 +6,7 @@
 
 mod meter;
 
-pub use meter::{Allocated, Metered, is_metered, measure};
+pub use meter::{Allocated, Metered, is_metered, measure, unwatched, watch};
 
 /// The allocator for a binary to declare as its `#[global_allocator]`, within [`Metered`].
 #[cfg(feature = "mimalloc")]

@@ -312,3 +312,52 @@ async fn member_starts_and_can_be_emptied_whatever_is_stored() -> Result<()> {
     wait::eventually("the API", START_TIMEOUT * 3, || fixture.text("/readyz")).await?;
     search.fixture.cluster.close()
 }
+
+/// Admission copies each default into each container, in one step that would take gigabytes. It stands for
+/// any such step that is not known yet.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_outlives_a_step_that_would_exceed_the_limit() -> Result<()> {
+    let containers: Value =
+        (0..3000).map(|i| json!({ "name": format!("c{i}"), "image": "a" })).collect();
+    let labels = json!({ "a": "a" });
+    let pod = json!({ "metadata": { "name": "a", "labels": labels }, "spec": { "containers": containers } });
+    let spec = json!({ "selector": { "matchLabels": labels }, "template": pod });
+    let replica_set = json!({ "metadata": { "name": "a" }, "spec": spec });
+    halt_and_recover("/api/v1/namespaces/a/pods", &pod).await?;
+    halt_and_recover("/apis/apps/v1/namespaces/a/replicasets", &replica_set).await
+}
+
+async fn halt_and_recover(collection: &str, object: &Value) -> Result<()> {
+    const LIMIT_BYTES: u64 = 320 << 20;
+    let mut fixture = Fixture::start_with(&[], LIMIT_BYTES).await?;
+    fixture.add_tenant("a", "admin").await?;
+    let defaults: Value = (0..5000).map(|i| (format!("example.com/r{i}"), "1")).collect();
+    let limits = json!([{ "type": "Container", "default": defaults }]);
+    let range = json!({ "metadata": { "name": "a" }, "spec": { "limits": limits } });
+    fixture.call("POST", "/api/v1/namespaces/a/limitranges", range).await?;
+    fixture.call("GET", "/api/v1/namespaces/a/limitranges", Value::Null).await?;
+    let member = &fixture.cluster.members[0];
+    let is_halted = wait::eventually("the halt", START_TIMEOUT * 6, || async {
+        ensure!(member.log().contains("is halted"));
+        Ok(())
+    });
+    let attack = async {
+        let _ = fixture.as_tenant("a", "POST", collection, object).await;
+        std::future::pending().await
+    };
+    tokio::select! { halted = is_halted => halted?, () = attack => {} }
+    member.client().put("innocent", "").await?;
+    let status = member.http().get("/ui/data")?.text();
+    ensure!(status.contains("restart the member"), "{status}");
+    // The code of a debug build is resident too.
+    let held = super::proc_number(member.pid()?, "status", "RssAnon:")? << 10;
+    ensure!(held < LIMIT_BYTES, "{} MiB", mib(held));
+    ensure!(fixture.cluster.members[0].stop()?.success());
+    fixture.cluster.members[0].add_flag("--safe-mode");
+    fixture.cluster.start_stopped().await?;
+    fixture.call("DELETE", collection, Value::Null).await?;
+    fixture.cluster.members[0].remove_flag("--safe-mode");
+    fixture.restart().await?;
+    fixture.assert_others_are_served("b").await?;
+    fixture.cluster.close()
+}

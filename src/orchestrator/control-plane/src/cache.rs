@@ -181,9 +181,16 @@ impl WatchCache {
         match self.memory.level() {
             _ if self.is_overfull() => Some("the objects do not fit, so it serves only the store"),
             // One tenant can cause high pressure, and only it is then refused.
-            Pressure::None | Pressure::High => None,
-            Pressure::Critical => Some("all tenants are refused"),
+            Pressure::None | Pressure::High => self.memory.stoppage(),
+            Pressure::Critical => self.memory.stoppage().or(Some("all tenants are refused")),
         }
+    }
+
+    /// Returns whether a thread of the control plane waits for memory. It may hold the cache's lock,
+    /// and may never end.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.memory.is_stalled()
     }
 
     /// Returns whether to attempt the first list, of objects with `stored_bytes`.
@@ -439,10 +446,13 @@ impl WatchCache {
         self.query(pods(), |pods| pods.with_term(Term::node(node), "").cloned().collect())
     }
 
-    /// Returns the number of pods on a node that are neither terminating nor finished.
-    #[must_use]
-    pub fn active_pod_count(&self, node: &str) -> u32 {
-        self.state.read().active_pods.get(node).copied().unwrap_or(0)
+    /// Returns each node with its number of pods that are neither terminating nor finished. Returns
+    /// nothing if the cache stays locked, for which a thread of the store must not wait.
+    pub(crate) fn try_nodes(&self) -> Option<Vec<(Arc<Object>, u32)>> {
+        let state = self.state.try_read_for(Duration::from_secs(1))?;
+        let count = |node: &Object| state.active_pods.get(&*node.key.name).copied().unwrap_or(0);
+        let nodes = state.objects(crate::resources::nodes().id)?.in_namespace("");
+        Some(nodes.map(|node| (Arc::clone(node), count(node))).collect())
     }
 
     /// Returns the number of objects of a resource.

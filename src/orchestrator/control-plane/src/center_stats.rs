@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::{cache::WatchCache, conditions::is_node_ready, object::ZONE_LABEL, resources::nodes};
+use crate::{cache::WatchCache, conditions::is_node_ready, object::ZONE_LABEL};
 
 /// Node and pod counts of one center.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,11 +20,11 @@ pub struct CenterStats {
 #[must_use]
 pub fn center_stats(cache: &WatchCache) -> BTreeMap<String, CenterStats> {
     let mut centers: BTreeMap<String, CenterStats> = BTreeMap::new();
-    for node in cache.objects(nodes(), "") {
+    for (node, pods) in cache.try_nodes().unwrap_or_default() {
         let stats =
             centers.entry(node.label(ZONE_LABEL).unwrap_or_default().to_owned()).or_default();
         stats.nodes += u32::from(node.typed::<Node>().is_some_and(|node| is_node_ready(&node)));
-        stats.pods += cache.active_pod_count(&node.key.name);
+        stats.pods += pods;
     }
     centers
 }

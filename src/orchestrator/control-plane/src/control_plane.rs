@@ -210,9 +210,14 @@ impl ControlPlane {
                 let ca = authorities.borrow_and_update().cluster.with_lifetime(self.lifetime_s());
                 let mut controllers = self.builtin_controllers(ca, api_address, lost_centers);
                 controllers.extend(custom.iter().map(|new| new()));
+                let run = self.registry.cache.memory.run_until_full(self.run_term(
+                    term,
+                    name,
+                    controllers,
+                ));
                 tokio::select! {
                     () = self.store.monitor_centers(lost_sender) => return,
-                    () = self.run_term(term, name, controllers), if !is_safe_mode => return,
+                    end = run, if !is_safe_mode => if end.is_some() { return },
                     next = terms.next() => state = next,
                     // New controllers visit every object, and so republish bundles and tokens.
                     Ok(()) = authorities.changed() => {}

@@ -3,8 +3,21 @@
 //! The measure is the resident memory of the whole process, so it includes what nobody thought of
 //! counting. The control plane gives way before the limit is reached, and leaves the rest to the
 //! store. See `docs/multi-tenancy.md`.
+//!
+//! That takes a decision between two steps of work. One step can allocate any amount, and cannot be
+//! made to fail, so [`Memory::brake`] stops its thread inside the allocator instead.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    future::poll_fn,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::Poll,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,6 +31,14 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a thread returns its free memory under pressure, which takes some milliseconds.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// A step that has taken less than this fraction of the limit is not the cause of a shortage.
+const STEP_DIVISOR: u64 = 32;
+/// How long work that was dropped for lack of memory waits, and how long `status` reports that.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+const REPORT_PERIOD: Duration = Duration::from_secs(60);
+
+// The limit of the step that this thread runs.
+thread_local!(static BRAKED: RefCell<Option<Arc<Memory>>> = const { RefCell::new(None) });
 
 /// How close the process is to its limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +58,7 @@ struct Sample {
     at: Option<Instant>,
     resident_bytes: u64,
     warned_at: Option<Instant>,
+    dropped_at: Option<Instant>,
 }
 
 /// A memory limit, and the last measurement. By default, there is no limit.
@@ -44,6 +66,7 @@ struct Sample {
 pub(crate) struct Memory {
     limit: Option<(u64, Arc<dyn Environment>)>,
     sample: Mutex<Sample>,
+    stalled_threads: AtomicUsize,
 }
 
 fn is_due(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
@@ -52,7 +75,7 @@ fn is_due(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
 
 impl Memory {
     pub(crate) fn new(limit_bytes: u64, environment: Arc<dyn Environment>) -> Self {
-        Self { limit: Some((limit_bytes, environment)), sample: Mutex::default() }
+        Self { limit: Some((limit_bytes, environment)), ..Self::default() }
     }
 
     pub(crate) fn limit_bytes(&self) -> u64 {
@@ -82,6 +105,10 @@ impl Memory {
 
     /// Only measures the pressure, as a thread of the store must.
     pub(crate) fn level(&self) -> Pressure {
+        tripod_allocator::unwatched(|| self.measure())
+    }
+
+    fn measure(&self) -> Pressure {
         let Some((limit_bytes, environment)) = &self.limit else { return Pressure::None };
         let now = Instant::now();
         let mut sample = self.sample.lock();
@@ -103,14 +130,93 @@ impl Memory {
         }
         if resident_bytes < limit_bytes / 3 * 2 { Pressure::High } else { Pressure::Critical }
     }
+
+    /// Returns whether `bytes` reach the last eighth of the limit, which is the store's.
+    fn is_full(&self, bytes: u64) -> bool {
+        bytes >= self.limit_bytes() / 8 * 7
+    }
+
+    /// Runs a step. If that is large, its thread sleeps instead of taking the store's memory.
+    pub(crate) fn brake<T>(self: &Arc<Self>, step: impl FnOnce() -> T) -> T {
+        let outer = BRAKED.replace(Some(Arc::clone(self)));
+        let hook = |bytes| BRAKED.with_borrow(|it| it.iter().for_each(|it| it.wait_for(bytes)));
+        let result = tripod_allocator::watch(self.share(STEP_DIVISOR), hook, step);
+        BRAKED.set(outer);
+        result
+    }
+
+    /// Runs a task with the brake on each step.
+    pub(crate) async fn braked<F: Future>(self: Arc<Self>, work: F) -> F::Output {
+        let mut work = Box::pin(work);
+        poll_fn(|context| self.brake(|| work.as_mut().poll(context))).await
+    }
+
+    fn wait_for(&self, bytes: usize) {
+        let Some((limit_bytes, environment)) = &self.limit else { return };
+        let fits = || !self.is_full(environment.resident_bytes() + bytes as u64);
+        if fits() {
+            return;
+        }
+        self.stalled_threads.fetch_add(1, Relaxed);
+        let checks_per_warning = WARNING_INTERVAL.as_millis() / RELEASE_INTERVAL.as_millis();
+        for check in (0..checks_per_warning).cycle() {
+            tripod_allocator::release_memory();
+            if fits() {
+                break;
+            }
+            if check == checks_per_warning / 10 {
+                let thread = std::thread::current();
+                tracing::error!(thread = thread.name(), limit_bytes, "{STALLED}");
+            }
+            std::thread::sleep(RELEASE_INTERVAL);
+        }
+        self.stalled_threads.fetch_sub(1, Relaxed);
+    }
+
+    /// Returns whether a thread sleeps in [`Self::brake`], perhaps with locks of the control plane.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled_threads.load(Relaxed) > 0
+    }
+
+    /// Runs work that can start over, with the brake on each step. If memory is full, drops it, which
+    /// frees what it has gathered, and returns `None` after a delay.
+    pub(crate) async fn run_until_full<F: Future>(self: &Arc<Self>, work: F) -> Option<F::Output> {
+        let output = {
+            let mut work = pin!(work);
+            poll_fn(|context| {
+                let is_critical = self.level() == Pressure::Critical;
+                if is_critical && self.is_full(self.sample.lock().resident_bytes) {
+                    return Poll::Ready(None);
+                }
+                self.brake(|| work.as_mut().poll(context)).map(Some)
+            })
+            .await
+        };
+        if output.is_none() {
+            self.sample.lock().dropped_at = Some(Instant::now());
+            tripod_allocator::release_memory();
+            tracing::error!("{DROPPED}; delete objects, or raise --memory-limit-bytes");
+            tokio::time::sleep(RESTART_DELAY).await;
+        }
+        output
+    }
+
+    /// Says what has stopped for lack of memory, if anything.
+    pub(crate) fn stoppage(&self) -> Option<&'static str> {
+        let has_dropped = !is_due(self.sample.lock().dropped_at, Instant::now(), REPORT_PERIOD);
+        self.is_stalled().then_some(STALLED).or(has_dropped.then_some(DROPPED))
+    }
 }
+
+const STALLED: &str = "a Kubernetes request or controller is halted, because it would exceed the memory \
+    limit; if this lasts, restart the member, with --safe-mode if it happens again";
+const DROPPED: &str = "the Kubernetes controllers are restarting, because memory was full";
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::{
-        alloc::System,
-        sync::atomic::{AtomicU64, Ordering::Relaxed},
-    };
+    use std::{alloc::System, hint::black_box, sync::atomic::AtomicU64, thread};
+
+    use futures::FutureExt as _;
 
     use super::*;
     use crate::Metered;
@@ -143,5 +249,42 @@ pub(crate) mod tests {
             process.0.store(mib << 20, Relaxed);
             memory.sample.lock().at = None;
         })
+    }
+
+    #[test]
+    fn only_a_large_step_waits_until_there_is_room() {
+        let (memory, set_mib) = limited();
+        let allocate = |mib: usize| drop(black_box(Vec::<u8>::with_capacity(mib << 20)));
+        set_mib(830);
+        memory.brake(|| allocate(40));
+        set_mib(900);
+        memory.brake(|| allocate(30));
+        memory.brake(|| tripod_allocator::unwatched(|| allocate(40)));
+        allocate(40);
+        set_mib(840);
+        thread::scope(|scope| {
+            let step = scope.spawn(|| memory.brake(|| allocate(40)));
+            while !memory.is_stalled() {
+                assert!(!step.is_finished());
+                thread::yield_now();
+            }
+            assert_eq!(memory.stoppage(), Some(STALLED));
+            set_mib(100);
+        });
+        assert_eq!(memory.stoppage(), None);
+    }
+
+    #[tokio::test]
+    async fn work_is_dropped_when_memory_is_full() {
+        let (memory, set_mib) = limited();
+        let state = Arc::new(std::future::pending::<()>());
+        let held = Arc::clone(&state);
+        let mut run = Box::pin(memory.run_until_full(async move { (*held).clone().await }));
+        for (mib, references) in [(870, 2), (880, 1)] {
+            set_mib(mib);
+            assert_eq!(run.as_mut().now_or_never(), None);
+            assert_eq!(Arc::strong_count(&state), references);
+        }
+        assert_eq!(memory.stoppage(), Some(DROPPED));
     }
 }

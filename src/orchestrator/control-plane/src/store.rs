@@ -199,3 +199,17 @@ pub fn key_prefix(resource: &Resource, namespace: &str) -> String {
     let namespace_part = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
     format!("{ROOT}{}/{namespace_part}", resource.key_prefix)
 }
+
+/// Like [`uninterrupted`], for a call that does not wait.
+pub fn unwatched<T>(call: impl FnOnce() -> T) -> T {
+    tripod_allocator::unwatched(call)
+}
+
+/// Wraps a call of a [`Store`]. It takes the store's locks, so the control plane must not halt it when
+/// memory is full.
+pub fn uninterrupted<T>(call: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
+    Box::pin(async move {
+        let mut call = std::pin::pin!(call);
+        std::future::poll_fn(|it| unwatched(|| call.as_mut().poll(it))).await
+    })
+}

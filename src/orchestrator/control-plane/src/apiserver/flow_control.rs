@@ -408,7 +408,8 @@ impl Flow {
                 let delay = if is_first { Duration::ZERO } else { RECHECK_INTERVAL };
                 pause = Some(Box::pin(sleep_until(paid_until.max(now) + delay)));
             };
-            let (poll, allocated) = tripod_allocator::measure(|| work.as_mut().poll(context));
+            let step = || self.memory.brake(|| work.as_mut().poll(context));
+            let (poll, allocated) = tripod_allocator::measure(step);
             if held + allocated.peak >= LARGE_REQUEST_BYTES {
                 *self.peak.lock() = Some((started, held + allocated.peak));
             }

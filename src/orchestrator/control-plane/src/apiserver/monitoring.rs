@@ -33,6 +33,9 @@ impl ApiServer {
         if self.registry.settings.safe_mode {
             return Ok(SAFE_MODE);
         }
+        if let Some(stoppage) = self.registry.cache.memory.stoppage() {
+            return Err(stoppage.to_owned());
+        }
         self.shared.controller_health.check().map(|()| "ok")
     }
 

@@ -144,7 +144,8 @@ impl ControllerManager {
         cache.wait_for_revision(start_revision).await;
         let mut sink = JoinSet::new();
         if let Some(receiver) = self.event_receiver.take() {
-            sink.spawn(event_sink::run(self.registry.clone(), receiver));
+            let events = event_sink::run(self.registry.clone(), receiver);
+            sink.spawn(Arc::clone(&cache.memory).braked(events));
         }
         let mut revisions = cache.revisions();
         let mut subscription = self.subscribe();
@@ -359,7 +360,9 @@ impl ControllerManager {
         let (registry, events) = (Arc::clone(&worker.registry), self.events.clone());
         let planned_revision = self.snapshot.revision();
         self.writes.spawn(async move {
-            let outcome = Executor { registry, parse_permits, events }.run(writes).await;
+            let memory = Arc::clone(&registry.cache.memory);
+            let executor = Executor { registry, parse_permits, events };
+            let outcome = memory.braked(executor.run(writes)).await;
             Completion { controller, key, reservation, planned_revision, is_report, outcome }
         });
     }
