@@ -257,7 +257,22 @@ impl Attributes<'_> {
 
 /// Runs the mutating plugins.
 pub(crate) fn mutate(attrs: &Attributes<'_>, object: &mut Value) -> Result<(), Status> {
-    MUTATING.iter().try_for_each(|plugin| plugin(attrs, object))
+    use tripod_allocator::measure;
+    // Writes are limited by the size that they have before this, and then wait for webhooks.
+    const GROWTH_BYTES_FREE: usize = 256 << 10;
+    const GROWTH_FACTOR_MAX: usize = 10;
+    let (result, growth) = measure(|| MUTATING.iter().try_for_each(|plugin| plugin(attrs, object)));
+    let added = growth.net.max(0).unsigned_abs();
+    if result.is_ok() && added > GROWTH_BYTES_FREE {
+        let bytes = measure(|| object.clone()).1.peak;
+        if bytes > GROWTH_BYTES_FREE && bytes > GROWTH_FACTOR_MAX * bytes.saturating_sub(added) {
+            return Err(Status::entity_too_large(&format!(
+                "admission adds {added} bytes of memory to the object; shorten the imagePullSecrets \
+                 of its service account, or the defaults of its LimitRanges"
+            )));
+        }
+    }
+    result
 }
 
 /// Runs the validating plugins.

@@ -18,6 +18,8 @@ pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Name prefix of the token volume.
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
+/// A longer volume name fails validation, but would first be copied into every container.
+const NAME_BYTES_MAX: usize = 63;
 
 pub(super) fn mutate(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
     if !attrs.creates(pods()) {
@@ -47,7 +49,7 @@ pub(super) fn mutate(attrs: &Attributes<'_>, pod: &mut Value) -> Result<(), Stat
         // A container that a webhook added shares the volume of the first pass.
         let existing = items(pod, "spec.volumes")
             .map(|volume| text(volume, "name"))
-            .find(|name| name.starts_with(TOKEN_VOLUME_PREFIX));
+            .find(|name| name.starts_with(TOKEN_VOLUME_PREFIX) && name.len() <= NAME_BYTES_MAX);
         let generate = || format!("{TOKEN_VOLUME_PREFIX}{}", name_suffix(attrs.env.random(), 5));
         let volume = existing.map_or_else(generate, str::to_owned);
         mount_token(pod, &volume);

@@ -29,6 +29,9 @@ const BYTES_PER_NODE: u64 = 512 << 10;
 const EXTRA_DIVISOR: u64 = 4;
 /// Essential writes go on until their account has written this multiple of the free space.
 const ESSENTIAL_FACTOR: u64 = 3;
+/// A member that restarts forgets what was written. So once less than this fraction of the store is
+/// free, a tenant may write only this fraction of the rest, and an object only that fraction again.
+const LAST_RESERVE_DIVISOR: u64 = 16;
 /// A node can write to many namespaces, and would get the share of each. Its Events, and then its
 /// other writes to a namespace, stop once less than these fractions of the store are free.
 const NODE_EVENT_RESERVE_DIVISOR: u64 = 4;
@@ -230,7 +233,11 @@ fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> 
     let name = text(stored, "metadata.name");
     let account = Account::of(attrs.resource, &attrs.namespace.into(), name, label);
     let usage = attrs.cache.usage(&account);
+    let is_last = free < (store_used + free) / LAST_RESERVE_DIVISOR && !is_system_scope(attrs);
+    // The writes that run at once are not counted yet.
+    let burst = || LAST_RESERVE_DIVISOR * stored.to_string().len() as u64;
     let is_over = match priority {
+        _ if is_last && usage.written.max(burst()) > free / LAST_RESERVE_DIVISOR => true,
         Priority::Ordinary => usage.written.max(usage.stored) > free,
         Priority::Essential => usage.written / ESSENTIAL_FACTOR > free,
     };
@@ -245,7 +252,7 @@ fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> 
         && !ends_pod
         && free < (store_used + free) / divisor;
     let cause = match (is_over, is_reserved) {
-        (true, _) => format!("{account} has stored or recently written more than"),
+        (true, _) => format!("{account} has stored or recently written too much for"),
         (false, true) => format!("a node may not write to {account} with only"),
         (false, false) => return Ok(()),
     };

@@ -449,6 +449,36 @@ fn removing_a_finalizer_has_priority_only_without_growth() {
 }
 
 #[test]
+fn restart_gives_a_tenant_no_new_share_of_a_full_store() {
+    let mut request = Request::new();
+    request.store(config_maps(), "ns", "large", json!({ "data": { "a": "a".repeat(1000) } }));
+    request.old = Some(json!({ "metadata": { "finalizers": ["a/b"] } }));
+    for (used, is_allowed) in [(93_000, true), (94_000, false)] {
+        request.cache.set_store_size(used, 100_000);
+        assert_eq!(request.validate(config_maps(), &json!({ "metadata": {} })).is_ok(), is_allowed);
+    }
+}
+
+#[test]
+fn service_account_does_not_multiply_a_pod() {
+    let request = Request::new();
+    for (name, count) in [("few", 100), ("many", 5000)] {
+        let account = json!({ "imagePullSecrets": vec![json!({ "name": "a" }); count] });
+        request.store(crate::resources::service_accounts(), "ns", name, account);
+    }
+    let volume = json!({ "name": format!("kube-api-access-{}", "a".repeat(100_000)) });
+    for (account, containers, is_allowed) in
+        [("few", 1, true), ("few", 500, true), ("many", 1, false)]
+    {
+        let containers = vec![json!({ "name": "a" }); containers];
+        let mut pod = json!({ "spec": { "serviceAccountName": account, "containers": containers, "volumes": [volume] } });
+        let outcome = request.run(pods(), "p", |attrs| mutate(attrs, &mut pod));
+        assert_eq!(outcome.is_ok(), is_allowed, "{outcome:?}");
+        assert!(pod.to_string().len() < 300_000);
+    }
+}
+
+#[test]
 fn repeated_deletes_are_throttled_like_updates() {
     let mut request = Request::new();
     request.store(config_maps(), "ns", "large", json!({ "data": { "a": "a".repeat(20_000) } }));
