@@ -138,24 +138,27 @@ impl Authorizer {
             || roles.any(|rules| rules.iter().any(|rule| rule.allows_path(verb, path)))
     }
 
-    /// Returns the user's resource rules and non-resource rules in `namespace`.
+    /// Returns the user's resource rules and non-resource rules in `namespace`, and whether some are
+    /// left out because there are too many.
     pub(crate) fn rules(
         &self,
         cache: &Arc<WatchCache>,
         user: &User,
         namespace: &str,
-    ) -> (Vec<Value>, Vec<Value>) {
+    ) -> ([Vec<Value>; 2], bool) {
+        const BYTES_MAX: usize = 16 << 20;
         let implicit = user.is_in_group(MASTERS_GROUP).then(cluster_admin_rules);
         let roles: Vec<_> =
             implicit.into_iter().chain(self.roles(cache, user, namespace)).collect();
-        let select = |is_non_resource: bool| {
-            let rules = roles.iter().flat_map(|rules| rules.iter());
-            rules
-                .filter(|rule| rule.is_non_resource() == is_non_resource)
-                .map(Rule::to_value)
-                .collect()
-        };
-        (select(false), select(true))
+        let (mut lists, mut bytes) = ([Vec::new(), Vec::new()], 0);
+        for rule in roles.iter().flat_map(|rules| rules.iter()) {
+            bytes += rule.value_bytes();
+            if bytes > BYTES_MAX {
+                return (lists, true);
+            }
+            lists[usize::from(rule.is_non_resource())].push(rule.to_value());
+        }
+        (lists, false)
     }
 }
 

@@ -69,9 +69,9 @@ impl ApiServer {
             }
             "SelfSubjectRulesReview" => {
                 let namespace = text(&spec, "namespace");
-                let (resources, paths) =
+                let ([resources, paths], is_incomplete) =
                     self.shared.authorizer.rules(&self.registry.cache, &ctx.user, namespace);
-                json!({ "resourceRules": resources, "nonResourceRules": paths, "incomplete": false })
+                json!({ "resourceRules": resources, "nonResourceRules": paths, "incomplete": is_incomplete })
             }
             "SelfSubjectAccessReview" => self.review_access(&ctx.user, &spec),
             _ => {

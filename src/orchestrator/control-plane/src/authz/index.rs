@@ -4,7 +4,7 @@
 //! costs only the size of the changed object.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, LazyLock},
 };
 
@@ -125,7 +125,8 @@ impl Index {
 
     /// Returns the rules of each distinct role that bindings in `namespace` grant to `user`.
     pub(super) fn roles_of(&self, user: &User, namespace: &str) -> Vec<Arc<[Rule]>> {
-        let groups = user.groups.iter().map(|group| (true, group));
+        // A review may repeat a group.
+        let groups: BTreeSet<_> = user.groups.iter().map(|group| (true, group)).collect();
         let mut roles: Vec<&Key> = Vec::new();
         for (is_group, name) in [(false, &user.name)].into_iter().chain(groups) {
             let first = Grant { is_group, subject: Key::new(namespace, name), binding: "".into() };

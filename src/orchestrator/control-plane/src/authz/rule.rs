@@ -9,6 +9,8 @@ use super::Action;
 
 /// Maximum number of string comparisons in one escalation check.
 const COMPARISONS_MAX: usize = 50_000_000;
+/// Maximum number of rule positions that it remembers for one list, to avoid comparisons.
+const REMEMBERED_MAX: usize = 1 << 20;
 
 /// One rule of a role.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +59,12 @@ impl Rule {
             value["resourceNames"] = json!(self.names);
         }
         value
+    }
+
+    /// Returns about how much memory the result of [`Self::to_value`] takes.
+    pub(super) fn value_bytes(&self) -> usize {
+        let lists = [&self.verbs, &self.groups, &self.resources, &self.names, &self.paths];
+        1024 + lists.into_iter().flatten().map(|entry| 48 + entry.len()).sum::<usize>()
     }
 
     pub(super) fn is_non_resource(&self) -> bool {
@@ -162,7 +170,9 @@ impl<'a> Coverage<'a> {
             if !followed.contains(&matching) && !self.covers_product(&matching, requested, rest)? {
                 return Ok(false);
             }
-            followed.insert(matching);
+            if followed.len() * candidates.len() < REMEMBERED_MAX {
+                followed.insert(matching);
+            }
         }
         Ok(true)
     }

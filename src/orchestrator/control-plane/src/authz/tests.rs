@@ -98,6 +98,26 @@ fn decisions_follow_changes_of_bindings_and_roles() {
 }
 
 #[test]
+fn reviews_do_not_multiply_groups_or_copy_every_rule() {
+    let fixture = Fixture::new();
+    let rule = json!({ "verbs": ["get"], "apiGroups": [""], "resources": ["pods"] });
+    let role = json!({ "metadata": { "name": "long" }, "rules": vec![rule; 20_000] });
+    fixture.put(rbac("ClusterRole"), &role);
+    for number in 0..100 {
+        let mut binding = binding("a", "long", json!({ "kind": "Group", "name": "g" }));
+        binding["metadata"]["name"] = number.to_string().into();
+        fixture.put(rbac("RoleBinding"), &binding);
+    }
+    let member = User { groups: vec!["g".to_owned(); 10_000], ..user("bob") };
+    let check = || fixture.allows(&member, get("pods", "a", ""));
+    assert!(check());
+    assert!(tripod_allocator::measure(check).1.peak < 1 << 20);
+    for (user, is_incomplete) in [(&member, true), (&user("alice"), false)] {
+        assert_eq!(fixture.authorizer.rules(&fixture.cache, user, "a").1, is_incomplete);
+    }
+}
+
+#[test]
 fn relist_revokes_grants_that_are_gone() {
     let fixture = Fixture::new();
     assert!(fixture.allows(&user("alice"), get("secrets", "a", "s")));
