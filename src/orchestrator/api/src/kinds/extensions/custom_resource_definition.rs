@@ -21,6 +21,8 @@ type Errors = Vec<FieldError>;
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
+/// The number of errors from which the items of lists are no longer checked.
+const ERRORS_MAX: usize = 1000;
 const SELECTABLE_FIELDS_MAX: usize = 8;
 const DEPRECATION_WARNING_BYTES_MAX: usize = 256;
 /// Maximum number of versions. Every member builds a resource for each of them.
@@ -222,6 +224,9 @@ fn validate_names(all: &Value, path: &str, errors: &mut Errors) {
     }
     for field in ["shortNames", "categories"] {
         for (index, name) in items(all, field).enumerate() {
+            if errors.len() >= ERRORS_MAX {
+                break;
+            }
             validate_label(
                 name.as_str().unwrap_or_default(),
                 format!("{path}.{field}[{index}]"),
@@ -295,6 +300,9 @@ fn validate_version_details(versions: &[&Value], errors: &mut Errors) {
     }
     for (path, same) in distinct("additionalPrinterColumns", "additionalPrinterColumns") {
         for (index, column) in items(same[0], "additionalPrinterColumns").enumerate() {
+            if errors.len() >= ERRORS_MAX {
+                break;
+            }
             validate_column(column, &format!("{path}[{index}]"), errors);
         }
     }
@@ -357,6 +365,9 @@ fn validate_column(column: &Value, path: &str, errors: &mut Errors) {
 fn validate_selectable_fields(version: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, entry) in items(version, "selectableFields").enumerate() {
+        if errors.len() >= ERRORS_MAX {
+            break;
+        }
         let (field, value) = (format!("{path}[{index}].jsonPath"), text(entry, "jsonPath"));
         let schema = value.strip_prefix('.').and_then(|relative| {
             relative.split('.').try_fold(&version["schema"]["openAPIV3Schema"], |schema, name| {
@@ -414,6 +425,9 @@ fn validate_conversion(conversion: &Value, errors: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for (index, version) in versions.iter().enumerate() {
+        if errors.len() >= ERRORS_MAX {
+            break;
+        }
         let field = format!("{REVIEW_VERSIONS}[{index}]");
         if seen.insert(*version) {
             validate_label(version, field, errors);
@@ -442,6 +456,9 @@ fn validate_stored_versions(object: &Value, errors: &mut Errors) {
         ));
     }
     for (index, name) in items(object, FIELD).filter_map(Value::as_str).enumerate() {
+        if errors.len() >= ERRORS_MAX {
+            break;
+        }
         if !items(object, "spec.versions").any(|version| version["name"] == name) {
             let detail = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must \
@@ -450,5 +467,27 @@ fn validate_stored_versions(object: &Value, errors: &mut Errors) {
             );
             errors.push(FieldError::invalid(format!("{FIELD}[{index}]"), name, &detail));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_cause_a_limited_number_of_errors() {
+        let (texts, objects) = (vec![""; 5 * ERRORS_MAX], vec![json!({}); 5 * ERRORS_MAX]);
+        let webhook = json!({ "conversionReviewVersions": texts });
+        let object = json!({
+            "spec": {
+                "names": { "categories": texts, "shortNames": texts },
+                "versions": [{ "additionalPrinterColumns": objects, "selectableFields": objects }],
+                "conversion": { "strategy": "Webhook", "webhook": webhook },
+            },
+            "status": { "storedVersions": texts },
+        });
+        let mut errors = Vec::new();
+        validate_definition(&object, &mut errors);
+        assert!((ERRORS_MAX..2 * ERRORS_MAX).contains(&errors.len()), "{}", errors.len());
     }
 }
