@@ -142,6 +142,8 @@ pub(crate) fn hpa_to_v2(object: &mut Value) {
     let mut take_annotation = |name: &str| {
         let annotations =
             child_object_mut(object, "metadata").get_mut("annotations")?.as_object_mut()?;
+        // Validation rejects a longer one, which could decode to a hundred times its size.
+        annotations.get(name)?.as_str().filter(|text| text.len() <= 256 << 10)?;
         serde_json::from_str::<Value>(annotations.remove(name)?.as_str()?).ok()
     };
     let (others, behavior) =

@@ -110,10 +110,11 @@ fn empty_object(schema: &Schema) -> Value {
 /// Returns the object with the zero values that defaulting or an older version left out.
 fn normalized(object: &Value, schema: &Schema) -> Value {
     let mut copy = object.clone();
-    match decode::normalize(&mut copy, schema) {
-        Ok(_) => copy,
-        Err(_) => object.clone(),
+    if decode::normalize(&mut copy, schema).is_ok() {
+        return copy;
     }
+    drop(copy);
+    object.clone()
 }
 
 /// Records field ownership for a create or update in `new`. `old` is null for a create.

@@ -115,7 +115,10 @@ fn check_operation(object: &Value, operation: &PatchOperation) -> Result<usize, 
 fn count_values(value: &Value) -> usize {
     1 + match value {
         Value::Array(items) => items.iter().map(count_values).sum(),
-        Value::Object(fields) => fields.values().map(count_values).sum(),
+        // A map takes as much memory as many other values.
+        Value::Object(fields) if !fields.is_empty() => {
+            4 + fields.values().map(count_values).sum::<usize>()
+        }
         _ => 0,
     }
 }

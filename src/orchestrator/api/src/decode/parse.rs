@@ -42,7 +42,7 @@ fn parse<'de, D: Deserializer<'de>>(
     reader: D,
     objects: &mut usize,
 ) -> Result<(Value, FieldWarnings), D::Error> {
-    let mut state = State { duplicates: FieldWarnings::new(), objects: *objects };
+    let mut state = State { duplicates: FieldWarnings::new(), objects: *objects, lists: 0 };
     let value = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 }.deserialize(reader);
     *objects = state.objects;
     Ok((value?, state.duplicates))
@@ -51,6 +51,8 @@ fn parse<'de, D: Deserializer<'de>>(
 struct State {
     duplicates: FieldWarnings,
     objects: usize,
+    /// Those with items, which take over 100 bytes for two of input.
+    lists: usize,
 }
 
 struct ValueSeed<'a> {
@@ -109,6 +111,9 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             match items.next_element_seed(next)? {
                 Some(item) => list.push(item),
                 None => return Ok(Value::Array(list)),
+            }
+            if list.len() == 1 {
+                count_object(&mut self.state.lists).map_err(A::Error::custom)?;
             }
         }
     }

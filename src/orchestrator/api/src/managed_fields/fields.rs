@@ -128,7 +128,7 @@ impl FieldSet {
         }
         for (name, child) in &self.children {
             if paths.len() < PATHS_MAX {
-                child.add_paths(&format!("{prefix}{}", describe(name)), paths);
+                child.add_paths(&format!("{prefix:.1024}{}", describe(name)), paths);
             }
         }
     }
@@ -143,11 +143,17 @@ pub(super) fn item_key(prefix: char, value: &Value) -> String {
     key.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 
+/// Parses the JSON in a list item's key, unless that is long and has parts, which take much memory.
+fn parse_key(json: &str) -> Option<Value> {
+    let has_few_parts = json.len() <= 64 << 10 || json.starts_with('"');
+    has_few_parts.then(|| serde_json::from_str(json).ok())?
+}
+
 /// Rewrites the JSON in a list item's key, which clients may format differently.
 fn canonical_key(key: &str) -> String {
     let canonical = ['k', 'v'].into_iter().find_map(|prefix| {
         let json = key.strip_prefix(prefix)?.strip_prefix(':')?;
-        Some(item_key(prefix, &serde_json::from_str(json).ok()?))
+        Some(item_key(prefix, &parse_key(json)?))
     });
     canonical.unwrap_or_else(|| key.to_owned())
 }
@@ -155,7 +161,7 @@ fn canonical_key(key: &str) -> String {
 /// Formats a `FieldsV1` key as an element of a path.
 pub(super) fn describe(key: &str) -> String {
     let (kind, rest) = key.split_once(':').unwrap_or(("", key));
-    let value: Value = serde_json::from_str(rest).unwrap_or_default();
+    let value = parse_key(rest).unwrap_or_default();
     match (kind, value) {
         ("k", Value::Object(keys)) => {
             let keys: Vec<String> =

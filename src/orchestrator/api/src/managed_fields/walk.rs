@@ -16,7 +16,8 @@ use super::{
 fn group<'v, 's>(children: Option<Vec<Child<'v, 's>>>) -> BTreeMap<String, Vec<Child<'v, 's>>> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for mut child in children.into_iter().flatten() {
-        groups.entry(std::mem::take(&mut child.key)).or_default().push(child);
+        let key = std::mem::take(&mut child.key);
+        groups.entry(key).or_insert_with(|| Vec::with_capacity(1)).push(child);
     }
     groups
 }

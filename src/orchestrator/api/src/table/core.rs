@@ -209,19 +209,23 @@ pub(crate) fn service(service: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-/// Formats the first `limit` entries, followed by a count of the rest.
-fn truncated_list(entries: &[String], limit: usize) -> Value {
-    let mut text = entries.iter().take(limit).map(String::as_str).collect::<Vec<_>>().join(",");
-    if entries.len() > limit {
-        let _ = write!(text, " + {} more...", entries.len() - limit);
+/// Formats the first few of `total` entries, followed by a count of the rest.
+fn truncated_list(entries: &[String], total: usize) -> Value {
+    let mut text = entries[..entries.len().min(ENDPOINTS_SHOWN_MAX)].join(",");
+    if total > ENDPOINTS_SHOWN_MAX {
+        let _ = write!(text, " + {} more...", total - ENDPOINTS_SHOWN_MAX);
     }
     or_none(&text)
 }
 
 pub(crate) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
-    let mut entries = Vec::new();
+    let (mut entries, mut total) = (Vec::new(), 0);
     for subset in items(object, "subsets") {
+        total += items(subset, "addresses").count() * items(subset, "ports").count().max(1);
         for address in items(subset, "addresses") {
+            if entries.len() >= ENDPOINTS_SHOWN_MAX {
+                break;
+            }
             let ip = text(address, "ip");
             let ports = items(subset, "ports").map(|port| format!("{ip}:{}", count(port, "port")));
             entries.extend(ports);
@@ -230,7 +234,7 @@ pub(crate) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
             }
         }
     }
-    vec![name(object), truncated_list(&entries, ENDPOINTS_SHOWN_MAX), age(object, now)]
+    vec![name(object), truncated_list(&entries, total), age(object, now)]
 }
 
 pub(crate) fn endpoint_slice(object: &Value, now: i64) -> Vec<Value> {
@@ -243,8 +247,8 @@ pub(crate) fn endpoint_slice(object: &Value, now: i64) -> Vec<Value> {
     vec![
         name(object),
         text(object, "addressType").into(),
-        unset(truncated_list(&ports, ENDPOINTS_SHOWN_MAX)),
-        unset(truncated_list(&addresses, ENDPOINTS_SHOWN_MAX)),
+        unset(truncated_list(&ports, ports.len())),
+        unset(truncated_list(&addresses, addresses.len())),
         age(object, now),
     ]
 }

@@ -1,7 +1,8 @@
 //! Validation of ConfigMaps and Secrets.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde_json::{Map, Value};
+use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use super::{Rules, field::Field};
 use crate::names::validate_config_key;
@@ -80,7 +81,8 @@ fn update(old: &Value, new: &Field) {
 /// Returns Go's error message if the decoded value is not a JSON object.
 fn json_error(encoded: &Value) -> Option<String> {
     let bytes = STANDARD.decode(encoded.as_str()?).ok()?;
-    let error = serde_json::from_slice::<Map<String, Value>>(&bytes).err()?;
+    let error =
+        serde_json::from_slice::<std::collections::BTreeMap<String, IgnoredAny>>(&bytes).err()?;
     let first = bytes.iter().find(|byte| !byte.is_ascii_whitespace());
     Some(match first {
         _ if error.is_eof() => "unexpected end of JSON input".to_owned(),

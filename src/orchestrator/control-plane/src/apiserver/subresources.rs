@@ -253,7 +253,7 @@ impl ApiServer {
                 .is_some_and(|selector| selector.matches_labels(&pod["metadata"]["labels"]))
         };
         let budgets: Vec<Value> =
-            budgets.iter().map(|budget| budget.value()).filter(selects_pod).collect();
+            budgets.iter().map(|budget| budget.value()).filter(selects_pod).take(2).collect();
         let budget = match budgets.as_slice() {
             [] => return Ok(()),
             [budget] => budget,

@@ -267,7 +267,9 @@ impl ApiServer {
             {
                 Ok(DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object)) => {
                     if deleted_bytes < DELETED_BYTES_MAX {
-                        deleted_bytes += stored.raw.len();
+                        // Deeply nested JSON takes a hundred times its size when it is decoded.
+                        let decoded = tripod_allocator::measure(|| object.clone()).1.peak;
+                        deleted_bytes += stored.raw.len().max(decoded / 16);
                         deleted.push(object);
                     } else {
                         omitted += 1;

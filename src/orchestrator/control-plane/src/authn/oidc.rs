@@ -162,6 +162,9 @@ impl Oidc {
 
 /// Decodes the header or the claims of a JWT.
 fn decode(part: &str) -> Option<Value> {
+    // No longer token fits into a request's headers.
+    const BYTES_MAX: usize = 64 << 10;
+    let part = Some(part).filter(|part| part.len() <= BYTES_MAX)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
