@@ -13,6 +13,9 @@ use crate::object::{
     typed::{GroupKind, Kind},
 };
 
+/// Maximum number of label values under which a selector is indexed. Each takes about a KiB.
+const BUCKETS_MAX: usize = 16;
+
 /// The definition of a secondary index. It is identified by its address, so declare it as a
 /// `static`.
 #[derive(Debug)]
@@ -111,7 +114,9 @@ impl IndexData {
             let values = required.values.iter();
             values.map(|value| label_bucket(namespace, &required.key, value)).collect()
         };
-        let choices = selector.0.iter().filter(|required| required.operator == Operator::In);
+        let choices = selector.0.iter().filter(|required| {
+            required.operator == Operator::In && required.values.len() <= BUCKETS_MAX
+        });
         let values = choices
             .map(buckets)
             .min_by_key(|values| values.iter().map(|value| self.count(value)).sum::<usize>())

@@ -71,10 +71,12 @@ impl PodCounts {
         self.total += delta;
         self.healthy += delta * i64::from(is_healthy(pod));
         if let Some(owner) = pod.controller() {
-            let count = self.controllers.entry(owner.uid.clone()).or_default();
+            // Every budget keeps a copy, and no object has a longer UID.
+            let uid = if owner.uid.len() <= 64 { &*owner.uid } else { "(too long)" };
+            let count = self.controllers.entry(uid.into()).or_default();
             *count += delta;
             if *count == 0 {
-                self.controllers.remove(&owner.uid);
+                self.controllers.remove(uid);
             }
         }
     }

@@ -124,6 +124,8 @@ impl Router {
         let keys = start_keys.iter().map(|key| (index, key.clone())).collect();
         let mut routed = Routed { keys, panics: Vec::new() };
         catch_panic(|| registration.controller.reset())?;
+        // Each of many objects can name the same many keys.
+        let mut seen = std::collections::HashSet::new();
         for resource in snapshot.catalog().stored() {
             if !registration.declares(resource) {
                 continue;
@@ -131,7 +133,11 @@ impl Router {
             for object in snapshot.all(resource) {
                 let new = Some(Arc::clone(object));
                 let change = Change { revision: object.revision, old: None, new };
+                let earlier = routed.keys.len();
                 registration.deliver(index, &change, snapshot, &mut routed);
+                let mut keys = routed.keys.split_off(earlier);
+                keys.retain(|(_, key)| seen.insert(key.clone()));
+                routed.keys.append(&mut keys);
             }
         }
         registration.is_running = true;

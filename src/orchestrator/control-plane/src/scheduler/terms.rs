@@ -237,9 +237,11 @@ pub(super) fn rules(spec: &PodSpec, pod: &Object, nodes: &PodConstraints) -> Opt
     if terms.len() + constraints.len() > TERMS_MAX {
         return None;
     }
+    // Queries outlive their pods, and no label has a key of over 317 bytes.
+    let shorten = |key: &String| format!("{key:.318}");
     let rule = |kind, matcher, key: &String, eligible| Rule {
         kind,
-        query: Query { matchers: vec![matcher], key: key.clone(), eligible },
+        query: Query { matchers: vec![matcher], key: shorten(key), eligible },
     };
     let is_hard = |entry: &&TopologySpreadConstraint| entry.when_unsatisfiable != "ScheduleAnyway";
     let mut rules = Vec::new();
@@ -256,7 +258,7 @@ pub(super) fn rules(spec: &PodSpec, pod: &Object, nodes: &PodConstraints) -> Opt
             keys: constraints
                 .iter()
                 .filter(is_hard)
-                .map(|hard| hard.topology_key.clone())
+                .map(|hard| shorten(&hard.topology_key))
                 .collect(),
             affinity: honors_affinity.then(|| nodes.affinity.clone()),
             tolerations: honors_taints.then(|| nodes.tolerations.clone()),
