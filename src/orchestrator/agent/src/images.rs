@@ -122,22 +122,27 @@ fn auth_config(entry: &Value) -> Option<proto::AuthConfig> {
 pub(crate) async fn pull(agent: &AgentContext, pod: &Pod, image: &str) -> Result<(), CriError> {
     let secrets = agent.client.namespaced::<Secret>(key_of(pod).0);
     let references = pod.spec.as_ref().and_then(|spec| spec.image_pull_secrets.as_deref());
-    let mut attempts = Vec::new();
-    for reference in references.unwrap_or_default() {
-        let name = &reference.name;
-        match secrets.get(name).await.map_err(ApiError::from) {
-            Ok(secret) => attempts.extend(credentials(&secret, image).into_iter().map(Some)),
-            Err(error) => tracing::debug!(%error, name, "failed to read pull secret"),
-        }
-    }
-    attempts.push(None);
     let mut result = Ok(());
-    for auth in attempts {
-        let request = proto::PullImageRequest { image: spec(image), auth, sandbox_config: None };
-        match agent.runtime.pull_image(request).await {
-            Ok(_) => return Ok(()),
-            // The first error says why the credentials did not help.
-            Err(error) => result = result.and(Err(error)),
+    // One Secret at a time, because a pod can name a large one many times.
+    for reference in references.unwrap_or_default().iter().map(Some).chain([None]) {
+        let attempts = match reference.map(|reference| &reference.name) {
+            None => vec![None],
+            Some(name) => match secrets.get(name).await.map_err(ApiError::from) {
+                Ok(secret) => credentials(&secret, image).into_iter().map(Some).collect(),
+                Err(error) => {
+                    tracing::debug!(%error, name, "failed to read pull secret");
+                    continue;
+                }
+            },
+        };
+        for auth in attempts {
+            let request =
+                proto::PullImageRequest { image: spec(image), auth, sandbox_config: None };
+            match agent.runtime.pull_image(request).await {
+                Ok(_) => return Ok(()),
+                // The first error says why the credentials did not help.
+                Err(error) => result = result.and(Err(error)),
+            }
         }
     }
     result

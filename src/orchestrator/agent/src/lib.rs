@@ -240,6 +240,8 @@ impl AgentContext {
     }
 }
 
+/// Maximum length of the reason why a container waits. An Event's message may be four times as long.
+const MESSAGE_CHARS_MAX: usize = 4 << 10;
 /// Delay before retrying a failed operation.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -240,7 +240,14 @@ impl Network {
         let linked = services.in_namespace(namespace).filter(|_| links);
         let api =
             services.get("default", "kubernetes").filter(|_| !links || namespace != "default");
-        api.into_iter().chain(linked).flat_map(|service| service_env_vars(service)).collect()
+        let variables = api.into_iter().chain(linked).flat_map(|service| service_env_vars(service));
+        // Linux starts no program with over 6 MiB of them, so the container fails without the rest too.
+        let mut bytes = 0;
+        let fits = |(name, value): &(String, String)| {
+            bytes += name.len() + value.len();
+            bytes <= 8 << 20
+        };
+        variables.take_while(fits).collect()
     }
 
     /// Checks that a pod's sandbox can be created, and records a warning Event for each of its

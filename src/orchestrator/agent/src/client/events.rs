@@ -42,7 +42,7 @@ impl Client {
             involved_object: object,
             type_: some(if is_warning { "Warning" } else { "Normal" }),
             reason: some(reason),
-            message: some(message),
+            message: Some(format!("{message:.0$}", 4 * crate::MESSAGE_CHARS_MAX)),
             count: Some(1),
             source: Some(EventSource { component: some(COMPONENT), host: some(node) }),
             reporting_component: some(COMPONENT),

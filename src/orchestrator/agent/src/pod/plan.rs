@@ -103,6 +103,10 @@ impl Backoff {
         message: String,
         now: i64,
     ) -> Self {
+        // It may quote the spec, and the status of every container may repeat it.
+        let is_long = message.len() > crate::MESSAGE_CHARS_MAX;
+        let message =
+            if is_long { format!("{message:.0$}", crate::MESSAGE_CHARS_MAX) } else { message };
         let grows = GROWING_REASONS.contains(&reason);
         let previous = previous.filter(|it| GROWING_REASONS.contains(&&*it.reason) == grows);
         let failures = previous.map_or(0, |previous| previous.failures) + 1;

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, Probe};
+use k8s_openapi::api::core::v1::{ContainerStatus, ObjectReference, Pod, Probe};
 use tokio::{
     sync::Notify,
     task::JoinHandle,
@@ -89,7 +89,7 @@ impl Probes {
             };
             let prober = Prober {
                 target,
-                pod: Arc::clone(pod),
+                pod: kube::Resource::object_ref(&**pod, &()),
                 started_at: instance.started_at,
                 results: Arc::clone(&self.results),
                 changed: Arc::clone(&self.changed),
@@ -113,7 +113,7 @@ fn reported_state(pod: &Pod, id: &str) -> Option<ProbeState> {
 /// Probes one running container.
 struct Prober {
     target: HandlerTarget,
-    pod: Arc<Pod>,
+    pod: ObjectReference,
     /// Unix time in seconds, from which initial delays count.
     started_at: i64,
     results: Results,
@@ -179,7 +179,8 @@ impl Prober {
         let mut ticker = tokio::time::interval_at(Instant::now() + delay, period);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let warn = |reason: &str, message: String| {
-            self.target.agent.record_event(&*self.pod, true, reason, &message);
+            let agent = &self.target.agent;
+            agent.client.record(self.pod.clone(), true, reason, &message, &agent.options.name);
         };
         let (mut is_success, mut streak) = (false, 0);
         loop {
