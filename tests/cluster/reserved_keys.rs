@@ -99,7 +99,7 @@ async fn only_root_reads_secrets_or_writes_objects() -> Result<()> {
     let mut http = cluster.members[0].http();
     let statuses = tokio::task::spawn_blocking(move || -> Result<_> {
         // Whoever may set a quota finds it again, although it covers keys that are reserved.
-        let quota = json!({ "quota": { "prefix": "Lw==", "max_keys": 100_000 } });
+        let quota = json!({ "quota": { "prefix": "Lw==", "maxKeys": 100_000 } });
         ensure!(http.post("/v3/maintenance/quota/set", &quota)?.status == 200);
         ensure!(http.post("/v3/maintenance/quota/list", &json!({}))?.text().contains("Lw=="));
         // "/registry/a" in base64.

@@ -402,10 +402,9 @@ impl Manifest {
     fn validate(&self) -> Result<(), ManifestError> {
         validate_name("the cluster", &self.cluster.value, self.cluster.referenced)?;
         self.validate_round_trips()?;
-        if let Some(Spanned { value, referenced: location, .. }) = &self.backup
-            && let Err(reason) = validate_backup(value)
-        {
-            return invalid(*location, format!("backup: {reason}"));
+        if let Some(Spanned { value, referenced: location, .. }) = &self.backup {
+            validate_backup(value)
+                .or_else(|reason| invalid(*location, format!("backup: {reason}")))?;
         }
         if let Some(max) = &self.cluster_version_max
             && !(FORMAT_VERSION_MIN..=FORMAT_VERSION_MAX).contains(&max.value)

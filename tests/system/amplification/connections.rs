@@ -226,7 +226,7 @@ impl Attack {
         let count =
             CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
         // The port may still be busy with the last attack, and this one would then send nothing.
-        let answers = || async { Ok(timeout(START_TIMEOUT, self.connect(fixture)).await??) };
+        let answers = || async { timeout(START_TIMEOUT, self.connect(fixture)).await? };
         wait::eventually("the port", START_TIMEOUT * 6, answers).await?;
         let deadline = sleep(Duration::from_secs(8));
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));
