@@ -210,13 +210,12 @@ pub(super) async fn start(
         StoreClient::new(&client, quota_bytes),
         Arc::new(SystemNetwork::new(config, address.port())),
     );
-    let settings = Settings {
-        authentication: Arc::new(authentication::methods(config, &network)?),
-        memory_limit_bytes: config.memory_limit(),
-        ..settings(&config.orchestrator)?
-    };
+    let settings =
+        Settings { memory_limit_bytes: config.memory_limit(), ..settings(&config.orchestrator)? };
     let environment = Arc::new(SystemEnvironment);
-    let control_plane = ControlPlane::new(settings, Arc::new(store), network.clone(), environment);
+    let methods = authentication::methods(config, &network)?;
+    let control_plane =
+        ControlPlane::new(settings, methods, Arc::new(store), network.clone(), environment);
     let control_plane = control_plane.await.map_err(failed)?;
 
     let (files, inventory) = (Files::new(config, address), client.certificates().clone());

@@ -5,10 +5,10 @@ use std::{fs, path::Path, sync::Arc};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use tripod_control_plane::{
+    authentication::{Configuration, Methods, ProxyHeaders, Webhook},
     ca::CertAndKey,
     objects::meta::{items, text},
     outbound::{Destination, Identity},
-    settings::{Configuration, Methods, ProxyHeaders, Webhook},
 };
 
 use super::{StartError, network::SystemNetwork, start_error};

@@ -14,7 +14,7 @@ pub use self::certificates::{CertificateSink, Certificates, Renewal};
 use crate::{
     aggregation,
     apiserver::{ApiServer, Shared},
-    authn::Authenticator,
+    authn::{Authenticator, methods::Methods},
     ca::{self, ClusterCa},
     cache::{OVERFULL, WatchCache},
     controllers::{self, Dependencies, Outages},
@@ -74,6 +74,7 @@ impl ControlPlane {
     /// Fails if the CAs cannot be read, decrypted or stored.
     pub async fn new(
         settings: Settings,
+        authentication: Methods,
         store: Arc<dyn MemberStore>,
         network: Arc<dyn Network>,
         environment: Arc<dyn Environment>,
@@ -95,7 +96,7 @@ impl ControlPlane {
         let memory = Arc::new(Memory::new(settings.memory_limit_bytes, Arc::clone(&environment)));
         let (cache, env) = (Arc::new(WatchCache::new(Arc::clone(&memory))), environment);
         let mut authenticator = Authenticator::new(token_key, Arc::clone(&env), Arc::clone(&cache));
-        authenticator.methods = Arc::clone(&settings.authentication);
+        authenticator.methods = Arc::new(authentication);
         let shared = Arc::new(Shared::new(authenticator, memory));
         let transports = Some((network, Arc::clone(&shared.tunnels)));
         let mut outbound = outbound::Client::new(Arc::clone(&cache), Arc::clone(&env), transports);

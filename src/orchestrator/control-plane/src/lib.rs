@@ -64,6 +64,15 @@ pub mod unreadable;
 mod usage;
 mod volumes;
 
+/// The optional ways to authenticate users.
+pub mod authentication {
+    pub use crate::authn::{
+        config::Configuration,
+        methods::{Methods, ProxyHeaders},
+        webhook::Webhook,
+    };
+}
+
 pub use control_plane::{CertificateSink, Certificates, ControlPlane, Renewal, StartError};
 pub use k8s_openapi;
 /// Wraps an application's global allocator, so that the control plane can measure what each request

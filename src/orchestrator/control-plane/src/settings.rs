@@ -1,15 +1,9 @@
 //! Cluster settings, such as CIDRs and the DNS domain, and the injected clock and random source.
 
-use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, time::Duration};
 
 use ipnet::Ipv4Net;
 use tripod_kube_api::{load_balancer::Pool, time};
-
-pub use crate::authn::{
-    config::Configuration,
-    methods::{Methods, ProxyHeaders},
-    webhook::Webhook,
-};
 
 /// The namespace of node Leases.
 pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -202,8 +196,6 @@ pub struct Settings {
     pub load_balancer_pools: Vec<Pool>,
     /// The lifetime of the certificates that members and the CSR signer issue.
     pub certificate_lifetime: Duration,
-    /// The optional ways to authenticate.
-    pub authentication: Arc<Methods>,
     /// The number of simulated nodes.
     pub simulated_nodes: u32,
     /// Whether three nodes are simulated while `simulated_nodes` is zero and no real node is ready.
@@ -226,7 +218,6 @@ impl Default for Settings {
             enable_metrics_api: true,
             load_balancer_pools: Vec::new(),
             certificate_lifetime: Duration::from_secs(365 * 24 * 3600),
-            authentication: Arc::default(),
             simulated_nodes: 0,
             is_demo: false,
         }
