@@ -76,8 +76,10 @@ def serve_provider(keys, review=None):
     tls.load_cert_chain(os.environ["ISSUER_PEM"])
     tls.load_verify_locations(os.environ["ISSUER_PEM"])
     tls.verify_mode = ssl.CERT_OPTIONAL
+    # Both servers call at once. With a backlog of 5 and handshakes in the accepting thread, a call can time out.
+    http.server.ThreadingHTTPServer.request_queue_size = 128
     provider = http.server.ThreadingHTTPServer(("127.0.0.1", urllib.parse.urlsplit(ISSUER).port), Handler)
-    provider.socket = tls.wrap_socket(provider.socket, server_side=True)
+    provider.socket = tls.wrap_socket(provider.socket, server_side=True, do_handshake_on_connect=False)
     threading.Thread(target=provider.serve_forever, daemon=True).start()
 
 
