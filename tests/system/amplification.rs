@@ -267,7 +267,10 @@ impl Search {
             (cpu_us, disk_bytes) = (cpu_us + ended.0 - started.0, disk_bytes + ended.1 - started.1);
         }
         let sent_bytes = sent?;
-        let alarms = client.maintenance().alarm(AlarmRequest::default()).await?.into_inner().alarms;
+        // This is a new connection, which may wait until the member has drained those of a flood.
+        let list = || async { Ok(client.maintenance().alarm(AlarmRequest::default()).await?) };
+        let alarms =
+            wait::eventually("the alarms", START_TIMEOUT * 6, list).await?.into_inner().alarms;
         ensure!(alarms.is_empty(), "{alarms:?}");
         let mut latencies = latencies.lock().expect("no holder panics");
         latencies.sort();
