@@ -7,8 +7,10 @@ use std::{
 
 use anyhow::{Result, bail};
 
-/// Interval between checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Returns the pause between checks. It grows, because a check that starts a process keeps a core busy.
+fn pause(start: Instant) -> Duration {
+    (start.elapsed() / 10).clamp(Duration::from_millis(20), Duration::from_millis(300))
+}
 
 /// Polls `condition` until it returns `Ok`. Fails with its last error after `timeout`.
 pub async fn eventually<T, F, Fut>(
@@ -27,7 +29,7 @@ where
             Err(error) if start.elapsed() > timeout => {
                 bail!("{description}: timed out after {timeout:?}; last error: {error:#}")
             }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) => tokio::time::sleep(pause(start)).await,
         }
     }
 }
@@ -45,7 +47,7 @@ pub fn eventually_blocking<T>(
             Err(error) if start.elapsed() > timeout => {
                 bail!("{description}: timed out after {timeout:?}; last error: {error:#}")
             }
-            Err(_) => std::thread::sleep(POLL_INTERVAL),
+            Err(_) => std::thread::sleep(pause(start)),
         }
     }
 }

@@ -101,9 +101,8 @@ class Machine:
 
 def wait_for(ready, description, seconds=60):
     """Polls `ready` until it returns a truthy value, and returns that value."""
-    deadline = time.monotonic() + seconds
-    last = None
-    while time.monotonic() < deadline:
+    started, last = time.monotonic(), None
+    while (waited := time.monotonic() - started) < seconds:
         try:
             value = ready()
             if value:
@@ -111,7 +110,8 @@ def wait_for(ready, description, seconds=60):
             last = value
         except (OSError, RuntimeError, subprocess.SubprocessError) as error:
             last = error
-        time.sleep(0.05)
+        # A poll with kubectl takes 0.1 CPU seconds, so a long wait would keep a core busy.
+        time.sleep(min(0.05 + waited / 4, seconds / 20, 1.5))
     raise TimeoutError(f"timed out after {seconds} s waiting for {description}: {last}")
 
 
@@ -250,6 +250,7 @@ class Lab:
         """Runs kubectl on `lan`. Returns stdout, or the completed process if `check` is false."""
         config = self.kubeconfig if member is None else self.kubeconfig_for(member)
         environment = {"KUBECONFIG": str(config), "HOME": str(self.dir), "KUBERC": "off", "PATH": os.environ["PATH"]}
+        environment.update(GOGC="off", GOMEMLIMIT="256MiB", GOMAXPROCS="1")  # A quarter less CPU time.
         result = self.machines["lan"].run(self.kubectl_path, *args, check=check, env=environment, **options)
         return result.stdout if check else result
 

@@ -24,7 +24,7 @@ class Kube:
         self._command = [kubectl, f"--namespace={namespace}", f"--cache-dir={cache}"]
         self._environment = {**os.environ, "KUBECONFIG": str(kubeconfig), "HOME": str(home), "KUBERC": "off"}
         # kubectl is short-lived and would spend a quarter of its run time on garbage collection.
-        self._environment.update(GOGC="off", GOMEMLIMIT="256MiB")
+        self._environment.update(GOGC="off", GOMEMLIMIT="256MiB", GOMAXPROCS="1")
 
     def run(self, *arguments, stdin=None, timeout=TIMEOUT_SECONDS, **environment):
         """Runs kubectl without checking the exit code. Objects passed as stdin are encoded as JSON."""
@@ -68,7 +68,7 @@ class Kube:
             if value:
                 return value
             assert time.monotonic() < deadline, f"timed out after {timeout} s waiting for {description}"
-            time.sleep(0.2)
+            time.sleep(0.5)
 
     @functools.cached_property
     def _endpoint(self):
