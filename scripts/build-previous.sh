@@ -36,7 +36,10 @@ if [ -d target/debug/deps ]; then
 fi
 
 # Building an example enables the features of the dev-dependencies, with which the copies were compiled.
-(cd "$work/source" && CARGO_INCREMENTAL=0 cargo build --locked --workspace --bin tripod --example client --target-dir "$work/target")
+# One test runs the result, so optimizing it would cost more than it saves.
+unoptimized=(--config=profile.dev.package.tripod-{raft,storage,kube-api}.opt-level=0)
+(cd "$work/source" && CARGO_INCREMENTAL=0 cargo build --locked --workspace --bin tripod --example client \
+  --target-dir "$work/target" "${unoptimized[@]}")
 rm -f $out/commit
 mv "$work/target/debug/tripod" $out/tripod
 echo $commit > $out/commit

@@ -19,4 +19,4 @@ if grep -E '^(tripod-(agent|control-plane|kube-api)|k8s-openapi|kube[a-z-]*|cel)
   echo "lint: the binary without Kubernetes depends on the crates above" >&2
   exit 1
 fi
-RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --no-deps --quiet
+RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --lib --example client --no-deps --quiet
