@@ -26,7 +26,7 @@ set -m; build </dev/null & builds=$!; set +m
 trap 'kill -- -$builds 2>/dev/null || true' EXIT
 step scripts/setup.sh
 step cargo deny --log-level error check bans licenses sources
-step tests/embed/run.sh
+step tests/embed/run.sh --check
 wait $builds || { echo "verify: a lint or build failed; its error is above" >&2; exit 1; }
 trap - EXIT
 

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Builds and runs an application outside the workspace, with freshly resolved dependencies: first
-# with the store alone, then with the `kubernetes` feature.
+# with the store alone, then with the `kubernetes` feature. That compiles most crates twice, so CI
+# passes --check, which only type-checks the first.
 set -euo pipefail
 cd "$(dirname "$0")"
 export CARGO_TARGET_DIR=$PWD/../../target/embed
@@ -13,6 +14,10 @@ if grep -E '^(clap|hdrhistogram|mimalloc|tonic|tripod-(agent|control-plane|kube-
   echo "embed: the store alone must not depend on the crates above" >&2
   exit 1
 fi
-cargo run --quiet -- "$data/store"
-cargo run --quiet --features kubernetes -- "$data/kubernetes"
+if [ "${1:-}" = --check ]; then
+  cargo check --quiet
+else
+  cargo run --quiet -- "$data/store"
+  cargo run --quiet --features kubernetes -- "$data/kubernetes"
+fi
 echo "embed: ok; the store alone builds $(wc -l <<<"$crates") crates"
