@@ -14,7 +14,7 @@ use tripod_test_support::{
     dev::Dev,
     latency,
     process::{run, run_checks},
-    target::{mib, size},
+    target::mib,
     wait::eventually_blocking,
 };
 
@@ -66,11 +66,9 @@ fn kubectl_checks_pass() -> Result<()> {
     latency::report("quick start", started.elapsed());
     check_simulation_is_labeled(dir.path())?;
     kubectl(dir.path(), &["delete", "deployment", "web", "--cascade=foreground"])?;
-    // The older kubectl runs a sample, unless `TRIPOD_LIMITS=full`.
-    for (binary, stride) in kubectl_binaries()?.into_iter().zip([1, size(4, 1)]) {
-        let every = PathBuf::from(format!("--every={stride}"));
+    for binary in kubectl_binaries()? {
         let arguments =
-            [Path::new("--kubeconfig"), &kubeconfig, Path::new("--kubectl"), &binary, &every];
+            [Path::new("--kubeconfig"), &kubeconfig, Path::new("--kubectl"), binary.as_path()];
         run_checks("tests/compat/clients/kubectl.py", &arguments, CHECKS_TIMEOUT)?;
     }
     let smoke = tool_path("rust-client/debug/kube-smoke")?;

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs kubectl against a cluster and checks that the cluster behaves like Kubernetes.
 
-Usage: kubectl.py --kubeconfig FILE [--kubectl PATH] [--jobs N] [--every N] [--list] [NAME ...]
+Usage: kubectl.py --kubeconfig FILE [--kubectl PATH] [--jobs N] [--list] [NAME ...]
 
 Each check is a function in kubectl_checks/ and runs in its own namespace. NAME selects checks by prefix; by default all
 of them run. Exits with 1 if any check fails. Requires only the Python standard library.
@@ -47,13 +47,12 @@ def main():
     parser.add_argument("--kubectl", default="kubectl", help="path to the kubectl binary")
     parser.add_argument("--kubeconfig", default=os.environ.get("KUBECONFIG"), help="path to an admin kubeconfig")
     parser.add_argument("--jobs", type=int, default=8, help="number of checks to run in parallel")
-    parser.add_argument("--every", type=int, default=1, help="run only every Nth check")
     parser.add_argument("--list", action="store_true", help="list the checks and exit")
     parser.add_argument("names", nargs="*")
     options = parser.parse_args()
     selected = {
         name: function
-        for name, function in list(CHECKS.items())[::options.every]
+        for name, function in CHECKS.items()
         if not options.names or any(name.startswith(prefix) for prefix in options.names)
     }
     if options.list or not selected:

@@ -21,12 +21,10 @@ fn seed_gives_the_same_trace_in_another_process() {
     assert_ne!(first, trace(4));
 }
 
-/// Seeds that have found a fault, or that find it again when `planted.patch` puts it back. Those that
-/// take about 40 CPU seconds or more are too long for CI, and run with `--include-ignored`.
+/// Seeds that have found a fault, or that find it again when `planted.patch` puts it back.
 macro_rules! regressions {
-    ($($(#[$attribute:meta])* $name:ident = $seed:literal,)*) => {$(
+    ($($name:ident = $seed:literal,)*) => {$(
         #[test]
-        $(#[$attribute])*
         fn $name() {
             simulate($seed);
         }
@@ -38,31 +36,24 @@ regressions! {
     member_accepts_a_leader_that_joined_while_it_was_down = 5,
     corrupt_log_is_recovered_from_peers = 6,
     diverged_member_stops = 9,
-    #[ignore = "long"]
     status_reports_an_outdated_setting = 23,
     status_reports_a_promoted_learner = 31,
     leader_with_a_slow_disk_hands_over = 105,
     leader_behind_a_slow_link_is_replaced = 108,
-    #[ignore = "long"]
     promotion_avoids_a_member_with_a_slow_link = 522,
     leader_with_late_heartbeats_is_replaced = 834,
     writes_resume_once_a_diverged_member_is_replaced = 202_040,
     removed_learner_is_added_again = 300_021,
     discarded_location_is_published_again = 300_061,
     snapshot_replaces_entries_of_a_later_term = 302_203,
-    #[ignore = "long"]
     member_with_a_very_slow_disk_reports_it = 302_484,
-    #[ignore = "long"]
     decided_promotion_is_resumed = 303_269,
     failback_follows_an_abandoned_second_promotion = 420_030,
     copied_data_is_refused_despite_read_errors = 440_020,
     history_is_held_before_the_remote_site_is_published = 470_412,
-    #[ignore = "long"]
     lease_is_not_renewed_during_its_revocation = 481_518,
-    #[ignore = "long"]
     promotion_avoids_a_member_with_connection_resets = 481_661,
     leader_with_connection_resets_is_replaced = 482_243,
-    #[ignore = "long"]
     stopping_member_does_not_spin = 531_043,
     new_leader_reports_no_false_lag = 540_013,
     rejected_forward_backs_off = 561_016,
@@ -77,12 +68,10 @@ regressions! {
     cut_off_member_does_not_blame_its_disk = 623_184,
     store_is_not_repaired_from_a_replaced_history = 623_919,
     member_without_a_log_learns_of_its_removal = 624_388,
-    #[ignore = "long"]
     outdated_snapshot_is_not_downloaded = 650_529,
     diverged_member_does_not_wait_for_the_remote_site = 662_085,
     first_ack_set_has_all_remote_members = 662_179,
     slow_disk_is_not_blamed_on_the_link = 663_183,
-    #[ignore = "long"]
     wiped_member_is_added_despite_a_corrupt_alarm = 670_207,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
