@@ -39,6 +39,19 @@ async fn tenant_is_limited_and_others_are_not() -> Result<()> {
     let visible = book.sh(&format!("{alice} quota list"))?;
     ensure!(visible.contains(" 800540 ") && !visible.contains("team-b"), "{visible}");
 
+    // A misspelled limit does not remove the quota, and a lock is refused like any other write.
+    book.sh("tripod ctl quota set prefix /locks/ --max-bytes 1")?;
+    let root = auth::login(&cluster.members[0].client(), "root", "root").await?;
+    let post = |path: &str, body: &str| {
+        let url = cluster.members[0].client_url();
+        book.sh(&format!("curl -si -H 'Authorization: {root}' {url}/v3/{path} -d '{body}'"))
+    };
+    let typo = post("maintenance/quota/set", r#"{"quota":{"prefix":"L2xvY2tzLw==","maxByte":9}}"#)?;
+    ensure!(typo.contains(" 400 ") && typo.contains("maxByte"), "{typo}");
+    let lock = post("lock/lock", r#"{"name":"L2xvY2tzL2E="}"#)?;
+    ensure!(lock.contains(" 429 ") && lock.contains("quota exceeded"), "{lock}");
+    book.sh("tripod ctl quota delete prefix /locks/")?;
+
     // Usage survives a restart, and the limits a restore.
     let listed = book.run("tripod ctl quota list")?;
     cluster.members.iter_mut().try_for_each(|member| member.kill())?;

@@ -1,5 +1,7 @@
 //! `v3lockpb.Lock`.
 
+use tripod_storage::Rejected;
+
 use super::header;
 use crate::{
     client,
@@ -10,10 +12,14 @@ use crate::{
 
 /// Converts a lock or election error. etcd implements these services as clients of its own server
 /// and forwards only the message, so the code is always `Unknown`. Errors raised before the call
-/// reaches the service keep their code.
+/// reaches the service keep their code, and so do those of quotas, which etcd does not have.
 pub(super) fn concurrency_status(error: client::Error) -> Status {
     match error {
-        client::Error::Learner => error.into(),
+        client::Error::Learner
+        | client::Error::RateQuota { .. }
+        | client::Error::Rejected(
+            Rejected::ByteQuota { .. } | Rejected::KeyQuota { .. } | Rejected::SpaceReserved,
+        ) => error.into(),
         error => Status::new(Code::Unknown, error.to_string()),
     }
 }

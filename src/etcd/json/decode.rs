@@ -112,6 +112,9 @@ impl Decoder<'_, '_> {
                 Some((position, style)) => {
                     self.member(message, position, style, &mut members, depth)?;
                 }
+                None if message.is_strict => {
+                    return Err(JsonError::UnknownField { name: truncated(&key.unescaped()) });
+                }
                 None => self.reader.skip_value()?,
             }
             self.reader.skip_space();
@@ -356,8 +359,7 @@ impl Decoder<'_, '_> {
                 let number = known.map(|&(_, number)| i64::from(number).cast_unsigned());
                 number.ok_or_else(|| JsonError::UnknownEnumName {
                     field: field_name(field),
-                    value: String::from_utf8_lossy(&text[..text.len().min(NAME_IN_ERROR_MAX)])
-                        .into_owned(),
+                    value: truncated(&text),
                 })
             }
             b'-' | b'0'..=b'9' => self.signed(field, i32::MIN.into()..=i32::MAX.into(), EXPECTED),
@@ -432,6 +434,10 @@ fn find(message: &MessageTable, key: RawString<'_>) -> Option<(usize, NameStyle)
             None
         }
     })
+}
+
+fn truncated(name: &[u8]) -> String {
+    String::from_utf8_lossy(&name[..name.len().min(NAME_IN_ERROR_MAX)]).into_owned()
 }
 
 /// Parses the content of a quoted integer.

@@ -43,6 +43,12 @@ pub enum JsonError {
         /// Offset of the value.
         offset: usize,
     },
+    /// A message that allows no unknown fields has none of that name.
+    #[error("unknown field {name:?}")]
+    UnknownField {
+        /// The name, truncated.
+        name: String,
+    },
     /// An enum has no value of that name.
     #[error("unknown value {value:?} for enum field {field:?}")]
     UnknownEnumName {

@@ -24,6 +24,10 @@ const OMITTED_FIELDS: [(&str, &str); 2] = [
     ("etcdserverpb.SnapshotResponse", "version"),
 ];
 
+/// Messages that etcd does not have, and in which an unknown name is an error. To ignore a misspelled
+/// limit would remove it.
+const STRICT_MESSAGES: [&str; 2] = ["etcdserverpb.Quota", "etcdserverpb.QuotaSetRequest"];
+
 /// An error building a [`Schema`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -73,6 +77,8 @@ pub(super) struct MessageTable {
     pub(super) fields: Vec<Field>,
     /// Field number to position in `fields`.
     by_number: Vec<Option<u8>>,
+    /// Whether it is one of [`STRICT_MESSAGES`].
+    pub(super) is_strict: bool,
 }
 
 #[derive(Debug)]
@@ -229,7 +235,8 @@ fn message_table(
     if message.field.len() > FIELDS_MAX {
         return Err(unsupported(name, "too many fields"));
     }
-    let mut table = MessageTable { fields: Vec::new(), by_number: Vec::new() };
+    let is_strict = STRICT_MESSAGES.contains(&name.trim_start_matches('.'));
+    let mut table = MessageTable { fields: Vec::new(), by_number: Vec::new(), is_strict };
     let is_included = |field: &&FieldDescriptorProto| {
         !OMITTED_FIELDS.contains(&(name.trim_start_matches('.'), field.name()))
     };
