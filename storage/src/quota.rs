@@ -86,6 +86,13 @@ pub(crate) struct Resize {
     pub(crate) to: Option<u32>,
 }
 
+impl Resize {
+    /// Updates a `total` to which the key adds `amount` while it exists.
+    fn count(self, total: u64, amount: u64) -> u64 {
+        total + amount * u64::from(self.to.is_some()) - amount * u64::from(self.from.is_some())
+    }
+}
+
 /// The limits and usage of a prefix.
 #[derive(Debug, Default)]
 struct Account {
@@ -104,14 +111,16 @@ fn version_bytes(key: &[u8], value_len: u64) -> u64 {
     PUT_OVERHEAD_BYTES + key.len() as u64 + value_len
 }
 
+fn tombstone_bytes(key: &[u8]) -> u64 {
+    TOMBSTONE_OVERHEAD_BYTES + key.len() as u64
+}
+
 impl Account {
-    fn record(&mut self, key: &[u8], Resize { revision, from, to }: Resize) {
+    fn record(&mut self, key: &[u8], change: Resize) {
+        let Resize { revision, from, to } = change;
         let bytes = |value_len: u32| version_bytes(key, value_len.into());
-        let tombstone_bytes = key.len() as u64 + TOMBSTONE_OVERHEAD_BYTES;
-        let (added, removed) = (u64::from(to.is_some()), u64::from(from.is_some()));
-        self.usage.keys = self.usage.keys + added - removed;
-        self.tombstone_bytes =
-            self.tombstone_bytes + added * tombstone_bytes - removed * tombstone_bytes;
+        self.usage.keys = change.count(self.usage.keys, 1);
+        self.tombstone_bytes = change.count(self.tombstone_bytes, tombstone_bytes(key));
         self.usage.bytes += bytes(to.unwrap_or(0));
         let freed = from.map_or(0, bytes) + if to.is_none() { bytes(0) } else { 0 };
         match self.history.back_mut() {
@@ -133,6 +142,8 @@ pub(crate) struct Quotas {
     users: BTreeMap<String, u32>,
     /// The sum of [`Account::tombstone_bytes`].
     tombstone_bytes: u64,
+    /// What deleting all keys would add to the store, with or without a quota.
+    all_tombstone_bytes: u64,
 }
 
 fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
@@ -157,13 +168,20 @@ impl Quotas {
         self.users.get(user).copied()
     }
 
-    /// Returns what deleting every key that has a quota would add to the store.
+    /// Returns what deleting every key that has a quota would add to the store. A user with a quota
+    /// may have written any key.
     pub(crate) fn tombstone_bytes(&self) -> u64 {
-        self.tombstone_bytes
+        if self.users.is_empty() { self.tombstone_bytes } else { self.all_tombstone_bytes }
     }
 
     #[inline]
     pub(crate) fn record(&mut self, key: &[u8], change: Resize) {
+        self.all_tombstone_bytes = change.count(self.all_tombstone_bytes, tombstone_bytes(key));
+        self.record_in_prefix(key, change);
+    }
+
+    #[inline]
+    pub(crate) fn record_in_prefix(&mut self, key: &[u8], change: Resize) {
         if !self.prefixes.is_empty()
             && let Some((prefix, account)) =
                 self.prefixes.range_mut::<[u8], _>(up_to(key)).next_back()
@@ -211,7 +229,7 @@ impl Quotas {
     }
 
     /// Sets or removes a quota at `revision`. Returns true if it is that of a new prefix, whose
-    /// keys the caller must then [record](Self::record).
+    /// keys the caller must then [record](Self::record_in_prefix).
     pub(crate) fn set(&mut self, quota: &Quota, revision: Revision) -> Result<bool, Rejected> {
         let invalid = |reason: String| Err(Rejected::InvalidQuota { reason });
         if !(1..=SUBJECT_BYTES_MAX).contains(&quota.subject().len()) {

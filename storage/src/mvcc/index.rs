@@ -211,7 +211,7 @@ impl Index {
             let keys = self.ids.range::<[u8], _>((Bound::Included(&prefix[..]), Bound::Unbounded));
             for (key, &id) in keys.take_while(|(key, _)| key.starts_with(prefix)) {
                 let entry = self.entries.get(id as usize).expect("every id has an entry");
-                self.quotas.record(key, resize(None, &entry.newest));
+                self.quotas.record_in_prefix(key, resize(None, &entry.newest));
             }
         }
         Ok(())

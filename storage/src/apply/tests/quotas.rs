@@ -60,29 +60,43 @@ fn rejects_overlapping_and_excess_quotas() {
 
 #[test]
 fn writers_with_a_quota_cannot_raise_the_alarm() {
+    let caller = Caller::User { name: "u".into(), auth_revision: 1 };
+    let as_user = |command| Command::As { caller: caller.clone(), command: Box::new(command) };
+    fill_and_delete("a/", &std::convert::identity, &as_user);
+    // Only the user's quota applies here.
+    fill_and_delete("c/", &as_user, &as_user);
+}
+
+fn fill_and_delete(
+    prefix: &str,
+    as_writer: &dyn Fn(Command) -> Command,
+    as_user: &dyn Fn(Command) -> Command,
+) {
     const STORE_BYTES: u64 = 1 << 20;
     let options = Options { quota_bytes: STORE_BYTES.cast_signed(), ..options() };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::default()), options).unwrap();
     machine.apply_ok(Command::raise_cluster_version(4));
     machine.apply_ok(set("a/", u64::MAX, 0));
     let user = Quota::User { name: "u".into(), requests_per_s_max: 1 };
-    machine.apply_ok(Command::SetQuota(Box::new(user)));
+    let limit_user = Command::SetQuota(Box::new(user));
+    if prefix != "a/" {
+        machine.apply_ok(limit_user.clone());
+    }
     let propose = |machine: &mut StateMachine, mut commands: Vec<Command>| {
         machine.admit(&mut QuotaLedger::default(), 1, &mut commands);
         commands.into_iter().map(|it| machine.apply_one(it).outcome).last().unwrap().map(drop)
     };
     // Deleting a long key takes as much space as writing it.
-    let long_key = |i| Command::Put(put(&format!("a/{i:04000}"), ""));
+    let long_key = |i| as_writer(Command::Put(put(&format!("{prefix}{i:04000}"), "")));
     for round in 0..50 {
         let _ = propose(&mut machine, (50 * round..50 * (round + 1)).map(long_key).collect());
     }
     assert_eq!(propose(&mut machine, vec![long_key(0)]), Err(Rejected::SpaceReserved));
-    machine.delete("a/", "a0");
+    machine.delete(prefix, "d");
     assert!(machine.size_in_use_bytes() > STORE_BYTES * 3 / 4);
+    machine.apply_ok(limit_user);
     let other = Command::Put(put("b", &"x".repeat(115_000)));
-    let caller = Caller::User { name: "u".into(), auth_revision: 1 };
-    let as_user = Command::As { caller, command: Box::new(other.clone()) };
-    assert_eq!(propose(&mut machine, vec![as_user]), Err(Rejected::SpaceReserved));
+    assert_eq!(propose(&mut machine, vec![as_user(other.clone())]), Err(Rejected::SpaceReserved));
     assert_eq!(propose(&mut machine, vec![other]), Ok(()));
     assert_eq!(machine.alarms(), []);
 }
