@@ -24,7 +24,7 @@ pub struct AuditAttributes {
     pub target: Option<AuditTarget>,
     /// The authorizer's decision.
     pub is_allowed: Option<bool>,
-    /// What admission policies have noted.
+    /// What admission policies have noted, and whether the body asks for a dry run.
     pub annotations: BTreeMap<String, String>,
 }
 

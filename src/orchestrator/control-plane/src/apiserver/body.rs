@@ -82,7 +82,14 @@ impl RequestContext {
             _ => return Err(Status::bad_request("dryRun must be a list of strings")),
         };
         let in_body = dry_run(modes.iter().map(|mode| mode.as_str().unwrap_or_default()));
-        Ok(self.is_dry_run()? | in_body.map_err(|mode| self.invalid_dry_run(mode))?)
+        let in_query = self.is_dry_run()?;
+        let in_body = in_body.map_err(|mode| self.invalid_dry_run(mode))?;
+        if in_body {
+            // The audit log has only the URI, by which this request would look real.
+            let (key, value) = ("tripod.io/dry-run".to_owned(), "All".to_owned());
+            self.auditor.record(|request| drop(request.annotations.insert(key, value)));
+        }
+        Ok(in_query || in_body)
     }
 
     fn invalid_dry_run(&self, mode: &str) -> Status {

@@ -153,8 +153,12 @@ async fn ambiguous_dry_run_deletes_nothing() {
         ("", r#"{"dryRun": ["All"]}"#, 200),
     ] {
         let path = format!("{CONFIG_MAPS}/a?{query}");
-        let delete = request("a", Method::DELETE, &path, full_body(body.into()));
+        let mut delete = request("a", Method::DELETE, &path, full_body(body.into()));
+        let audit = audit::AuditContext::default();
+        delete.request.extensions_mut().insert(audit.clone());
         assert_eq!(fixture.serve(delete).await.status(), status, "{query} {body}");
+        let is_annotated = audit.take().annotations.contains_key("tripod.io/dry-run");
+        assert_eq!(is_annotated, status == 200 && query.is_empty(), "{query} {body}");
         assert_eq!(fixture.get("a", &path).await.status(), 200, "{query} {body}");
     }
 }
