@@ -14,7 +14,7 @@ use serde_json::{Number, Value};
 use crate::schema::{Node, Path, Schema};
 
 pub(crate) use parse::embedded_json;
-pub use parse::{deserialize, json};
+pub use parse::{deserialize, json, sort_warnings};
 
 /// Maximum nesting depth of a body. The margin to `serde_json`'s limit of 128 leaves room for
 /// `managedFields` and for the lists and reviews that wrap an object.

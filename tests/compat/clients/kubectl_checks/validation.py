@@ -27,6 +27,14 @@ def rejects_duplicate_field(kube):
     assert status == 201
 
 
+def reports_fields_in_order(kube):
+    """Unknown and duplicate fields are named in the order of the body."""
+    text = '{"apiVersion":"apps/v1","kind":"Deployment","spec":{"unknownField":1,"replicas":2,"replicas":3,"a":1}}'
+    _, response = kube.http("POST", "/apis/apps/v1/$/deployments?fieldValidation=Strict", text)
+    expected = 'unknown field "spec.unknownField", duplicate field "spec.replicas", unknown field "spec.a"'
+    assert_contains(response["message"], f"strict decoding error: {expected}")
+
+
 def rejects_wrong_type(kube):
     """The message matches that of Go's JSON decoder."""
     invalid = deployment("web")

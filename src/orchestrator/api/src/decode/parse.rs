@@ -23,7 +23,7 @@ pub(crate) fn embedded_json(
 ) -> Result<(Value, FieldWarnings), DecodeError> {
     let mut reader = serde_json::Deserializer::from_slice(body);
     let syntax_error = |error: serde_json::Error| DecodeError::Syntax(error.to_string());
-    let parsed = parse(&mut reader, objects).map_err(syntax_error)?;
+    let parsed = parse(&mut reader, objects, &[]).map_err(syntax_error)?;
     reader.end().map_err(syntax_error)?;
     Ok(parsed)
 }
@@ -35,21 +35,40 @@ pub(crate) fn embedded_json(
 pub fn deserialize<'de, D: Deserializer<'de>>(
     reader: D,
 ) -> Result<(Value, FieldWarnings), D::Error> {
-    parse(reader, &mut 0)
+    parse(reader, &mut 0, &[])
+}
+
+/// Sorts the `warnings` about a JSON body by their position in it, as Go's decoder reports them.
+/// Leaves those of another format, or of a body of over 64 KiB, as they are.
+pub fn sort_warnings(body: &[u8], warnings: &mut FieldWarnings) {
+    // This formats the path of every field, which a deep body makes long.
+    if warnings.len() > 1
+        && body.len() <= 64 << 10
+        && let Ok((_, found)) =
+            parse(&mut serde_json::Deserializer::from_slice(body), &mut 0, warnings)
+    {
+        warnings.sort_by_cached_key(|warning| {
+            found.iter().position(|it| it == warning).unwrap_or(usize::MAX)
+        });
+    }
 }
 
 fn parse<'de, D: Deserializer<'de>>(
     reader: D,
     objects: &mut usize,
+    unknown: &[String],
 ) -> Result<(Value, FieldWarnings), D::Error> {
-    let mut state = State { duplicates: FieldWarnings::new(), objects: *objects, lists: 0 };
+    let (warnings, unknown) = (FieldWarnings::new(), unknown.to_vec());
+    let mut state = State { warnings, unknown, objects: *objects, lists: 0 };
     let value = ValueSeed { state: &mut state, path: Path::ROOT, depth: 0 }.deserialize(reader);
     *objects = state.objects;
-    Ok((value?, state.duplicates))
+    Ok((value?, state.warnings))
 }
 
 struct State {
-    duplicates: FieldWarnings,
+    warnings: FieldWarnings,
+    /// Warnings about unknown fields, each of which moves to `warnings` when its field is reached.
+    unknown: FieldWarnings,
     objects: usize,
     /// Those with items, which take over 100 bytes for two of input.
     lists: usize,
@@ -129,8 +148,12 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
                 count_object(&mut self.state.objects).map_err(A::Error::custom)?;
             }
             let path = self.path.field(&key);
-            if map.contains_key(&key) && self.state.duplicates.len() < WARNINGS_MAX {
-                self.state.duplicates.push(format!("duplicate field \"{path}\""));
+            let State { warnings, unknown, .. } = &mut *self.state;
+            if map.contains_key(&key) && warnings.len() < WARNINGS_MAX {
+                warnings.push(format!("duplicate field \"{path}\""));
+            } else if !unknown.is_empty() {
+                let warning = format!("unknown field \"{path}\"");
+                warnings.extend(unknown.extract_if(.., |it| *it == warning));
             }
             let next = ValueSeed { state: self.state, path, depth: self.depth + 1 };
             let value = entries.next_value_seed(next)?;

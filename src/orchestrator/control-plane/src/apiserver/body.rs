@@ -53,6 +53,10 @@ impl RequestContext {
         let bytes = self.bytes().await?;
         let (mut object, mut violations) = parse(self.content_type(), &bytes)?;
         violations.extend(normalize_to_schema(&mut object, schema)?);
+        // Kubernetes finds the unknown fields of a custom resource only after it has parsed it.
+        if schema.is_some_and(|schema| !schema.is_custom()) {
+            decode::sort_warnings(&bytes, &mut violations);
+        }
         let warnings = self.enforce_field_validation(&object, violations)?;
         Ok((object, warnings))
     }
