@@ -32,6 +32,10 @@ const ESSENTIAL_FACTOR: u64 = 3;
 /// A member that restarts forgets what was written. So once less than this fraction of the store is
 /// free, a tenant may write only this fraction of the rest, and an object only that fraction again.
 const LAST_RESERVE_DIVISOR: u64 = 16;
+/// A tenant with many namespaces gets a share in each. So ordinary and then essential writes to any
+/// namespace stop once less than these fractions of the store are free.
+const ORDINARY_FLOOR_DIVISOR: u64 = 32;
+const ESSENTIAL_FLOOR_DIVISOR: u64 = 64;
 /// A node can write to many namespaces, and would get the share of each. Its Events, and then its
 /// other writes to a namespace, stop once less than these fractions of the store are free.
 const NODE_EVENT_RESERVE_DIVISOR: u64 = 4;
@@ -251,8 +255,15 @@ fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> 
         && matches!(&account, Account::Namespace(name) if !name.is_empty())
         && !ends_pod
         && free < (store_used + free) / divisor;
+    let floor_divisor = match priority {
+        Priority::Ordinary => ORDINARY_FLOOR_DIVISOR,
+        Priority::Essential => ESSENTIAL_FLOOR_DIVISOR,
+    };
     let cause = match (is_over, is_reserved) {
         (true, _) => format!("{account} has stored or recently written too much for"),
+        _ if is_last && free < (store_used + free) / floor_divisor => {
+            format!("{account} may not use any of")
+        }
         (false, true) => format!("a node may not write to {account} with only"),
         (false, false) => return Ok(()),
     };
