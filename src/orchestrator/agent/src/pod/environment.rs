@@ -19,6 +19,18 @@ const SOURCE_BYTES_MAX: usize = 32 << 20;
 /// Size charged for each key of a source, in addition to its text.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
+/// Size up to which a pod holds the contents of a volume or an environment without [`LARGE_TURN`].
+pub(super) const SMALL_BYTES: usize = 1 << 20;
+
+/// Held by the one pod that may gather more than [`SMALL_BYTES`]. The limits of a pod would otherwise
+/// add up over all pods. A pod that finds it needs more drops what it has before it waits.
+pub(super) static LARGE_TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// Returns the size that is charged for a container's variables.
+pub(super) fn held_bytes(variables: &[(String, String)]) -> usize {
+    variables.iter().map(|(name, value)| KEY_OVERHEAD_BYTES + name.len() + value.len()).sum()
+}
+
 /// A reference to a ConfigMap or Secret in the pod's namespace.
 #[derive(Clone, Copy)]
 pub(super) struct Reference<'a> {
@@ -101,7 +113,7 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Fetches all objects that a container references.
+    /// Fetches all objects that a container references. Returns `None` if they exceed `bytes_max`.
     ///
     /// # Errors
     /// Fails if a required object cannot be read.
@@ -109,7 +121,8 @@ impl Sources {
         agent: &AgentContext,
         pod: &Pod,
         container: &Container,
-    ) -> Result<Self, String> {
+        bytes_max: usize,
+    ) -> Result<Option<Self>, String> {
         let mut references: BTreeMap<(bool, &str), Reference<'_>> = BTreeMap::new();
         for reference in references_of(container) {
             let entry = references.entry((reference.is_secret, reference.name));
@@ -126,10 +139,13 @@ impl Sources {
                     "the sources of the environment exceed {SOURCE_BYTES_MAX} bytes"
                 ));
             }
+            if bytes > bytes_max {
+                return Ok(None);
+            }
             objects.insert((is_secret, name.to_owned()), data);
         }
         let [_, allocatable] = crate::node::capacity_and_allocatable(&agent.options);
-        Ok(Self { objects, allocatable })
+        Ok(Some(Self { objects, allocatable }))
     }
 
     fn data(&self, reference: Reference<'_>) -> Option<&Data> {

@@ -17,7 +17,8 @@ use serde_json::json;
 use tripod_kube_api::support;
 
 use super::{
-    Worker, config, environment,
+    Worker, config,
+    environment::{self, LARGE_TURN, SMALL_BYTES, held_bytes},
     handlers::{HandlerTarget, pod_address},
     object::{List, PodExt as _, any_container, items, text},
     plan::{Backoff, ContainerInstance, ObservedPod, Step, WorkerState, grace_period_s},
@@ -208,14 +209,17 @@ impl Worker {
         class.map(|class| class.handler).map_err(failed)
     }
 
-    /// Resolves a container's environment, in the sandbox with the address `sandbox_ip`.
+    /// Resolves a container's environment, in the sandbox with the address `sandbox_ip`. Returns `None`
+    /// if it or its sources exceed `bytes_max`.
     async fn variables(
         &self,
         pod: &Pod,
         container: &Container,
         sandbox_ip: &str,
-    ) -> Result<Vec<(String, String)>, String> {
-        let sources = environment::Sources::read(&self.agent, pod, container).await?;
+        bytes_max: usize,
+    ) -> Result<Option<Vec<(String, String)>>, String> {
+        let sources = environment::Sources::read(&self.agent, pod, container, bytes_max).await?;
+        let Some(sources) = sources else { return Ok(None) };
         let host_ip = self.agent.address.to_string();
         let pod_ip = if pod.is_host_network() { &host_ip } else { sandbox_ip }.to_owned();
         // The addresses may not have been reported yet.
@@ -224,7 +228,9 @@ impl Worker {
         status.pod_ips = Some(vec![PodIP { ip: pod_ip.clone() }]);
         status.host_ips = Some(vec![HostIP { ip: host_ip.clone() }]);
         (status.pod_ip, status.host_ip) = (Some(pod_ip), Some(host_ip));
-        environment::variables(&pod, container, &sources, self.network.service_env(&pod))
+        let variables =
+            environment::variables(&pod, container, &sources, self.network.service_env(&pod))?;
+        Ok(Some(variables).filter(|variables| held_bytes(variables) <= bytes_max))
     }
 
     async fn start(
@@ -253,16 +259,24 @@ impl Worker {
         config::verify_non_root(pod, container, &image).map_err(config_error)?;
         let enforced = self.network.enforce_policies(pod, &sandbox.ip).await;
         enforced.map_err(|message| ("NetworkNotReady", message))?;
-        let variables = match self.variables(pod, container, &sandbox.ip).await {
-            // A restart must not depend on the API server for ConfigMaps and Secrets.
-            Err(message) if self.agent.client.has_outage() => {
-                worker_state.environments.get(name).cloned().ok_or(message)
+        let (mut turn, kept) = (None, &mut worker_state.environments);
+        let variables = loop {
+            let bytes_max = if turn.is_some() { usize::MAX } else { SMALL_BYTES };
+            match self.variables(pod, container, &sandbox.ip, bytes_max).await {
+                Ok(Some(variables)) => break Ok(variables),
+                Ok(None) => turn = Some(LARGE_TURN.lock().await),
+                // A restart must not depend on the API server for ConfigMaps and Secrets.
+                Err(message) if self.agent.client.has_outage() => {
+                    break kept.get(name).cloned().ok_or(message);
+                }
+                Err(message) => break Err(message),
             }
-            variables => variables,
         };
         let variables = variables.map_err(config_error)?;
-        if environment::has_sources(container) {
-            worker_state.environments.insert(name.to_owned(), variables.clone());
+        kept.remove(name);
+        let bytes: usize = kept.values().chain([&variables]).map(|it| held_bytes(it)).sum();
+        if environment::has_sources(container) && bytes <= SMALL_BYTES {
+            kept.insert(name.to_owned(), variables.clone());
         }
         let mut mounts =
             volumes::mounts(&self.agent, pod, container, &variables).map_err(config_error)?;
@@ -297,6 +311,7 @@ impl Worker {
             ),
         };
         let created = self.agent.runtime.create_container(request).await;
+        drop((variables, turn));
         let id = match created {
             Ok(created) => created.container_id,
             Err(error) => {

@@ -20,7 +20,7 @@ use crate::{
     AgentContext, ApiError,
     pod::{
         config::effective,
-        environment::{self, Reference},
+        environment::{self, LARGE_TURN, Reference, SMALL_BYTES},
         object::{ContainerExt as _, PodExt as _, items, text},
     },
 };
@@ -42,7 +42,8 @@ struct Collector<'a> {
     pod: &'a Pod,
     files: Files,
     default_mode: i64,
-    bytes_left: usize,
+    bytes: usize,
+    bytes_max: usize,
 }
 
 /// Returns the files of a volume, and subtracts their size from `bytes_left`.
@@ -61,34 +62,49 @@ pub(super) async fn collect(
         .or(volume.downward_api.as_ref().and_then(|it| it.default_mode))
         .or(volume.projected.as_ref().and_then(|it| it.default_mode))
         .map_or(FILE_MODE_DEFAULT, i64::from);
-    let mut collector =
-        Collector { agent, pod, files: Files::new(), default_mode, bytes_left: *bytes_left };
-    if let Some(source) = &volume.config_map {
-        let reference = Reference::config_map(&source.name, source.optional);
-        collector.add_object(reference, items(&source.items)).await?;
-    } else if let Some(source) = &volume.secret {
-        let reference = Reference::secret(text(&source.secret_name), source.optional);
-        collector.add_object(reference, items(&source.items)).await?;
-    } else if let Some(source) = &volume.downward_api {
-        collector.add_downward_api(items(&source.items))?;
-    } else if let Some(projected) = &volume.projected {
-        for source in items(&projected.sources) {
-            collector.add_projection(source, volume_dir).await?;
+    let mut turn = None;
+    loop {
+        let bytes_max = if turn.is_some() { *bytes_left } else { SMALL_BYTES.min(*bytes_left) };
+        let mut collector =
+            Collector { agent, pod, files: Files::new(), default_mode, bytes: 0, bytes_max };
+        let added = collector.add_volume(volume, volume_dir).await;
+        if collector.bytes <= bytes_max || bytes_max == *bytes_left {
+            added?;
+            *bytes_left -= collector.bytes;
+            return Ok(collector.files);
         }
-    } else {
-        return Err("volumes of its type are not supported".to_owned());
+        drop(collector);
+        turn = Some(LARGE_TURN.lock().await);
     }
-    *bytes_left = collector.bytes_left;
-    Ok(collector.files)
 }
 
 impl Collector<'_> {
+    async fn add_volume(&mut self, volume: &Volume, volume_dir: &Path) -> Result<(), String> {
+        if let Some(source) = &volume.config_map {
+            let reference = Reference::config_map(&source.name, source.optional);
+            self.add_object(reference, items(&source.items)).await
+        } else if let Some(source) = &volume.secret {
+            let reference = Reference::secret(text(&source.secret_name), source.optional);
+            self.add_object(reference, items(&source.items)).await
+        } else if let Some(source) = &volume.downward_api {
+            self.add_downward_api(items(&source.items))
+        } else if let Some(projected) = &volume.projected {
+            for source in items(&projected.sources) {
+                self.add_projection(source, volume_dir).await?;
+            }
+            Ok(())
+        } else {
+            Err("volumes of its type are not supported".to_owned())
+        }
+    }
+
     fn add(&mut self, path: &str, file: FileData) -> Result<(), String> {
         let path = normalize(path)?;
-        let size = file.0.len() + ENTRY_BYTES * path.split('/').count();
-        self.bytes_left = self.bytes_left.checked_sub(size).ok_or_else(|| {
-            format!("the files of the pod's volumes exceed {} MiB", POD_BYTES_MAX >> 20)
-        })?;
+        self.bytes += file.0.len() + ENTRY_BYTES * path.split('/').count();
+        if self.bytes > self.bytes_max {
+            let mib = POD_BYTES_MAX >> 20;
+            return Err(format!("the files of the pod's volumes exceed {mib} MiB"));
+        }
         self.files.insert(path, file);
         Ok(())
     }
