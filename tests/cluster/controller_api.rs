@@ -208,6 +208,20 @@ async fn list_from_the_cache_is_current_and_continues_in_the_store() -> Result<(
         listed.extend(names(&page));
     }
     ensure!(listed == expected, "all pages show one revision: {listed:?}");
+
+    // After a compaction, the error has a token for the rest in its current state.
+    let next = |page: &Value| {
+        format!("{LIST}&continue={}", page["metadata"]["continue"].as_str().unwrap_or_default())
+    };
+    let first = member.get(&format!("{LIST}&limit=3")).await?;
+    member.call("DELETE", "/api/v1/namespaces/b/configmaps/x", Value::Null).await?;
+    let client = member.tripod.client();
+    client.compact(client.set("application/key", "value").await?).await?;
+    let address = ([127, 0, 0, 1], member.port.number).into();
+    let gone = member.kube.request(address, "GET", &next(&first), &[], &Value::Null).await?;
+    ensure!(gone.status == 410, "{}", gone.text());
+    let rest = member.get(&next(&serde_json::from_str(&gone.text())?)).await?;
+    ensure!(names(&rest) == ["a/y"], "{rest}");
     Ok(member.tripod.shutdown().await?)
 }
 
