@@ -212,6 +212,8 @@ impl Search {
             Err(error) => {
                 eprintln!("{attack}: FAILED: {error:#}");
                 self.failures.push(attack);
+                // With an alarm, the member would not become healthy again. It may also have ended.
+                let _ = self.recover().await;
                 self.fixture.restart().await?;
                 return self.agent.restart();
             }

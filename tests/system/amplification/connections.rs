@@ -2,12 +2,12 @@
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UdpSocket},
     time::{sleep, timeout},
 };
 use tripod::net::tls::{Connector, Settings, Trust};
@@ -34,6 +34,9 @@ const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
+/// A pod whose container and server write without end.
+const POD: &str = "/api/v1/namespaces/a/pods/loud";
+const TENANT: (&str, &str) = ("impersonate-user", "system:serviceaccount:a:default");
 /// The attacks that have been worst, which every sample includes.
 const KNOWN: [&str; 5] = [
     "SecureIngress: GET / on HTTP/2 streams without a window",
@@ -55,6 +58,8 @@ enum Port {
     SecureIngress,
     Metrics,
     Dns,
+    /// Here, each connection is a socket that sends the input as a datagram, many times.
+    UdpDns,
 }
 
 /// What each connection sends. It then stays open, and reads nothing.
@@ -100,15 +105,18 @@ fn stream_inputs(block: &[u8], has_body: bool) -> Vec<(&'static str, Vec<u8>)> {
     inputs
 }
 
-fn generate() -> Vec<Attack> {
+/// `token` may read the agent's metrics.
+fn generate(token: &str) -> Vec<Attack> {
     let mut attacks = Vec::new();
     let (large, watch) = (format!("{CONFIG_MAPS}/large"), format!("{CONFIG_MAPS}?watch=1"));
+    let log = format!("{POD}/log?follow=true");
     for (port, method, path) in [
         (Port::Anonymous, "GET", "/api"),
         (Port::Anonymous, "GET", "/readyz"),
         (Port::Anonymous, "POST", CONFIG_MAPS),
         (Port::Tenant, "GET", &large),
         (Port::Tenant, "GET", &watch),
+        (Port::Tenant, "GET", &log),
         (Port::Tenant, "GET", "/openapi/v2"),
         (Port::Tenant, "POST", CONFIG_MAPS),
         (Port::Store, "GET", "/kv/large"),
@@ -124,7 +132,7 @@ fn generate() -> Vec<Attack> {
         (Port::Metrics, "GET", "/metrics/cadvisor"),
     ] {
         let user = match port {
-            Port::Tenant => Some(("impersonate-user", "system:serviceaccount:a:default")),
+            Port::Tenant => Some(TENANT),
             Port::Metrics => Some(("authorization", "Bearer a")),
             _ => None,
         };
@@ -156,6 +164,28 @@ fn generate() -> Vec<Attack> {
             |(how, input)| Attack { name: format!("{port:?}: {method} {path} {how}"), port, input };
         attacks.extend(inputs.into_iter().map(attack));
     }
+    for (path, protocol) in [
+        (watch, ""),
+        (log, "binary.k8s.io"),
+        (format!("{POD}/attach?stdout=true"), "v4.channel.k8s.io"),
+        (format!("{POD}/exec?stdout=true&command=yes"), "v4.channel.k8s.io"),
+        (format!("{POD}/portforward?ports=80"), "v4.channel.k8s.io"),
+    ] {
+        let input = format!(
+            "GET {path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{}: {}\r\nconnection: upgrade\r\n\
+             upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-protocol: {protocol}\r\n\
+             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n",
+            TENANT.0, TENANT.1
+        );
+        let name = format!("Tenant: GET {path} on a WebSocket");
+        attacks.push(Attack { name, port: Port::Tenant, input: input.into() });
+    }
+    for path in ["/metrics/cadvisor", "/stats/summary"] {
+        let input =
+            format!("GET {path} HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {token}\r\n\r\n");
+        let name = format!("Metrics: GET {path} with a valid token");
+        attacks.push(Attack { name, port: Port::Metrics, input: input.into() });
+    }
     for path in [PUT, WATCH] {
         let attack = |(how, input)| Attack {
             name: format!("Store: {path} {how}"),
@@ -180,6 +210,9 @@ fn generate() -> Vec<Attack> {
         [("pipelined queries", query.repeat(3000)), ("an unfinished query", vec![255; 65_000])]
     {
         attacks.push(Attack { name: format!("Dns: {how}"), port: Port::Dns, input });
+    }
+    for (how, input) in [("queries", query[2..].to_vec()), ("large datagrams", vec![255; 60_000])] {
+        attacks.push(Attack { name: format!("UdpDns: {how}"), port: Port::UdpDns, input });
     }
     for port in
         [Port::Anonymous, Port::Store, Port::Peer, Port::SecureIngress, Port::Metrics, Port::Dns]
@@ -208,12 +241,27 @@ impl Attack {
             Port::Ingress => Box::new(on_agent(80).await?),
             Port::SecureIngress => Box::new(tls(on_agent(443).await?).await?),
             Port::Metrics => Box::new(tls(on_agent(10250).await?).await?),
-            Port::Dns => Box::new(TcpStream::connect((CLUSTER_DNS, 53)).await?),
+            Port::Dns | Port::UdpDns => Box::new(TcpStream::connect((CLUSTER_DNS, 53)).await?),
         })
+    }
+
+    async fn send_datagrams(&self) -> Result<u64> {
+        let mut sent = 0;
+        for _ in 0..CONNECTIONS {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+            for _ in 0..50 {
+                sent += socket.send_to(&self.input, (CLUSTER_DNS, 53)).await? as u64;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        Ok(sent)
     }
 
     /// Returns the bytes sent. The member may close any connection, or stop reading from it.
     async fn run(&self, fixture: &Fixture) -> Result<u64> {
+        if self.port == Port::UdpDns {
+            return self.send_datagrams().await;
+        }
         let send = async |_| {
             let mut connection = self.connect(fixture).await.ok()?;
             let write = async {
@@ -232,9 +280,30 @@ impl Attack {
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));
         let connections: Vec<_> = sending.take_until(deadline).collect().await;
         sleep(Duration::from_secs(1)).await;
+        let opened = connections.iter().flatten().count();
+        // A busy machine can keep the sample's debug build from accepting any in time.
+        ensure!(opened >= size(0, 1), "no connection was opened");
         // A handshake takes about a kilobyte.
-        Ok((connections.iter().flatten().count() * (1000 + self.input.len())) as u64)
+        Ok((opened * (1000 + self.input.len())) as u64)
     }
+}
+
+/// Starts [`POD`], and returns a token that may read the agent's metrics.
+async fn start_pod(fixture: &Fixture) -> Result<String> {
+    let script = "nc -ll -p 80 -e yes & while :; do head -c 100000 /dev/zero | tr '\\0' a; echo; sleep 1; done";
+    let container = json!({ "name": "a", "image": agent::IMAGE, "command": ["sh", "-c", script] });
+    let spec = json!({ "nodeName": agent::NODE, "containers": [container] });
+    let pod = json!({ "metadata": { "name": "loud" }, "spec": spec });
+    fixture.call("POST", "/api/v1/namespaces/a/pods", pod).await?;
+    fixture.wait_for(POD, "/status/phase", json!("Running")).await?;
+    let binding = json!({
+        "metadata": { "name": "metrics" }, "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
+        "subjects": [{ "kind": "ServiceAccount", "namespace": "default", "name": "default" }],
+    });
+    fixture.call("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await?;
+    let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
+    let issued = fixture.call("POST", path, json!({ "spec": {} })).await?;
+    Ok(issued["status"]["token"].as_str().context("no token")?.to_owned())
 }
 
 /// Creates an Ingress whose backend answers a GET with a megabyte, and is slow to read anything else.
@@ -315,11 +384,17 @@ async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     fixture.call("POST", CONFIG_MAPS, large).await?;
     fixture.cluster.members[0].client().put("large", value).await?;
     serve_ingress(fixture).await?;
+    let token = start_pod(fixture).await?;
     let (known, others): (Vec<_>, _) =
-        generate().into_iter().partition(|it| KNOWN.contains(&&*it.name));
+        generate(&token).into_iter().partition(|it| KNOWN.contains(&&*it.name));
     assert_eq!(known.len(), KNOWN.len());
     for attack in known.into_iter().chain(sample(others, 1, |it| &it.name)) {
         search.measure(attack.name.clone(), async |fixture| attack.run(fixture).await).await?;
     }
+    let delete = format!("{POD}?gracePeriodSeconds=1");
+    wait::eventually("the API", START_TIMEOUT, || {
+        search.fixture.call("DELETE", &delete, Value::Null)
+    })
+    .await?;
     search.finish().await
 }

@@ -17,12 +17,23 @@ const NAMESPACE_BYTES: u64 = 2 << 20;
 /// The sizes of an object that are tried, until one is accepted.
 const SIZES: [usize; 2] = [250_000, 14_000];
 const OBJECTS_MAX: usize = 100;
-const FINALIZERS: usize = 32;
+/// A limit may treat objects with few finalizers differently.
+const FINALIZERS: [usize; 2] = [32, 8];
 /// The attacks that have been worst, which every sample includes.
-const KNOWN: [&str; 2] = ["history of configmaps by a tenant", "history of leases by a node"];
+const KNOWN: [&str; 3] = [
+    "history of configmaps with 32 finalizers by a tenant",
+    "history of configmaps with 8 finalizers by a tenant",
+    "history of leases with 32 finalizers by a node",
+];
 
 /// Returns the bytes sent, and whether any object was stored. `owner` is the new namespace or node.
-async fn run(fixture: &Fixture, kind: &Kind, owner: &str, is_node: bool) -> Result<(u64, bool)> {
+async fn run(
+    fixture: &Fixture,
+    kind: &Kind,
+    owner: &str,
+    is_node: bool,
+    finalizers: usize,
+) -> Result<(u64, bool)> {
     let (attacker, namespace) = if is_node {
         let namespace = if kind.plural == "leases" { "kube-node-lease" } else { "default" };
         (Attacker::new(fixture, format!("system:node:{owner}")), namespace)
@@ -30,7 +41,7 @@ async fn run(fixture: &Fixture, kind: &Kind, owner: &str, is_node: bool) -> Resu
         fixture.add_tenant(owner, "cluster-admin").await?;
         (Attacker::tenant(fixture, owner), owner)
     };
-    let finalizers: Vec<_> = (0..FINALIZERS).map(|i| format!("example.com/{i}")).collect();
+    let finalizers: Vec<_> = (0..finalizers).map(|i| format!("example.com/{i}")).collect();
     let (collection, mut paths, mut stored_bytes) = (kind.path(namespace), Vec::new(), 0);
     for bytes in SIZES {
         while paths.len() < OBJECTS_MAX {
@@ -70,7 +81,7 @@ async fn run(fixture: &Fixture, kind: &Kind, owner: &str, is_node: bool) -> Resu
                 .send("DELETE", &format!("{path}?propagationPolicy={policy}"), "json", "")
                 .await;
         }
-        for first in 1..=FINALIZERS {
+        for first in 1..=finalizers.len() {
             if !patch(path, json!({ "finalizers": finalizers[first..] })).await {
                 break;
             }
@@ -95,18 +106,22 @@ async fn no_tenant_or_node_raises_nospace() -> Result<()> {
     let attacks = kinds.iter().flat_map(|kind| {
         let writers = [("node", true), ("tenant", false)].into_iter();
         let writers = writers.filter(|(_, is_node)| *is_node || kind.is_namespaced);
-        writers.map(move |(writer, is_node)| {
-            (format!("history of {} by a {writer}", kind.plural), kind, is_node)
+        writers.flat_map(move |(writer, is_node)| {
+            FINALIZERS.map(|count| {
+                let name =
+                    format!("history of {} with {count} finalizers by a {writer}", kind.plural);
+                (name, kind, is_node, count)
+            })
         })
     });
     let (known, others): (Vec<_>, _) = attacks.partition(|it| KNOWN.contains(&&*it.0));
     ensure!(known.len() == KNOWN.len());
-    for (serial, (name, kind, is_node)) in
+    for (serial, (name, kind, is_node, finalizers)) in
         known.into_iter().chain(sample(others, 1, |it| &it.0)).enumerate()
     {
         let attack = async |fixture: &Fixture| {
             let (sent_bytes, has_stored) =
-                run(fixture, kind, &format!("h{serial}"), is_node).await?;
+                run(fixture, kind, &format!("h{serial}"), is_node, finalizers).await?;
             ensure!(has_stored || serial >= KNOWN.len(), "nothing was stored");
             Ok(sent_bytes)
         };

@@ -132,6 +132,9 @@ impl Attack<'_> {
         let part = if self.pointer.starts_with("/status") { "/status" } else { "" };
         let (target, apply) =
             (&format!("{path}{part}"), &format!("{path}{part}?fieldManager=a&force=true"));
+        // A selector spares the objects that the cluster needs.
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let namesakes = format!("{collection}?fieldSelector=metadata.name%3D{name}");
         let copy =
             json!([{ "op": "copy", "from": self.pointer, "path": self.pointer }]).to_string();
         for (method, path, media_type, body) in [
@@ -143,6 +146,7 @@ impl Attack<'_> {
             ("GET", path, "yaml", ""),
             ("GET", collection, "vnd.kubernetes.protobuf", ""),
             ("GET", collection, "json;as=Table;v=v1;g=meta.k8s.io", ""),
+            ("DELETE", &namesakes, "json", ""),
             ("DELETE", path, "json", ""),
         ] {
             attacker.send(method, path, media_type, body).await;
@@ -242,6 +246,59 @@ async fn no_object_takes_a_member_or_agent_over_the_limit() -> Result<()> {
         search.measure(attack.name.clone(), run).await?;
     }
     eprintln!("{accepted} attacks got past validation");
+    search.finish().await
+}
+
+/// What the agent reads for one pod is limited, but a tenant has many.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "reads gigabytes; part of the full run"]
+async fn pods_together_do_not_take_an_agent_over_the_limit() -> Result<()> {
+    const PODS: usize = 40;
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let mut search = start_with_tenants().await?;
+    let (fixture, pods) = (&search.fixture, "/api/v1/namespaces/a/pods");
+    // Each key takes twenty times its length.
+    let keys: Value = (0..90_000).map(|i| (format!("{i:x}"), "")).collect();
+    for (name, data) in [("large", json!({ "a": "a".repeat(1_000_000) })), ("keys", keys)] {
+        let object = json!({ "metadata": { "name": name }, "data": data });
+        fixture.call("POST", "/api/v1/namespaces/a/configmaps", object).await?;
+    }
+    // This is over the limit of a pod, so nothing is written.
+    let source = |i| {
+        let items: Value =
+            (0..10).map(|j| json!({ "key": "a", "path": format!("{i}-{j}") })).collect();
+        json!({ "configMap": { "name": "large", "items": items } })
+    };
+    let volume =
+        json!({ "name": "a", "projected": { "sources": (0..7).map(source).collect::<Value>() } });
+    let mounts = json!({ "volumeMounts": [{ "name": "a", "mountPath": "/a" }] });
+    let variables = json!({ "envFrom": [{ "configMapRef": { "name": "keys" } }] });
+    for (what, mut container, reason) in
+        [("volumes", mounts, "FailedMount"), ("variables", variables, "Created")]
+    {
+        (container["name"], container["image"]) = ("a".into(), agent::IMAGE.into());
+        let spec = json!({
+            "nodeName": agent::NODE, "restartPolicy": "Never", "containers": [container], "volumes": [volume],
+        });
+        let pod = json!({ "metadata": { "generateName": what }, "spec": spec }).to_string();
+        let attack = async |fixture: &Fixture| {
+            let attacker = Attacker::tenant(fixture, "a");
+            let created = join_all((0..PODS).map(|_| attacker.send("POST", pods, "json", &pod)));
+            ensure!(!created.await.contains(&false));
+            let events = format!("/api/v1/namespaces/a/events?fieldSelector=reason%3D{reason}");
+            let are_done = wait::eventually("the pods", START_TIMEOUT * 6, || async {
+                let events = fixture.call("GET", &events, Value::Null).await?;
+                ensure!(events["items"].as_array().is_some_and(|it| it.len() >= PODS));
+                Ok(())
+            })
+            .await;
+            fixture.call("DELETE", &format!("{pods}?gracePeriodSeconds=0"), Value::Null).await?;
+            are_done.map(|()| attacker.sent_bytes.get())
+        };
+        search.measure(format!("{PODS} pods with large {what}"), attack).await?;
+    }
     search.finish().await
 }
 
