@@ -1,10 +1,11 @@
 //! Container environment variables and the downward API.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvFromSource, EnvVar, EnvVarSource, Pod, ResourceFieldSelector, Secret,
 };
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tripod_kube_api::quantity::Quantity;
 
 use super::object::{PodExt as _, ResourceList, items, quantity, text};
@@ -19,12 +20,22 @@ const SOURCE_BYTES_MAX: usize = 32 << 20;
 /// Size charged for each key of a source, in addition to its text.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Size up to which a pod holds the contents of a volume or an environment without [`LARGE_TURN`].
+/// Size up to which a pod holds the contents of a volume or an environment without a [`large_turn`].
 pub(super) const SMALL_BYTES: usize = 1 << 20;
 
-/// Held by the one pod that may gather more than [`SMALL_BYTES`]. The limits of a pod would otherwise
-/// add up over all pods. A pod that finds it needs more drops what it has before it waits.
-pub(super) static LARGE_TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Waits until `pod` is the one pod of its namespace that may gather more than [`SMALL_BYTES`]. The
+/// limits of a pod would otherwise add up over all pods. A turn can take long, so namespaces do not
+/// share one. Drop what has been gathered before calling this.
+pub(super) async fn large_turn(pod: &Pod) -> OwnedMutexGuard<()> {
+    static TURNS: parking_lot::Mutex<BTreeMap<String, Arc<Mutex<()>>>> =
+        parking_lot::Mutex::new(BTreeMap::new());
+    let turn = {
+        let mut turns = TURNS.lock();
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        Arc::clone(turns.entry(pod.namespace().to_owned()).or_default())
+    };
+    turn.lock_owned().await
+}
 
 /// Returns the size that is charged for a container's variables.
 pub(super) fn held_bytes(variables: &[(String, String)]) -> usize {

@@ -18,7 +18,7 @@ use tripod_kube_api::support;
 
 use super::{
     Worker, config,
-    environment::{self, LARGE_TURN, SMALL_BYTES, held_bytes},
+    environment::{self, SMALL_BYTES, held_bytes},
     handlers::{HandlerTarget, pod_address},
     object::{List, PodExt as _, any_container, items, text},
     plan::{Backoff, ContainerInstance, ObservedPod, Step, WorkerState, grace_period_s},
@@ -264,7 +264,7 @@ impl Worker {
             let bytes_max = if turn.is_some() { usize::MAX } else { SMALL_BYTES };
             match self.variables(pod, container, &sandbox.ip, bytes_max).await {
                 Ok(Some(variables)) => break Ok(variables),
-                Ok(None) => turn = Some(LARGE_TURN.lock().await),
+                Ok(None) => turn = Some(environment::large_turn(pod).await),
                 // A restart must not depend on the API server for ConfigMaps and Secrets.
                 Err(message) if self.agent.client.has_outage() => {
                     break kept.get(name).cloned().ok_or(message);

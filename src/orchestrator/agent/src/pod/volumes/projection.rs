@@ -20,7 +20,7 @@ use crate::{
     AgentContext, ApiError,
     pod::{
         config::effective,
-        environment::{self, LARGE_TURN, Reference, SMALL_BYTES},
+        environment::{self, Reference, SMALL_BYTES},
         object::{ContainerExt as _, PodExt as _, items, text},
     },
 };
@@ -74,7 +74,7 @@ pub(super) async fn collect(
             return Ok(collector.files);
         }
         drop(collector);
-        turn = Some(LARGE_TURN.lock().await);
+        turn = Some(environment::large_turn(pod).await);
     }
 }
 
