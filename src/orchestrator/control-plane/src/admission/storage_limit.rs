@@ -256,8 +256,8 @@ fn check_history(attrs: &Attributes<'_>, object: &Value, priority: Priority) -> 
         && !ends_pod
         && free < (store_used + free) / divisor;
     let floor_divisor = match priority {
-        Priority::Ordinary => ORDINARY_FLOOR_DIVISOR,
-        Priority::Essential => ESSENTIAL_FLOOR_DIVISOR,
+        Priority::Ordinary if !ends_pod => ORDINARY_FLOOR_DIVISOR,
+        _ => ESSENTIAL_FLOOR_DIVISOR,
     };
     let cause = match (is_over, is_reserved) {
         (true, _) => format!("{account} has stored or recently written too much for"),

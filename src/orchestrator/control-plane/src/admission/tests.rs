@@ -461,14 +461,17 @@ fn restart_gives_a_tenant_no_new_share_of_a_full_store() {
 
 #[test]
 fn new_namespace_gives_a_tenant_no_share_of_the_last_reserve() {
-    let (mut request, object) = (Request::new(), json!({ "metadata": {} }));
-    let release = Some(json!({ "metadata": { "finalizers": ["a/b"] } }));
-    for (old, used_max) in [(None, 62_000_000), (release, 63_000_000)] {
+    let mut request = Request::new();
+    let object = json!({ "metadata": {}, "status": { "phase": "Failed" } });
+    let mut finalized = object.clone();
+    finalized["metadata"]["finalizers"] = json!(["a/b"]);
+    for (old, used_max) in
+        [(None, 62_000_000), (Some(finalized), 63_000_000), (Some(json!({})), 63_000_000)]
+    {
         request.old = old;
         for (used, is_allowed) in [(used_max, true), (used_max + 1, false)] {
             request.cache.set_store_size(used, 64_000_000);
-            let outcome =
-                request.run(config_maps(), "a", |attrs| storage_limit::validate(attrs, &object));
+            let outcome = request.run(pods(), "a", |attrs| storage_limit::validate(attrs, &object));
             assert_eq!(outcome.is_ok(), is_allowed, "at {used}: {outcome:?}");
         }
     }
