@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
     time::{sleep, timeout},
 };
@@ -222,8 +222,25 @@ fn generate(token: &str) -> Vec<Attack> {
     attacks
 }
 
+trait Connection: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
+
 impl Attack {
-    async fn connect(&self, fixture: &Fixture) -> Result<Box<dyn AsyncWrite + Unpin>> {
+    /// Connects once. An attack that depends on being accepted must also get its status.
+    async fn probe(&self, fixture: &Fixture) -> Result<()> {
+        let mut connection = self.connect(fixture).await?;
+        let statuses = [("on a WebSocket", b"101"), ("with a valid token", b"200")];
+        if let Some((_, expected)) = statuses.iter().find(|it| self.name.ends_with(it.0)) {
+            connection.write_all(&self.input).await?;
+            let mut status = [0; 12];
+            connection.read_exact(&mut status).await?;
+            ensure!(status.ends_with(*expected), "{}", status.escape_ascii());
+        }
+        Ok(())
+    }
+
+    async fn connect(&self, fixture: &Fixture) -> Result<Box<dyn Connection>> {
         let member = &fixture.cluster.members[0];
         let socket = |port| TcpStream::connect((Ipv4Addr::LOCALHOST, port));
         let protocols: &[&[u8]] = if self.input.starts_with(PREFACE) { &[b"h2"] } else { &[] };
@@ -274,7 +291,7 @@ impl Attack {
         let count =
             CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
         // The port may still be busy with the last attack, and this one would then send nothing.
-        let answers = || async { timeout(START_TIMEOUT, self.connect(fixture)).await? };
+        let answers = || async { timeout(START_TIMEOUT, self.probe(fixture)).await? };
         wait::eventually("the port", START_TIMEOUT * 6, answers).await?;
         let deadline = sleep(Duration::from_secs(8));
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));

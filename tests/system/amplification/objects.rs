@@ -134,7 +134,7 @@ impl Attack<'_> {
             (&format!("{path}{part}"), &format!("{path}{part}?fieldManager=a&force=true"));
         // A selector spares the objects that the cluster needs.
         let name = path.rsplit('/').next().unwrap_or_default();
-        let namesakes = format!("{collection}?fieldSelector=metadata.name%3D{name}");
+        let namesakes = format!("{collection}?fieldSelector=metadata.name%3D{name}&dryRun=All");
         let copy =
             json!([{ "op": "copy", "from": self.pointer, "path": self.pointer }]).to_string();
         for (method, path, media_type, body) in [
