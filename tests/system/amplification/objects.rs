@@ -259,24 +259,24 @@ async fn pods_together_do_not_take_an_agent_over_the_limit() -> Result<()> {
     }
     let mut search = start_with_tenants().await?;
     let (fixture, pods) = (&search.fixture, "/api/v1/namespaces/a/pods");
-    // Each key takes twenty times its length.
-    let keys: Value = (0..90_000).map(|i| (format!("{i:x}"), "")).collect();
-    for (name, data) in [("large", json!({ "a": "a".repeat(1_000_000) })), ("keys", keys)] {
-        let object = json!({ "metadata": { "name": name }, "data": data });
+    let names: Vec<_> = (0..30).map(|i| format!("c{i}")).collect();
+    for name in &names {
+        let object =
+            json!({ "metadata": { "name": name }, "data": { "a": "a".repeat(1_000_000) } });
         fixture.call("POST", "/api/v1/namespaces/a/configmaps", object).await?;
     }
-    // This is over the limit of a pod, so nothing is written.
+    // Both are over the limits of a pod, so the agent reads them but writes and starts nothing.
     let source = |i| {
         let items: Value =
             (0..10).map(|j| json!({ "key": "a", "path": format!("{i}-{j}") })).collect();
-        json!({ "configMap": { "name": "large", "items": items } })
+        json!({ "configMap": { "name": "c0", "items": items } })
     };
     let volume =
         json!({ "name": "a", "projected": { "sources": (0..7).map(source).collect::<Value>() } });
     let mounts = json!({ "volumeMounts": [{ "name": "a", "mountPath": "/a" }] });
-    let variables = json!({ "envFrom": [{ "configMapRef": { "name": "keys" } }] });
+    let variables = json!({ "envFrom": names.iter().map(|name| json!({ "configMapRef": { "name": name } })).collect::<Value>() });
     for (what, mut container, reason) in
-        [("volumes", mounts, "FailedMount"), ("variables", variables, "Created")]
+        [("volumes", mounts, "FailedMount"), ("variables", variables, "Failed")]
     {
         (container["name"], container["image"]) = ("a".into(), agent::IMAGE.into());
         let spec = json!({
