@@ -390,7 +390,7 @@ impl ApiServer {
         let (accepts, warnings) = (ctx.accepts, ctx.warnings.clone());
         let (flow, auditor) = (ctx.flow.clone(), ctx.auditor.clone());
         let outcome = self.route(path, &info.route, ctx).await;
-        auditor.record(|request| request.annotations = warnings.take_annotations());
+        auditor.record(|request| request.annotations.extend(warnings.take_annotations()));
         let is_forwarded =
             outcome.as_ref().is_ok_and(|reply| matches!(reply.content, Content::Forwarded(_)));
         let mut response = match outcome {
