@@ -17,12 +17,12 @@ const NAMESPACE_BYTES: u64 = 2 << 20;
 /// The sizes of an object that are tried, until one is accepted.
 const SIZES: [usize; 2] = [250_000, 14_000];
 const OBJECTS_MAX: usize = 100;
-/// A limit may treat objects with few finalizers differently.
-const FINALIZERS: [usize; 2] = [32, 8];
+/// A limit may treat objects with few finalizers differently. A deletion can add one.
+const FINALIZERS: [usize; 2] = [32, 7];
 /// The attacks that have been worst, which every sample includes.
 const KNOWN: [&str; 3] = [
     "history of configmaps with 32 finalizers by a tenant",
-    "history of configmaps with 8 finalizers by a tenant",
+    "history of configmaps with 7 finalizers by a tenant",
     "history of leases with 32 finalizers by a node",
 ];
 
