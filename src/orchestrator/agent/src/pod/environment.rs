@@ -3,12 +3,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, EnvFromSource, EnvVar, EnvVarSource, Pod, ResourceFieldSelector, Secret,
+    ConfigMap, Container, EnvFromSource, EnvVar, EnvVarSource, HostIP, Pod, PodIP,
+    ResourceFieldSelector, Secret,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tripod_kube_api::quantity::Quantity;
 
-use super::object::{PodExt as _, ResourceList, items, quantity, text};
+use super::{
+    Worker,
+    object::{PodExt as _, ResourceList, items, quantity, text},
+};
 use crate::{AgentContext, ApiError};
 
 /// Maximum size of one variable or argument, which is Linux's `MAX_ARG_STRLEN`.
@@ -161,6 +165,31 @@ impl Sources {
 
     fn data(&self, reference: Reference<'_>) -> Option<&Data> {
         self.objects.get(&(reference.is_secret, reference.name.to_owned()))
+    }
+}
+
+impl Worker {
+    /// Resolves a container's environment, in the sandbox with the address `sandbox_ip`. Returns `None`
+    /// if it or its sources exceed `bytes_max`.
+    pub(super) async fn variables(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        sandbox_ip: &str,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<(String, String)>>, String> {
+        let sources = Sources::read(&self.agent, pod, container, bytes_max).await?;
+        let Some(sources) = sources else { return Ok(None) };
+        let host_ip = self.agent.address.to_string();
+        let pod_ip = if pod.is_host_network() { &host_ip } else { sandbox_ip }.to_owned();
+        // The addresses may not have been reported yet.
+        let mut pod = pod.clone();
+        let status = pod.status.get_or_insert_default();
+        status.pod_ips = Some(vec![PodIP { ip: pod_ip.clone() }]);
+        status.host_ips = Some(vec![HostIP { ip: host_ip.clone() }]);
+        (status.pod_ip, status.host_ip) = (Some(pod_ip), Some(host_ip));
+        let variables = variables(&pod, container, &sources, self.network.service_env(&pod))?;
+        Ok(Some(variables).filter(|variables| held_bytes(variables) <= bytes_max))
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use k8s_openapi::api::{
-    core::v1::{Container, HostIP, Pod, PodIP},
+    core::v1::{Container, Pod},
     node::v1::RuntimeClass,
 };
 use serde_json::json;
@@ -207,30 +207,6 @@ impl Worker {
         let class = self.agent.client.api::<RuntimeClass>().get(name).await.map_err(ApiError::from);
         let failed = |error| format!("failed to get RuntimeClass {name:?}: {error}");
         class.map(|class| class.handler).map_err(failed)
-    }
-
-    /// Resolves a container's environment, in the sandbox with the address `sandbox_ip`. Returns `None`
-    /// if it or its sources exceed `bytes_max`.
-    async fn variables(
-        &self,
-        pod: &Pod,
-        container: &Container,
-        sandbox_ip: &str,
-        bytes_max: usize,
-    ) -> Result<Option<Vec<(String, String)>>, String> {
-        let sources = environment::Sources::read(&self.agent, pod, container, bytes_max).await?;
-        let Some(sources) = sources else { return Ok(None) };
-        let host_ip = self.agent.address.to_string();
-        let pod_ip = if pod.is_host_network() { &host_ip } else { sandbox_ip }.to_owned();
-        // The addresses may not have been reported yet.
-        let mut pod = pod.clone();
-        let status = pod.status.get_or_insert_default();
-        status.pod_ips = Some(vec![PodIP { ip: pod_ip.clone() }]);
-        status.host_ips = Some(vec![HostIP { ip: host_ip.clone() }]);
-        (status.pod_ip, status.host_ip) = (Some(pod_ip), Some(host_ip));
-        let variables =
-            environment::variables(&pod, container, &sources, self.network.service_env(&pod))?;
-        Ok(Some(variables).filter(|variables| held_bytes(variables) <= bytes_max))
     }
 
     async fn start(
