@@ -269,6 +269,7 @@ impl Attack {
             for _ in 0..50 {
                 sent += socket.send_to(&self.input, (CLUSTER_DNS, 53)).await? as u64;
             }
+            // Without a pause, the kernel would drop most datagrams before the agent reads them.
             sleep(Duration::from_millis(1)).await;
         }
         Ok(sent)
