@@ -164,6 +164,11 @@ impl Quotas {
         self.find(key).is_some()
     }
 
+    /// Returns the prefix of the quota against which `key` counts.
+    pub(crate) fn prefix_of(&self, key: &[u8]) -> Option<&[u8]> {
+        self.find(key).map(|(prefix, _)| &prefix[..])
+    }
+
     pub(crate) fn requests_per_s_max(&self, user: &str) -> Option<u32> {
         self.users.get(user).copied()
     }

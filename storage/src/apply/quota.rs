@@ -52,7 +52,8 @@ impl StateMachine {
         self.store.index.quotas.requests_per_s_max(user)
     }
 
-    /// Returns true if the caller of `command`, or a key that it may put, has a [`Quota`].
+    /// Returns true if the caller of `command`, or a key that it may put, has a [`Quota`]. A lease
+    /// has no key, so it has one unless its caller may also write keys without a quota.
     #[must_use]
     pub fn has_quota(&self, command: &Command) -> bool {
         let quotas = &self.store.index.quotas;
@@ -62,6 +63,11 @@ impl StateMachine {
                 if quotas.requests_per_s_max(name).is_some() =>
             {
                 true
+            }
+            Command::As { caller: Caller::User { name, .. }, command }
+                if matches!(**command, Command::LeaseGrant { .. }) =>
+            {
+                self.auth.writes_only_below(name, |key| quotas.prefix_of(key))
             }
             Command::As { command, .. } | Command::InTerm { command, .. } => {
                 self.has_quota(command)

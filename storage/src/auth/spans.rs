@@ -50,6 +50,20 @@ impl Spans {
         Self(merged)
     }
 
+    /// Returns true if every granted key starts with some prefix. `prefix_of` finds that of a key.
+    pub(super) fn are_below<'a>(&self, prefix_of: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
+        self.0.iter().all(|span| {
+            let mut next = span.start.clone();
+            // Prefixes can be adjacent, as `a1` and `a2` are.
+            while span.end.as_ref().is_none_or(|end| next < *end) {
+                let Some(prefix) = prefix_of(&next) else { return false };
+                let Some(end) = exclusive_end(prefix, &crate::prefix_end(prefix)) else { break };
+                next = end;
+            }
+            true
+        })
+    }
+
     /// Returns true if every key in the range is granted.
     ///
     /// As in etcd, an empty or inverted range is checked by its start key alone.

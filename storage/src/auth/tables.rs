@@ -69,6 +69,16 @@ impl Auth {
         self.revision
     }
 
+    /// Returns true if the user may write no key but those for which `prefix_of` finds a prefix.
+    pub(crate) fn writes_only_below<'a>(
+        &self,
+        name: &str,
+        prefix_of: impl Fn(&[u8]) -> Option<&'a [u8]>,
+    ) -> bool {
+        let user = self.users.get(name).filter(|user| !user.has_role(ROOT));
+        user.is_some_and(|user| user.writable.are_below(prefix_of))
+    }
+
     pub(crate) fn user_names(&self) -> Vec<String> {
         self.users.keys().cloned().collect()
     }

@@ -4,6 +4,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::*;
 use crate::{
+    auth::Permission,
     quota::{QUOTAS_MAX, Quota, Usage},
     snapshot::Importer,
 };
@@ -99,6 +100,46 @@ fn fill_and_delete(
     assert_eq!(propose(&mut machine, vec![as_user(other.clone())]), Err(Rejected::SpaceReserved));
     assert_eq!(propose(&mut machine, vec![other]), Ok(()));
     assert_eq!(machine.alarms(), []);
+}
+
+#[test]
+fn leases_of_a_user_who_writes_only_below_quotas_leave_the_reserve() {
+    // The user's permission, where 0 is to read, and whether all keys that it may write have a quota.
+    for (kind, key, end, is_tenant) in [
+        (1, "b1", "b2", true),
+        (1, "b1/key", "", true),
+        (1, "b1/key", "b3", true),
+        (0, "a", "\0", true),
+        (1, "b1", "b3\0", false),
+        (1, "b", "b2", false),
+        (1, "b2", "\0", false),
+    ] {
+        let options = Options { quota_bytes: 64 << 10, ..options() };
+        let mut machine = StateMachine::open(Arc::new(MemoryEngine::default()), options).unwrap();
+        machine.apply_ok(Command::raise_cluster_version(4));
+        machine.apply_ok(set("b1", 1, 0));
+        machine.apply_ok(set("b2", 1, 0));
+        let permission = Some(Permission { kind, key: b(key), range_end: b(end) });
+        for change in [
+            AuthChange::UserAdd { name: "u".into(), password: None },
+            AuthChange::RoleAdd { name: "r".into() },
+            AuthChange::RoleGrantPermission { name: "r".into(), permission },
+            AuthChange::UserGrantRole { user: "u".into(), role: "r".into() },
+        ] {
+            machine.apply_ok(Command::Auth(change));
+        }
+        let caller = Caller::User { name: "u".into(), auth_revision: u64::MAX };
+        let rejected = (1..10_000).find_map(|id| {
+            let command = Box::new(Command::LeaseGrant { id, ttl_s: 1000 });
+            let mut commands = [Command::As { caller: caller.clone(), command }];
+            machine.admit(&mut QuotaLedger::default(), 1, &mut commands);
+            let [command] = commands;
+            machine.apply_one(command).outcome.err()
+        });
+        let expected = if is_tenant { Rejected::SpaceReserved } else { Rejected::NoSpace };
+        assert_eq!(rejected, Some(expected), "{key:?} to {end:?}");
+        assert_eq!(machine.alarms().is_empty(), is_tenant);
+    }
 }
 
 #[test]
