@@ -23,6 +23,30 @@ fn config_map(name: &str, fill: usize) -> Value {
     json!({ "metadata": { "name": name }, "data": { "a": (fill % 10).to_string().repeat(200_000) } })
 }
 
+/// An agent refuses a large response, and could then never list the objects of the other tenants.
+#[tokio::test]
+async fn page_of_large_objects_ends_before_its_limit() -> Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    let path = "/api/v1/namespaces/default/secrets";
+    for name in 10..24 {
+        let secret = json!({ "metadata": { "name": name.to_string() }, "data": { "a": "a".repeat(1_350_000) } });
+        fixture.call("POST", path, secret).await?;
+    }
+    // The store answers the first, and the cache the second.
+    for query in ["limit=500", "limit=500&labelSelector=!a"] {
+        let first = fixture.call("GET", &format!("{path}?{query}"), Value::Null).await?;
+        let token = first["metadata"]["continue"].as_str().context("one page")?;
+        let next = format!("{path}?{query}&continue={token}");
+        let second = fixture.call("GET", &next, Value::Null).await?;
+        let counts = [first, second].map(|page| page["items"].as_array().map(Vec::len));
+        ensure!(counts == [Some(13), Some(1)], "{query}: {counts:?}");
+    }
+    // A deletion has no next page.
+    fixture.call("DELETE", &format!("{path}?limit=500"), Value::Null).await?;
+    ensure!(fixture.call("GET", path, Value::Null).await?["items"] == json!([]));
+    fixture.cluster.close()
+}
+
 #[tokio::test]
 async fn flooding_tenant_gets_429_while_heartbeats_and_others_pass() -> Result<()> {
     let fixture = Fixture::start(&[]).await?;

@@ -69,9 +69,19 @@ pub(super) struct ListOptions {
     pub(super) limit: i64,
     /// The first key, unless this is the first page.
     pub(super) start: Option<String>,
+    /// Whether the client gets a token for the next page, so that this one may end early.
+    pub(super) is_paged: bool,
 }
 
 impl ListOptions {
+    /// Returns whether a page with `count` objects of `bytes` is complete.
+    pub(super) fn is_full(&self, count: usize, bytes: usize) -> bool {
+        /// Clients hold a page whole, and choose the limit for objects of ordinary size.
+        const PAGE_BYTES: usize = 16 << 20;
+        let has_count = i64::try_from(count).is_ok_and(|count| count >= self.limit);
+        self.limit > 0 && (has_count || self.is_paged && bytes >= PAGE_BYTES)
+    }
+
     pub(super) fn parse(query: &Query) -> Result<Self, Status> {
         let (limit, token) = (query.number("limit")?.unwrap_or(0).max(0), query.get("continue"));
         let (mode, requested) = (query.get(MATCH), query.get("resourceVersion"));
@@ -93,12 +103,12 @@ impl ListOptions {
             version => version,
         };
         if token.is_empty() {
-            return Ok(Self { version, limit, start: None });
+            return Ok(Self { version, limit, ..Self::default() });
         }
         let ContinueToken { revision, start } =
             ContinueToken::parse(token).ok_or_else(bad_token)?;
         let version = revision.map_or(Version::Latest, Version::Exact);
-        Ok(Self { version, limit, start: Some(start) })
+        Ok(Self { version, limit, start: Some(start), is_paged: false })
     }
 }
 

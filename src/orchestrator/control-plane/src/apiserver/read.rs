@@ -134,7 +134,7 @@ impl ApiServer {
         ctx: &RequestContext,
     ) -> Result<Reply, Status> {
         let filter = Filter::from_request(target, &ctx.query)?;
-        let options = ListOptions::parse(&ctx.query)?;
+        let options = ListOptions { is_paged: true, ..ListOptions::parse(&ctx.query)? };
         let page = match (self.read_page(target, &options, &filter).await, options.start) {
             (Err(status), Some(start)) if status.code == StatusCode::GONE => {
                 return Ok(expired_list(start));
@@ -236,10 +236,10 @@ impl ApiServer {
             && (version == Version::Any && self.registry.cache.revision() > 0
                 || self.sync_cache().await?)
         {
-            return self.read_cache(&target.resource, filter, limit);
+            return self.read_cache(&target.resource, filter, options);
         }
         let range = (start.clone(), prefix_end(prefix.as_bytes()));
-        self.read_store(target, filter, range, version, limit).await
+        self.read_store(target, filter, range, options).await
     }
 
     /// Waits for the cache to include all acknowledged writes. Returns `false` if it lags behind.
@@ -248,8 +248,13 @@ impl ApiServer {
         Ok(tokio::time::timeout(CACHE_WAIT_TIMEOUT, synced).await.is_ok())
     }
 
-    /// Reads the first page of a list from the cache. A `limit` of zero means no limit.
-    fn read_cache(&self, resource: &Resource, filter: &Filter, limit: i64) -> Result<Page, Status> {
+    /// Reads the first page of a list from the cache.
+    fn read_cache(
+        &self,
+        resource: &Resource,
+        filter: &Filter,
+        options: &ListOptions,
+    ) -> Result<Page, Status> {
         let (cache, scope) = (&self.registry.cache, filter.scope(resource));
         let (revision, mut objects) =
             cache.candidates(resource, &filter.namespace, &scope, &filter.labels);
@@ -273,12 +278,15 @@ impl ApiServer {
                 if is_same { std::cmp::Ordering::Equal } else { slash(a).cmp(&slash(b)) }
             });
         }
-        let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let next = objects.get(limit).map(|first| ContinueToken {
+        let (mut count, mut bytes) = (0, 0);
+        while count < objects.len() && !options.is_full(count, bytes) {
+            (count, bytes) = (count + 1, bytes + objects[count].raw.len());
+        }
+        let next = objects.get(count).map(|first| ContinueToken {
             revision: Some(revision),
             start: object_key(resource, &first.key.namespace, &first.key.name),
         });
-        objects.truncate(limit);
+        objects.truncate(count);
         Ok(Page { revision, objects, next, remaining: None })
     }
 
@@ -288,11 +296,11 @@ impl ApiServer {
         target: &Target,
         filter: &Filter,
         (mut start, end): (String, Bytes),
-        version: Version,
-        limit: i64,
+        options: &ListOptions,
     ) -> Result<Page, Status> {
+        let ListOptions { version, limit, .. } = *options;
         let mut revision = if let Version::Exact(revision) = version { revision } else { 0 };
-        let mut objects = Vec::new();
+        let (mut objects, mut bytes) = (Vec::new(), 0);
         loop {
             let page_limit = if filter.is_empty() { limit } else { PAGE_SIZE };
             let range = Range {
@@ -311,11 +319,11 @@ impl ApiServer {
             for (index, kv) in response.kvs.iter().enumerate() {
                 let Some(object) = self.decode_cached(&target.resource, kv) else { continue };
                 if filter.matches(&object) {
+                    bytes += object.raw.len();
                     objects.push(object);
                 }
-                let is_full =
-                    limit > 0 && i64::try_from(objects.len()).is_ok_and(|count| count >= limit);
-                if is_full && (index + 1 < page_len || response.more) {
+                if options.is_full(objects.len(), bytes) && (index + 1 < page_len || response.more)
+                {
                     let start = format!("{}\0", String::from_utf8_lossy(&kv.key));
                     let unread = response.count - i64::try_from(index + 1).unwrap_or(0);
                     let remaining = filter.is_empty().then_some(unread);
