@@ -200,7 +200,7 @@ impl WatchCache {
         fits
     }
 
-    /// Returns the measured memory of the current objects, and the part that `account` has.
+    /// Returns the memory that the current objects count as, and the part that `account` has.
     pub(crate) fn object_memory(&self, account: &usage::Account) -> (u64, u64) {
         let usage = &self.state.read().usage;
         (usage.memory, usage.get(account).memory)

@@ -22,7 +22,7 @@ const MEMORY_PRESSURE: Family<0> = Family::new(
     [],
 );
 const OBJECT_MEMORY: Family<0> =
-    Family::new("tripod_object_memory_bytes", "Memory of the objects in the watch cache.", []);
+    Family::new("tripod_object_memory_bytes", "Memory that the stored objects count as.", []);
 const STORAGE_OBJECTS: Family<1> =
     Family::new("apiserver_storage_objects", "Number of stored objects.", ["resource"]);
 const SAFE_MODE: &str = "disabled by --safe-mode";

@@ -8,6 +8,8 @@ use crate::{object::Object, resources::events, settings::LEASE_NAMESPACE};
 
 /// Writes count for one to two such periods, which is about as long as the store keeps history.
 const WRITE_PERIOD: Duration = Duration::from_secs(300);
+/// A node also holds an Ingress in two routing tables while it changes, and in its checkpoint.
+const INGRESS_COPIES: u64 = 4;
 
 /// What an object counts against.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -57,7 +59,7 @@ pub(crate) struct AccountUsage {
     pub(crate) objects: u64,
     /// The [`Object::cost`] of all Events.
     pub(crate) events: u64,
-    /// The [`Object::memory`] of all objects.
+    /// The [`held_bytes`] of all objects.
     pub(crate) memory: u64,
     /// The JSON size of all objects.
     pub(crate) stored: u64,
@@ -65,11 +67,21 @@ pub(crate) struct AccountUsage {
     pub(crate) written: u64,
 }
 
+/// Returns the memory that an object takes in this member, or in each node if that is more. A node
+/// cannot refuse these kinds without breaking them, so the members' limit must bound them there too.
+fn held_bytes(object: &Object) -> u64 {
+    object.memory.max(match object.resource.builtin_kind() {
+        "Service" | "EndpointSlice" | "NetworkPolicy" => object.cost,
+        "Ingress" => INGRESS_COPIES * object.cost,
+        _ => 0,
+    })
+}
+
 /// The usage of all accounts.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     live: HashMap<Account, AccountUsage>,
-    /// The [`Object::memory`] of the objects of all accounts.
+    /// The [`held_bytes`] of the objects of all accounts.
     pub(super) memory: u64,
     /// Bytes written in the current and the previous period.
     written: [HashMap<Account, u64>; 2],
@@ -103,8 +115,8 @@ impl Usage {
         let usage = self.live.entry(account.clone()).or_default();
         let is_event = object.resource.is(events());
         apply(if is_event { &mut usage.events } else { &mut usage.objects }, object.cost);
-        apply(&mut usage.memory, object.memory);
-        apply(&mut self.memory, object.memory);
+        apply(&mut usage.memory, held_bytes(object));
+        apply(&mut self.memory, held_bytes(object));
         apply(&mut usage.stored, object.raw.len() as u64);
         if usage.stored == 0 {
             self.live.remove(&account);
