@@ -1,5 +1,7 @@
 //! Client for the Container Runtime Interface (CRI).
 
+mod exec;
+
 use std::{
     num::NonZeroU32,
     path::Path,
@@ -28,7 +30,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(120);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The systemd slice of all pods, if the runtime leaves cgroups to systemd.
 const SYSTEMD_SLICE: &str = "kubepods.slice";
-/// Maximum response size. Exec output can be large.
+/// Maximum response size.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A CRI runtime and image service client. Cheap to clone.
@@ -90,22 +92,6 @@ impl CriClient {
     ) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::try_from(format!("unix:{}", socket.display()))?;
         Ok(Self { channel: endpoint.connect_lazy(), pod_pids_max, failed_pings: Arc::default() })
-    }
-
-    /// Runs a command in a container. The runtime kills it after `timeout`.
-    pub(crate) async fn exec_sync(
-        &self,
-        container_id: &str,
-        cmd: Vec<String>,
-        timeout: Duration,
-    ) -> Result<proto::ExecSyncResponse, CriError> {
-        let container_id = container_id.to_owned();
-        let timeout_s = i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX).max(1);
-        let request = proto::ExecSyncRequest { container_id, cmd, timeout: timeout_s };
-        let client = RuntimeServiceClient::new(self.channel.clone());
-        let response =
-            client.max_decoding_message_size(RESPONSE_BYTES_MAX).exec_sync(request).await;
-        Ok(response?.into_inner())
     }
 
     /// Checks that the runtime responds within [`HEALTH_TIMEOUT`].

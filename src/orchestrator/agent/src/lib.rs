@@ -18,6 +18,7 @@
 //! | `node` | node registration, status and heartbeat |
 //! | `stats`, `eviction` | resource usage; node pressure and storage limits |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
+//! | `shares` | the division of memory among namespaces |
 //! | `local_volumes` | the directories of provisioned persistent volumes |
 //! | `cni` | the chain of CNI plugins that connects pods |
 //! | `network` | addresses, routes, Services, NetworkPolicies, DNS |
@@ -46,6 +47,7 @@ mod network;
 mod node;
 mod pod;
 mod pods;
+mod shares;
 mod stats;
 mod streams;
 mod unverified_tls;

@@ -1,19 +1,19 @@
 //! Container environment variables and the downward API.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, time::Duration};
 
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvFromSource, EnvVar, EnvVarSource, HostIP, Pod, PodIP,
     ResourceFieldSelector, Secret,
 };
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::Semaphore;
 use tripod_kube_api::quantity::Quantity;
 
 use super::{
     Worker,
     object::{PodExt as _, ResourceList, items, quantity, text},
 };
-use crate::{AgentContext, ApiError};
+use crate::{AgentContext, ApiError, shares::Turns};
 
 /// Maximum size of one variable or argument, which is Linux's `MAX_ARG_STRLEN`.
 const STRING_BYTES_MAX: usize = 128 << 10;
@@ -26,19 +26,30 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// Size up to which a pod holds the contents of a volume or an environment without a [`large_turn`].
 pub(super) const SMALL_BYTES: usize = 1 << 20;
+/// Number of pods that may hold more at a time.
+const LARGE_TURNS: usize = 4;
+/// How long a pod may read its sources in such a turn, while others wait.
+const LARGE_TURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much variables may add to the command of a probe. All probes of a node can run at once.
+const PROBE_GROWTH_BYTES_MAX: usize = 16 << 10;
 
-/// Waits until `pod` is the one pod of its namespace that may gather more than [`SMALL_BYTES`]. The
-/// limits of a pod would otherwise add up over all pods. A turn can take long, so namespaces do not
-/// share one. Drop what has been gathered before calling this.
-pub(super) async fn large_turn(pod: &Pod) -> OwnedMutexGuard<()> {
-    static TURNS: parking_lot::Mutex<BTreeMap<String, Arc<Mutex<()>>>> =
-        parking_lot::Mutex::new(BTreeMap::new());
-    let turn = {
-        let mut turns = TURNS.lock();
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        Arc::clone(turns.entry(pod.namespace().to_owned()).or_default())
-    };
-    turn.lock_owned().await
+/// Waits until `pod` may gather more than [`SMALL_BYTES`]. The limits of a pod would otherwise add up
+/// over all pods. A turn can take long, so a namespace gets only one of them. Drop what has been
+/// gathered before calling this.
+pub(super) async fn large_turn(pod: &Pod) -> impl Send + use<> {
+    static NAMESPACES: Turns = Turns::new();
+    static NODE: Semaphore = Semaphore::const_new(LARGE_TURNS);
+    (NAMESPACES.wait(pod.namespace()).await, NODE.acquire().await)
+}
+
+/// Awaits `read`, which gathers up to `bytes_max`. In a [`large_turn`], it has a deadline.
+pub(super) async fn in_time<T>(
+    bytes_max: usize,
+    read: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    let limit = if bytes_max > SMALL_BYTES { LARGE_TURN_TIMEOUT } else { Duration::MAX };
+    let late = |_| format!("reading the sources timed out after {limit:?}; use fewer of them");
+    tokio::time::timeout(limit, read).await.map_err(late)?
 }
 
 /// Returns the size that is charged for a container's variables.
@@ -178,7 +189,8 @@ impl Worker {
         sandbox_ip: &str,
         bytes_max: usize,
     ) -> Result<Option<Vec<(String, String)>>, String> {
-        let sources = Sources::read(&self.agent, pod, container, bytes_max).await?;
+        let sources =
+            in_time(bytes_max, Sources::read(&self.agent, pod, container, bytes_max)).await?;
         let Some(sources) = sources else { return Ok(None) };
         let host_ip = self.agent.address.to_string();
         let pod_ip = if pod.is_host_network() { &host_ip } else { sandbox_ip }.to_owned();
@@ -254,11 +266,25 @@ pub(super) fn expand_all<'a>(
     expanded.map(|it| charge(&mut total, it.len(), "an argument").map(|()| it)).collect()
 }
 
-/// Returns the variables that exec probes can refer to, sorted by name. As with the kubelet, those
-/// with `valueFrom` are empty.
-pub(super) fn literal_variables(container: &Container) -> Vec<(String, String)> {
+/// Expands the command of an exec probe. As with the kubelet, variables with `valueFrom` are empty.
+///
+/// # Errors
+/// Fails if the result is too large.
+pub(super) fn expand_probe(
+    container: &Container,
+    command: &[String],
+) -> Result<Vec<String>, String> {
     let pair = |it: &EnvVar| (it.name.clone(), text(&it.value).to_owned());
-    items(&container.env).iter().map(pair).collect::<BTreeMap<_, _>>().into_iter().collect()
+    let variables: BTreeMap<_, _> = items(&container.env).iter().map(pair).collect();
+    let expanded = expand_all(command.iter().map(String::as_str), &Vec::from_iter(variables))?;
+    let bytes = |command: &[String]| command.iter().map(String::len).sum::<usize>();
+    if bytes(&expanded) > bytes(command) + PROBE_GROWTH_BYTES_MAX {
+        return Err(format!(
+            "variables add over {PROBE_GROWTH_BYTES_MAX} bytes to the command; let it read them \
+             from its environment"
+        ));
+    }
+    Ok(expanded)
 }
 
 /// Returns a pod field in downward API format, or an empty string if the API has no such field.
@@ -427,6 +453,9 @@ mod tests {
         let large = environment(100_000, "", 0).unwrap();
         assert!(expand(&"$(A)".repeat(100_000), &large).len() < 1 << 20);
         assert!(expand_all(std::iter::repeat_n("$(A)", 30), &large).is_err());
+        let container = typed(&json!({ "env": [{ "name": "A", "value": "x".repeat(10_000) }] }));
+        let probe = |count| expand_probe(&container, &vec!["$(A)".to_owned(); count]);
+        assert!(probe(1).unwrap()[0].len() == 10_000 && probe(2).is_err());
         assert_eq!(expand("$() $(B) $$ $( $$ $", &large), "$() $(B) $ $( $ $");
     }
 }

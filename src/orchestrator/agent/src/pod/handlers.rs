@@ -21,8 +21,6 @@ use super::{
 };
 use crate::{AgentContext, Stream};
 
-/// Maximum bytes of a command's output that an Event quotes, matching the kubelet.
-const OUTPUT_BYTES_MAX: usize = 10 << 10;
 /// Maximum number of requests of one HTTP handler, including redirects.
 const REQUESTS_MAX: usize = 10;
 /// Method of the gRPC health checking protocol.
@@ -154,21 +152,18 @@ impl HandlerTarget {
     }
 
     async fn exec(&self, exec: &ExecAction, timeout: Duration, is_probe: bool) -> HandlerResult {
-        let command = items(&exec.command).iter().map(String::as_str);
+        let command = items(&exec.command);
         let command = if is_probe {
-            let variables = environment::literal_variables(&self.container);
-            environment::expand_all(command, &variables).map_err(HandlerError::NotRun)?
+            environment::expand_probe(&self.container, command).map_err(HandlerError::NotRun)?
         } else {
-            command.map(str::to_owned).collect()
+            command.to_vec()
         };
         let response = self.agent.runtime.exec_sync(&self.id, command, timeout).await;
-        let response = response.map_err(|error| match error.code {
+        let (exit_code, output) = response.map_err(|error| match error.code {
             tonic::Code::DeadlineExceeded => HandlerError::Failed(error.message),
             _ => HandlerError::NotRun(error.message),
         })?;
-        let mut output = [response.stdout, response.stderr].concat();
-        output.truncate(OUTPUT_BYTES_MAX);
-        match (response.exit_code, String::from_utf8_lossy(&output).trim()) {
+        match (exit_code, String::from_utf8_lossy(&output).trim()) {
             (0, _) => Ok(None),
             (code, "") => Err(HandlerError::Failed(format!("exit code {code}"))),
             (_, output) => Err(HandlerError::Failed(output.to_owned())),

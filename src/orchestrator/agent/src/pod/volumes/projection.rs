@@ -67,7 +67,7 @@ pub(super) async fn collect(
         let bytes_max = if turn.is_some() { *bytes_left } else { SMALL_BYTES.min(*bytes_left) };
         let mut collector =
             Collector { agent, pod, files: Files::new(), default_mode, bytes: 0, bytes_max };
-        let added = collector.add_volume(volume, volume_dir).await;
+        let added = environment::in_time(bytes_max, collector.add_volume(volume, volume_dir)).await;
         if collector.bytes <= bytes_max || bytes_max == *bytes_left {
             added?;
             *bytes_left -= collector.bytes;
