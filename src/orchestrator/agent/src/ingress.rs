@@ -156,7 +156,7 @@ async fn update_routes(
         (informers.all::<Ingress>(), informers.all::<IngressClass>());
     let (mut services, mut slices) = (informers.all::<Service>(), informers.all::<EndpointSlice>());
     let mut nodes = informers.all::<Node>();
-    let (mut is_stale, mut was_excluded) = (true, None);
+    let (mut is_stale, mut was_excluded, mut reported) = (true, None, BTreeSet::new());
     loop {
         tokio::select! {
             () = ingresses.changed() => is_stale = true,
@@ -185,7 +185,14 @@ async fn update_routes(
             current = Arc::new(Routes::new(&served, &current));
         }
         let before = current.endpoints();
-        current.update_endpoints(&services.store(), &slices.store());
+        let short = current.update_endpoints(&services.store(), &slices.store());
+        for (namespace, ingress) in short.iter().filter(|(it, _)| !reported.contains(*it)) {
+            let message = "Backends of this Ingress and of newer ones are not served: those of the \
+                           namespace have too many endpoints; use fewer Services, ports or timeouts";
+            tracing::warn!(namespace, name = ingress.metadata.name, "{message}");
+            agent.record_event(&**ingress, true, "TooManyEndpoints", message);
+        }
+        reported = short.into_keys().collect();
         if is_stale || current.endpoints() != before {
             changed.notify_one();
         }

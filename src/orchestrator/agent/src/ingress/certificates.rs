@@ -21,6 +21,12 @@ use crate::AgentContext;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on a PEM certificate chain, which is sent in every handshake.
 const CHAIN_BYTES_MAX: usize = 64 << 10;
+/// Limit on the certificates and keys of all namespaces. One may take as much as it leaves free.
+const TOTAL_BYTES_MAX: usize = 64 << 20;
+/// What a namespace may have even so.
+const NAMESPACE_BYTES_MIN: usize = 128 << 10;
+/// Sizes are rounded up to this, so that a renewed certificate usually counts the same.
+const UNIT_BYTES: usize = 8 << 10;
 
 /// The usable certificates, by Secret.
 #[derive(Default)]
@@ -49,7 +55,13 @@ impl Certificates {
         data.retain(|name, _| name == "tls.crt" || name == "tls.key");
         let secret = Secret { data: Some(data), ..Secret::default() };
         let certificate = parse(&secret)?;
-        self.0.write().insert(key, (certificate, secret));
+        let mut all = self.0.write();
+        if !has_room(all.iter().map(|(key, (_, it))| (key, size(it))), &key, size(&secret)) {
+            return Err("the certificates of the namespace take too much of the node's memory; \
+                        remove some, and then change this Secret"
+                .to_owned());
+        }
+        all.insert(key, (certificate, secret));
         Ok(())
     }
 
@@ -94,6 +106,28 @@ impl Certificates {
     }
 }
 
+fn size(secret: &Secret) -> usize {
+    let bytes: usize = secret.data.iter().flatten().map(|(_, value)| value.0.len()).sum();
+    bytes.next_multiple_of(UNIT_BYTES)
+}
+
+/// Returns whether the Secret `key` may take `bytes`, beside or in place of those that are `held`.
+fn has_room<'a>(
+    held: impl Iterator<Item = (&'a SecretKey, usize)>,
+    key: &SecretKey,
+    bytes: usize,
+) -> bool {
+    let (mut own, mut total, mut replaced) = (bytes, bytes, 0);
+    for (other, size) in held {
+        if other == key {
+            replaced = size;
+        } else {
+            (own, total) = (own + if other.0 == key.0 { size } else { 0 }, total + size);
+        }
+    }
+    bytes <= replaced || own <= NAMESPACE_BYTES_MIN || total + own <= TOTAL_BYTES_MAX
+}
+
 /// Returns the certificate of a Secret, or a reason that does not quote its data.
 fn parse(secret: &Secret) -> Result<Arc<CertifiedKey>, String> {
     let field = |name: &str| {
@@ -114,4 +148,20 @@ fn parse(secret: &Secret) -> Result<Arc<CertifiedKey>, String> {
 fn report(agent: &AgentContext, secret: &str, used: &SecretUse, reason: &str) {
     let message = format!("Failed to load the certificate in Secret {secret}: {reason}");
     agent.record_event(&*used.ingress, true, "InvalidCertificate", &message);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_node_still_renews_certificates_and_serves_small_namespaces() {
+        let key = |namespace: &str, name: &str| (namespace.to_owned(), name.to_owned());
+        let (half, held) = (TOTAL_BYTES_MAX / 2, [key("a", "1"), key("b", "1")]);
+        let fits = |count, key, bytes| has_room(held[..count].iter().zip([half; 2]), &key, bytes);
+        assert!(fits(0, key("a", "1"), half) && !fits(1, key("a", "2"), UNIT_BYTES));
+        assert!(fits(1, key("b", "1"), half / 2) && !fits(1, key("b", "1"), half));
+        assert!(fits(2, key("b", "1"), half), "a renewal");
+        assert!(fits(2, key("c", "1"), NAMESPACE_BYTES_MIN) && !fits(2, key("c", "1"), 1 << 20));
+    }
 }

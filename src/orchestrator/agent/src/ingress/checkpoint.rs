@@ -67,7 +67,8 @@ impl Checkpoint {
             (Routes::new(&ingresses, &Routes::default()), Certificates::default());
         routes.set_endpoints(contents.endpoints);
         for (key, secret) in contents.secrets {
-            certificates.insert(key, secret).ok()?;
+            // One that does not fit in this order is read from the API again.
+            let _ = certificates.insert(key, secret);
         }
         Some((routes, certificates))
     }

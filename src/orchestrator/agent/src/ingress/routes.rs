@@ -22,7 +22,15 @@ use tripod_kube_api::ingress::{
 };
 
 use super::backend::Backend;
-use crate::informer::{Store, key_of};
+use crate::{
+    informer::{Store, key_of},
+    shares::Shares,
+};
+
+/// Limits on the endpoints of all backends of a namespace, and of all together. A Service is one
+/// backend for each port, timeout and protocol with which it is used.
+const NAMESPACE_ENDPOINTS_MAX: usize = 100_000;
+const TOTAL_ENDPOINTS_MAX: usize = 250_000;
 
 /// The namespace and name of a Secret.
 pub(super) type SecretKey = (String, String);
@@ -95,6 +103,8 @@ pub(super) struct Routes {
     /// By name, by wildcard, or by the empty string for all other hosts.
     hosts: HashMap<String, Host>,
     backends: HashMap<BackendKey, Arc<Backend>>,
+    /// Each backend with the oldest Ingress that has it, oldest first.
+    by_age: Vec<(BackendKey, Arc<Ingress>)>,
     pub(super) secrets: BTreeMap<SecretKey, SecretUse>,
 }
 
@@ -144,6 +154,7 @@ impl Routes {
                 protocol: options.backend_protocol,
             };
             let backend = self.backends.entry(key).or_insert_with_key(|key| {
+                self.by_age.push((key.clone(), Arc::clone(ingress)));
                 let new = || Arc::new(Backend::new(Duration::from_secs(key.timeout_s)));
                 previous.backends.get(key).cloned().unwrap_or_else(new)
             });
@@ -222,16 +233,34 @@ impl Routes {
         }
     }
 
-    /// Gives each backend the current endpoints of its Service.
+    /// Gives each backend the current endpoints of its Service. Older ones go first. Returns, by
+    /// namespace, the first Ingress with a backend that got none because of the limits.
     pub(super) fn update_endpoints(
         &self,
         services: &Store<Service>,
         slices: &Store<EndpointSlice>,
-    ) {
-        for (key, backend) in &self.backends {
-            let (addresses, protocol) = addresses(key, services, slices).unwrap_or_default();
-            backend.set_addresses(addresses, protocol);
+    ) -> BTreeMap<String, Arc<Ingress>> {
+        let mut counts = BTreeMap::new();
+        let mut size = |key: &'_ BackendKey| {
+            let count = |slice: &&Arc<EndpointSlice>| 1 + slice.endpoints.iter().flatten().count();
+            let count = || slices.of_service(&key.namespace, &key.service).iter().map(count).sum();
+            *counts.entry((key.namespace.clone(), key.service.clone())).or_insert_with(count)
+        };
+        let sizes: Vec<_> =
+            self.by_age.iter().map(|(key, _)| (&*key.namespace, size(key))).collect();
+        let mut shares =
+            Shares::new(sizes.iter().copied(), NAMESPACE_ENDPOINTS_MAX, TOTAL_ENDPOINTS_MAX);
+        let mut short = BTreeMap::new();
+        for ((key, ingress), (namespace, size)) in self.by_age.iter().zip(sizes) {
+            let fits = shares.take(namespace, size);
+            if !fits {
+                short.entry(namespace.to_owned()).or_insert_with(|| Arc::clone(ingress));
+            }
+            let found = fits.then(|| addresses(key, services, slices));
+            let (addresses, protocol) = found.flatten().unwrap_or_default();
+            self.backends[key].set_addresses(addresses, protocol);
         }
+        short
     }
 }
 

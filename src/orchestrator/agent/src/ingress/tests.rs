@@ -135,6 +135,26 @@ fn terminating_endpoints_serve_only_while_none_is_ready() {
     }
 }
 
+#[test]
+fn newest_backends_get_no_endpoints_beyond_the_limit() {
+    // Each timeout makes a backend of its own.
+    let timed = |name: u8| {
+        let (host, timeout) = (format!("{name}.test"), (99 - name).to_string());
+        ingress("a", name, &[(&host, "Prefix", "/")], &[("timeout-seconds", &timeout)])
+    };
+    let routes = table((1..=30).map(timed));
+    let (labels, ports) = (json!({ "kubernetes.io/service-name": "web" }), json!([{ "port": 80 }]));
+    let metadata = json!({ "namespace": "a", "name": "web", "labels": labels });
+    let services = Store::from_json([json!({ "metadata": metadata, "spec": { "ports": ports } })]);
+    let endpoints = vec![json!({ "addresses": ["10.0.0.1"] }); 3999];
+    let slice = json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": endpoints, "ports": ports });
+    let short = routes.update_endpoints(&services, &Store::from_json([slice]));
+    assert_eq!(short["a"].metadata.name.as_deref(), Some("26"));
+    let count =
+        |host| routes.find(host, "/", &HeaderMap::new()).unwrap().backend.addresses().0.len();
+    assert_eq!(["1.test", "25.test", "26.test"].map(count), [1, 1, 0]);
+}
+
 /// A proxy with one route, and the listener of that route's only working endpoint.
 struct Fixture {
     _server: Server,

@@ -24,7 +24,7 @@ use k8s_openapi::api::{
     core::v1::{Namespace, Pod},
     networking::v1::NetworkPolicy,
 };
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta, ResourceExt as _};
 use nftables::types::NfFamily;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -41,6 +41,7 @@ use super::{
 use crate::{
     AgentContext, ApiError,
     informer::{Informer, Store, key_of},
+    shares::Turns,
 };
 
 const TABLE: &str = "tripod-policy";
@@ -103,13 +104,18 @@ impl Gate {
 /// Waits until the cache has the current policies of a namespace. Pods and policies arrive on
 /// separate watches, so a pod can overtake a policy that was created before it.
 async fn catch_up(agent: &AgentContext, namespace: &str) -> Result<(), String> {
+    // A list can be large, and all pods of a namespace may start at once.
+    static LISTS: Turns = Turns::new();
     let mut policies = agent.informers.all::<NetworkPolicy>();
     let (api, params) =
         (agent.client.namespaced::<NetworkPolicy>(namespace), ListParams::default());
     loop {
-        let listed = api.list(&params).await.map_err(|error| ApiError::from(error).message)?.items;
+        let _turn = LISTS.wait(namespace).await;
+        let listed = api.list_metadata(&params).await;
+        let listed = listed.map_err(|error| ApiError::from(error).message)?.items.into_iter();
+        let listed: Vec<_> = listed.map(|it| (it.name_any(), revision(&it.metadata))).collect();
         let cached = async {
-            while !has_all(&policies.store(), &listed) {
+            while !has_all(&policies.store(), namespace, &listed) {
                 policies.changed().await;
             }
         };
@@ -120,13 +126,19 @@ async fn catch_up(agent: &AgentContext, namespace: &str) -> Result<(), String> {
     }
 }
 
-/// Returns whether the cache has every listed policy, in that version or a later one.
-fn has_all(cache: &Store<NetworkPolicy>, listed: &[NetworkPolicy]) -> bool {
-    let revision = |it: &NetworkPolicy| it.metadata.resource_version.as_ref()?.parse::<u64>().ok();
-    listed.iter().all(|policy| {
-        let (namespace, name) = key_of(policy);
-        cache.get(namespace, name).and_then(|cached| revision(cached)) >= revision(policy)
+/// Returns whether the cache has every `listed` name of a namespace, in that revision or a later one.
+fn has_all(
+    cache: &Store<NetworkPolicy>,
+    namespace: &str,
+    listed: &[(String, Option<u64>)],
+) -> bool {
+    listed.iter().all(|(name, listed)| {
+        cache.get(namespace, name).and_then(|cached| revision(&cached.metadata)) >= *listed
     })
+}
+
+fn revision(object: &ObjectMeta) -> Option<u64> {
+    object.resource_version.as_ref()?.parse().ok()
 }
 
 /// The pod that has an address on this node.
@@ -153,9 +165,7 @@ impl LocalPods {
             let (namespace, name) = key_of(&*local.pod);
             let current = pods.get(namespace, name);
             if let Some(pod) = current.filter(|pod| pod.metadata.uid == local.pod.metadata.uid) {
-                let revision =
-                    |pod: &Pod| pod.metadata.resource_version.as_ref()?.parse::<u64>().ok();
-                if revision(pod) >= revision(&local.pod) {
+                if revision(&pod.metadata) >= revision(&local.pod.metadata) {
                     local.pod = Arc::clone(pod);
                 }
                 local.seen_at = now;

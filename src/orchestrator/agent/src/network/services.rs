@@ -12,7 +12,7 @@ mod chains;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::{Ipv4Addr, SocketAddrV4},
     sync::Arc,
 };
@@ -42,11 +42,12 @@ use super::{
     objects::{Catalog, Problem, Protocol, is_ready, list, port_number},
     routes::{Peer, VXLAN_DEVICE, VXLAN_ID, VXLAN_PORT},
 };
-use crate::informer::key_of;
+use crate::{informer::key_of, shares::Shares};
 
-/// Limits on the size of one Service and of all in a namespace. See [`size`].
+/// Limits on the size of one Service, of all in a namespace and of all together. See [`size`].
 const SERVICE_SIZE_MAX: usize = 20_000;
 const NAMESPACE_SIZE_MAX: usize = 100_000;
+const TOTAL_SIZE_MAX: usize = 250_000;
 /// With session affinity an endpoint also needs a set, which costs the kernel more than a rule.
 const AFFINITY_WEIGHT: usize = 10;
 /// The default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
@@ -245,15 +246,15 @@ pub(super) fn plan(input: &RulesetInput<'_>) -> Plan {
         let created = proxied.service.metadata.creation_timestamp.as_ref();
         (!proxied.is_api(), created.map(|time| time.0))
     });
-    let mut used: BTreeMap<&str, usize> = BTreeMap::new();
-    for proxied in &services {
-        let (size, used) = (size(proxied), used.entry(key_of(proxied.service).0).or_default());
+    let sizes: Vec<_> = services.iter().map(|it| (key_of(it.service).0, size(it))).collect();
+    let demands = sizes.iter().copied().filter(|(_, size)| *size <= SERVICE_SIZE_MAX);
+    let mut shares = Shares::new(demands, NAMESPACE_SIZE_MAX, TOTAL_SIZE_MAX);
+    for (proxied, (namespace, size)) in services.iter().zip(sizes) {
         let exceeded = if size > SERVICE_SIZE_MAX {
             format!("exceed {SERVICE_SIZE_MAX}; use fewer ports, addresses or endpoints")
-        } else if *used + size > NAMESPACE_SIZE_MAX {
-            format!("exceed {NAMESPACE_SIZE_MAX} for the namespace; remove other Services")
+        } else if !shares.take(namespace, size) {
+            "exceed the namespace's share of the node; remove other Services".to_owned()
         } else {
-            *used += size;
             for port in list(&proxied.spec.ports) {
                 plan.add_port(input, proxied, port);
             }

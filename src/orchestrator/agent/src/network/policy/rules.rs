@@ -36,10 +36,13 @@ use crate::{
         },
         objects::{Problem, Protocol, list, port_number},
     },
+    shares::Shares,
 };
 
 /// What the policies of one namespace may cost on a node, in label comparisons.
 const BUDGET: usize = 10_000_000;
+/// Number of namespaces that may spend that much on their rules. More of them share it.
+const FULL_BUDGETS: usize = 30;
 /// The cost of an address or port range in a rule, of a jump to a policy, and of a rule.
 const ELEMENT_COST: usize = 100;
 const JUMP_COST: usize = 500;
@@ -416,14 +419,26 @@ pub(super) fn plan(input: &Input) -> Plan {
     for policy in &input.policies {
         namespaces.entry(key_of(&**policy).0).or_default().push(policy);
     }
-    let (mut plan, mut jumps) = (Plan::default(), Jumps::new());
+    let mut present = Vec::new();
     for (namespace, mut policies) in namespaces {
         let local = input.local.iter().filter(|(_, pod)| key_of(&**pod).0 == namespace);
         let local: Vec<&Member> = local.collect();
         // Older policies go first, so that a new one cannot use up their budget.
         policies
             .sort_by_key(|policy| policy.metadata.creation_timestamp.as_ref().map(|time| time.0));
-        plan.add_namespace(&cluster, &policies, &local, &mut jumps);
+        present.extend((!local.is_empty()).then_some((namespace, policies, local)));
+    }
+    // The cost of a namespace is known only from a trial, which a few namespaces do not need.
+    let tried = present.iter().filter(|_| present.len() > FULL_BUDGETS);
+    let costs = tried.map(|(namespace, policies, local)| {
+        let mut left = Budget(BUDGET);
+        Plan::default().add_namespace(&cluster, policies, local, &mut left, &mut Jumps::new());
+        (*namespace, BUDGET - left.0)
+    });
+    let budget = Shares::new(costs, BUDGET, FULL_BUDGETS * BUDGET).limit;
+    let (mut plan, mut jumps) = (Plan::default(), Jumps::new());
+    for (_, policies, local) in &present {
+        plan.add_namespace(&cluster, policies, local, &mut Budget(budget), &mut jumps);
     }
     if !jumps.is_empty() {
         plan.add_pod_chains(input, jumps);
@@ -437,16 +452,17 @@ impl Plan {
         cluster: &Cluster<'_>,
         policies: &[&NetworkPolicy],
         local: &[&Member],
+        rule_budget: &mut Budget,
         jumps: &mut Jumps,
     ) {
         // Separate, so that it is still known which pods a policy with too many rules isolates.
-        let (mut selection_budget, mut rule_budget) = (Budget(BUDGET), Budget(BUDGET));
+        let mut selection_budget = Budget(BUDGET);
         for &policy in policies {
             let selected = subjects(policy, local, &mut selection_budget);
             let subjects = selected.as_deref().unwrap_or(local);
             for direction in directions(policy).filter(|_| !subjects.is_empty()) {
                 let rules = selected.as_ref().and_then(|selected| {
-                    cluster.policy_rules(policy, direction, selected, &mut rule_budget)
+                    cluster.policy_rules(policy, direction, selected, rule_budget)
                 });
                 if rules.is_none() {
                     let message = "NetworkPolicy isolates pods but its rules are not applied: the \

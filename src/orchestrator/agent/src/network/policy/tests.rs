@@ -130,6 +130,24 @@ fn oversized_policy_fails_closed_and_only_in_its_namespace() {
 }
 
 #[test]
+fn many_namespaces_share_one_budget() {
+    let problems = |large: usize| {
+        let (mut input, names) = (rules::Input::new(&config()), (0..60).map(|i| i.to_string()));
+        let policies = names.clone().map(|name| policy(&name, "p", "Ingress", json!({})));
+        let mut policies: Vec<_> = policies.collect();
+        for policy in &mut policies[..large] {
+            policy["spec"]["ingress"] = vec![json!({}); 1500].into();
+        }
+        input.policies = Store::from_json(policies).iter().cloned().collect();
+        let pods = names.map(|name| pod(&name, "db", &format!("10.244.1.{name}"), 80));
+        let member = |pod: &Arc<Pod>| (address_of(pod).unwrap(), Arc::clone(pod));
+        input.local = Store::from_json(pods).iter().map(member).collect();
+        rules::plan(&input).problems.len()
+    };
+    assert_eq!([30, 50].map(problems), [0, 50]);
+}
+
+#[test]
 fn address_belongs_to_the_pod_that_the_runtime_gave_it() {
     let (mut local, start) = (LocalPods::default(), Instant::now());
     let owners = |local: &LocalPods| -> Vec<String> {
@@ -151,8 +169,8 @@ fn address_belongs_to_the_pod_that_the_runtime_gave_it() {
 #[test]
 fn start_waits_for_policies_that_the_cache_lacks() {
     let version = |version: &str| json!({ "metadata": { "namespace": "shop", "name": "p", "resourceVersion": version } });
-    let listed = [serde_json::from_value(version("10")).unwrap()];
-    assert!(!has_all(&Store::default(), &listed));
-    assert!(!has_all(&Store::from_json([version("9")]), &listed));
-    assert!(has_all(&Store::from_json([version("10")]), &listed));
+    let listed = [("p".to_owned(), Some(10))];
+    assert!(!has_all(&Store::default(), "shop", &listed));
+    assert!(!has_all(&Store::from_json([version("9")]), "shop", &listed));
+    assert!(has_all(&Store::from_json([version("10")]), "shop", &listed));
 }

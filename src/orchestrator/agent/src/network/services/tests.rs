@@ -110,6 +110,22 @@ fn unfit_or_oversized_service_affects_no_other() {
 }
 
 #[test]
+fn many_namespaces_share_one_total() {
+    let ports: Vec<Value> = (1..=1000).map(|port| json!({ "port": port })).collect();
+    let large = |host: u8| {
+        let spec = json!({ "ports": ports, "loadBalancerSourceRanges": vec!["1.0.0.0/8"; 19] });
+        let mut large = service(&format!("large-{host}"), host, spec);
+        large["metadata"]["namespace"] = format!("a-{}", host % 4).into();
+        large
+    };
+    // Each namespace is within its own limit, but only three Services of each fit on the node.
+    let services = (20..36).map(large).chain([service("web", 9, json!({}))]);
+    let plan = plan_for(services.collect(), vec![one_endpoint("web")]);
+    let left_out: Vec<_> = problems(&plan).into_iter().map(|problem| problem.0).collect();
+    assert_eq!(left_out, ["large-32", "large-33", "large-34", "large-35"]);
+}
+
+#[test]
 fn traffic_policies_and_distribution_choose_endpoints() {
     let endpoint = |host: u8, node: &str, zone: &str, is_ready: bool| {
         let conditions = json!({ "ready": is_ready, "serving": true, "terminating": !is_ready });
