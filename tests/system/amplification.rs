@@ -1,7 +1,7 @@
 //! Searches for inputs that cost a member or an agent much more than their sender.
 //!
 //! Attacks are generated from the OpenAPI schemas ([`objects`], [`history`]) and from the ports and
-//! protocols ([`connections`]). Each is measured on a real member with a limit of 1 GiB and a real agent,
+//! protocols ([`connections`]). [`products`] combines objects. Each attack is measured on a real member with a limit of 1 GiB and a real agent,
 //! beside an innocent writer. CI runs a sample; see `docs/multi-tenancy.md` for the full run.
 //!
 //! The costs include those of the innocent writer, and memory that an earlier attack has left to the
@@ -12,6 +12,7 @@ mod connections;
 mod history;
 mod kinds;
 mod objects;
+mod products;
 
 use std::{
     cell::Cell,

@@ -23,6 +23,30 @@ pub(super) const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 1);
 /// The only image of the node. Its command ends at once.
 pub(super) const IMAGE: &str = "redis:7.0";
 
+/// Runs a pod whose volume and variables each have over 1 MiB, so that it needs a turn for both.
+pub(super) async fn run_pod(fixture: &Fixture, name: &str) -> Result<()> {
+    let (metadata, prefixes) = (json!({ "name": name }), ["A", "B"]);
+    let data: Value = (0..10).map(|key| (key.to_string(), "a".repeat(60_000))).collect();
+    let config_map = json!({ "metadata": metadata, "data": data });
+    fixture.call("POST", "/api/v1/namespaces/default/configmaps", config_map).await?;
+    let items: Value =
+        (0..20).map(|i| json!({ "key": (i / 2).to_string(), "path": i.to_string() })).collect();
+    let container = json!({
+        "name": "a", "image": IMAGE, "volumeMounts": [{ "name": "a", "mountPath": "/a" }],
+        "envFrom": prefixes.map(|prefix| json!({ "prefix": prefix, "configMapRef": metadata })),
+        "command": ["sh", "-c", "read -r text </a/19; test ${#text}/${#A0}/${#B9} = 60000/60000/60000"],
+    });
+    let spec = json!({
+        "nodeName": NODE, "restartPolicy": "Never", "containers": [container],
+        "volumes": [{ "name": "a", "configMap": { "name": name, "items": items } }],
+    });
+    let pods = "/api/v1/namespaces/default/pods";
+    fixture.call("POST", pods, json!({ "metadata": metadata, "spec": spec })).await?;
+    let path = format!("{pods}/{name}");
+    fixture.wait_for(&path, "/status/phase", json!("Succeeded")).await?;
+    fixture.call("DELETE", &path, Value::Null).await.map(drop)
+}
+
 pub(super) struct Agent {
     command: Command,
     process: Child,
@@ -74,12 +98,7 @@ impl Agent {
 
     /// Runs a pod to its end, and waits until the agent has removed all pods with their cgroups.
     pub(super) async fn assert_runs_pods(&self, fixture: &Fixture) -> Result<()> {
-        let pods = "/api/v1/namespaces/default/pods";
-        let spec = json!({ "nodeName": NODE, "restartPolicy": "Never", "containers": [{ "name": "a", "image": IMAGE }] });
-        fixture.call("POST", pods, json!({ "metadata": { "name": "last" }, "spec": spec })).await?;
-        let path = format!("{pods}/last");
-        fixture.wait_for(&path, "/status/phase", json!("Succeeded")).await?;
-        fixture.call("DELETE", &path, Value::Null).await?;
+        run_pod(fixture, "last").await?;
         wait::eventually("the removal of the pods", START_TIMEOUT * 6, || async {
             let left: Vec<_> = fs::read_dir(self.dir.path().join("node/pods"))?.collect();
             ensure!(left.is_empty(), "{left:?}");

@@ -1,8 +1,9 @@
 //! Fills the store with the history of each kind, as a tenant and as a node, by every write that is
 //! still accepted.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::json;
+use tripod::etcd::proto::etcdserverpb::StatusRequest;
 use tripod_test_support::{namespaces, tenants::Fixture};
 
 use super::{
@@ -93,15 +94,66 @@ async fn run(
     Ok((attacker.sent_bytes.get(), !paths.is_empty()))
 }
 
+async fn start_with_small_store() -> Result<Search> {
+    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
+    let limit = format!("--namespace-storage-bytes={NAMESPACE_BYTES}");
+    Ok(Search { store_bytes_max: 0, ..Search::start(&[&quota, &limit]).await? })
+}
+
+/// Each namespace gets a share of what the others have left, which it spends on the largest object
+/// that is still accepted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "part of the full run"]
+async fn tenant_with_many_namespaces_leaves_room() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let mut search = start_with_small_store().await?;
+    let namespaces: Vec<_> = (0..100).map(|index| format!("n{index}")).collect();
+    for namespace in &namespaces {
+        search.fixture.add_tenant(namespace, "admin").await?;
+    }
+    let attack = async |fixture: &Fixture| {
+        let mut sent_bytes = 0;
+        for namespace in &namespaces {
+            let (attacker, mut writes) = (Attacker::tenant(fixture, namespace), 0);
+            let path = format!("/api/v1/namespaces/{namespace}/configmaps");
+            for bytes in [250_000, 14_000, 2000, 500] {
+                let name = format!("a{bytes}");
+                let apply = format!("{path}/{name}?fieldManager=a");
+                let object = |version: usize| {
+                    let data = json!({ "a": "a".repeat(bytes), "b": version.to_string() });
+                    json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": data })
+                };
+                while attacker
+                    .send("PATCH", &apply, "apply-patch+yaml", &object(writes).to_string())
+                    .await
+                {
+                    writes += 1;
+                }
+            }
+            sent_bytes += attacker.sent_bytes.get();
+            if writes == 0 {
+                let client = fixture.cluster.members[0].client();
+                let status = client.maintenance().status(StatusRequest::default()).await?;
+                let free = QUOTA_BYTES.cast_signed() - status.into_inner().db_size_in_use;
+                let fraction = QUOTA_BYTES.cast_signed() / free.max(1);
+                ensure!((16..64).contains(&fraction), "{free} bytes are free");
+                return Ok(sent_bytes);
+            }
+        }
+        bail!("the last namespace could still write")
+    };
+    search.measure("history from many namespaces".to_owned(), attack).await?;
+    search.finish().await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_tenant_or_node_raises_nospace() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
     }
-    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
-    let mut search =
-        Search::start(&[&quota, &format!("--namespace-storage-bytes={NAMESPACE_BYTES}")]).await?;
-    search.store_bytes_max = 0;
+    let mut search = start_with_small_store().await?;
     let kinds = kinds::all(&search.fixture).await?;
     let attacks = kinds.iter().flat_map(|kind| {
         let writers = [("node", true), ("tenant", false)].into_iter();
