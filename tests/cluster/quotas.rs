@@ -6,8 +6,9 @@ use anyhow::{Result, ensure};
 use tripod_test_support::{
     auth,
     binary::tripod,
-    cluster::{Cluster, Options},
+    cluster::{Cluster, Options, START_TIMEOUT},
     runbook::Runbook,
+    wait,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,6 +82,11 @@ async fn tenant_is_limited_and_others_are_not() -> Result<()> {
     book.sh("tripod ctl lease grant 600")?;
     book.sh("tripod ctl quota delete prefix /team-b/ && tripod ctl del --prefix /team-b/")?;
     book.sh(&format!("{}; tripod ctl compaction --physical $revision", book.find("revision=")?))?;
+    // The leader decides, and `--physical` waits only for the member that was asked.
+    wait::eventually("free space", START_TIMEOUT, || async {
+        book.sh(&format!("{alice} put /team-a/k v"))
+    })
+    .await?;
 
     book.run("tripod ctl quota set user")?;
     let client = cluster.members[1].client();
