@@ -224,7 +224,7 @@ async fn serve_ingress(fixture: &Fixture, host: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes ten minutes; part of the full run"]
+#[ignore = "takes 15 minutes; part of the full run"]
 async fn no_product_takes_an_agent_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
