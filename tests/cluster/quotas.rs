@@ -76,7 +76,7 @@ async fn tenant_is_limited_and_others_are_not() -> Result<()> {
     book.sh("for i in $(seq 21); do tripod ctl put /team-b/$i <value || break; done")?;
     fails(&book, "tripod ctl put /team-b/1 <value", "reserved for writers without a quota")?;
     book.sh("tripod ctl put /other <value && test -z \"$(tripod ctl alarm list)\"")?;
-    // So do the leases of a user who may write nowhere else.
+    // Alice may write only below a quota, so her lease grants are refused in the reserve. Root's are not.
     book.sh("tripod ctl put /other <value && head -c 100000 value | tripod ctl put /other")?;
     fails(&book, &format!("{alice} lease grant 60"), "reserved for writers without a quota")?;
     book.sh("tripod ctl lease grant 600")?;

@@ -73,6 +73,7 @@ impl Attack {
             Ok(())
         })
         .await?;
+        // The agent reports no end of its work on other kinds. The restart that follows repeats it.
         tokio::time::sleep(Duration::from_secs(3)).await;
         Ok(sent + (count * pod.to_string().len()) as u64)
     }
