@@ -8,6 +8,7 @@ mod conntrack;
 mod dns;
 mod load_balancer;
 mod netlink;
+mod nfnetlink;
 mod nftables;
 mod objects;
 mod policy;

@@ -8,24 +8,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Read as _},
+    io,
     net::{Ipv4Addr, SocketAddrV4},
-    time::Duration,
 };
 
-use socket2::{Domain, Socket, Type};
+use super::nfnetlink::{self, NFPROTO_IPV4, NLM_F_ACK, NLM_F_DUMP, bytes_at, request};
 
-const AF_NETLINK: i32 = 16;
-const NETLINK_NETFILTER: i32 = 12;
-const AF_INET: u8 = 2;
 const IPPROTO_UDP: u8 = 17;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
 const IPCTNL_MSG_CT_GET: u16 = 0x101;
 const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
-const NLM_F_REQUEST: u16 = 0x1;
-const NLM_F_ACK: u16 = 0x4;
-const NLM_F_DUMP: u16 = 0x300;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
@@ -38,12 +29,6 @@ const CTA_PROTO_NUM: u16 = 1;
 const SOURCE: (u16, u16) = (1, 2);
 /// `CTA_IP_V4_DST` and `CTA_PROTO_DST_PORT`.
 const DESTINATION: (u16, u16) = (2, 3);
-/// Sizes of `nlmsghdr` and `nfgenmsg`.
-const HEADER_BYTES: usize = 16;
-const FAMILY_BYTES: usize = 4;
-/// The kernel sends at most 32 KiB at a time.
-const BUFFER_BYTES: usize = 64 << 10;
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The endpoints that may keep their flows, by Service address. A node port has the address
 /// 0.0.0.0.
@@ -75,10 +60,6 @@ fn is_stale(
     })
 }
 
-fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
-    bytes.get(offset..offset + N)?.try_into().ok()
-}
-
 /// Returns the attribute of a type, with its header.
 fn attribute(mut bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
@@ -104,51 +85,15 @@ fn udp_address(entry: &[u8], tuple: u16, (ip, port): (u16, u16)) -> Option<Socke
     Some(SocketAddrV4::new(ip.into(), u16::from_be_bytes(port)))
 }
 
-/// Sends a request and passes the attributes of each entry in the response to `visit`.
-fn request(
-    mut socket: &Socket,
-    (kind, flags): (u16, u16),
-    attributes: &[u8],
-    mut visit: impl FnMut(&[u8]),
-) -> io::Result<()> {
-    let length = HEADER_BYTES + FAMILY_BYTES + attributes.len();
-    let mut message = u32::try_from(length).map_err(io::Error::other)?.to_ne_bytes().to_vec();
-    message.extend(kind.to_ne_bytes());
-    message.extend((NLM_F_REQUEST | flags).to_ne_bytes());
-    message.resize(HEADER_BYTES, 0);
-    message.extend([AF_INET, 0, 0, 0]);
-    message.extend(attributes);
-    socket.send(&message)?;
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        let received = socket.read(&mut buffer)?;
-        let mut rest = &buffer[..received];
-        while let Some((length, kind)) = bytes_at(rest, 0).zip(bytes_at(rest, 4)) {
-            let length = u32::from_ne_bytes(length) as usize;
-            let body = rest.get(HEADER_BYTES..length).ok_or(io::ErrorKind::InvalidData)?;
-            if [NLMSG_ERROR, NLMSG_DONE].contains(&u16::from_ne_bytes(kind)) {
-                return match bytes_at(body, 0).map_or(0, i32::from_ne_bytes) {
-                    0 => Ok(()),
-                    code => Err(io::Error::from_raw_os_error(-code)),
-                };
-            }
-            visit(body.get(FAMILY_BYTES..).unwrap_or_default());
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-}
-
 /// Deletes the entries of flows to `frontends` that do not go to one of their endpoints. Blocks for
 /// a time that is proportional to the size of the connection table.
 ///
 /// # Errors
 /// Fails if the kernel lacks `nf_conntrack_netlink`.
 pub(super) fn delete_stale(frontends: &Frontends, node_ip: Ipv4Addr) -> io::Result<()> {
-    let socket =
-        Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(NETLINK_NETFILTER.into()))?;
-    socket.set_read_timeout(Some(READ_TIMEOUT))?;
+    let socket = nfnetlink::open()?;
     let mut stale = Vec::new();
-    request(&socket, (IPCTNL_MSG_CT_GET, NLM_F_DUMP), &[], |entry| {
+    request(&socket, (NFPROTO_IPV4, IPCTNL_MSG_CT_GET, NLM_F_DUMP), &[], |entry| {
         let requested = udp_address(entry, CTA_TUPLE_ORIG, DESTINATION);
         let flow = requested.zip(udp_address(entry, CTA_TUPLE_REPLY, SOURCE));
         if flow.is_some_and(|(requested, actual)| is_stale(frontends, node_ip, requested, actual)) {
@@ -162,7 +107,7 @@ pub(super) fn delete_stale(frontends: &Frontends, node_ip: Ipv4Addr) -> io::Resu
         }
     })?;
     for key in stale {
-        match request(&socket, (IPCTNL_MSG_CT_DELETE, NLM_F_ACK), &key, |_| {}) {
+        match request(&socket, (NFPROTO_IPV4, IPCTNL_MSG_CT_DELETE, NLM_F_ACK), &key, |_| {}) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }

@@ -48,8 +48,10 @@ use crate::{informer::key_of, shares::Shares};
 const SERVICE_SIZE_MAX: usize = 20_000;
 const NAMESPACE_SIZE_MAX: usize = 100_000;
 const TOTAL_SIZE_MAX: usize = 250_000;
-/// With session affinity an endpoint also needs a set, which costs the kernel more than a rule.
-const AFFINITY_WEIGHT: usize = 10;
+/// What a chain, and an endpoint with the set that session affinity needs, count for one Service.
+const SERVICE_WEIGHTS: (usize, usize) = (0, 10);
+/// What they count for the shares. The time to load a table grows with the square of their numbers.
+const SHARE_WEIGHTS: (usize, usize) = (3, 50);
 /// The default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const AFFINITY_TIMEOUT_DEFAULT_S: i32 = 10_800;
 /// The store's client and peer ports, which no Service may take on a member's address.
@@ -113,6 +115,12 @@ impl<'a> Proxied<'a> {
         key_of(self.service) == ("default", "kubernetes")
     }
 
+    /// Returns whether the internal and the external traffic policy are `Local`.
+    fn local_policies(&self) -> [bool; 2] {
+        let policies = [&self.spec.internal_traffic_policy, &self.spec.external_traffic_policy];
+        policies.map(|policy| policy.as_deref() == Some("Local"))
+    }
+
     fn affinity_timeout_s(&self) -> Option<u32> {
         let config = self.spec.session_affinity_config.as_ref();
         let timeout_s = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
@@ -144,16 +152,21 @@ impl<'a> Proxied<'a> {
     }
 }
 
-/// Returns a measure of the work and the rules that a Service needs: its ports times its addresses,
-/// source ranges and endpoints.
-fn size(proxied: &Proxied<'_>) -> usize {
+/// Returns a measure of the work and the rules that a Service needs: its ports times its chains,
+/// addresses, source ranges and endpoints.
+fn size(proxied: &Proxied<'_>, (chain_weight, affinity_weight): (usize, usize)) -> usize {
     let spec = proxied.spec;
-    let weight = if proxied.affinity_timeout_s().is_some() { AFFINITY_WEIGHT } else { 1 };
+    let weight = if proxied.affinity_timeout_s().is_some() { affinity_weight } else { 1 };
     let endpoints = proxied.slices.iter().flat_map(|slice| list(&slice.endpoints));
+    let addresses = list(&spec.external_ips).len() + proxied.load_balancer_ips().count();
+    let ranges = proxied.source_ranges().len();
+    let is_external =
+        addresses > 0 || list(&spec.ports).iter().any(|port| port.node_port.is_some());
+    let has_chains = [true, proxied.local_policies().contains(&true), is_external, ranges > 0];
     let per_port = 1
-        + list(&spec.external_ips).len()
-        + proxied.load_balancer_ips().count()
-        + proxied.source_ranges().len()
+        + chain_weight * has_chains.into_iter().map(usize::from).sum::<usize>()
+        + addresses
+        + ranges
         + proxied.slices.len()
         + endpoints.count() * weight;
     list(&spec.ports).len().saturating_mul(per_port)
@@ -246,13 +259,15 @@ pub(super) fn plan(input: &RulesetInput<'_>) -> Plan {
         let created = proxied.service.metadata.creation_timestamp.as_ref();
         (!proxied.is_api(), created.map(|time| time.0))
     });
-    let sizes: Vec<_> = services.iter().map(|it| (key_of(it.service).0, size(it))).collect();
-    let demands = sizes.iter().copied().filter(|(_, size)| *size <= SERVICE_SIZE_MAX);
+    let demand =
+        |it| (size(it, SERVICE_WEIGHTS) <= SERVICE_SIZE_MAX).then(|| size(it, SHARE_WEIGHTS));
+    let sizes: Vec<_> = services.iter().map(|it| (key_of(it.service).0, demand(it))).collect();
+    let demands = sizes.iter().filter_map(|(namespace, size)| Some((*namespace, (*size)?)));
     let mut shares = Shares::new(demands, NAMESPACE_SIZE_MAX, TOTAL_SIZE_MAX);
     for (proxied, (namespace, size)) in services.iter().zip(sizes) {
-        let exceeded = if size > SERVICE_SIZE_MAX {
+        let exceeded = if size.is_none() {
             format!("exceed {SERVICE_SIZE_MAX}; use fewer ports, addresses or endpoints")
-        } else if !shares.take(namespace, size) {
+        } else if size.is_some_and(|size| !shares.take(namespace, size)) {
             "exceed the namespace's share of the node; remove other Services".to_owned()
         } else {
             for port in list(&proxied.spec.ports) {
@@ -299,9 +314,7 @@ impl Plan {
             }
         }
         let cluster = self.add_balancer(proxied, &port, "cluster", &cluster);
-        let policies = [&spec.internal_traffic_policy, &spec.external_traffic_policy];
-        let [is_internal_local, is_external_local] =
-            policies.map(|policy| policy.as_deref() == Some("Local"));
+        let [is_internal_local, is_external_local] = proxied.local_policies();
         let local = if is_internal_local || is_external_local {
             self.add_balancer(proxied, &port, "local", &local)
         } else {

@@ -1,11 +1,11 @@
-//! The desired contents of a table, and the transaction that leads to them.
+//! The desired contents of a table, and the transactions that lead to them.
 //!
 //! A statement takes hundreds of bytes, so a ruleset keeps only a [`ChainSpec`] for each regular
 //! chain. Its rules are built when it has changed, and are encoded at once.
 //!
 //! Pure.
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::{borrow::Cow, collections::BTreeMap, iter, net::Ipv4Addr};
 
 use nftables::{
     expr::Verdict,
@@ -21,9 +21,17 @@ use crate::network::objects::Protocol;
 
 /// Bounds the elements that are held as expressions at a time.
 const COMMAND_ELEMENTS_MAX: usize = 1024;
+/// Size of a transaction that has several steps. `nft` takes 25 to 65 times that in memory.
+pub(super) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
+/// Its mentions of sets. For each, the kernel searches all sets of the table, without yielding the CPU
+/// until the transaction ends. A few thousand stall a member on the same machine for many seconds.
+pub(super) const TRANSACTION_SETS_MAX: usize = 500;
+
+/// Batches in the order in which they must run. Each is encoded when it is needed.
+pub(super) type Batches<'a> = Box<dyn Iterator<Item = Batch> + Send + 'a>;
 
 /// A compact description of a chain. Equal ones must have equal rules.
-pub(in crate::network) trait ChainSpec: PartialEq {
+pub(in crate::network) trait ChainSpec: PartialEq + Sync {
     fn rules(&self) -> Vec<Rule>;
 }
 
@@ -158,62 +166,116 @@ impl<C: ChainSpec> Ruleset<C> {
         sample.map(|(name, _)| name.as_str())
     }
 
-    /// Appends the commands that turn `old` into `self`. Additions precede the rules that refer to
-    /// them, and deletions follow.
-    pub(super) fn update(&self, old: &Self, rewrites_base_chains: bool, batch: &mut Batch) {
-        for (name, set) in added(&old.sets, &self.sets) {
-            batch.declare("add", name, set);
-        }
-        for (name, chain) in added(&old.base_chains, &self.base_chains) {
-            let (kind, hook, priority) = chain.hook;
-            let (_type, hook, prio) = (Some(kind), Some(hook), Some(priority));
-            let chain = schema::Chain { _type, hook, prio, ..batch.chain(name) };
-            batch.push(&NfCmd::Add(NfListObject::Chain(chain)));
-        }
-        for (name, _) in added(&old.chains, &self.chains) {
-            batch.push(&NfCmd::Add(NfListObject::Chain(batch.chain(name))));
-        }
+    /// Returns the steps that turn `old` into `self`. Packets may pass between any two: each meets
+    /// the old or the new version of a chain or map element, and nothing that is incomplete.
+    ///
+    /// `switch` names the table. Its commands take effect together with the base chains.
+    pub(super) fn update<'a>(
+        &'a self,
+        old: &'a Self,
+        rewrites_base_chains: bool,
+        mut switch: Batch,
+    ) -> Batches<'a> {
+        let blank = switch.blank();
+        self.update_base_chains(old, rewrites_base_chains, &mut switch);
+        let (new, removed) = (added(&old.chains, &self.chains), added(&self.chains, &old.chains));
+        let changed = self.chains.iter();
+        let changed =
+            changed.filter(|(name, spec)| old.chains.get(*name).is_some_and(|it| it != *spec));
+        let fresh = self.elements_unless(old, |value, other| other == Some(value));
+        let stale = old.elements_unless(self, |_, other| other.is_some());
+        let steps = [
+            blank.each(added(&old.sets, &self.sets), |batch, (name, set)| {
+                batch.declare("add", name, set);
+            }),
+            blank.each(new.clone(), |batch, (name, _)| {
+                batch.push(&NfCmd::Add(NfListObject::Chain(batch.chain(name))));
+            }),
+            // Nothing leads to a new chain yet, so it can be filled rule by rule.
+            blank.each(new.flat_map(named_rules), |batch, (name, rule)| {
+                batch.fill(name, false, vec![rule])
+            }),
+            blank.each(changed, |batch, (name, spec)| batch.fill(name, true, spec.rules())),
+            blank.each(fresh, |batch, (name, chunk)| {
+                let exists =
+                    |key| old.sets.get(name).is_some_and(|set| set.elements.contains_key(key));
+                let replaced = chunk.iter().filter(|(key, _)| exists(*key));
+                batch.elements(NfCmd::Delete, name, replaced.map(|(key, _)| key.to_expr()));
+                let chunk = chunk.iter().map(|(key, chain)| element(key, chain.as_deref()));
+                batch.elements(NfCmd::Add, name, chunk);
+            }),
+            Box::new(iter::once(switch)),
+            blank.each(stale, |batch, (name, chunk)| {
+                batch.elements(NfCmd::Delete, name, chunk.iter().map(|(key, _)| key.to_expr()));
+            }),
+            // Removed chains may refer to each other.
+            blank.each(removed.clone(), |batch, (name, _)| batch.fill(name, true, Vec::new())),
+            blank.each(removed, |batch, (name, _)| batch.delete_chain(name)),
+            blank.each(added(&self.sets, &old.sets), |batch, (name, set)| {
+                batch.declare("delete", name, set);
+            }),
+        ];
+        Box::new(steps.into_iter().flatten())
+    }
+
+    fn update_base_chains(&self, old: &Self, rewrites: bool, batch: &mut Batch) {
         for (name, chain) in &self.base_chains {
             let old = old.base_chains.get(name);
-            if rewrites_base_chains || old != Some(chain) {
+            if old.is_none() {
+                let (kind, hook, priority) = chain.hook;
+                let (_type, hook, prio) = (Some(kind), Some(hook), Some(priority));
+                let chain = schema::Chain { _type, hook, prio, ..batch.chain(name) };
+                batch.push(&NfCmd::Add(NfListObject::Chain(chain)));
+            }
+            if rewrites || old != Some(chain) {
                 batch.fill(name, old.is_some(), chain.rules.clone());
             }
         }
-        for (name, spec) in &self.chains {
-            let old = old.chains.get(name);
-            if old != Some(spec) {
-                batch.fill(name, old.is_some(), spec.rules());
-            }
-        }
-        let no_elements = BTreeMap::new();
-        for (name, Set { elements, .. }) in &self.sets {
-            let old = old.sets.get(name).map_or(&no_elements, |set| &set.elements);
-            if old == elements {
-                continue;
-            }
-            let stale = old.iter().filter(|(key, chain)| elements.get(*key) != Some(*chain));
-            batch.elements(NfCmd::Delete, name, stale.map(|(key, _)| key.to_expr()));
-            let fresh = elements.iter().filter(|(key, chain)| old.get(*key) != Some(*chain));
-            batch.elements(
-                NfCmd::Add,
-                name,
-                fresh.map(|(key, chain)| element(key, chain.as_deref())),
-            );
-        }
-        let removed = added(&self.base_chains, &old.base_chains).map(|(name, _)| name);
-        let removed: Vec<&String> =
-            removed.chain(added(&self.chains, &old.chains).map(|(name, _)| name)).collect();
-        // Removed chains may refer to each other.
-        for name in &removed {
+        for (name, _) in added(&self.base_chains, &old.base_chains) {
             batch.fill(name, true, Vec::new());
-        }
-        for name in &removed {
-            batch.push(&NfCmd::Delete(NfListObject::Chain(batch.chain(name))));
-        }
-        for (name, set) in added(&self.sets, &old.sets) {
-            batch.declare("delete", name, set);
+            batch.delete_chain(name);
         }
     }
+
+    /// Returns the elements of each set in chunks, except those whose value here and in `other`
+    /// satisfy `is_kept`.
+    fn elements_unless<'a>(
+        &'a self,
+        other: &'a Self,
+        is_kept: fn(&Option<String>, Option<&Option<String>>) -> bool,
+    ) -> impl Iterator<Item = (&'a String, Vec<(&'a Key, &'a Option<String>)>)> + Send {
+        let changed = self.sets.iter().filter(|(name, set)| other.sets.get(*name) != Some(*set));
+        changed.flat_map(move |(name, set)| {
+            let other = other.sets.get(name).map(|set| &set.elements);
+            let mut elements = set.elements.iter().filter(move |(key, value)| {
+                !is_kept(value, other.and_then(|other| other.get(*key)))
+            });
+            iter::from_fn(move || {
+                let chunk: Vec<_> = elements.by_ref().take(COMMAND_ELEMENTS_MAX).collect();
+                (!chunk.is_empty()).then_some((name, chunk))
+            })
+        })
+    }
+}
+
+/// Joins steps into as few transactions as their limits allow. No step is divided.
+pub(super) fn transactions(steps: Batches<'_>) -> Batches<'_> {
+    let mut steps = steps.filter(|step| !step.json.is_empty()).peekable();
+    Box::new(iter::from_fn(move || {
+        let mut batch = steps.next()?;
+        while let Some(step) = steps.next_if(|step| {
+            batch.json.len() + step.json.len() <= TRANSACTION_BYTES_MAX
+                && batch.sets + step.sets <= TRANSACTION_SETS_MAX
+        }) {
+            batch.json.extend(step.json);
+            batch.sets += step.sets;
+        }
+        Some(batch)
+    }))
+}
+
+fn named_rules<'a>((name, spec): (&'a String, &impl ChainSpec)) -> Vec<(&'a String, Rule)> {
+    spec.rules().into_iter().map(|rule| (name, rule)).collect()
 }
 
 fn element(key: &Key, chain: Option<&str>) -> Expr {
@@ -226,7 +288,7 @@ fn element(key: &Key, chain: Option<&str>) -> Expr {
 fn added<'a, T>(
     old: &'a BTreeMap<String, T>,
     new: &'a BTreeMap<String, T>,
-) -> impl Iterator<Item = (&'a String, &'a T)> {
+) -> impl Iterator<Item = (&'a String, &'a T)> + Clone {
     new.iter().filter(|(name, _)| !old.contains_key(*name))
 }
 
@@ -238,47 +300,77 @@ struct MapDeclaration {
     map: &'static str,
 }
 
-/// The encoded commands of one transaction on a table.
+/// Encoded commands on a table, which take effect together.
 #[derive(Debug)]
 pub(super) struct Batch {
     family: NfFamily,
-    table: &'static str,
-    /// The start of the document, without its closing brackets. Empty if there is no command.
+    table: Cow<'static, str>,
+    /// Each command is preceded by a comma.
     json: Vec<u8>,
+    /// How often the commands mention a set.
+    sets: usize,
 }
 
 impl Batch {
-    pub(super) fn new(family: NfFamily, table: &'static str) -> Self {
-        Self { family, table, json: Vec::new() }
+    pub(super) fn new(family: NfFamily, table: impl Into<Cow<'static, str>>) -> Self {
+        Self { family, table: table.into(), json: Vec::new(), sets: 0 }
+    }
+
+    fn blank(&self) -> Self {
+        Self::new(self.family, self.table.clone())
+    }
+
+    /// Returns a batch on the same table for each item.
+    fn each<'a, T>(
+        &self,
+        items: impl Iterator<Item = T> + Send + 'a,
+        encode: impl Fn(&mut Self, T) + Send + 'a,
+    ) -> Batches<'a> {
+        let blank = self.blank();
+        Box::new(items.map(move |item| {
+            let mut batch = blank.blank();
+            encode(&mut batch, item);
+            batch
+        }))
     }
 
     /// Returns the input for `nft --json`, or `None` if there is nothing to do.
-    pub(super) fn finish(mut self) -> Option<Vec<u8>> {
-        if self.json.is_empty() {
-            return None;
-        }
-        self.json.extend_from_slice(b"]}");
-        Some(self.json)
+    pub(super) fn finish(self) -> Option<Vec<u8>> {
+        Some([br#"{"nftables":["#, self.json.strip_prefix(b",")?, b"]}"].concat())
     }
 
     pub(super) fn push(&mut self, command: &impl Serialize) {
-        let prefix = if self.json.is_empty() { r#"{"nftables":["# } else { "," };
-        self.json.extend_from_slice(prefix.as_bytes());
+        let start = self.json.len();
+        self.json.push(b',');
         serde_json::to_writer(&mut self.json, command).expect("commands have only string keys");
+        // This key introduces a declaration, an anonymous set, and a rule's update of a set.
+        let text = str::from_utf8(&self.json[start..]).expect("JSON is text");
+        self.sets += text.matches(r#""set":"#).count();
     }
 
     pub(super) fn table(&self) -> NfListObject<'static> {
-        let (family, name) = (self.family, self.table.into());
+        let (family, name) = (self.family, self.table.clone());
         NfListObject::Table(schema::Table { family, name, handle: None })
     }
 
+    /// Deletes a table of the same family, if it exists.
+    pub(super) fn delete_table(&mut self, name: &str) {
+        let other = Self::new(self.family, name.to_owned());
+        self.push(&NfCmd::Add(other.table()));
+        self.push(&NfCmd::Delete(other.table()));
+    }
+
+    fn delete_chain(&mut self, name: &str) {
+        self.push(&NfCmd::Delete(NfListObject::Chain(self.chain(name))));
+    }
+
     pub(super) fn chain(&self, name: &str) -> schema::Chain<'static> {
-        let (family, table, name) = (self.family, self.table.into(), name.to_owned().into());
+        let (family, table, name) = (self.family, self.table.clone(), name.to_owned().into());
         schema::Chain { family, table, name, ..schema::Chain::default() }
     }
 
     pub(super) fn rule(&self, chain: &str, rule: Rule) -> schema::Rule<'static> {
-        let (family, table, chain) = (self.family, self.table.into(), chain.to_owned().into());
+        let (family, table, chain) = (self.family, self.table.clone(), chain.to_owned().into());
         schema::Rule { family, table, chain, expr: rule.into(), ..schema::Rule::default() }
     }
 
@@ -296,7 +388,7 @@ impl Batch {
     fn declare(&mut self, verb: &str, name: &str, Set { kind, key_type, .. }: &Set) {
         let set = schema::Set {
             family: self.family,
-            table: self.table.into(),
+            table: self.table.clone(),
             name: name.to_owned().into(),
             set_type: match *key_type {
                 [single] => SetTypeValue::Single(*single),
@@ -317,16 +409,13 @@ impl Batch {
         &mut self,
         command: fn(NfListObject<'static>) -> NfCmd<'static>,
         set: &str,
-        mut elements: impl Iterator<Item = Expr>,
+        elements: impl Iterator<Item = Expr>,
     ) {
-        loop {
-            let chunk: Vec<Expr> = elements.by_ref().take(COMMAND_ELEMENTS_MAX).collect();
-            if chunk.is_empty() {
-                return;
-            }
-            let (family, table, name) = (self.family, self.table.into(), set.to_owned().into());
-            let chunk = schema::Element { family, table, name, elem: chunk.into() };
-            self.push(&command(NfListObject::Element(chunk)));
+        let elements: Vec<Expr> = elements.collect();
+        if !elements.is_empty() {
+            let (family, table, name) = (self.family, self.table.clone(), set.to_owned().into());
+            let elements = schema::Element { family, table, name, elem: elements.into() };
+            self.push(&command(NfListObject::Element(elements)));
         }
     }
 }

@@ -3,7 +3,11 @@
 use nftables::types::NfHook;
 use serde_json::Value;
 
-use super::{rule::DROP, *};
+use super::{
+    rule::DROP,
+    ruleset::{TRANSACTION_BYTES_MAX, TRANSACTION_SETS_MAX},
+    *,
+};
 use crate::network::objects::Protocol;
 
 fn join(values: &Value, separator: &str) -> String {
@@ -49,14 +53,16 @@ fn print_command(command: &Value) -> String {
     format!("{verb} {kind} {} {rest}\n", print(&body["table"]))
 }
 
+fn script(batch: Batch) -> String {
+    let Some(json) = batch.finish() else { return String::new() };
+    let document: Value = serde_json::from_slice(&json).unwrap();
+    document["nftables"].as_array().unwrap().iter().map(print_command).collect()
+}
+
 impl<C: ChainSpec> Ruleset<C> {
     /// Returns the commands that turn `old` into `self` in a table named `t`.
     fn script(&self, old: &Self, rewrites_base_chains: bool) -> String {
-        let mut batch = Batch::new(NfFamily::IP, "t");
-        self.update(old, rewrites_base_chains, &mut batch);
-        let Some(json) = batch.finish() else { return String::new() };
-        let document: Value = serde_json::from_slice(&json).unwrap();
-        document["nftables"].as_array().unwrap().iter().map(print_command).collect()
+        self.update(old, rewrites_base_chains, Batch::new(NfFamily::IP, "t")).map(script).collect()
     }
 
     /// Returns the commands that create everything in a table named `t`.
@@ -106,4 +112,48 @@ fn update_touches_only_what_changed() {
 fn large_map_is_split_without_losing_elements() {
     let text = ruleset(&Vec::from_iter((0..2500).map(|port| (port, "a")))).text();
     assert_eq!((text.matches("add element").count(), text.matches(": goto a").count()), (3, 2500));
+}
+
+#[test]
+fn no_step_exposes_an_incomplete_chain_or_a_missing_element() {
+    let (old, mut new) = (ruleset(&[(1, "a"), (2, "a")]), ruleset(&[(2, "z"), (3, "a")]));
+    new.chain("a", vec![vec![rule::goto("z")]]);
+    let steps = new.update(&old, false, Batch::new(NfFamily::IP, "t")).map(script);
+    let expected = [
+        "add set t z-clients\n",
+        "add chain t z\n",
+        "add rule t z ip saddr @z-clients drop\n",
+        "flush chain t a\nadd rule t a goto z\n",
+        "delete element t m { tcp . 2 }\nadd element t m { tcp . 2 : goto z, tcp . 3 : goto a }\n",
+        "delete element t m { tcp . 1 }\n",
+    ];
+    assert_eq!(Vec::from_iter(steps.filter(|step| !step.is_empty())), expected);
+}
+
+#[test]
+fn large_table_takes_effect_in_its_last_transaction() {
+    let (empty, mut large) = (Ruleset::default(), ruleset(&[(1, "a")]));
+    for chain in 0..60 {
+        large.chain(&chain.to_string(), vec![vec![DROP]; 1000]);
+    }
+    let load = || transactions(Table::new(NfFamily::IP, "t").reload(&empty, &large, true));
+    assert!(load().all(|batch| batch.finish().unwrap().len() < TRANSACTION_BYTES_MAX + 20));
+    let scripts: Vec<_> = load().map(script).collect();
+    let [first, second, last] = &scripts[..] else { panic!("{} transactions", scripts.len()) };
+    assert_eq!(scripts.concat().matches(" drop\n").count(), 60_001);
+    assert!(first.starts_with("add table null t-alt\ndelete table null t-alt\n"));
+    for command in ["delete table null t\n", "add chain t-alt in\n"] {
+        assert_eq!([first, second, last].map(|it| it.contains(command)), [false, false, true]);
+    }
+}
+
+#[test]
+fn transaction_creates_few_sets() {
+    let (old, mut new) = (ruleset(&[]), ruleset(&[]));
+    for set in 0..TRANSACTION_SETS_MAX {
+        new.set(&set.to_string(), SetKind::Expiring, Key::ADDRESS);
+    }
+    let rule = vec![is(saddr(), rule::any_of(["a", "b"])), is(daddr(), rule::any_of(["c", "d"]))];
+    new.chain("a", vec![rule; TRANSACTION_SETS_MAX]);
+    assert_eq!(transactions(new.update(&old, false, Batch::new(NfFamily::IP, "t"))).count(), 3);
 }

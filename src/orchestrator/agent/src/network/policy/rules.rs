@@ -43,6 +43,9 @@ use crate::{
 const BUDGET: usize = 10_000_000;
 /// Number of namespaces that may spend that much on their rules. More of them share it.
 const FULL_BUDGETS: usize = 30;
+/// The same for the part that reaches the kernel. It needs a time that grows with the square of the
+/// number of rules, and `nft` reads all address ranges to add an element to any table.
+const FULL_LOADS: usize = 4;
 /// The cost of an address or port range in a rule, of a jump to a policy, and of a rule.
 const ELEMENT_COST: usize = 100;
 const JUMP_COST: usize = 500;
@@ -109,13 +112,28 @@ impl Direction {
 }
 
 /// What is left of a namespace's budget. Functions that take one return `None` once it is spent.
-struct Budget(usize);
+struct Budget {
+    work: usize,
+    load: usize,
+}
+
+fn take(left: &mut usize, amount: usize) -> Option<()> {
+    let rest = left.checked_sub(amount);
+    *left = rest.unwrap_or(0);
+    rest.map(drop)
+}
 
 impl Budget {
+    const FULL: Self = Self { work: BUDGET, load: BUDGET };
+
     fn spend(&mut self, count: usize, cost: usize) -> Option<()> {
-        let left = self.0.checked_sub(count.saturating_mul(cost));
-        self.0 = left.unwrap_or(0);
-        left.map(drop)
+        take(&mut self.work, count.saturating_mul(cost))
+    }
+
+    /// Pays for something that reaches the kernel.
+    fn load(&mut self, count: usize, cost: usize) -> Option<()> {
+        self.spend(count, cost)?;
+        take(&mut self.load, count * cost)
     }
 
     /// Returns whether `labels` satisfy a selector. An absent selector matches everything.
@@ -235,7 +253,7 @@ impl<'a> Ports<'a> {
                 let name = port.name.as_deref().zip(Protocol::parse(port.protocol.as_deref()));
                 let name = name.filter(|name| self.named.contains(name));
                 if let Some(((_, protocol), number)) = name.zip(port_number(port.container_port)) {
-                    budget.spend(1, ELEMENT_COST)?;
+                    budget.load(1, ELEMENT_COST)?;
                     elements.insert(Key::Destination(*address, protocol, number));
                 }
             }
@@ -298,7 +316,7 @@ impl Cluster<'_> {
         (peers, port_list): (&[NetworkPolicyPeer], &[NetworkPolicyPort]),
         budget: &mut Budget,
     ) -> Option<Vec<Vec<Condition>>> {
-        budget.spend(1 + port_list.len(), ELEMENT_COST)?;
+        budget.load(1 + port_list.len(), ELEMENT_COST)?;
         let ports = Ports::parse(port_list);
         let (addresses, has_dns) = if peers.is_empty() {
             (vec![(0, u32::MAX)], true)
@@ -321,7 +339,7 @@ impl Cluster<'_> {
         }
         let mut rules = Vec::new();
         if !addresses.is_empty() {
-            budget.spend(port_matches.len() * addresses.len(), ELEMENT_COST)?;
+            budget.load(port_matches.len() * addresses.len(), ELEMENT_COST)?;
             let peer_match = (addresses != [(0, u32::MAX)]).then(|| match direction {
                 Direction::Ingress => Condition::Sources(addresses.clone()),
                 Direction::Egress => Condition::Destinations(addresses.clone()),
@@ -344,7 +362,7 @@ impl Cluster<'_> {
                 }
             }
         }
-        budget.spend(rules.len(), RULE_COST)?;
+        budget.load(rules.len(), RULE_COST)?;
         Some(rules)
     }
 
@@ -371,7 +389,7 @@ impl Cluster<'_> {
             rules.extend(self.allow((key_of(policy).0, direction), subjects, entry, budget)?);
         }
         if !rules.is_empty() {
-            budget.spend(subjects.len(), JUMP_COST)?;
+            budget.load(subjects.len(), JUMP_COST)?;
         }
         Some(rules)
     }
@@ -429,16 +447,18 @@ pub(super) fn plan(input: &Input) -> Plan {
         present.extend((!local.is_empty()).then_some((namespace, policies, local)));
     }
     // The cost of a namespace is known only from a trial, which a few namespaces do not need.
-    let tried = present.iter().filter(|_| present.len() > FULL_BUDGETS);
-    let costs = tried.map(|(namespace, policies, local)| {
-        let mut left = Budget(BUDGET);
+    let tried = present.iter().filter(|_| present.len() > FULL_LOADS);
+    let costs = Vec::from_iter(tried.map(|(namespace, policies, local)| {
+        let mut left = Budget::FULL;
         Plan::default().add_namespace(&cluster, policies, local, &mut left, &mut Jumps::new());
-        (*namespace, BUDGET - left.0)
-    });
-    let budget = Shares::new(costs, BUDGET, FULL_BUDGETS * BUDGET).limit;
+        (*namespace, BUDGET - left.work, BUDGET - left.load)
+    }));
+    let work =
+        Shares::new(costs.iter().map(|it| (it.0, it.1)), BUDGET, FULL_BUDGETS * BUDGET).limit;
+    let load = Shares::new(costs.iter().map(|it| (it.0, it.2)), BUDGET, FULL_LOADS * BUDGET).limit;
     let (mut plan, mut jumps) = (Plan::default(), Jumps::new());
     for (_, policies, local) in &present {
-        plan.add_namespace(&cluster, policies, local, &mut Budget(budget), &mut jumps);
+        plan.add_namespace(&cluster, policies, local, &mut Budget { work, load }, &mut jumps);
     }
     if !jumps.is_empty() {
         plan.add_pod_chains(input, jumps);
@@ -456,7 +476,7 @@ impl Plan {
         jumps: &mut Jumps,
     ) {
         // Separate, so that it is still known which pods a policy with too many rules isolates.
-        let mut selection_budget = Budget(BUDGET);
+        let mut selection_budget = Budget::FULL;
         for &policy in policies {
             let selected = subjects(policy, local, &mut selection_budget);
             let subjects = selected.as_deref().unwrap_or(local);
@@ -471,7 +491,7 @@ impl Plan {
                     self.problems.insert(Problem::new(policy, "NetworkPolicyTooLarge", message));
                 }
                 let jump = rules.filter(|rules| !rules.is_empty()).map(|rules| {
-                    let chain = chain_name(policy, direction);
+                    let chain = chain_name(&rules, direction);
                     self.ruleset.chain(&chain, Chain::Policy(rules));
                     chain
                 });
@@ -508,10 +528,10 @@ impl Plan {
     }
 }
 
-/// Returns the name of a policy's chain. It is a hash, because a policy's name can be too long.
-fn chain_name(policy: &NetworkPolicy, direction: Direction) -> String {
-    let (namespace, name) = key_of(policy);
-    let digest = Sha256::digest(format!("{namespace}/{name}"));
+/// Returns the name of a policy's chain, a hash of its rules. A policy that changes gets a new chain,
+/// so an update in several transactions never applies its new rules to the pods that it used to select.
+fn chain_name(rules: &[Vec<Condition>], direction: Direction) -> String {
+    let digest = Sha256::digest(format!("{rules:?}"));
     let hash = digest.iter().take(16).fold(0_u128, |hash, byte| (hash << 8) | u128::from(*byte));
     format!("policy-{}-{hash:032x}", direction.name())
 }

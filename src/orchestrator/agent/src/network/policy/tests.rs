@@ -131,12 +131,12 @@ fn oversized_policy_fails_closed_and_only_in_its_namespace() {
 
 #[test]
 fn many_namespaces_share_one_budget() {
-    let problems = |large: usize| {
+    let problems = |large: usize, rule: Value, count: usize| {
         let (mut input, names) = (rules::Input::new(&config()), (0..60).map(|i| i.to_string()));
         let policies = names.clone().map(|name| policy(&name, "p", "Ingress", json!({})));
         let mut policies: Vec<_> = policies.collect();
         for policy in &mut policies[..large] {
-            policy["spec"]["ingress"] = vec![json!({}); 1500].into();
+            policy["spec"]["ingress"] = vec![rule.clone(); count].into();
         }
         input.policies = Store::from_json(policies).iter().cloned().collect();
         let pods = names.map(|name| pod(&name, "db", &format!("10.244.1.{name}"), 80));
@@ -144,7 +144,20 @@ fn many_namespaces_share_one_budget() {
         input.local = Store::from_json(pods).iter().map(member).collect();
         rules::plan(&input).problems.len()
     };
-    assert_eq!([30, 50].map(problems), [0, 50]);
+    assert_eq!([5, 6].map(|large| problems(large, json!({}), 1500)), [0, 6]);
+    // These cost only work.
+    let peers = json!({ "from": vec![json!({}); 1000] });
+    assert_eq!([30, 50].map(|large| problems(large, peers.clone(), 75)), [0, 50]);
+}
+
+#[test]
+fn changed_policy_gets_another_chain() {
+    let jumps = |port: u16| {
+        let rule = json!({ "ports": [{ "port": port }] });
+        plan_for(vec![policy("shop", "p", "Ingress", rule)]).ruleset.rules("ingress-10.244.1.2")
+    };
+    assert_eq!(jumps(1), jumps(1));
+    assert_ne!(jumps(1), jumps(2));
 }
 
 #[test]

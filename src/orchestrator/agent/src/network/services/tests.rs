@@ -94,7 +94,7 @@ fn unfit_or_oversized_service_affects_no_other() {
     ];
     // Each fits, but not all of them in one namespace.
     for host in 20..26 {
-        let spec = json!({ "ports": ports, "loadBalancerSourceRanges": ips(19) });
+        let spec = json!({ "ports": ports, "loadBalancerSourceRanges": ips(13) });
         let mut large = service(&format!("large-{host}"), host, spec);
         large["metadata"]["namespace"] = "a-tenant".into();
         services.push(large);
@@ -113,7 +113,7 @@ fn unfit_or_oversized_service_affects_no_other() {
 fn many_namespaces_share_one_total() {
     let ports: Vec<Value> = (1..=1000).map(|port| json!({ "port": port })).collect();
     let large = |host: u8| {
-        let spec = json!({ "ports": ports, "loadBalancerSourceRanges": vec!["1.0.0.0/8"; 19] });
+        let spec = json!({ "ports": ports, "loadBalancerSourceRanges": vec!["1.0.0.0/8"; 13] });
         let mut large = service(&format!("large-{host}"), host, spec);
         large["metadata"]["namespace"] = format!("a-{}", host % 4).into();
         large
@@ -123,6 +123,15 @@ fn many_namespaces_share_one_total() {
     let plan = plan_for(services.collect(), vec![one_endpoint("web")]);
     let left_out: Vec<_> = problems(&plan).into_iter().map(|problem| problem.0).collect();
     assert_eq!(left_out, ["large-32", "large-33", "large-34", "large-35"]);
+}
+
+#[test]
+fn namespace_gets_two_thousand_sets_for_affinity() {
+    let address = |i: u32| json!({ "addresses": [Ipv4Addr::from_bits(0x0af4_8000 + i)] });
+    let (names, affinity) = (["a", "b", "c"], json!({ "sessionAffinity": "ClientIP" }));
+    let services = names.iter().zip(7..).map(|(name, host)| service(name, host, affinity.clone()));
+    let slices = names.map(|name| slice(name, 80, (0..900).map(address).collect()));
+    assert_eq!(problems(&plan_for(services.collect(), slices.into())), [("c", "ServiceTooLarge")]);
 }
 
 #[test]
