@@ -7,6 +7,7 @@
 //! | `watch` | typed watches that never fail |
 //! | `events` | the queue and deduplication of Events |
 
+mod backlog;
 mod budget;
 mod connection;
 mod events;

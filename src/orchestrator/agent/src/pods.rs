@@ -122,6 +122,8 @@ impl Pods {
         self.bound.insert(uid.clone());
         let Ok(pod) = pod else { return };
         match self.workers.get(&uid).filter(|handle| !handle.task.is_finished()) {
+            // A list must not make every worker query the runtime.
+            Some(handle) if handle.desired.borrow().as_ref() == Some(&pod) => {}
             Some(handle) => drop(handle.desired.send_replace(Some(pod))),
             None => self.spawn_worker(&uid, Some(pod)),
         }

@@ -3,9 +3,11 @@
 //! Invariants:
 //! - a list is delivered whole or not at all, and only one of its pages is held undecoded;
 //! - an object that cannot be decoded, or whose typed form exceeds the budget, is reported as such
-//!   and does not affect the others.
+//!   and does not affect the others;
+//! - so is a waiting pod beyond the [`Backlog`], until a later list has room for it. Ended pods
+//!   beyond it are reported as deleted.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::BoxStream};
 use k8s_openapi::Metadata;
@@ -19,11 +21,16 @@ use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 use tripod_kube_api::{footprint, kinds::find_by_kind};
 
-use super::{ApiError, Client, RETRY_BACKOFF, budget::Budget, transport::Transport};
+use super::{
+    ApiError, Client, RETRY_BACKOFF,
+    backlog::{Backlog, Stage},
+    budget::{Budget, key},
+    transport::Transport,
+};
 
 /// Maximum number of updates buffered for the consumer.
 const QUEUE_MAX: usize = 64;
@@ -31,6 +38,11 @@ const QUEUE_MAX: usize = 64;
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
 /// A watch that fails after this long lists again at once.
 const BACKOFF_RESET: Duration = Duration::from_secs(10);
+/// Refused pods are listed again after this delay, plus this multiple of the last list's duration.
+const RELIST_DELAY: Duration = Duration::from_secs(3);
+const RELIST_FACTOR: u32 = 10;
+/// A list can also be slow because of an outage.
+const RELIST_DELAY_MAX: Duration = Duration::from_secs(120);
 
 /// A built-in kind that can be watched.
 pub(crate) trait Object:
@@ -81,36 +93,66 @@ impl Client {
         let client = Transport::for_watch(&self.members, self.watch_query).into_client();
         let api = Api::all_with(client, &ApiResource::erase::<K>(&()));
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-        let mut reflector = Reflector::new(api, config);
+        let reflector = Reflector::new(api, config);
         tokio::spawn(async move {
-            let (mut listed, mut budget) = (Vec::new(), Budget::default());
-            loop {
-                let event = tokio::select! {
-                    event = reflector.next() => event,
-                    () = sender.closed() => return,
-                };
-                let update = match event {
-                    Event::Init => {
-                        (listed, budget) = (Vec::new(), Budget::default());
-                        continue;
-                    }
-                    Event::InitApply(object) => {
-                        listed.push(object.decode(&mut budget));
-                        continue;
-                    }
-                    Event::InitDone => Update::Listed(std::mem::take(&mut listed)),
-                    Event::Apply(object) => Update::Changed(object.decode(&mut budget)),
-                    Event::Delete(object) => {
-                        budget.release(&object.metadata);
-                        Update::Deleted(object.metadata)
-                    }
-                };
-                if sender.send(update).await.is_err() {
-                    return;
-                }
+            tokio::select! {
+                _ = deliver(reflector, &sender) => {}
+                () = sender.closed() => {}
             }
         });
         Watch(receiver)
+    }
+}
+
+/// Decodes the events of a watch, until the consumer is gone.
+async fn deliver<K: Object>(
+    mut reflector: Reflector,
+    sender: &mpsc::Sender<Update<K>>,
+) -> Result<(), mpsc::error::SendError<Update<K>>> {
+    let (mut listed, mut decoder) = (BTreeMap::new(), Decoder::default());
+    let (mut relist_delay, mut relist_at) = (RELIST_DELAY, None);
+    loop {
+        let event = tokio::select! {
+            event = reflector.next() => event,
+            () = sleep_until(relist_at.unwrap_or_else(Instant::now)), if relist_at.is_some() => {
+                reflector = Reflector::new(reflector.api, reflector.config);
+                Event::Init
+            }
+        };
+        let update = match event {
+            Event::Init => {
+                (listed, relist_at) = (BTreeMap::new(), None);
+                decoder.backlog.start_list();
+                continue;
+            }
+            Event::InitApply(object) => {
+                listed.insert(key(&object.metadata), decoder.decode(object));
+                while let Some(pod) = decoder.pop_excess() {
+                    listed.remove(&key(&pod));
+                }
+                continue;
+            }
+            Event::InitDone => {
+                decoder.budget.end_list(|key| listed.contains_key(key));
+                decoder.backlog.end_list(|key| listed.contains_key(key));
+                let delay = RELIST_DELAY + RELIST_FACTOR * reflector.started.elapsed();
+                relist_delay = delay.min(RELIST_DELAY_MAX);
+                Update::Listed(std::mem::take(&mut listed).into_values().collect())
+            }
+            Event::Apply(object) => Update::Changed(decoder.decode(object)),
+            Event::Delete(object) => {
+                decoder.budget.release(&object.metadata);
+                decoder.backlog.release(&object.metadata);
+                Update::Deleted(object.metadata)
+            }
+        };
+        sender.send(update).await?;
+        while let Some(pod) = decoder.pop_excess() {
+            sender.send(Update::Deleted(pod)).await?;
+        }
+        if relist_at.is_none() && decoder.backlog.needs_list() {
+            relist_at = Some(Instant::now() + relist_delay);
+        }
     }
 }
 
@@ -168,14 +210,39 @@ fn next_backoff(previous: Duration, lifetime: Duration, error: &watcher::Error) 
 struct Encoded {
     metadata: Box<ObjectMeta>,
     json: String,
+    /// Has a meaning only for a pod.
+    stage: Stage,
 }
 
-impl Encoded {
-    fn decode<K: Object>(self, budget: &mut Budget) -> Decoded<K> {
-        let (kind, ObjectMeta { namespace, name, .. }) = (K::KIND, &*self.metadata);
+/// Decodes the objects of one watch, as far as they fit.
+#[derive(Debug, Default)]
+struct Decoder {
+    budget: Budget,
+    backlog: Backlog,
+}
+
+impl Decoder {
+    fn decode<K: Object>(&mut self, Encoded { metadata, json, stage }: Encoded) -> Decoded<K> {
+        let (kind, ObjectMeta { namespace, name, .. }) = (K::KIND, &*metadata);
         let schema = find_by_kind(K::API_VERSION, kind).and_then(|resource| resource.schema());
-        let bytes = self.json.len() + footprint::structure_bytes(schema, self.json.as_bytes());
-        if !budget.admit(&self.metadata, bytes) {
+        let bytes = json.len() + footprint::structure_bytes(schema, json.as_bytes());
+        let has_warned = self.backlog.has_refused();
+        if kind == "Pod" && !self.backlog.admit(&metadata, stage, bytes) {
+            if !has_warned {
+                tracing::warn!(
+                    namespace,
+                    "too many pods wait for this node; postponing the others until these have a status"
+                );
+            }
+            return Err(metadata);
+        }
+        if self.budget.admit(&metadata, bytes) {
+            let error = match serde_json::from_str::<K>(&json) {
+                Ok(object) => return Ok(Arc::new(object)),
+                Err(error) => error,
+            };
+            tracing::warn!(%error, kind, namespace, name, "failed to decode object; skipping");
+        } else {
             tracing::warn!(
                 kind,
                 namespace,
@@ -183,15 +250,13 @@ impl Encoded {
                 bytes,
                 "object exceeds the memory budget for large objects; skipping it until it changes"
             );
-            return Err(self.metadata);
         }
-        match serde_json::from_str::<K>(&self.json) {
-            Ok(object) => Ok(Arc::new(object)),
-            Err(error) => {
-                tracing::warn!(%error, kind, namespace, name, "failed to decode object; skipping");
-                Err(self.metadata)
-            }
-        }
+        self.backlog.skip(&metadata);
+        Err(metadata)
+    }
+
+    fn pop_excess(&mut self) -> Option<Box<ObjectMeta>> {
+        self.backlog.pop_excess().inspect(|pod| self.budget.release(pod))
     }
 }
 
@@ -210,7 +275,7 @@ impl<'de> Deserialize<'de> for Encoded {
             resource_version: field("resourceVersion"),
             ..ObjectMeta::default()
         });
-        Ok(Self { metadata, json: object.to_string() })
+        Ok(Self { metadata, json: object.to_string(), stage: Stage::of(&object) })
     }
 }
 
@@ -266,13 +331,13 @@ mod tests {
                 json!({ "metadata": metadata, "spec": { "containers": [], "volumes": [volume] } });
             serde_json::from_value::<Encoded>(pod).unwrap()
         };
-        let (mut budget, before) = (Budget::default(), resident_bytes());
+        let (mut decoder, before) = (Decoder::default(), resident_bytes());
         // Without a budget, these take about 300 MiB.
         let pods: Vec<Decoded<Pod>> =
-            (0..40).map(|name| pod(name, 16_000).decode(&mut budget)).collect();
+            (0..40).map(|name| decoder.decode(pod(name, 16_000))).collect();
         let growth = resident_bytes().saturating_sub(before);
         assert!(growth < 150 << 20, "grew by {} MiB", growth >> 20);
         assert!(pods[0].is_ok() && pods[39].is_err());
-        assert!(pod(40, 3).decode::<Pod>(&mut budget).is_ok());
+        assert!(decoder.decode::<Pod>(pod(40, 3)).is_ok());
     }
 }
