@@ -24,7 +24,10 @@ use k8s_openapi::api::{
     core::v1::{Namespace, Pod},
     networking::v1::NetworkPolicy,
 };
-use kube::api::{ListParams, ObjectMeta, ResourceExt as _};
+use kube::{
+    api::{ListParams, ObjectMeta, ResourceExt as _},
+    runtime::watcher::Config,
+};
 use nftables::types::NfFamily;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -47,6 +50,8 @@ use crate::{
 const TABLE: &str = "tripod-policy";
 /// All pods, reduced to their labels, addresses and named ports. A node may not read more.
 const PODS_QUERY: &str = "view=network";
+/// The pods that have an address. The capacity of the nodes bounds their number, but not that of others.
+const PODS_SELECTOR: &str = "status.podIP!=,status.phase!=Succeeded,status.phase!=Failed";
 /// How long a container waits for its rules before the start fails and is retried.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a pod keeps its rules after its object is gone. The containers of a force-deleted pod
@@ -159,11 +164,12 @@ impl LocalPods {
         self.0.insert(address, LocalPod { pod, is_confirmed: true, seen_at: now });
     }
 
-    /// Follows label changes, forgets deleted pods, and adopts those that started earlier.
-    fn refresh(&mut self, pods: &Store<Pod>, node: &str, now: Instant) {
+    /// Follows label changes, forgets deleted pods, and adopts those that started earlier. `pods`
+    /// are those that have reported an address, and `own` those of this node.
+    fn refresh(&mut self, pods: &Store<Pod>, own: &Store<Pod>, node: &str, now: Instant) {
         self.0.retain(|_, local| {
             let (namespace, name) = key_of(&*local.pod);
-            let current = pods.get(namespace, name);
+            let current = pods.get(namespace, name).or_else(|| own.get(namespace, name));
             if let Some(pod) = current.filter(|pod| pod.metadata.uid == local.pod.metadata.uid) {
                 if revision(&pod.metadata) >= revision(&local.pod.metadata) {
                     local.pod = Arc::clone(pod);
@@ -271,19 +277,20 @@ impl Enforcer<'_> {
         input.policies = self.policies.store().iter().cloned().collect();
         if input.policies.is_empty() {
             self.selected = None;
-            self.local.refresh(&Store::default(), node, now);
+            self.local.refresh(&Store::default(), &Store::default(), node, now);
             return Some(input);
         }
         let client = &self.agent.client;
         let (pods, namespaces) = self.selected.get_or_insert_with(|| {
             let namespaces = Informer::<Namespace>::watch(client, Default::default());
-            (Informer::watch(&client.with_watch_query(PODS_QUERY), Default::default()), namespaces)
+            let addressed = Config::default().fields(PODS_SELECTOR);
+            (Informer::watch(&client.with_watch_query(PODS_QUERY), addressed), namespaces)
         });
         let (pods, namespaces) = (pods.store(), namespaces.store());
         if !pods.is_synced() || !namespaces.is_synced() {
             return None;
         }
-        self.local.refresh(&pods, node, now);
+        self.local.refresh(&pods, &self.agent.informers.local_pods().store(), node, now);
         let local = self.local.0.iter().map(|(address, local)| (*address, Arc::clone(&local.pod)));
         input.local = local.collect();
         // The status of another node's pod must not give its identity to an address on this node

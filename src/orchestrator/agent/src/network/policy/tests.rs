@@ -166,16 +166,20 @@ fn address_belongs_to_the_pod_that_the_runtime_gave_it() {
     let owners = |local: &LocalPods| -> Vec<String> {
         local.0.values().map(|local| key_of(&*local.pod).1.to_owned()).collect()
     };
+    let none = Store::default();
     let mut ended = pod("shop", "ended", "10.244.1.3", 80);
     ended["status"]["phase"] = "Succeeded".into();
     let pods = Store::from_json([pod("shop", "stale", "10.244.1.2", 80), ended]);
-    local.refresh(&pods, "a", start);
+    local.refresh(&pods, &none, "a", start);
     assert_eq!(owners(&local), ["stale"]);
     let new = serde_json::from_value(pod("shop", "new", "", 80)).unwrap();
     local.confirm(Ipv4Addr::new(10, 244, 1, 2), Arc::new(new), start);
-    local.refresh(&pods, "a", start + LINGER / 2);
+    local.refresh(&pods, &none, "a", start + LINGER / 2);
     assert_eq!(owners(&local), ["new"]);
-    local.refresh(&Store::default(), "a", start + LINGER);
+    // Its status has no address yet, so only the node's own watch has it.
+    local.refresh(&none, &Store::from_json([pod("shop", "new", "", 80)]), "a", start + LINGER);
+    assert_eq!(owners(&local), ["new"]);
+    local.refresh(&none, &none, "a", start + 2 * LINGER);
     assert!(owners(&local).is_empty());
 }
 
