@@ -67,8 +67,8 @@ struct Search {
     /// The size of the store from which its history is compacted between attacks.
     store_bytes_max: i64,
     quiet_p99: Duration,
-    /// Of the member and of the agent.
-    peak_bytes: [u64; 2],
+    /// Of the member, of the agent with its `nft`, and of `nft` alone.
+    peak_bytes: [u64; 3],
     costs: Vec<Cost>,
     failures: Vec<String>,
 }
@@ -119,17 +119,10 @@ fn proc_number(pid: u32, file: &str, name: &str) -> Result<u64> {
     Ok(line.split_whitespace().next().unwrap_or_default().parse()?)
 }
 
-/// Returns the peak of a process's resident memory since `clear_refs`, unless it exceeds the limit.
-fn check_peak(pid: u32) -> Result<u64> {
-    let peak = proc_number(pid, "status", "VmHWM:")? << 10;
-    ensure!(peak < LIMIT_BYTES, "it took {} MiB", mib(peak));
-    Ok(peak)
-}
-
-/// Returns the CPU time in microseconds, and the bytes written to disk.
+/// Returns the CPU time in microseconds, with that of children that have ended, and the bytes written to disk.
 fn totals(pid: u32) -> Result<(u64, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let times = stat.rsplit_once(')').context("no name")?.1.split_whitespace().skip(11).take(2);
+    let times = stat.rsplit_once(')').context("no name")?.1.split_whitespace().skip(11).take(4);
     let ticks: u64 = times.map(str::parse::<u64>).sum::<Result<_, _>>()?;
     Ok((ticks * 10_000, proc_number(pid, "io", "write_bytes:")?))
 }
@@ -170,6 +163,21 @@ impl Search {
 
     fn client(&self) -> Client {
         Client::with_timeout(&self.fixture.cluster.members[0].client_url(), START_TIMEOUT)
+    }
+
+    /// Returns the peaks of the member's and the agent's resident memory since `clear_refs`, unless one
+    /// exceeds the limit. That of `nft` is added to the agent's, even if they did not coincide.
+    fn check_peaks(&mut self, pids: [u32; 2]) -> Result<[u64; 2]> {
+        let [member, agent] = pids.map(|pid| proc_number(pid, "status", "VmHWM:"));
+        let nft = self.agent.take_nft_peak();
+        let peaks =
+            [member.context("the member")? << 10, (agent.context("the agent")? << 10) + nft, nft];
+        for (index, name) in ["the member", "the agent", "nft"].into_iter().enumerate() {
+            let peak = peaks[index];
+            ensure!(peak < LIMIT_BYTES, "{name} took {} MiB; nft took {}", mib(peak), mib(nft));
+            self.peak_bytes[index] = self.peak_bytes[index].max(peak);
+        }
+        Ok([peaks[0], peaks[1]])
     }
 
     /// Lets the next attack find room. It would otherwise only be refused.
@@ -233,9 +241,9 @@ impl Search {
         let (pids, client) =
             ([self.fixture.cluster.members[0].pid()?, self.agent.pid()], self.client());
         let mut before = Vec::new();
+        // An attack can have its effect after its last request, so the peak since then counts too.
+        self.check_peaks(pids)?;
         for pid in pids {
-            // An attack can have its effect after its last request, so the peak since then counts too.
-            check_peak(pid)?;
             fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
             before.push((totals(pid)?, proc_number(pid, "status", "VmRSS:")? << 10));
         }
@@ -262,11 +270,10 @@ impl Search {
         };
         innocent.abort();
         let (mut memory_bytes, mut cpu_us, mut disk_bytes) = (0, 0, 0);
+        let peaks = self.check_peaks(pids)?;
         for (index, (started, resident)) in before.into_iter().enumerate() {
-            let peak = check_peak(pids[index]).context(["the member", "the agent"][index])?;
-            self.peak_bytes[index] = self.peak_bytes[index].max(peak);
             let ended = totals(pids[index])?;
-            memory_bytes += peak.saturating_sub(resident);
+            memory_bytes += peaks[index].saturating_sub(resident);
             (cpu_us, disk_bytes) = (cpu_us + ended.0 - started.0, disk_bytes + ended.1 - started.1);
         }
         let sent_bytes = sent?;
@@ -307,9 +314,9 @@ impl Search {
         list(&format!("The innocent p99, relative to {quiet:.1?}"), &|it| {
             it.p99.div_duration_f64(quiet)
         });
-        let (count, [member, agent]) = (self.costs.len(), self.peak_bytes.map(mib));
+        let (count, [member, agent, nft]) = (self.costs.len(), self.peak_bytes.map(mib));
         eprintln!(
-            "\n{count} attacks; at most {member} MiB in the member and {agent} MiB in the agent"
+            "\n{count} attacks; at most {member} MiB in the member and {agent} MiB in the agent; nft took {nft} MiB"
         );
         ensure!(self.failures.is_empty(), "these attacks succeeded: {:#?}", self.failures);
         self.fixture.cluster.close()

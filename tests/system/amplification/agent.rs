@@ -4,6 +4,12 @@ use std::{
     fs::{self, File},
     net::Ipv4Addr,
     process::{Child, Command},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
@@ -47,9 +53,35 @@ pub(super) async fn run_pod(fixture: &Fixture, name: &str) -> Result<()> {
     fixture.call("DELETE", &path, Value::Null).await.map(drop)
 }
 
+/// The memory of the agent's `nft` processes.
+#[derive(Default)]
+struct Children {
+    parent: AtomicU32,
+    peak_bytes: AtomicU64,
+}
+
+impl Children {
+    /// Samples them until the agent is dropped. One that ends between two samples has taken little.
+    fn watch(this: &Weak<Self>) {
+        let read = |path: String| fs::read_to_string(path).unwrap_or_default();
+        while let Some(this) = this.upgrade() {
+            let threads = fs::read_dir(format!("/proc/{}/task", this.parent.load(Relaxed)));
+            let threads = threads.into_iter().flatten().flatten();
+            let pids: String =
+                threads.map(|it| read(format!("{}/children", it.path().display()))).collect();
+            let pids = pids.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok());
+            let pids = pids.filter(|pid| read(format!("/proc/{pid}/comm")) == "nft\n");
+            let peaks = pids.filter_map(|pid| super::proc_number(pid, "status", "VmHWM:").ok());
+            this.peak_bytes.fetch_max(peaks.sum::<u64>() << 10, Relaxed);
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
 pub(super) struct Agent {
     command: Command,
     process: Child,
+    children: Arc<Children>,
     dir: TempDir,
 }
 
@@ -82,7 +114,24 @@ impl Agent {
         let path = format!("/api/v1/nodes/{NODE}");
         let register = || fixture.kube.call(fixture.port.number, "PATCH", &path, &cordon);
         wait::eventually("the node", START_TIMEOUT * 3, register).await?;
-        Ok(Self { command, process, dir })
+        let children = Arc::new(Children { parent: process.id().into(), ..Children::default() });
+        let watched = Arc::downgrade(&children);
+        thread::spawn(move || Children::watch(&watched));
+        Ok(Self { command, process, children, dir })
+    }
+
+    /// Returns the most memory that `nft` has taken since the last call.
+    pub(super) fn take_nft_peak(&self) -> u64 {
+        self.children.peak_bytes.swap(0, Relaxed)
+    }
+
+    /// Fails if the kernel has ever refused rules, or `nft` has timed out.
+    pub(super) fn assert_rules_were_loaded(&self) -> Result<()> {
+        let log = fs::read_to_string(self.dir.path().join("log"))?;
+        let is_failure = |line: &&str| line.contains("failed") && line.contains("nft");
+        let failures: Vec<_> = log.lines().filter(is_failure).take(5).collect();
+        ensure!(failures.is_empty(), "{failures:?}");
+        Ok(())
     }
 
     pub(super) fn pid(&self) -> u32 {
@@ -93,6 +142,7 @@ impl Agent {
         self.process.kill()?;
         self.process.wait()?;
         self.process = self.command.spawn()?;
+        self.children.parent.store(self.pid(), Relaxed);
         Ok(())
     }
 
