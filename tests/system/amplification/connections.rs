@@ -294,11 +294,13 @@ impl Attack {
         // The port may still be busy with the last attack, and this one would then send nothing.
         let answers = || async { timeout(START_TIMEOUT, self.probe(fixture)).await? };
         wait::eventually("the port", START_TIMEOUT * 6, answers).await?;
-        let deadline = sleep(Duration::from_secs(8));
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));
-        let connections: Vec<_> = sending.take_until(deadline).collect().await;
+        let mut sending = sending.filter_map(std::future::ready);
+        // Many handshakes at once can still wait behind it, so the time runs from the first.
+        let first = timeout(START_TIMEOUT, sending.next()).await.unwrap_or_default();
+        let others: Vec<_> = sending.take_until(sleep(Duration::from_secs(8))).collect().await;
         sleep(Duration::from_secs(1)).await;
-        let opened = connections.iter().flatten().count();
+        let opened = first.iter().chain(&others).count();
         // A busy machine can keep the sample's debug build from accepting any in time.
         ensure!(opened >= size(0, 1), "no connection was opened");
         // A handshake takes about a kilobyte.
