@@ -383,7 +383,7 @@ async fn search(attacks: Vec<Attack>, check: fn() -> Result<()>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes 15 minutes; part of the full run"]
+#[ignore = "takes up to 40 minutes; part of the full run"]
 async fn no_product_takes_an_agent_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
