@@ -342,7 +342,7 @@ async fn search(attacks: Vec<Attack>, check: fn() -> Result<()>) -> Result<()> {
             let sent_bytes = attack.run(fixture).await?;
             served = Some(serve_service(fixture, &format!("before-{serial}"), port).await?);
             // The agent reports no end of its work on other kinds. The restart that follows repeats it.
-            sleep(Duration::from_secs(2)).await;
+            sleep(Duration::from_secs(3)).await;
             Ok(sent_bytes)
         };
         search.measure(attack.name.to_owned(), run).await?;
