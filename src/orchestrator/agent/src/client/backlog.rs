@@ -1,7 +1,7 @@
 //! Bounds the pods that a watch delivers although they do not run.
 //!
 //! Admission limits the pods that run on a node, but a tenant can bind any number to it, and those
-//! that were rejected or have ended stay until somebody deletes them.
+//! that were rejected or have ended are not garbage collected.
 //!
 //! Pure.
 
