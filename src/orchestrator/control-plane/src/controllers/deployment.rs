@@ -21,8 +21,8 @@ use super::workload::{
     pod_state_changed,
     tally::{PodCounts, PodTally},
     template::{
-        TEMPLATE_HASH_LABEL, annotation, hashed_name, is_same_template, set_annotation, set_label,
-        stored_template, template_hash,
+        TEMPLATE_HASH_LABEL, annotation, hashed_name, set_annotation, set_label, stored_template,
+        template_hash, template_matcher,
     },
     to_i32, to_usize,
 };
@@ -130,9 +130,10 @@ impl Controller for DeploymentController {
         let sets = owned.into_iter().filter_map(|set| set.typed::<ReplicaSet>());
         let mut old: Vec<_> = sets.filter_map(|set| self.state_of(set, now, &mut plan)).collect();
         old.sort_by_key(|state| Reverse(state.revision));
+        let is_current = template_matcher(&spec.template);
         let new = old.iter().position(|state| {
             let template = state.set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-            template.is_some_and(|template| is_same_template(template, &spec.template))
+            template.is_some_and(&is_current)
         });
         let new = new.map(|position| old.remove(position));
         let limits = RolloutLimits::new(spec);

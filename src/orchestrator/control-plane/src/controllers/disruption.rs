@@ -94,6 +94,10 @@ impl PodCounts {
             let parent = owner.controller().and_then(|parent| snapshot.get_by_uid(&parent.uid));
             let parent = parent.filter(|parent| parent.resource.builtin_kind() == "Deployment");
             let owner = parent.unwrap_or(owner);
+            // A large one is decoded on every read.
+            if replicas.contains_key(&owner.uid) {
+                continue;
+            }
             let Some(count) = desired_replicas(owner, snapshot) else {
                 let name = owner.resource.qualified_name();
                 return Err(format!("{name} does not implement the scale subresource"));

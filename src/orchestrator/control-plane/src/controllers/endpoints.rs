@@ -1,6 +1,12 @@
 //! Maintains the Endpoints and EndpointSlices of Services.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, HashMap},
+    net::Ipv4Addr,
+    sync::Arc,
+    time::Duration,
+};
 
 use k8s_openapi::{
     api::{
@@ -153,12 +159,14 @@ fn protocol(port: &ServicePort) -> &str {
 
 /// Resolves a Service's target ports for a pod. Names that the pod does not have are left out.
 fn resolve_ports(spec: &ServiceSpec, pod: &Object) -> Vec<EndpointPort> {
+    // Both lists can have thousands of ports. The first with a name counts.
+    let named = pod.pod().named_ports.iter().rev();
+    let named =
+        LazyCell::new(|| named.map(|it| ((&*it.0, &*it.1), it.2)).collect::<HashMap<_, _>>());
     let resolve = |port: &ServicePort| {
         let number = match &port.target_port {
             Some(IntOrString::String(target)) => {
-                let mut ports = pod.pod().named_ports.iter();
-                let found = ports.find(|found| *found.0 == **target && *found.1 == *protocol(port));
-                i32::try_from(found?.2).ok()?
+                i32::try_from(*named.get(&(target.as_str(), protocol(port)))?).ok()?
             }
             Some(IntOrString::Int(number)) if *number > 0 => *number,
             _ => port.port,

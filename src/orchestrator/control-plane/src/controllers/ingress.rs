@@ -14,7 +14,7 @@ use k8s_openapi::{
         core::v1::{Node, Secret, Service, ServicePort},
         networking::v1::{
             Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress,
-            IngressLoadBalancerStatus, IngressServiceBackend, IngressStatus,
+            IngressLoadBalancerStatus, IngressStatus, ServiceBackendPort,
         },
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -187,9 +187,17 @@ impl IngressController {
             let cause = "it belongs to an older Ingress in another namespace";
             ("HostConflict", format!("Host {host} is not served: {cause}"))
         }));
-        let services = backends(ingress).filter_map(|backend| backend.service.as_ref());
-        let unusable = services.filter_map(|backend| backend_problem(namespace, backend, snapshot));
-        problems.extend(unusable.map(|message| ("InvalidBackend", message)));
+        // A large Service is decoded on every read, and a thousand paths can name it.
+        let mut ports = BTreeMap::<_, Vec<_>>::new();
+        for backend in backends(ingress).filter_map(|backend| backend.service.as_ref()) {
+            ports.entry(&backend.name).or_default().extend(&backend.port);
+        }
+        for (name, ports) in ports {
+            let service = snapshot.lister::<Service>().get(&Key::new(namespace, name));
+            let unusable =
+                ports.iter().filter_map(|port| backend_problem(name, port, service.as_deref()));
+            problems.extend(unusable.map(|message| ("InvalidBackend", message)));
+        }
         let mut revisions = Vec::new();
         for name in secret_names(ingress) {
             let secret = snapshot.get(secrets(), &Key::new(namespace, name));
@@ -231,14 +239,11 @@ fn status(addresses: &[Ipv4Addr]) -> Option<IngressStatus> {
 
 /// Describes why a backend cannot have endpoints.
 fn backend_problem(
-    namespace: &str,
-    backend: &IngressServiceBackend,
-    snapshot: &Snapshot,
+    name: &str,
+    port: &ServiceBackendPort,
+    service: Option<&Service>,
 ) -> Option<String> {
-    let (name, port) = (&backend.name, backend.port.as_ref()?);
-    let Some(service) = snapshot.lister::<Service>().get(&Key::new(namespace, name)) else {
-        return Some(format!("Service {name} not found"));
-    };
+    let Some(service) = service else { return Some(format!("Service {name} not found")) };
     let spec = service.spec.as_ref()?;
     if spec.type_.as_deref() == Some("ExternalName") {
         return Some(format!("Service {name} is of type ExternalName, which is not supported"));

@@ -229,14 +229,11 @@ impl LoadBalancerController {
         service: &Typed<Service>,
         snapshot: &Snapshot,
     ) -> impl Iterator<Item = Ipv4Addr> {
-        let age = |service: &Typed<Service>| {
-            let created = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-            (created, service.object().key.clone())
-        };
+        let own = service.object();
         addresses(service).filter(move |address| {
             let mut users =
-                self.users_of(*address).filter_map(|user| snapshot.lister::<Service>().get(user));
-            users.all(|user| age(&user) >= age(service))
+                self.users_of(*address).filter_map(|user| snapshot.get(&own.resource, user));
+            users.all(|user| (user.created_at, &user.key) >= (own.created_at, &own.key))
         })
     }
 

@@ -1,14 +1,13 @@
 //! Fills aggregated ClusterRoles with the rules of the roles that they select.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 
 use k8s_openapi::api::rbac::v1::ClusterRole;
-use tripod_kube_api::selector::Selector;
 
 use super::workload::{omit_empty, ownership::is_selected};
 use crate::{
     cache::{Change, snapshot::Snapshot},
-    object::Key,
+    object::{Key, Object},
     runtime::controller::{Controller, Index, Now, Plan, Watches, label_selector},
 };
 
@@ -18,17 +17,9 @@ static AGGREGATED: Index = Index::new::<ClusterRole>("aggregated", |role| {
     role.map(|_| String::new()).into_iter().collect()
 });
 
-fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
-    let selectors = role.aggregation_rule.iter().flat_map(|rule| &rule.cluster_role_selectors);
-    selectors.flatten().filter_map(|selector| label_selector(Some(selector)))
-}
-
-/// Maps a role to the roles that select its old or new labels.
-fn aggregating_roles(change: &Change, snapshot: &Snapshot) -> Vec<Key> {
-    let is_match = |selector: Selector| change.states().any(|role| is_selected(&selector, role));
-    let aggregated = snapshot.lister::<ClusterRole>().indexed(&AGGREGATED, "");
-    let affected = aggregated.filter(|role| selectors(role).any(is_match));
-    affected.map(|role| role.object().key.clone()).collect()
+/// Any role may be selected by any of these. Finding out would take decoding them on every change.
+fn aggregated_roles(_: &Change, snapshot: &Snapshot) -> Vec<Key> {
+    snapshot.indexed(&AGGREGATED, "").map(|role| role.key.clone()).collect()
 }
 
 #[derive(Debug)]
@@ -40,7 +31,7 @@ impl Controller for RoleAggregationController {
     }
 
     fn watches(&self) -> Watches {
-        Watches::of::<ClusterRole>().watches::<ClusterRole>(aggregating_roles).index(&AGGREGATED)
+        Watches::of::<ClusterRole>().watches::<ClusterRole>(aggregated_roles).index(&AGGREGATED)
     }
 
     fn reconcile(&mut self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
@@ -48,16 +39,16 @@ impl Controller for RoleAggregationController {
         let Some(role) = roles.get(key).filter(|role| role.aggregation_rule.is_some()) else {
             return plan;
         };
-        let mut selected = BTreeMap::new();
-        for selector in selectors(&role) {
-            selected.extend(
-                roles.matching("", &selector).map(|other| (other.object().key.clone(), other)),
-            );
-        }
-        selected.remove(key);
+        let selectors = role.aggregation_rule.iter().flat_map(|rule| &rule.cluster_role_selectors);
+        let selectors: Vec<_> =
+            selectors.flatten().filter_map(|it| label_selector(Some(it))).collect();
+        // Each role is decoded once, however many selectors match it.
+        let others = snapshot.all(&role.object().resource).filter(|other| other.key != *key);
+        let selected = others.filter(|other| selectors.iter().any(|it| is_selected(it, other)));
+        let selected: Vec<_> = selected.filter_map(Object::typed::<ClusterRole>).collect();
         let mut seen = HashSet::new();
         let rules =
-            selected.values().flat_map(|other| other.rules.iter().flatten()).filter(|&rule| {
+            selected.iter().flat_map(|other| other.rules.iter().flatten()).filter(|&rule| {
                 let lists = [
                     &rule.api_groups,
                     &rule.resources,

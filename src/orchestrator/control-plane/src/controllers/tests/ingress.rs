@@ -8,7 +8,12 @@ use tripod_kube_api::{
     meta::{items, text},
 };
 
-use super::{super::ingress::IngressController, misc::drain_events, workloads::get};
+use super::{
+    super::ingress::IngressController,
+    misc::drain_events,
+    workload_cost::{assert_flat, cost},
+    workloads::get,
+};
 use crate::{
     object::Key,
     resources::{ingress_classes, ingresses, nodes},
@@ -71,4 +76,20 @@ fn addresses_follow_listening_nodes_and_host_ownership() {
     cluster.edit(ingresses(), &older, |it| it["spec"]["ingressClassName"] = "other".into());
     assert!(addresses(&mut cluster, &older).is_empty());
     assert_eq!(addresses(&mut cluster, &newer), ["192.0.2.1"]);
+}
+
+#[test]
+fn service_is_read_once_however_many_paths_name_it() {
+    assert_flat(|paths| {
+        let mut cluster = cluster();
+        node(&mut cluster, "192.0.2.1", Some("80,443"), "True");
+        cluster.run_until_idle();
+        let path = |port| {
+            let backend = json!({ "service": { "name": "a", "port": { "number": port } } });
+            json!({ "path": "/", "pathType": "Prefix", "backend": backend })
+        };
+        let rule = json!({ "http": { "paths": (1..=paths).map(path).collect::<Value>() } });
+        let ingress = json!({ "metadata": { "name": "a" }, "spec": { "rules": [rule] } });
+        [cost(&mut cluster, |cluster| drop(cluster.create(ingresses(), "a", ingress)))]
+    });
 }

@@ -10,6 +10,7 @@ use super::{
         stateful_set::StatefulSetController,
     },
     Scheduler, TestCluster, converge, delete_first, node, template,
+    workload_cost::{assert_flat, cost},
 };
 use crate::resources::{
     claims, daemon_sets, endpoint_slices, endpoints, jobs, kind, services, stateful_sets,
@@ -159,6 +160,17 @@ fn aggregates_cluster_roles() {
     cluster.run_until_idle();
     let found = cluster.snapshot.get(roles, &aggregate).unwrap().value()["rules"].take();
     assert_eq!(found, json!([rule("a"), rule("c")]));
+}
+
+#[test]
+fn role_is_read_once_however_many_selectors_match_it() {
+    assert_flat(|selectors| {
+        let mut cluster = TestCluster::new(vec![Box::new(RoleAggregationController)]);
+        let roles = kind("rbac.authorization.k8s.io/v1", "ClusterRole");
+        let rule = json!({ "clusterRoleSelectors": vec![json!({}); selectors] });
+        let role = json!({ "metadata": { "name": "all" }, "aggregationRule": rule });
+        [cost(&mut cluster, |cluster| drop(cluster.create(roles, "", role)))]
+    });
 }
 
 #[test]

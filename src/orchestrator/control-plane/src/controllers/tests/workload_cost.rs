@@ -42,7 +42,7 @@ fn cluster() -> TestCluster {
 }
 
 /// Returns the work that `change` and its consequences cause.
-fn cost(cluster: &mut TestCluster, change: impl FnOnce(&mut TestCluster)) -> u64 {
+pub(super) fn cost(cluster: &mut TestCluster, change: impl FnOnce(&mut TestCluster)) -> u64 {
     let before = cluster.work();
     change(cluster);
     cluster.run_until_idle();
@@ -50,7 +50,7 @@ fn cost(cluster: &mut TestCluster, change: impl FnOnce(&mut TestCluster)) -> u64
 }
 
 /// Checks that `measure` returns the same costs at two sizes.
-fn assert_flat<const N: usize>(measure: impl Fn(usize) -> [u64; N]) {
+pub(super) fn assert_flat<const N: usize>(measure: impl Fn(usize) -> [u64; N]) {
     assert_eq!(measure(5), measure(50));
 }
 

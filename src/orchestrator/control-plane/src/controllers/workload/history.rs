@@ -14,7 +14,7 @@ use tripod_kube_api::selector::Selector;
 
 use super::{
     ownership::{adopt, controller_ref, is_adoptable},
-    template::{hashed_name, is_same_template, set_label, stored_template, template_hash},
+    template::{hashed_name, set_label, stored_template, template_hash, template_matcher},
     to_usize,
 };
 use crate::{
@@ -79,8 +79,9 @@ impl History<'_> {
             owned.chain(orphans.iter().copied()).filter_map(|revision| revision.typed()).collect();
         revisions.sort_by_key(|revision| Reverse(revision.revision));
         let newest = revisions.first().map_or(0, |revision| revision.revision);
+        let is_current = template_matcher(self.template);
         let current = revisions.iter().position(|revision| {
-            template_of(revision).is_some_and(|template| is_same_template(&template, self.template))
+            template_of(revision).is_some_and(|template| is_current(&template))
         });
         let current = current.map(|position| revisions.remove(position));
         let hash = match &current {

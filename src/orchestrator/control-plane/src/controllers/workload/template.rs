@@ -3,6 +3,8 @@
 //! The hash only names a new ReplicaSet or ControllerRevision. Existing ones are found by comparing
 //! templates, so a release that adds a default or serializes differently restarts no pod.
 
+use std::cell::LazyCell;
+
 use k8s_openapi::{
     api::core::v1::{Pod, PodTemplateSpec},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -43,8 +45,9 @@ pub(crate) fn hashed_name(owner: &Object, hash: &str) -> String {
     format!("{}-{hash}", prefix.trim_end_matches('.'))
 }
 
-/// Returns whether two templates describe the same pod, apart from [`TEMPLATE_HASH_LABEL`].
-pub(crate) fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+/// Returns a test for templates that describe the same pod as `b`, apart from [`TEMPLATE_HASH_LABEL`].
+/// It converts `b` at most once, since that can be large and have thousands of revisions.
+pub(crate) fn template_matcher(b: &PodTemplateSpec) -> impl Fn(&PodTemplateSpec) -> bool {
     fn images(template: &PodTemplateSpec) -> impl Iterator<Item = Option<&String>> {
         template.spec.iter().flat_map(|spec| &spec.containers).map(|entry| entry.image.as_ref())
     }
@@ -54,9 +57,12 @@ pub(crate) fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool
         metadata.annotations.get_or_insert_default();
         metadata
     };
+    let (wanted_metadata, wanted_spec) = (metadata(b), LazyCell::new(move || canonical_spec(b)));
     // Comparing the images first avoids the conversion for most templates that differ.
-    metadata(a) == metadata(b)
-        && (a.spec == b.spec || images(a).eq(images(b)) && canonical_spec(a) == canonical_spec(b))
+    move |a| {
+        metadata(a) == wanted_metadata
+            && (a.spec == b.spec || images(a).eq(images(b)) && canonical_spec(a) == *wanted_spec)
+    }
 }
 
 /// Returns the template's spec as this release would store it.
