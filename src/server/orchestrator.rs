@@ -210,8 +210,11 @@ pub(super) async fn start(
         StoreClient::new(&client, quota_bytes),
         Arc::new(SystemNetwork::new(config, address.port())),
     );
-    let settings =
-        Settings { memory_limit_bytes: config.memory_limit(), ..settings(&config.orchestrator)? };
+    let settings = Settings {
+        memory_limit_bytes: config.memory_limit(),
+        request_bytes_max: config.max_request_bytes as usize,
+        ..settings(&config.orchestrator)?
+    };
     let environment = Arc::new(SystemEnvironment);
     let methods = authentication::methods(config, &network)?;
     let control_plane =

@@ -186,6 +186,8 @@ pub struct Settings {
     pub namespace_storage_bytes: Option<u64>,
     /// The memory that the whole process may use.
     pub memory_limit_bytes: u64,
+    /// The size of the largest request that the store accepts.
+    pub request_bytes_max: usize,
     /// Whether the member serves the API without running the controllers and the scheduler.
     pub safe_mode: bool,
     /// Whether the built-in default StorageClass is created.
@@ -213,6 +215,7 @@ impl Default for Settings {
             pod_security_level: PodSecurityLevel::default(),
             namespace_storage_bytes: None,
             memory_limit_bytes: u64::MAX,
+            request_bytes_max: usize::MAX,
             safe_mode: false,
             has_default_storage_class: true,
             enable_metrics_api: true,

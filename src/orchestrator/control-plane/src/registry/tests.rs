@@ -459,3 +459,27 @@ async fn autoscaled_replicas_stay_when_the_applier_drops_them() {
     let reapplied = apply(&scaled, &deployment("d"), schema, &manager, false).unwrap();
     assert_eq!(reapplied["spec"]["replicas"], 5);
 }
+
+#[tokio::test]
+async fn largest_object_leaves_room_for_its_deletion() {
+    let fixture = Fixture::new(Settings { request_bytes_max: 20_000, ..Settings::default() }).await;
+    let create = async |bytes: &usize| {
+        let metadata = json!({ "name": "a", "finalizers": ["a.test/a", "a.test/b"] });
+        let object = json!({ "metadata": metadata, "data": { "a": "a".repeat(*bytes) } });
+        fixture.create(config_maps(), object).await
+    };
+    let mut bytes = 20_000;
+    while let Err(error) = create(&bytes).await {
+        assert_eq!(error.message, "etcdserver: request is too large");
+        bytes -= 20;
+    }
+    fixture.delete(config_maps(), "a").await.unwrap();
+    assert!(fixture.get(config_maps(), "a").await.to_string().len() < 18_000);
+    let release = json!({ "metadata": { "finalizers": ["a.test/a"] } });
+    fixture.patch(config_maps(), "a", Subresource::Main, release).await.unwrap();
+    let padding = json!({ "data": { "b": "b".repeat(1000) } });
+    assert_eq!(
+        fixture.patch(config_maps(), "a", Subresource::Main, padding).await.unwrap_err().code,
+        400
+    );
+}

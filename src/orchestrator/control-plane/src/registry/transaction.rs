@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use tripod_kube_api::{kinds::Resource, status::Status};
+use tripod_kube_api::{kinds::Resource, meta::is_terminating, status::Status};
 use tripod_storage::{
     Revision,
     command::{Compare, CompareTarget, Put, Txn, TxnOp, TxnOpResponse},
@@ -14,11 +14,13 @@ use super::{ATTEMPTS_MAX, Registry, put, read, remove, service_allocator};
 use crate::{
     admission::{Attributes, quota},
     resources::{custom_resource_definitions, quotas, services},
-    store::object_key,
+    store::{StoreError, object_key},
 };
 
 /// etcd's `Compare.CompareResult.EQUAL`.
 const EQUAL: i32 = 0;
+/// What an object leaves free of a store request, so that it can still be bound and marked as deleted.
+const DELETION_RESERVE_BYTES: usize = 4 << 10;
 
 /// Writes that take effect together, and only if all conditions hold.
 #[derive(Clone, Debug, Default)]
@@ -80,13 +82,24 @@ impl Registry {
     }
 
     /// Like [`Registry::commit`], but also charges `object` to its namespace's quotas. A dry run
-    /// only checks them, and returns revision 0.
+    /// only checks them, and returns revision 0. Refuses to grow an object into what its deletion needs.
     pub(super) async fn commit_with_quota(
         &self,
         attrs: &Attributes<'_>,
         object: &Value,
         transaction: Transaction,
     ) -> Result<Option<Revision>, Status> {
+        let bytes_max = self.settings.request_bytes_max.saturating_sub(DELETION_RESERVE_BYTES);
+        let is_exempt = |bytes: usize, old: &Value| {
+            attrs.subresource == "status" && is_terminating(old) || bytes <= old.to_string().len()
+        };
+        let is_too_large = |op: &TxnOp| {
+            let TxnOp::Put(Put { value, .. }) = op else { return false };
+            value.len() > bytes_max && !attrs.old.is_some_and(|old| is_exempt(value.len(), old))
+        };
+        if !attrs.dry_run && transaction.0.success.iter().any(is_too_large) {
+            return Err(StoreError::TooLarge.into());
+        }
         if quota::may_charge(attrs, object)
             && !self.cache.objects(quotas(), attrs.namespace).is_empty()
         {
