@@ -245,9 +245,9 @@ pub fn assess(observations: &Observations) -> Assessment {
     let mut problems = problems::find(&view);
     let advice = advice::next_step(&view, &problems);
     let advice = advice.filter(|_| !certificates::is_locked_out(&certificate_warnings));
-    let shortage = problems::memory_shortage(&view);
-    let last_resort = shortage.is_some().then(advice::free_memory);
-    problems.extend(shortage);
+    let kubernetes = problems::kubernetes(&view);
+    let last_resort = kubernetes.first().map(|problem| advice::repair_kubernetes(problem.kind));
+    problems.extend(kubernetes);
     problems.extend(certificates::problems(&certificate_warnings));
     let health = if problems.iter().any(|problem| problem.kind == ProblemKind::SplitBrain) {
         Health::SplitBrain

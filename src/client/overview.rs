@@ -45,6 +45,8 @@ pub(crate) trait KubernetesState: Send + Sync {
     fn workloads(&self) -> Vec<Workload>;
     /// Says why the API refuses work for lack of memory, if it does.
     fn memory_shortage(&self) -> Option<&'static str>;
+    /// Says which controllers have failed or are stuck, if any.
+    fn controller_failure(&self) -> Option<String>;
 }
 
 /// Holds the state of the Kubernetes API once that has started.
@@ -54,6 +56,10 @@ pub(crate) struct Workloads(Arc<OnceLock<Box<dyn KubernetesState>>>);
 impl Workloads {
     pub(crate) fn memory_shortage(&self) -> Option<String> {
         self.0.get()?.memory_shortage().map(str::to_owned)
+    }
+
+    pub(crate) fn controller_failure(&self) -> Option<String> {
+        self.0.get()?.controller_failure()
     }
 }
 

@@ -147,6 +147,10 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             raft: Some(raft.clone()),
             peers: contacts.clone().collect(),
             memory_shortage: client.kubernetes().memory_shortage().filter(|_| id == status.node_id),
+            controller_failure: client
+                .kubernetes()
+                .controller_failure()
+                .filter(|_| id == status.node_id),
             certificates: tls.certificates,
             trusted_cas: tls.trusted_cas,
             certificate_errors: tls.certificate_errors,

@@ -27,7 +27,7 @@ use network::SystemNetwork;
 use store::StoreClient;
 use tokio::task::LocalSet;
 use tripod_control_plane::{
-    ControlPlane,
+    ControlPlane, ControllerHealth,
     apiserver::{ApiRequest, ApiServer, Certificate, Connection},
     cache::WatchCache,
     center_stats::{CenterStats, center_stats},
@@ -145,15 +145,19 @@ impl Host {
 }
 
 // The recovery API outlives the member, and must not keep its objects in memory.
-impl KubernetesState for Weak<WatchCache> {
+impl KubernetesState for (Weak<WatchCache>, ControllerHealth) {
     fn workloads(&self) -> Vec<Workload> {
         let workload = |(center, CenterStats { nodes, pods })| Workload { center, nodes, pods };
-        let cache = self.upgrade().filter(|cache| !cache.is_stalled());
+        let cache = self.0.upgrade().filter(|cache| !cache.is_stalled());
         cache.iter().flat_map(|cache| center_stats(cache)).map(workload).collect()
     }
 
     fn memory_shortage(&self) -> Option<&'static str> {
-        self.upgrade()?.memory_shortage()
+        self.0.upgrade()?.memory_shortage()
+    }
+
+    fn controller_failure(&self) -> Option<String> {
+        self.1.stall().or_else(|| self.1.check().err())
     }
 }
 
@@ -229,7 +233,8 @@ pub(super) async fn start(
     let bound =
         bind(address, files.acceptor(&config.authentication.requestheader_client_ca_file)?, config);
 
-    client.set_kubernetes_state(Box::new(Arc::downgrade(&control_plane.registry().cache)));
+    let cache = Arc::downgrade(&control_plane.registry().cache);
+    client.set_kubernetes_state(Box::new((cache, control_plane.controller_health())));
     lost::register_handler(client.node());
     let host = Host { control_plane, client, quota_bytes };
     let api_host = host.clone();

@@ -76,7 +76,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Open the peer port in both directions, or find what resets its connections; the members' logs give the errors. Then check again.",
                 center_command(view, "status"),
             )),
-            ProblemKind::Memory | ProblemKind::Certificate => None,
+            ProblemKind::Memory | ProblemKind::Controllers | ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
             // A learner that was removed waits until it is added again.
@@ -88,8 +88,13 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
         .or_else(|| (!problems.is_empty()).then(|| check_network(view)))
 }
 
-/// Returns the step for [`ProblemKind::Memory`]. It comes after all others, because the store still works.
-pub(super) fn free_memory() -> NextStep {
+/// Returns the step for a problem of Kubernetes. It comes after all others, because the store still works.
+pub(super) fn repair_kubernetes(kind: ProblemKind) -> NextStep {
+    if kind == ProblemKind::Controllers {
+        let reason = "Delete the object that the log of that member names. If this persists, restart \
+                      the member.";
+        return step(reason, "journalctl -u tripod --grep controller");
+    }
     let reason = "If this persists, delete Kubernetes objects, or raise memory-limit-bytes. The log of \
                   those members has the figures.";
     step(reason, "journalctl -u tripod --grep memory")

@@ -59,6 +59,8 @@ pub enum ProblemKind {
     PeerLink,
     /// The Kubernetes API of members refuses work, because they are short of memory.
     Memory,
+    /// The Kubernetes controllers of members have failed or are stuck.
+    Controllers,
     /// A certificate that a member or the operator presents has expired.
     Certificate,
 }
@@ -87,13 +89,21 @@ pub(super) fn find(view: &View<'_>) -> Vec<Problem> {
     problems
 }
 
-pub(super) fn memory_shortage(view: &View<'_>) -> Option<Problem> {
-    let short = view.reachable().filter_map(|(member, report)| {
-        Some(format!("{} ({})", member.name, report.memory_shortage.as_ref()?))
-    });
-    let short = short.collect::<Vec<_>>().join(", ");
-    let message = format!("The Kubernetes API is short of memory: {short}.");
-    (!short.is_empty()).then_some(Problem { kind: ProblemKind::Memory, message })
+/// Returns the problems of the Kubernetes layer, which do not affect the store.
+pub(super) fn kubernetes(view: &View<'_>) -> Vec<Problem> {
+    let problem = |kind, what: &str, cause: fn(&MemberReport) -> Option<&String>| {
+        let members = view
+            .reachable()
+            .filter_map(|(member, report)| Some(format!("{} ({})", member.name, cause(report)?)));
+        let members = members.collect::<Vec<_>>().join(", ");
+        let message = format!("The Kubernetes {what}: {members}.");
+        (!members.is_empty()).then_some(Problem { kind, message })
+    };
+    let problems = [
+        problem(ProblemKind::Memory, "API is short of memory", |it| it.memory_shortage.as_ref()),
+        problem(ProblemKind::Controllers, "controllers fail", |it| it.controller_failure.as_ref()),
+    ];
+    problems.into_iter().flatten().collect()
 }
 
 /// A member can vote for a leader, and answer its heartbeats, with a history that conflicts with it.

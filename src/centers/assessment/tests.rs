@@ -508,3 +508,11 @@ fn slow_disk_is_not_also_blamed_on_the_link() {
     let kinds: Vec<_> = assess(&slow).problems.iter().map(|problem| problem.kind).collect();
     assert_eq!(kinds, [ProblemKind::SlowDisk]);
 }
+
+#[test]
+fn stuck_controllers_are_reported_with_their_member() {
+    let stuck = assess(&healthy().edit("p1", |it| it.controller_failure = Some("stuck".into())));
+    let message = "The Kubernetes controllers fail: p1 (stuck).".to_owned();
+    assert_eq!(stuck.problems, [Problem { kind: ProblemKind::Controllers, message }]);
+    assert_eq!((stuck.health, stuck.next.is_some()), (Health::Degraded, true));
+}

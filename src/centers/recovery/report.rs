@@ -110,6 +110,8 @@ pub struct MemberReport {
     pub join_error: Option<String>,
     /// What its Kubernetes API refuses for lack of memory, if anything.
     pub memory_shortage: Option<String>,
+    /// Which of its Kubernetes controllers have failed or are stuck, if any.
+    pub controller_failure: Option<String>,
     /// The data directories that it set aside when it rejoined.
     pub archives: Vec<Archive>,
     /// The certificates and CRLs that it uses.

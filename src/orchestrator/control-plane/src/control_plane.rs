@@ -26,6 +26,7 @@ use crate::{
     },
     runtime::{
         controller::{Controller, ControllerFactory},
+        health::ControllerHealth,
         manager::ControllerManager,
     },
     settings::{Environment, Settings},
@@ -132,6 +133,12 @@ impl ControlPlane {
         &self.registry
     }
 
+    /// Returns the health of this member's controllers. It does not keep the objects in memory.
+    #[must_use]
+    pub fn controller_health(&self) -> ControllerHealth {
+        self.shared.controller_health.clone()
+    }
+
     /// Returns an API server for the current thread.
     #[must_use]
     pub fn api_server(&self) -> Rc<ApiServer> {
@@ -173,7 +180,11 @@ impl ControlPlane {
                 }
             }
         };
-        self.shared.controller_health.supervise("watch-cache", feed).await;
+        let health = &self.shared.controller_health;
+        tokio::select! {
+            () = health.supervise("watch-cache", feed) => {}
+            () = health.log_stalls() => {}
+        }
     }
 
     /// Runs the built-in and the `custom` controllers whenever the member `name` leads, and
@@ -268,7 +279,7 @@ impl ControlPlane {
         tracing::info!("starting controllers on this member");
         let manager = ControllerManager::new(registry.clone(), controllers, self.started);
         tokio::select! {
-            () = manager.with_health(self.shared.controller_health.clone()).run(from) => {}
+            () = manager.with_health(self.controller_health()).run(from) => {}
             () = aggregation::monitor(&registry) => {}
         }
     }

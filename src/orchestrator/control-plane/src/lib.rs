@@ -75,6 +75,7 @@ pub mod authentication {
 
 pub use control_plane::{CertificateSink, Certificates, ControlPlane, Renewal, StartError};
 pub use k8s_openapi;
+pub use runtime::health::ControllerHealth;
 /// Wraps an application's global allocator, so that the control plane can measure what each request
 /// takes: `#[global_allocator] static ALLOCATOR: Metered<System> = Metered(System);`.
 pub use tripod_allocator::Metered;

@@ -7,9 +7,10 @@
 //! - busy controllers get equal CPU time, and each serves its namespaces in turn;
 //! - changes, timers and writes make progress however long the queues are;
 //! - a panic backs off its key. A controller that keeps state is also restarted, and is reported
-//!   as failed until then.
+//!   as failed until then;
+//! - a step cannot be interrupted, so one that keeps the others waiting for long is reported.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use tokio::{
     sync::mpsc,
@@ -22,7 +23,7 @@ use super::{
     controller::{Controller, Now, Plan, Write},
     event_sink,
     executor::{Executor, Outcome},
-    health::ControllerHealth,
+    health::{ControllerHealth, TURN_INTERVAL},
     in_flight::{InFlight, Reservation},
     router::{Routed, Router, catch_panic},
     work_queue::{WorkQueue, Written},
@@ -41,8 +42,6 @@ const RESTART_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RESTART_COST_FACTOR: u32 = 10;
 /// Maximum length of an Event's message.
 const EVENT_MESSAGE_BYTES_MAX: usize = 4096;
-/// How long the manager sleeps if nothing is due.
-const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The finished writes of a plan.
 struct Completion {
@@ -150,6 +149,7 @@ impl ControllerManager {
         let mut revisions = cache.revisions();
         let mut subscription = self.subscribe();
         loop {
+            self.health.set_turn(Some(Instant::now()));
             revisions.mark_unchanged();
             match cache.deltas(&subscription) {
                 Some(deltas) => self.apply(deltas),
@@ -196,8 +196,11 @@ impl ControllerManager {
         self.snapshot.set_catalog(catalog);
         let now = Instant::now();
         for change in changes {
-            self.snapshot.apply(&change);
-            let routed = self.router.route(&change, &self.snapshot);
+            let route = || {
+                self.snapshot.apply(&change);
+                self.router.route(&change, &self.snapshot)
+            };
+            let routed = self.health.step("the event handlers", &change.object().key, route);
             for panic in routed.panics.iter().filter(|panic| panic.is_in_observer) {
                 self.stop(panic.controller, &panic.message);
             }
@@ -284,7 +287,7 @@ impl ControllerManager {
             let start = self.can_start(index).then_some(worker.next_start);
             [worker.queue.next_deadline(), worker.next_resync, start]
         });
-        deadlines.flatten().min().unwrap_or_else(|| Instant::now() + IDLE_INTERVAL)
+        deadlines.flatten().fold(Instant::now() + TURN_INTERVAL, Instant::min)
     }
 
     /// Reconciles queued keys. Returns whether it stopped because of `deadline`.
@@ -320,7 +323,8 @@ impl ControllerManager {
     fn reconcile(&mut self, index: usize, key: Key, began: Instant) {
         let now = self.now();
         let controller = &mut self.router.registrations[index].controller;
-        match catch_panic(|| controller.reconcile(&key, &self.snapshot, now)) {
+        let reconcile = || catch_panic(|| controller.reconcile(&key, &self.snapshot, now));
+        match self.health.step(self.workers[index].name, &key, reconcile) {
             Ok(plan) => {
                 let queue = &mut self.workers[index].queue;
                 queue.reconciled(&key, !plan.writes.is_empty(), plan.requeue_delay, began);
@@ -358,11 +362,13 @@ impl ControllerManager {
         let (reservation, parse_permits) =
             self.in_flight.reserve(controller, &key.namespace, &writes);
         let (registry, events) = (Arc::clone(&worker.registry), self.events.clone());
-        let planned_revision = self.snapshot.revision();
+        let (planned_revision, name, health) =
+            (self.snapshot.revision(), worker.name, self.health.clone());
         self.writes.spawn(async move {
             let memory = Arc::clone(&registry.cache.memory);
             let executor = Executor { registry, parse_permits, events };
-            let outcome = memory.braked(executor.run(writes)).await;
+            let mut run = pin!(memory.braked(executor.run(writes)));
+            let outcome = poll_fn(|it| health.step(name, &key, || run.as_mut().poll(it))).await;
             Completion { controller, key, reservation, planned_revision, is_report, outcome }
         });
     }
@@ -422,5 +428,6 @@ impl Drop for ControllerManager {
     fn drop(&mut self) {
         // A member that no longer leads runs no controllers, so none of them has failed.
         self.workers.iter().for_each(|worker| self.health.set_healthy(worker.name));
+        self.health.set_turn(None);
     }
 }

@@ -297,3 +297,36 @@ async fn supervised_task_is_restarted_and_reported_until_it_has_recovered() {
     tokio::time::timeout(Duration::from_secs(60), supervised).await.unwrap();
     assert_eq!(starts.get(), 2);
 }
+
+#[tokio::test]
+async fn step_that_keeps_the_others_waiting_is_reported_but_idleness_is_not() {
+    const LONG: Duration = Duration::from_secs(45);
+    let harness = Harness::new().await;
+    let (health, reports) = (harness.health.clone(), Rc::new(Cell::new([None, None, None])));
+    let seen = Rc::clone(&reports);
+    let slow = scripted(Watches::of::<ConfigMap>, move |key, snapshot| {
+        if &*key.name == "slow" && snapshot.get(secrets(), key).is_none() {
+            let delays =
+                [(Duration::ZERO, Duration::ZERO), (LONG, Duration::ZERO), (Duration::ZERO, LONG)];
+            seen.set(delays.map(|(turn, step)| {
+                health.backdate(turn, step);
+                health.stall()
+            }));
+        }
+        copy(key, snapshot)
+    });
+    let test = async {
+        harness.add("noisy", "slow").await;
+        harness.wait_for_copy("noisy", "slow").await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        // An idle manager takes turns too.
+        harness.health.backdate(LONG, Duration::ZERO);
+        until(|| harness.health.stall().is_none()).await;
+    };
+    tokio::time::timeout(Duration::from_secs(60), harness.run(vec![slow], test)).await.unwrap();
+    let [None, Some(long_turn), Some(long_step)] = reports.take() else { panic!("wrong reports") };
+    assert!(long_turn.contains("stuck for") && !long_turn.contains("noisy"), "{long_turn}");
+    assert!(long_step.contains("in scripted for noisy/slow"), "{long_step}");
+    harness.health.backdate(LONG, LONG);
+    assert_eq!(harness.health.stall(), None, "a follower runs no controllers");
+}
