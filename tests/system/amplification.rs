@@ -58,6 +58,8 @@ struct Cost {
     disk_bytes: u64,
     /// Of the innocent writer.
     p99: Duration,
+    /// How long another tenant's change then waited for the controllers.
+    controller_delay: Duration,
 }
 
 /// A member and an agent under attack.
@@ -207,6 +209,28 @@ impl Search {
         Ok(())
     }
 
+    /// Waits until the controllers act on a change of another tenant. They share one thread, which the last
+    /// attack may still keep busy. If it does for long, the member is restarted and [`Search::finish`] fails.
+    async fn check_controllers(&mut self) -> Result<()> {
+        let (fixture, started) = (&self.fixture, Instant::now());
+        let path = "/apis/apps/v1/namespaces/before/deployments/a";
+        let change = serde_json::json!({ "spec": { "revisionHistoryLimit": self.costs.len() } });
+        let is_observed = wait::eventually("the controllers", START_TIMEOUT * 3, || async {
+            let found = fixture.kube.call(fixture.port.number, "PATCH", path, &change).await?;
+            ensure!(found["status"]["observedGeneration"] == found["metadata"]["generation"]);
+            Ok(())
+        })
+        .await;
+        let Some(cost) = self.costs.last_mut() else { return is_observed };
+        cost.controller_delay = started.elapsed();
+        if let Err(error) = is_observed {
+            eprintln!("{}: FAILED: {error:#}", cost.attack);
+            self.failures.push(cost.attack.clone());
+            self.fixture.restart().await?;
+        }
+        Ok(())
+    }
+
     /// Runs `run`, which returns the bytes that it sent. If the member or the agent exceeds the limit,
     /// or if an alarm is raised or a write of the innocent client fails, both are restarted and
     /// [`Search::finish`] fails.
@@ -216,6 +240,7 @@ impl Search {
         run: impl AsyncFnOnce(&Fixture) -> Result<u64>,
     ) -> Result<()> {
         self.recover().await?;
+        self.check_controllers().await?;
         let cost = match self.cost(attack.clone(), run).await {
             Ok(cost) => cost,
             Err(error) => {
@@ -285,7 +310,15 @@ impl Search {
         let mut latencies = latencies.lock().expect("no holder panics");
         latencies.sort();
         let p99 = latencies.get(latencies.len() * 99 / 100).copied().unwrap_or_default();
-        Ok(Cost { attack, sent_bytes, memory_bytes, cpu_us, disk_bytes, p99 })
+        Ok(Cost {
+            attack,
+            sent_bytes,
+            memory_bytes,
+            cpu_us,
+            disk_bytes,
+            p99,
+            controller_delay: Duration::ZERO,
+        })
     }
 
     /// Checks that the member serves tenants again, and prints the worst attacks.
@@ -296,6 +329,7 @@ impl Search {
             Ok(())
         })
         .await?;
+        self.check_controllers().await?;
         self.fixture.assert_others_are_served("after").await?;
         self.agent.assert_runs_pods(&self.fixture).await?;
         self.fixture.assert_no_panic()?;
@@ -313,6 +347,9 @@ impl Search {
         list("Disk writes per byte sent", &|it| per_byte(it.disk_bytes, it));
         list(&format!("The innocent p99, relative to {quiet:.1?}"), &|it| {
             it.p99.div_duration_f64(quiet)
+        });
+        list("Seconds until the controllers served another tenant", &|it| {
+            it.controller_delay.as_secs_f64()
         });
         let (count, [member, agent, nft]) = (self.costs.len(), self.peak_bytes.map(mib));
         eprintln!(

@@ -13,7 +13,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tripod_test_support::{
-    cluster::START_TIMEOUT, namespaces, target::mib, tenants::Fixture, tls::Certificates, wait,
+    cluster::START_TIMEOUT,
+    namespaces,
+    target::mib,
+    tenants::{Fixture, workload},
+    tls::Certificates,
+    wait,
 };
 
 use super::{Attacker, LIMIT_BYTES, Search, agent, sample};
@@ -101,6 +106,7 @@ fn collection(namespace: &str, plural: &str) -> String {
     let prefix = match plural {
         "ingresses" | "networkpolicies" => "apis/networking.k8s.io",
         "endpointslices" => "apis/discovery.k8s.io",
+        "deployments" | "replicasets" => "apis/apps",
         _ => "api",
     };
     format!("/{prefix}/v1/namespaces/{namespace}/{plural}")
@@ -175,6 +181,25 @@ fn network_attacks() -> Result<Vec<Attack>> {
         Attack::fill("Services with long annotations", "services", headless),
         Attack::new("Service ports times endpoints in many namespaces", NAMESPACES, services),
     ])
+}
+
+/// Attacks on the thread that all controllers share.
+fn controller_attacks() -> Vec<Attack> {
+    let mut paths = bare_services(1, 6000, |_| json!({ "clusterIP": "None" }));
+    paths.extend(vec![("ingresses", ingress("NS.test", 1024, &json!({}))); 20]);
+
+    let mut set = workload(0);
+    set["metadata"] = json!({ "generateName": "a", "labels": { "app": "a" } });
+    let mut deployment = workload(0);
+    let spec = &mut deployment["spec"];
+    (spec["paused"], spec["revisionHistoryLimit"]) = (true.into(), 10_000.into());
+    spec["template"]["spec"]["containers"][0]["args"] = vec!["a"; 200_000].into();
+    let mut revisions = vec![("replicasets", set); 4000];
+    revisions.push(("deployments", deployment));
+    vec![
+        Attack::new("Ingress paths times Service ports", 1, paths),
+        Attack::new("a large template times its revisions", 1, revisions),
+    ]
 }
 
 /// Returns Services with `ports` ports and no endpoints, whose spec has the fields of `extra`.
@@ -388,7 +413,7 @@ async fn no_product_takes_an_agent_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
     }
-    let attacks = [pod_attacks(), network_attacks()?, rule_attacks()];
+    let attacks = [pod_attacks(), network_attacks()?, rule_attacks(), controller_attacks()];
     let attacks = sample(attacks.into_iter().flatten().collect(), usize::MAX, |it| it.name);
     search(attacks, || Ok(())).await
 }
