@@ -56,13 +56,29 @@ pub(super) struct Diagnostics {
     pub(super) reads: ReadSlots,
 }
 
-/// Bounds the reports that are being rendered, or that wait for a client which does not read.
+/// Renders one report at a time, and bounds those that wait. Many at once would take the CPU from the
+/// threads that serve clients, and the blocking pool would keep starting threads.
 #[derive(Clone)]
-pub(super) struct ReadSlots(Arc<Semaphore>);
+pub(super) struct ReadSlots {
+    admitted: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+}
 
 impl Default for ReadSlots {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(READS_MAX)))
+        Self { admitted: Arc::new(Semaphore::new(READS_MAX)), running: Arc::new(Semaphore::new(1)) }
+    }
+}
+
+impl ReadSlots {
+    /// Runs `read` on the blocking pool, because reading `/proc` and formatting take a millisecond
+    /// or more. Returns `None` if there are too many reads.
+    async fn run<T: Send + 'static>(self, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let _slot = self.admitted.try_acquire().ok()?;
+        // The read keeps its turn if the request is canceled.
+        let turn = self.running.acquire_owned().await.ok()?;
+        let (result, _turn) = tokio::task::spawn_blocking(move || (read(), turn)).await.ok()?;
+        Some(result)
     }
 }
 
@@ -72,28 +88,12 @@ impl std::fmt::Debug for Diagnostics {
     }
 }
 
-impl Diagnostics {
-    /// Runs `read` on the blocking pool, because reading `/proc` and formatting take a millisecond
-    /// or more. Returns `None` if there are too many reads.
-    async fn run_blocking<T: Send + 'static>(
-        self,
-        read: impl FnOnce(&MetricsSource) -> T + Send + 'static,
-    ) -> Option<T> {
-        let slot = Arc::clone(&self.reads.0).try_acquire_owned().ok()?;
-        let (result, _slot) =
-            tokio::task::spawn_blocking(move || (read(&self.source), slot)).await.ok()?;
-        Some(result)
-    }
-}
-
 impl Observer for Diagnostics {
     fn metrics(&self, compressed: bool) -> LocalBoxFuture<'static, Vec<u8>> {
-        let this = self.clone();
-        let read = move |source: &MetricsSource| match compressed {
-            true => source.render_gzip(),
-            false => source.render().into_bytes(),
-        };
-        Box::pin(async move { this.run_blocking(read).await.unwrap_or_default() })
+        let Self { source, reads, .. } = self.clone();
+        let read =
+            move || if compressed { source.render_gzip() } else { source.render().into_bytes() };
+        Box::pin(async move { reads.run(read).await.unwrap_or_default() })
     }
 
     fn variables(&self) -> String {
@@ -101,10 +101,8 @@ impl Observer for Diagnostics {
     }
 
     fn profile(&self, name: &str) -> LocalBoxFuture<'static, Option<String>> {
-        let (this, name) = (self.clone(), name.to_owned());
-        Box::pin(
-            async move { this.run_blocking(move |source| source.report(&name)).await.flatten() },
-        )
+        let (Self { source, reads, .. }, name) = (self.clone(), name.to_owned());
+        Box::pin(async move { reads.run(move || source.report(&name)).await.flatten() })
     }
 
     fn has_profiles(&self) -> bool {
@@ -168,4 +166,22 @@ pub(super) fn serve(
         }
     });
     Ok(bound.run(factory)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, future::join_all};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reads_take_turns_even_if_their_requests_are_canceled() {
+        let (slots, (release, released)) = (ReadSlots::default(), std::sync::mpsc::channel::<()>());
+        assert_eq!(slots.clone().run(move || released.recv()).now_or_never(), None);
+        let mut reads = Box::pin(join_all((0..100).map(|_| slots.clone().run(|| ()))));
+        let waited = tokio::time::timeout(std::time::Duration::from_millis(100), &mut reads).await;
+        assert!(waited.is_err(), "the first read still runs");
+        drop(release);
+        assert_eq!(reads.await.into_iter().flatten().count(), READS_MAX);
+    }
 }

@@ -408,8 +408,17 @@ async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     let (known, others): (Vec<_>, _) =
         generate(&token).into_iter().partition(|it| KNOWN.contains(&&*it.name));
     assert_eq!(known.len(), KNOWN.len());
+    // A pool keeps its idle threads for ten seconds.
+    let threads =
+        |it: &Fixture| super::proc_number(it.cluster.members[0].pid()?, "status", "Threads:");
+    let threads_max = threads(&search.fixture)? + 24;
     for attack in known.into_iter().chain(sample(others, 1, |it| &it.name)) {
-        search.measure(attack.name.clone(), async |fixture| attack.run(fixture).await).await?;
+        let run = async |fixture: &Fixture| {
+            let (sent_bytes, threads) = (attack.run(fixture).await?, threads(fixture)?);
+            ensure!(threads <= threads_max, "the member has {threads} threads");
+            Ok(sent_bytes)
+        };
+        search.measure(attack.name.clone(), run).await?;
     }
     let delete = format!("{POD}?gracePeriodSeconds=1");
     wait::eventually("the API", START_TIMEOUT, || {
