@@ -2,17 +2,19 @@
 
 use std::{
     path::Path,
-    process::{Command, Stdio},
+    process::{Child, Command, ExitStatus, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, geteuid, getrlimit, kill_process, setrlimit};
 
-use crate::{binary::repository, wait, wait::eventually_blocking};
+use crate::{binary::repository, wait::eventually_blocking};
 
 /// Timeout for one client process.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a process that has timed out may take to clean up.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command to completion and returns its stdout. Errors include stdout and stderr.
 pub fn run(command: &mut Command) -> Result<String> {
@@ -30,12 +32,7 @@ pub fn run_with_timeout(command: &mut Command, timeout: Duration) -> Result<Stri
         .stderr(err.reopen()?)
         .spawn()
         .with_context(|| format!("cannot run {name}: run scripts/setup.sh"))?;
-    let status =
-        wait::eventually_blocking(&name, timeout, || child.try_wait()?.context("still running"));
-    if status.is_err() {
-        child.kill()?;
-        child.wait()?;
-    }
+    let status = wait_or_stop(&mut child, &name, timeout);
     let stdout = std::fs::read_to_string(out.path())?;
     let stderr = std::fs::read_to_string(err.path())?;
     let status = status.with_context(|| format!("{stdout}{stderr}"))?;
@@ -52,14 +49,26 @@ pub fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -> Resul
         .stdin(Stdio::null())
         .spawn()
         .context("python3 is missing: run scripts/setup.sh")?;
-    let status =
-        eventually_blocking("the checks", timeout, || child.try_wait()?.context("still running"));
-    if status.is_err() {
-        child.kill()?;
-        child.wait()?;
-    }
-    ensure!(status?.success(), "some checks of {script} failed: see above");
+    let status = wait_or_stop(&mut child, script, timeout)?;
+    ensure!(status.success(), "some checks of {script} failed: see above");
     Ok(())
+}
+
+/// Waits for a child to exit. After `timeout`, it gets SIGTERM before SIGKILL, so that a script can
+/// stop its servers. They would otherwise take CPU time from all later tests.
+fn wait_or_stop(child: &mut Child, name: &str, timeout: Duration) -> Result<ExitStatus> {
+    let wait = |child: &mut Child, timeout| {
+        eventually_blocking(name, timeout, || child.try_wait()?.context("still running"))
+    };
+    let status = wait(child, timeout);
+    if status.is_err() {
+        kill_process(Pid::from_child(child), Signal::TERM)?;
+        if wait(child, CLEANUP_TIMEOUT).is_err() {
+            child.kill()?;
+            child.wait()?;
+        }
+    }
+    status
 }
 
 /// Fails unless the test runs as root.
