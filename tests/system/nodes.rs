@@ -1,12 +1,12 @@
 //! Runs real containers on nodes that are isolated by namespaces. Each test starts a lab of its own
 //! with a script in `tests/system/nodes`.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tripod_test_support::{
     binary::tool_path,
-    process::{require_root, run_checks},
+    process::{require_root, run_checks, run_with_timeout},
 };
 
 /// Timeout for all checks of a script. The longest takes a few minutes.
@@ -18,6 +18,15 @@ fn run_script(name: &str) -> Result<()> {
     let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
     let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
     run_checks(&format!("tests/system/nodes/{name}"), &arguments, TIMEOUT)
+}
+
+#[test]
+fn script_that_times_out_can_stop_its_lab() -> Result<()> {
+    let mut script = Command::new("sh");
+    script.args(["-c", "trap 'echo $0 up; exit' TERM; while :; do sleep 0.1; done", "cleaned"]);
+    let result = run_with_timeout(&mut script, Duration::from_secs(5));
+    ensure!(result.as_ref().is_err_and(|error| error.to_string() == "cleaned up\n"), "{result:?}");
+    Ok(())
 }
 
 #[test]
@@ -38,6 +47,11 @@ fn kubelet_kube_proxy_and_kube_scheduler_work() -> Result<()> {
     let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
     let client = ["--client".as_ref(), &*kubelet];
     run_checks("tests/system/nodes/kubelet.py", &[&arguments[..], &client].concat(), TIMEOUT)
+}
+
+#[test]
+fn probes_restarts_volumes_and_resources_work() -> Result<()> {
+    run_script("pod_features.py")
 }
 
 #[test]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-r"""Runs real containers on two nodes, driven by kubectl. Requires root and takes about two minutes.
+r"""Runs real containers on two nodes, driven by kubectl. Requires root and takes a few minutes.
 
   tests/system/nodes/checks.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl \
     --client target/tools/rust-client/debug/kube-smoke [CHECK...]
@@ -13,11 +13,7 @@ import re
 import subprocess
 import time
 
-import containers  # noqa: F401, its checks register themselves
-import ingress  # noqa: F401
-import pod_lifecycle  # noqa: F401
-import volumes  # noqa: F401
-import resources  # noqa: F401
+import ingress  # noqa: F401, its checks register themselves
 import networking  # noqa: F401
 import runner
 from lab import EXTERNAL_IP, MEMBERS, NODES, PRIVATE_REGISTRY, wait_for

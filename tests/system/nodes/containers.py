@@ -7,15 +7,20 @@ import time
 from lab import MEMBERS, wait_for
 from tools import assert_contains, assert_equal, check, exec_in, wait_for_events
 
-SECRET = """
+CONFIGURATION = """
 apiVersion: v1
 kind: Secret
 metadata: {name: door}
 stringData: {key: hunter2}
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: shop}
+data: {COLOUR: green}
+---
 """
 # A pod with an init container, environment variables, limits and several volume types.
-FULL_POD = SECRET + """apiVersion: v1
+FULL_POD = CONFIGURATION + """apiVersion: v1
 kind: Pod
 metadata: {name: roomy, labels: {size: large}}
 spec:
@@ -44,7 +49,7 @@ spec:
   - {name: about, downwardAPI: {items: [{path: labels, fieldRef: {fieldPath: metadata.labels}}]}}
 """
 # A pod with an fsGroup and subPath symlinks that point outside the volume.
-SYMLINK_POD = SECRET + """apiVersion: v1
+SYMLINK_POD = CONFIGURATION + """apiVersion: v1
 kind: Pod
 metadata: {name: linked}
 spec:
