@@ -30,6 +30,8 @@ use super::{LIMIT_BYTES, Search, agent, sample};
 const CONNECTIONS: usize = 2000;
 /// The host of an Ingress.
 const HOST: &str = "a.test";
+/// The store's second client port, which requires a client certificate.
+const SECURE_PORT: u16 = 2479;
 const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
@@ -52,6 +54,9 @@ enum Port {
     Anonymous,
     Tenant,
     Store,
+    /// The store's port with TLS, with and without a client certificate.
+    SecureStore,
+    NoCertificate,
     Peer,
     /// The agent's ports.
     Ingress,
@@ -60,6 +65,25 @@ enum Port {
     Dns,
     /// Here, each connection is a socket that sends the input as a datagram, many times.
     UdpDns,
+    /// A port with TLS, which gets the input in place of a handshake.
+    Handshake(&'static Self),
+}
+
+impl Port {
+    fn address(self, fixture: &Fixture) -> (Ipv4Addr, u16) {
+        let (member, local) = (&fixture.cluster.members[0], Ipv4Addr::LOCALHOST);
+        match self {
+            Self::Anonymous | Self::Tenant => (local, fixture.port.number),
+            Self::Store => (local, member.client_port()),
+            Self::SecureStore | Self::NoCertificate => (local, SECURE_PORT),
+            Self::Peer => (local, member.peer_port()),
+            Self::Ingress => (agent::ADDRESS, 80),
+            Self::SecureIngress => (agent::ADDRESS, 443),
+            Self::Metrics => (agent::ADDRESS, 10250),
+            Self::Dns | Self::UdpDns => (CLUSTER_DNS, 53),
+            Self::Handshake(port) => port.address(fixture),
+        }
+    }
 }
 
 /// What each connection sends. It then stays open, and reads nothing.
@@ -103,6 +127,68 @@ fn stream_inputs(block: &[u8], has_body: bool) -> Vec<(&'static str, Vec<u8>)> {
     let sparse = |id| [open(id), piece(id).repeat(100)].concat();
     inputs.extend(has_body.then(|| ("with sparse DATA", http2(&on_streams(64, sparse)))));
     inputs
+}
+
+/// Returns SPDY frames that open a stream for each list of headers.
+fn spdy_streams<'a>(streams: impl IntoIterator<Item = Vec<(&'a str, String)>>) -> Vec<u8> {
+    let length = |bytes: usize| u16::try_from(bytes).expect("the headers are short");
+    let word = |number| u32::from(length(number)).to_be_bytes();
+    let mut frames = Vec::new();
+    for (index, headers) in streams.into_iter().enumerate() {
+        let mut block = word(headers.len()).to_vec();
+        for text in headers.iter().flat_map(|(name, value)| [*name, value]) {
+            block.extend([&word(text.len()), text.as_bytes()].concat());
+        }
+        // One zlib stream with a preset dictionary spans the session. Its blocks are not compressed.
+        let zlib: &[u8] = if index == 0 { &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2] } else { &[] };
+        let sizes = [length(block.len()), !length(block.len())].map(u16::to_le_bytes).concat();
+        let payload = [&word(2 * index + 1), &[0; 6][..], zlib, &[0], &sizes, &block].concat();
+        frames.extend([&[0x80, 3, 0, 1], &word(payload.len()), &payload[..]].concat());
+    }
+    frames
+}
+
+fn spdy_attacks() -> [Attack; 3] {
+    let outputs = || spdy_streams(["error", "stdout"].map(|it| vec![("streamtype", it.into())]));
+    let forwards = spdy_streams((0..2000).map(|i| {
+        let kind = if i % 2 == 0 { "error" } else { "data" };
+        vec![("streamtype", kind.into()), ("requestid", (i / 2).to_string()), ("port", "80".into())]
+    }));
+    [
+        ("attach?stdout=true", "v4.channel.k8s.io", outputs()),
+        ("exec?stdout=true&command=yes", "v4.channel.k8s.io", outputs()),
+        ("portforward", "portforward.k8s.io", forwards),
+    ]
+    .map(|(path, protocol, frames)| {
+        let head = format!(
+            "POST {POD}/{path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{}: {}\r\nconnection: upgrade\r\n\
+             upgrade: SPDY/3.1\r\nx-stream-protocol-version: {protocol}\r\n\r\n",
+            TENANT.0, TENANT.1
+        );
+        let name = format!("Tenant: POST {POD}/{path} on SPDY");
+        Attack { name, port: Port::Tenant, input: [head.into(), frames].concat() }
+    })
+}
+
+/// Returns the attacks on TLS itself, and those on the store in `plain` for its port with TLS.
+fn tls_attacks(plain: &[Attack]) -> Vec<Attack> {
+    let secure = plain.iter().filter(|it| it.port == Port::Store).map(|it| Attack {
+        name: format!("Secure{}", it.name),
+        port: Port::SecureStore,
+        input: it.input.clone(),
+    });
+    let mut attacks: Vec<_> = secure.collect();
+    let (name, port) = ("NoCertificate: handshakes".to_owned(), Port::NoCertificate);
+    attacks.push(Attack { name, port, input: http2(&[]) });
+    // Four records of 15,000 bytes, which start a ClientHello of 65,000.
+    let hello = [&[1, 0, 0xfd, 0xe8][..], &[3; 59_996]].concat();
+    let records = hello.chunks(15_000).flat_map(|it| [&[22, 3, 1, 0x3a, 0x98], it].concat());
+    let input: Vec<u8> = records.collect();
+    for port in &[Port::Anonymous, Port::SecureStore, Port::SecureIngress, Port::Metrics] {
+        let name = format!("{port:?}: an unfinished ClientHello");
+        attacks.push(Attack { name, port: Port::Handshake(port), input: input.clone() });
+    }
+    attacks
 }
 
 /// `token` may read the agent's metrics.
@@ -219,6 +305,8 @@ fn generate(token: &str) -> Vec<Attack> {
     {
         attacks.push(Attack { name: format!("{port:?}: silence"), port, input: Vec::new() });
     }
+    attacks.extend(spdy_attacks());
+    attacks.extend(tls_attacks(&attacks));
     attacks
 }
 
@@ -228,38 +316,48 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 
 impl Attack {
     /// Connects once. An attack that depends on being accepted must also get its status.
-    async fn probe(&self, fixture: &Fixture) -> Result<()> {
-        let mut connection = self.connect(fixture).await?;
-        let statuses = [("on a WebSocket", b"101"), ("with a valid token", b"200")];
+    async fn probe(&self, fixture: &Fixture, certificates: &Certificates) -> Result<()> {
+        let mut connection = self.connect(fixture, certificates).await?;
+        let statuses = [
+            ("on a WebSocket", b"101"),
+            ("on SPDY", b"101"),
+            ("with a valid token", b"200"),
+            ("SecureStore: GET /kv/large pipelined", b"200"),
+        ];
         if let Some((_, expected)) = statuses.iter().find(|it| self.name.ends_with(it.0)) {
             connection.write_all(&self.input).await?;
             let mut status = [0; 12];
             connection.read_exact(&mut status).await?;
             ensure!(status.ends_with(*expected), "{}", status.escape_ascii());
         }
+        // A SYN_REPLY shows that the member has understood the frames.
+        let mut received = Vec::new();
+        while self.name.ends_with("on SPDY") && !received.ends_with(&[0x80, 3, 0, 2]) {
+            received.push(connection.read_u8().await?);
+        }
         Ok(())
     }
 
-    async fn connect(&self, fixture: &Fixture) -> Result<Box<dyn Connection>> {
-        let member = &fixture.cluster.members[0];
-        let socket = |port| TcpStream::connect((Ipv4Addr::LOCALHOST, port));
+    async fn connect(
+        &self,
+        fixture: &Fixture,
+        certificates: &Certificates,
+    ) -> Result<Box<dyn Connection>> {
         let protocols: &[&[u8]] = if self.input.starts_with(PREFACE) { &[b"h2"] } else { &[] };
-        let on_agent = |port| TcpStream::connect((agent::ADDRESS, port));
-        let tls = async |socket| {
-            let connector =
-                Connector::new(Settings { protocols, ..Settings::default() }, Trust::Insecure)?;
-            anyhow::Ok(connector.connect(socket, HOST).await?)
-        };
-        Ok(match self.port {
-            Port::Store => Box::new(socket(member.client_port()).await?),
-            Port::Peer => Box::new(socket(member.peer_port()).await?),
-            Port::Tenant => Box::new(fixture.kube.connect(fixture.port.number, protocols).await?),
-            Port::Anonymous => Box::new(tls(socket(fixture.port.number).await?).await?),
-            Port::Ingress => Box::new(on_agent(80).await?),
-            Port::SecureIngress => Box::new(tls(on_agent(443).await?).await?),
-            Port::Metrics => Box::new(tls(on_agent(10250).await?).await?),
-            Port::Dns | Port::UdpDns => Box::new(TcpStream::connect((CLUSTER_DNS, 53)).await?),
-        })
+        let mut settings = Settings { protocols, ..Settings::default() };
+        let socket = TcpStream::connect(self.port.address(fixture));
+        match self.port {
+            Port::Tenant => {
+                return Ok(Box::new(fixture.kube.connect(fixture.port.number, protocols).await?));
+            }
+            Port::SecureStore => {
+                settings.cert_file = certificates.path("eve");
+                settings.key_file = certificates.path("eve-key");
+            }
+            Port::Anonymous | Port::NoCertificate | Port::SecureIngress | Port::Metrics => {}
+            _ => return Ok(Box::new(socket.await?)),
+        }
+        Ok(Box::new(Connector::new(settings, Trust::Insecure)?.connect(socket.await?, HOST).await?))
     }
 
     async fn send_datagrams(&self) -> Result<u64> {
@@ -276,12 +374,12 @@ impl Attack {
     }
 
     /// Returns the bytes sent. The member may close any connection, or stop reading from it.
-    async fn run(&self, fixture: &Fixture) -> Result<u64> {
+    async fn run(&self, fixture: &Fixture, certificates: &Certificates) -> Result<u64> {
         if self.port == Port::UdpDns {
             return self.send_datagrams().await;
         }
         let send = async |_| {
-            let mut connection = self.connect(fixture).await.ok()?;
+            let mut connection = self.connect(fixture, certificates).await.ok()?;
             let write = async {
                 connection.write_all(&self.input).await?;
                 connection.flush().await
@@ -292,7 +390,7 @@ impl Attack {
         let count =
             CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
         // The port may still be busy with the last attack, and this one would then send nothing.
-        let answers = || async { timeout(START_TIMEOUT, self.probe(fixture)).await? };
+        let answers = || async { timeout(START_TIMEOUT, self.probe(fixture, certificates)).await? };
         wait::eventually("the port", START_TIMEOUT * 6, answers).await?;
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));
         let mut sending = sending.filter_map(std::future::ready);
@@ -398,6 +496,14 @@ async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     }
     tripod_test_support::process::require_open_files(4 * CONNECTIONS as u64)?;
     let mut search = Search::start(&[]).await?;
+    let (certificates, member) =
+        (Certificates::generate()?, &mut search.fixture.cluster.members[0]);
+    let urls = format!("{},https://127.0.0.1:{SECURE_PORT}", member.client_url());
+    member.add_flag(format!("--listen-client-urls={urls}"));
+    for flag in certificates.flags().into_iter().filter(|flag| !flag.starts_with("--peer-")) {
+        member.add_flag(flag);
+    }
+    search.fixture.restart().await?;
     let (fixture, value) = (&search.fixture, "a".repeat(1_000_000));
     fixture.add_tenant("a", "admin").await?;
     let large: Value = json!({ "metadata": { "name": "large" }, "data": { "a": value } });
@@ -414,7 +520,8 @@ async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     let threads_max = threads(&search.fixture)? + 24;
     for attack in known.into_iter().chain(sample(others, 1, |it| &it.name)) {
         let run = async |fixture: &Fixture| {
-            let (sent_bytes, threads) = (attack.run(fixture).await?, threads(fixture)?);
+            let (sent_bytes, threads) =
+                (attack.run(fixture, &certificates).await?, threads(fixture)?);
             ensure!(threads <= threads_max, "the member has {threads} threads");
             Ok(sent_bytes)
         };
