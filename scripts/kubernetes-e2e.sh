@@ -69,10 +69,6 @@ modernize() {
   sed -i 's/bytes.Equal(patch,/bytes.Equal(bytes.Replace(patch, []byte(`"creationTimestamp":null,`), nil, 1),/' pkg/controller/daemon/update.go
   # Later releases repeat this update of a pod's status after a conflict with the node's own.
   sed -i '/podStatusUpdate, err := /i podStatusUpdated.ResourceVersion = ""' test/e2e/common/pods.go
-  # Since 1.28 (kubernetes/kubernetes#118716), a DaemonSet replaces a deleted pod as soon as it has ended. Later releases
-  # therefore do not count a deleted pod as unavailable beside its replacement.
-  sed -i '/^func checkDaemonPodsImageAndAvailability/,/^}/s/if !metav1.IsControlledBy(&pod, ds)/& || pod.DeletionTimestamp != nil/' \
-    test/e2e/apps/daemon_set.go
   sed -i 's/ClientID: audience}/ClientID: audience, SupportedSigningAlgs: []string{oidc.ES256}}/' \
     test/images/agnhost/openidmetadata/openidmetadata.go
 }
