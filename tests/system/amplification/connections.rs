@@ -316,8 +316,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 
 impl Attack {
     /// Connects once. An attack that depends on being accepted must also get its status.
-    async fn probe(&self, fixture: &Fixture, certificates: &Certificates) -> Result<()> {
-        let mut connection = self.connect(fixture, certificates).await?;
+    async fn probe(&self, fixture: &Fixture, tls: &Connector) -> Result<()> {
+        let mut connection = self.connect(fixture, tls).await?;
         let statuses = [
             ("on a WebSocket", b"101"),
             ("on SPDY", b"101"),
@@ -338,26 +338,32 @@ impl Attack {
         Ok(())
     }
 
-    async fn connect(
-        &self,
-        fixture: &Fixture,
-        certificates: &Certificates,
-    ) -> Result<Box<dyn Connection>> {
-        let protocols: &[&[u8]] = if self.input.starts_with(PREFACE) { &[b"h2"] } else { &[] };
-        let mut settings = Settings { protocols, ..Settings::default() };
-        let socket = TcpStream::connect(self.port.address(fixture));
-        match self.port {
-            Port::Tenant => {
-                return Ok(Box::new(fixture.kube.connect(fixture.port.number, protocols).await?));
-            }
-            Port::SecureStore => {
-                settings.cert_file = certificates.path("eve");
-                settings.key_file = certificates.path("eve-key");
-            }
-            Port::Anonymous | Port::NoCertificate | Port::SecureIngress | Port::Metrics => {}
-            _ => return Ok(Box::new(socket.await?)),
+    fn protocols(&self) -> &'static [&'static [u8]] {
+        if self.input.starts_with(PREFACE) { &[b"h2"] } else { &[] }
+    }
+
+    fn connector(&self, certificates: &Certificates) -> Result<Connector> {
+        let mut settings = Settings { protocols: self.protocols(), ..Settings::default() };
+        if self.port == Port::SecureStore {
+            settings.cert_file = certificates.path("eve");
+            settings.key_file = certificates.path("eve-key");
         }
-        Ok(Box::new(Connector::new(settings, Trust::Insecure)?.connect(socket.await?, HOST).await?))
+        Ok(Connector::new(settings, Trust::Insecure)?)
+    }
+
+    async fn connect(&self, fixture: &Fixture, tls: &Connector) -> Result<Box<dyn Connection>> {
+        let socket = TcpStream::connect(self.port.address(fixture));
+        Ok(match self.port {
+            Port::Tenant => {
+                Box::new(fixture.kube.connect(fixture.port.number, self.protocols()).await?)
+            }
+            Port::Anonymous
+            | Port::SecureStore
+            | Port::NoCertificate
+            | Port::SecureIngress
+            | Port::Metrics => Box::new(tls.connect(socket.await?, HOST).await?),
+            _ => Box::new(socket.await?),
+        })
     }
 
     async fn send_datagrams(&self) -> Result<u64> {
@@ -378,8 +384,9 @@ impl Attack {
         if self.port == Port::UdpDns {
             return self.send_datagrams().await;
         }
+        let tls = self.connector(certificates)?;
         let send = async |_| {
-            let mut connection = self.connect(fixture, certificates).await.ok()?;
+            let mut connection = self.connect(fixture, &tls).await.ok()?;
             let write = async {
                 connection.write_all(&self.input).await?;
                 connection.flush().await
@@ -390,7 +397,7 @@ impl Attack {
         let count =
             CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
         // The port may still be busy with the last attack, and this one would then send nothing.
-        let answers = || async { timeout(START_TIMEOUT, self.probe(fixture, certificates)).await? };
+        let answers = || async { timeout(START_TIMEOUT, self.probe(fixture, &tls)).await? };
         wait::eventually("the port", START_TIMEOUT * 6, answers).await?;
         let sending = futures::stream::iter(0..count).map(send).buffer_unordered(size(16, 128));
         let mut sending = sending.filter_map(std::future::ready);
