@@ -28,6 +28,9 @@ use crate::{
 
 /// Maximum delay before a failed pod is replaced. The delay doubles with each failure on a node.
 const FAILURE_BACKOFF_MAX_S: i64 = 900;
+/// How long a deleted pod that has ended delays its replacement. Its node needs a moment to remove
+/// it, but a finalizer can keep it forever.
+const REMOVAL_WAIT_S: u64 = 10;
 
 /// Daemon pods by `controller UID/node`.
 pub(super) static PODS_BY_NODE: Index = Index::new::<Pod>("daemon-node", |pod| {
@@ -39,6 +42,13 @@ pub(super) static PODS_BY_NODE: Index = Index::new::<Pod>("daemon-node", |pod| {
 pub(super) fn target_node(pod: &Object) -> &str {
     let info = pod.pod();
     if info.node.is_empty() { &info.workload.pinned_node } else { &info.node }
+}
+
+/// Returns the Unix time until which a deleted pod that has ended is awaited, if that is still ahead.
+fn removal_deadline(pod: &Object, now: Now) -> Option<i64> {
+    let waited_s = now.monotonic.saturating_sub(pod.observed_at).as_secs();
+    (waited_s < REMOVAL_WAIT_S)
+        .then(|| now.seconds.saturating_add_unsigned(REMOVAL_WAIT_S - waited_s))
 }
 
 /// How outdated pods are replaced.
@@ -275,12 +285,14 @@ impl Ledger {
         let (should_run, may_stay) =
             node.map_or((false, false), |node| self.rules.eligibility(node));
         let mut result = Evaluation::default();
-        // A replacement waits until the old pod has terminated, since both may need the same files
-        // or ports.
-        let (mut active, mut is_occupied) = (Vec::new(), false);
+        // A replacement waits until the old pod is gone, since both may need the same files or ports.
+        let (mut active, mut is_occupied, mut removed_by) = (Vec::new(), false, None);
         let entry = format!("{}/{name}", self.rules.uid);
         for pod in snapshot.indexed(&PODS_BY_NODE, &entry) {
-            is_occupied |= !pod.is_terminating || !pod.pod().phase.is_terminal();
+            let has_ended = pod.is_terminating && pod.pod().phase.is_terminal();
+            let deadline = removal_deadline(pod, now).filter(|_| has_ended);
+            is_occupied |= !has_ended || deadline.is_some();
+            removed_by = removed_by.max(deadline);
             if pod.is_terminating {
                 continue;
             } else if !is_selected(&self.rules.selector, pod) {
@@ -304,6 +316,7 @@ impl Ledger {
             result.actions.push(Action::Create);
         }
         self.evaluate_pods(active, now, &mut result);
+        result.expire_at(removed_by);
         result
     }
 

@@ -131,6 +131,34 @@ fn daemon_set_surge_keeps_pods_available() {
 }
 
 #[test]
+fn daemon_set_waits_briefly_for_the_removal_of_an_ended_pod() {
+    let mut cluster = TestCluster::new(vec![
+        Box::new(DaemonSetController::default()),
+        Box::new(Scheduler::default()),
+    ]);
+    node(&mut cluster, "a", json!([]));
+    let spec = json!({ "selector": { "matchLabels": { "app": "a" } }, "template": template(0) });
+    let set = json!({ "metadata": { "name": "s" }, "spec": spec });
+    let key = cluster.create(daemon_sets(), "default", set);
+    for (image, is_removed) in [(1, true), (2, false)] {
+        converge(&mut cluster);
+        let old = cluster.pods().remove(0).key.clone();
+        cluster.edit(daemon_sets(), &key, |set| set["spec"]["template"] = template(image));
+        cluster.run_until_idle();
+        cluster.finish_pod(&old, "Succeeded");
+        cluster.run_until_idle();
+        assert_eq!((cluster.pods().len(), super::active(&cluster).len()), (1, 0));
+        if is_removed {
+            cluster.force_delete_pod(&old);
+        } else {
+            cluster.advance(std::time::Duration::from_secs(10));
+        }
+        cluster.run_until_idle();
+        assert_eq!(super::active(&cluster).len(), 1);
+    }
+}
+
+#[test]
 fn exposes_field_selector_aliases() {
     let mut cluster = TestCluster::new(Vec::new());
     let successful_field = |cluster: &mut TestCluster, status: Value| {
