@@ -221,7 +221,7 @@ impl AuthService {
         }
         match &self.provider {
             TokenProvider::Jwt(jwt) => {
-                let claims = jwt.verify(token, self.node.unix_time().as_secs())?;
+                let claims = jwt.verify(token, || self.node.unix_time().as_secs()).await?;
                 let (name, auth_revision) = (claims.username.into(), claims.revision);
                 Some(Caller::User { name, auth_revision })
             }

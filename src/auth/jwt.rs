@@ -172,24 +172,28 @@ impl Jwt {
     }
 
     /// Returns the claims of `token` if it is valid at `now_s`.
-    pub(super) fn verify(&self, token: &str, now_s: u64) -> Option<Claims> {
+    fn verify(&self, token: &str, now_s: u64) -> Option<Claims> {
+        self.check_signature(token)?;
+        Claims::unverified(token, now_s)
+    }
+
+    /// Returns `None` unless `token` was signed with this key.
+    fn check_signature(&self, token: &str) -> Option<()> {
         let (signed, signature) = token.rsplit_once('.')?;
-        let (header, claims) = signed.split_once('.')?;
-        let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).ok();
-        let header = decode(header)?;
+        let header = URL_SAFE_NO_PAD.decode(signed.split_once('.')?.0).ok()?;
         let header: Header<'_> = serde_json::from_slice(&header).ok()?;
-        if header.alg != self.method {
-            return None;
-        }
-        if !self.verifier.accepts(signed.as_bytes(), &decode(signature)?) {
-            return None;
-        }
-        let claims = decode(claims)?;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        (header.alg == self.method && self.verifier.accepts(signed.as_bytes(), &signature))
+            .then_some(())
+    }
+}
+
+impl Claims {
+    /// Returns the claims of `token` if they hold at `now_s`. The caller checks its signature.
+    fn unverified(token: &str, now_s: u64) -> Option<Self> {
+        let claims = URL_SAFE_NO_PAD.decode(token.rsplit_once('.')?.0.split_once('.')?.1).ok()?;
         let validity: Validity = serde_json::from_slice(&claims).ok()?;
-        if !validity.includes(now_s) {
-            return None;
-        }
-        serde_json::from_slice(&claims).ok()
+        validity.includes(now_s).then(|| serde_json::from_slice(&claims).ok())?
     }
 }
 

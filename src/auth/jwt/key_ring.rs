@@ -3,19 +3,27 @@
 //! A token is valid if it was signed with the current key, with a key in the `trusted-keys`
 //! directory, or with the previous key within one token lifetime of its replacement. If changed
 //! files cannot be loaded, the last valid keys stay in use.
+//!
+//! Anyone can send a forged token, and checking a signature can take milliseconds. That happens off the
+//! serving threads, on at most half of the CPUs, and only once for a genuine token.
 
-use std::{fs, io, path::Path, sync::Arc};
+use std::{collections::HashMap, fs, io, path::Path, sync::Arc};
 
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
+use tripod_storage::auth::TokenDigest;
 
 use super::{Claims, Jwt, KeyError, TokenError};
 use crate::{
+    auth::tokens::digest,
     config::JwtOptions,
     net::tls::{CertificateReport, CertificateSource},
 };
 
 /// Maximum number of files in `trusted-keys`. An invalid token is checked against each.
 const TRUSTED_KEYS_MAX: usize = 8;
+/// Maximum number of tokens that are known to be genuine. Beyond it, all are checked again.
+const GENUINE_MAX: usize = 100_000;
 
 /// The contents of the key files.
 #[derive(PartialEq, Eq)]
@@ -32,6 +40,8 @@ struct Keys {
     trusted: Vec<Jwt>,
     /// The replaced key, and the Unix time in seconds at which its last token expires.
     previous: Option<(Arc<Jwt>, u64)>,
+    /// Tokens signed with one of these keys, and the Unix time until which that key is trusted.
+    genuine: RwLock<HashMap<TokenDigest, u64>>,
 }
 
 /// Signs and verifies tokens with the latest valid keys.
@@ -40,6 +50,8 @@ pub(in crate::auth) struct KeyRing {
     keys: RwLock<Arc<Keys>>,
     /// Why the last reload failed.
     error: Mutex<Option<String>>,
+    /// Limits the signatures that are checked at once.
+    checks: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for KeyRing {
@@ -56,7 +68,9 @@ impl KeyRing {
     pub(in crate::auth) fn load(options: &JwtOptions) -> Result<Self, KeyError> {
         let keys = Keys::parse(options, Files::read(options)?)?;
         let (keys, error) = (RwLock::new(Arc::new(keys)), Mutex::default());
-        Ok(Self { options: options.clone(), keys, error })
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let checks = Arc::new(Semaphore::new((cpus / 2).max(1)));
+        Ok(Self { options: options.clone(), keys, error, checks })
     }
 
     fn keys(&self) -> Arc<Keys> {
@@ -106,16 +120,37 @@ impl KeyRing {
         revision: u64,
         now_s: u64,
     ) -> Result<String, TokenError> {
-        self.keys().current.sign(username, revision, now_s)
+        let keys = self.keys();
+        let token = keys.current.sign(username, revision, now_s)?;
+        keys.remember(&token, u64::MAX);
+        Ok(token)
     }
 
-    /// Returns the claims of `token` if any key finds it valid at `now_s`.
-    pub(in crate::auth) fn verify(&self, token: &str, now_s: u64) -> Option<Claims> {
-        let keys = self.keys();
-        let previous = keys.previous.iter().filter(|(_, until_s)| now_s < *until_s);
-        let previous = previous.map(|(key, _)| &**key);
-        let mut all = std::iter::once(&*keys.current).chain(&keys.trusted).chain(previous);
-        all.find_map(|key| key.verify(token, now_s))
+    /// Returns the claims of `token` if any key finds it valid. `now_s` returns the Unix time.
+    pub(in crate::auth) async fn verify(
+        &self,
+        token: &str,
+        now_s: impl Fn() -> u64,
+    ) -> Option<Claims> {
+        // An HMAC costs no more than a lookup.
+        let until_s = if self.options.sign_method.starts_with("HS") {
+            self.keys().trusted_until(token)?
+        } else if let Some(until_s) = self.keys().recall(token) {
+            until_s
+        } else {
+            let permit = Arc::clone(&self.checks).acquire_owned().await.ok()?;
+            let (keys, token) = (self.keys(), token.to_owned());
+            // A blocking task outlives a canceled caller, so it owns the permit.
+            let check = move || {
+                let _held = permit;
+                let checked =
+                    || keys.trusted_until(&token).inspect(|it| keys.remember(&token, *it));
+                keys.recall(&token).or_else(checked)
+            };
+            tokio::task::spawn_blocking(check).await.ok()??
+        };
+        let now_s = now_s();
+        Claims::unverified(token, now_s).filter(|_| now_s < until_s)
     }
 }
 
@@ -135,7 +170,33 @@ impl Keys {
             parsed.map_err(|_| KeyError::UnusableTrusted(name.clone()))
         };
         let trusted = files.trusted.iter().map(parse).collect::<Result<_, _>>()?;
-        Ok(Self { files, current: Arc::new(current), trusted, previous: None })
+        Ok(Self {
+            files,
+            current: Arc::new(current),
+            trusted,
+            previous: None,
+            genuine: RwLock::default(),
+        })
+    }
+
+    /// Returns the Unix time until which the key that signed `token` is trusted, if any did.
+    fn trusted_until(&self, token: &str) -> Option<u64> {
+        let lasting =
+            std::iter::once(&*self.current).chain(&self.trusted).map(|key| (key, u64::MAX));
+        let mut all = lasting.chain(self.previous.iter().map(|(key, until_s)| (&**key, *until_s)));
+        all.find_map(|(key, until_s)| key.check_signature(token).map(|()| until_s))
+    }
+
+    fn recall(&self, token: &str) -> Option<u64> {
+        self.genuine.read().get(&digest(token)).copied()
+    }
+
+    fn remember(&self, token: &str, until_s: u64) {
+        let mut genuine = self.genuine.write();
+        if genuine.len() >= GENUINE_MAX {
+            genuine.clear();
+        }
+        genuine.insert(digest(token), until_s);
     }
 }
 

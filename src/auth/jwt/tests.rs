@@ -178,8 +178,8 @@ fn token_is_valid_from_nbf_to_exp() {
     }
 }
 
-#[test]
-fn trusted_keys_may_be_public_or_private() {
+#[tokio::test]
+async fn trusted_keys_may_be_public_or_private() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let next = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
@@ -188,11 +188,52 @@ fn trusted_keys_may_be_public_or_private() {
     let options =
         JwtOptions { priv_key: path("key"), trusted_keys: path("trusted"), ..options("ES256") };
     let token = jwt("ES256", Some(P256), None).unwrap().sign("anna", 7, 1000).unwrap();
-    assert_eq!(KeyRing::load(&options).unwrap().verify(&token, 1000), None);
+    assert_eq!(KeyRing::load(&options).unwrap().verify(&token, || 1000).await, None);
     for key in [P256, P256_PUBLIC] {
         std::fs::write(path("trusted/old"), key).unwrap();
-        assert!(KeyRing::load(&options).unwrap().verify(&token, 1000).is_some());
+        assert!(KeyRing::load(&options).unwrap().verify(&token, || 1000).await.is_some());
     }
     std::fs::write(path("trusted/old"), "junk").unwrap();
     assert!(matches!(KeyRing::load(&options), Err(KeyError::UnusableTrusted(_))));
+}
+
+#[tokio::test]
+async fn known_token_skips_the_queue_but_expires_and_ends_with_its_key() {
+    use futures::FutureExt as _;
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let replace_key = || {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        std::fs::write(path("key"), key.serialize_pem()).unwrap();
+    };
+    replace_key();
+    std::fs::create_dir(path("trusted")).unwrap();
+    std::fs::write(path("trusted/other"), P256).unwrap();
+    let options =
+        JwtOptions { priv_key: path("key"), trusted_keys: path("trusted"), ..options("ES256") };
+    let (ring, ttl_s) = (KeyRing::load(&options).unwrap(), options.ttl.as_secs());
+    let is_valid = async |token: &str, now_s| ring.verify(token, || now_s).await.is_some();
+    let own = ring.sign("anna", 7, 1000).unwrap();
+    let other = jwt("ES256", Some(P256), None).unwrap().sign("anna", 7, 1000).unwrap();
+    let signature = other.rsplit_once('.').unwrap().1;
+    let forged = ring.sign("root", 7, 1000).unwrap();
+    let forged = format!("{}.{signature}", forged.rsplit_once('.').unwrap().0);
+    assert!(is_valid(&other, 1000).await && !is_valid(&forged, 1000).await);
+
+    // These hold or await every permit, since nothing polls them again.
+    let mut flood: Vec<_> = (0..2000).map(|_| Box::pin(is_valid(&forged, 1000))).collect();
+    flood.retain_mut(|check| check.now_or_never().is_none());
+    for token in [&own, &other] {
+        assert_eq!(is_valid(token, 1000).now_or_never(), Some(true));
+        assert_eq!(is_valid(token, 1000 + ttl_s).now_or_never(), Some(false));
+    }
+    drop(flood);
+
+    std::fs::remove_file(path("trusted/other")).unwrap();
+    replace_key();
+    ring.reload(0);
+    assert!(!is_valid(&other, 1000).await);
+    // The replaced key is trusted for one lifetime from time 0.
+    assert!(is_valid(&own, ttl_s).await && !is_valid(&own, ttl_s + 1).await);
 }
