@@ -87,6 +87,8 @@ pub struct Limits {
     pub max_delete_keys: usize,
     /// Total size of the large responses that are built or sent at a time.
     pub response_bytes_max: usize,
+    /// Number of leases from which only administrators are granted more.
+    pub leases_max: usize,
 }
 
 impl Default for Limits {
@@ -97,6 +99,7 @@ impl Default for Limits {
             max_txn_ops: 128,
             max_delete_keys: 250_000,
             response_bytes_max: budget::BUDGET_BYTES,
+            leases_max: usize::MAX,
         }
     }
 }
@@ -209,7 +212,7 @@ impl Client {
     /// Returns a client for another thread, with its own submitter and watch dispatcher. The caller
     /// must drive both.
     pub(crate) fn fork(&self) -> Self {
-        let dispatcher = Dispatcher::new(self.node.clone());
+        let dispatcher = self.dispatcher.fork();
         let metrics = self.metrics.fork(Arc::clone(&dispatcher));
         Self { submitter: self.node.submitter(), dispatcher, metrics, ..self.clone() }
     }
@@ -220,7 +223,12 @@ impl Client {
     pub(crate) fn internal(&self) -> Self {
         // `--max-txn-ops` protects against etcd clients. A pod group or a Service's node ports need
         // more operations in one transaction, and the request size limit still applies.
-        let limits = Limits { max_txn_ops: usize::MAX, max_delete_keys: 0, ..self.limits };
+        let limits = Limits {
+            max_txn_ops: usize::MAX,
+            max_delete_keys: 0,
+            leases_max: usize::MAX,
+            ..self.limits
+        };
         Self { is_internal: true, limits, ..self.clone() }
     }
 

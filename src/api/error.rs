@@ -270,7 +270,9 @@ impl Operation {
             E::Timeout | E::LeaderTransferTimeout => (ErrorKind::Timeout, in_flight),
             E::LeaderLost => (ErrorKind::NoLeader, in_flight),
             E::NoLeader => (ErrorKind::NoLeader, Retry::Safe),
-            E::TooManyRequests | E::RateQuota { .. } => (ErrorKind::Overloaded, Retry::Safe),
+            E::TooManyRequests | E::RateQuota { .. } | E::TooManyLeases { .. } => {
+                (ErrorKind::Overloaded, Retry::Safe)
+            }
             E::Learner => (ErrorKind::Learner, Retry::Safe),
             E::NotLeader => (ErrorKind::NotLeader, Retry::Safe),
             E::RemoteSiteNotReady | E::RemoteSiteLost => {

@@ -102,6 +102,15 @@ pub enum Error {
         /// Its limit.
         per_s: u32,
     },
+    /// The store has as many leases as this member's memory limit allows. Nothing was changed.
+    #[error(
+        "etcdserver: too many requests: failed to grant a lease, because {leases_max} exist: revoke \
+         some, or raise --memory-limit-bytes"
+    )]
+    TooManyLeases {
+        /// The limit.
+        leases_max: usize,
+    },
     /// No leader is known; the request was not proposed.
     #[error("etcdserver: no leader")]
     NoLeader,

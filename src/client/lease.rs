@@ -361,8 +361,8 @@ impl Client {
     /// A TTL below the minimum is raised to it.
     ///
     /// # Errors
-    /// Returns [`Error::LeaseTtlTooLarge`] or [`Rejected::LeaseExists`], or fails if the cluster is
-    /// unavailable.
+    /// Returns [`Error::LeaseTtlTooLarge`], [`Error::TooManyLeases`] or [`Rejected::LeaseExists`], or
+    /// fails if the cluster is unavailable.
     ///
     /// Source: etcd `LeaseGrantRequest`.
     pub async fn lease_grant(&self, id: LeaseId, ttl_s: i64) -> ClientResult<(LeaseId, i64)> {
@@ -371,6 +371,14 @@ impl Client {
             self.check_permission(&AccessRequest::Authenticated)?;
             self.check_alarms(&Command::LeaseGrant { id, ttl_s }).await?;
             return Err(Error::LeaseTtlTooLarge);
+        }
+        // No quota counts leases, and each takes memory. An administrator must still be able to lock.
+        let leases_max = self.limits.leases_max;
+        if self.node.state().read().leases_count() >= leases_max
+            && self.check_permission(&AccessRequest::Admin).is_err()
+        {
+            self.check_permission(&AccessRequest::Authenticated)?;
+            return Err(self.metrics.rejected(Error::TooManyLeases { leases_max }));
         }
         let ttl_s = ttl_s.max(self.leases.ttl_s_min);
         let mut attempts = 0;

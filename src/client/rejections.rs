@@ -9,7 +9,7 @@ use super::Error;
 /// The metric label of each limit, and whether it causes an error.
 type Limit = (&'static str, fn(&Error) -> bool);
 
-const LIMITS: [Limit; 9] = [
+const LIMITS: [Limit; 10] = [
     ("quota", |error| matches!(error, Error::Rejected(Rejected::NoSpace))),
     ("request_size", |error| matches!(error, Error::TooLarge)),
     ("response_size", |error| matches!(error, Error::Rejected(Rejected::ResponseTooLarge))),
@@ -20,6 +20,7 @@ const LIMITS: [Limit; 9] = [
         matches!(error, Error::Rejected(Rejected::ByteQuota { .. } | Rejected::KeyQuota { .. }))
     }),
     ("user_quota", |error| matches!(error, Error::RateQuota { .. })),
+    ("lease_count", |error| matches!(error, Error::TooManyLeases { .. })),
     ("reserved_space", |error| matches!(error, Error::Rejected(Rejected::SpaceReserved))),
 ];
 

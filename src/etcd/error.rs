@@ -138,7 +138,9 @@ impl From<client::Error> for Status {
             | Error::RemoteSiteLost
             | Error::Promoted => Code::FailedPrecondition,
             Error::RemoteSiteUnconfirmed { .. } => Code::DeadlineExceeded,
-            Error::TooManyRequests | Error::RateQuota { .. } => Code::ResourceExhausted,
+            Error::TooManyRequests | Error::RateQuota { .. } | Error::TooManyLeases { .. } => {
+                Code::ResourceExhausted
+            }
             Error::NoLeader
             | Error::Timeout
             | Error::LeaderLost

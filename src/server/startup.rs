@@ -119,8 +119,10 @@ impl StartingMember {
             max_txn_ops: config.max_txn_ops as usize,
             max_delete_keys: config.max_delete_keys as usize,
             response_bytes_max: Limits::default().response_bytes_max.min(config.memory_share(8)),
+            leases_max: config.memory_share(16) / LEASE_BYTES,
         };
-        let (submitter, dispatcher) = (node.submitter(), Dispatcher::new(node.clone()));
+        let submitter = node.submitter();
+        let dispatcher = Dispatcher::new(node.clone(), config.memory_share(16));
         let client = Client::new(
             node.clone(),
             submitter,
@@ -208,6 +210,8 @@ impl StartingMember {
 
 /// The default advertised peer URL, as in etcd.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+/// Memory of a lease in the store and the expiry queue, with room for their growth.
+const LEASE_BYTES: usize = 1 << 10;
 
 /// Returns `--max-request-bytes`, capped at what members can replicate. etcd accepts any value.
 fn request_bytes_max(config: &Config) -> usize {

@@ -8,6 +8,7 @@ use tripod::etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
 };
 use tripod_test_support::{
+    auth,
     client::Client,
     cluster::Options,
     target::{PeakMemory, Target, mib, size, with_stable_leader},
@@ -149,4 +150,33 @@ fn handles_large_revoke_and_renewal_flood() -> Result<()> {
     ensure!(growth < RETAINED_BYTES_MAX, "{} MiB retained", mib(growth));
     target.check_probe(probe, "large revoke and renewal flood")?;
     target.finish()
+}
+
+#[test]
+fn only_administrators_get_leases_beyond_the_memory_limit() -> Result<()> {
+    const LEASES_MAX: usize = 16_384;
+    let target = Target::single(&["--memory-limit-bytes=268435456", auth::MIN_BCRYPT_COST])?;
+    target.run(async {
+        let client = target.client();
+        auth::enable(&client).await?;
+        let root = auth::login(&client, "root", auth::ROOT_PASSWORD).await?;
+        let user = auth::login(&client, "user", auth::USER_PASSWORD).await?;
+        let grant = async |token: &str| {
+            let request = LeaseGrantRequest { ttl: 600, id: 0 };
+            client.lease().lease_grant(auth::with_token(token, request)).await
+        };
+        let (last, before) = (grant(&user).await?.into_inner().id, target.resident()?);
+        let grants = futures::stream::iter(1..LEASES_MAX).map(|_| grant(&user));
+        grants.buffer_unordered(CONCURRENCY).try_for_each(async |_| Ok(())).await?;
+        eprintln!("{} bytes per lease", (target.resident()? - before) / LEASES_MAX as u64);
+        let refused = grant(&user).await.err().context("a lease beyond the limit")?;
+        ensure!(refused.message().contains("raise --memory-limit-bytes"), "{refused}");
+        for id in [grant(&root).await?.into_inner().id, last] {
+            client.lease().lease_revoke(auth::with_token(&user, LeaseRevokeRequest { id })).await?;
+        }
+        Ok(grant(&user).await.map(drop)?)
+    })?;
+    let metrics = target.http().get("/metrics")?.text();
+    ensure!(metrics.contains(r#"tripod_limit_rejections_total{limit="lease_count"} 1"#));
+    target.cluster.close()
 }

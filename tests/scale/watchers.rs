@@ -12,8 +12,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
 use prost::Message as _;
 use socket2::{Domain, Socket, Type};
+use tokio::sync::oneshot;
 use tonic::Streaming;
 use tripod::etcd::proto::{
     etcdserverpb as pb,
@@ -265,7 +267,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
             [create_request("churn", 0), cancel]
         });
         let requests = futures::stream::iter(requests);
-        let requests = futures::StreamExt::chain(requests, futures::stream::pending());
+        let requests = requests.chain(futures::stream::pending());
         let mut stream = client.watch_service().watch(requests).await?.into_inner();
         let (mut created, mut canceled) = (0, 0);
         while canceled < churn {
@@ -306,5 +308,53 @@ fn watcher_churn_does_not_leak() -> Result<()> {
     ensure!(growth < RETAINED_BYTES_MAX, "{} MiB retained", mib(growth));
     ensure!(target.open_files()? <= files + 8, "file descriptors leaked");
     target.check_probe(probe, "watcher churn")?;
+    target.finish()
+}
+
+/// Sends `count` requests for watchers of different keys on one stream, each padded with an unknown field.
+/// Returns the stream and the number that were accepted.
+async fn create_padded(
+    client: &Client,
+    count: usize,
+    padding_bytes: usize,
+) -> Result<(impl Sized + use<>, usize)> {
+    let requests = (0..count).map(move |number| {
+        let mut request = create_request(&number.to_string(), 0).encode_to_vec();
+        prost::encoding::bytes::encode(15, &vec![0; padding_bytes], &mut request);
+        request.into()
+    });
+    // Dropping the response stream resets it only if the request stream has ended too.
+    let (sender, receiver) = oneshot::channel::<()>();
+    let requests = futures::stream::iter(requests).chain(futures::stream::pending());
+    let mut stream = client.stream(WATCH, requests.take_until(receiver)).await?;
+    let mut accepted = 0;
+    for _ in 0..count {
+        let response = WatchResponse::decode(stream.message().await?.context("the stream ended")?)?;
+        ensure!(response.cancel_reason.ends_with("too many requests") == response.canceled);
+        accepted += usize::from(!response.canceled);
+    }
+    Ok(((sender, stream), accepted))
+}
+
+#[test]
+fn watchers_of_all_streams_take_a_sixteenth_of_the_memory_limit() -> Result<()> {
+    const SHARE_BYTES: u64 = 32 << 20;
+    let target = Target::single(&[&format!("--memory-limit-bytes={}", 16 * SHARE_BYTES)])?;
+    target.run(async {
+        let (client, before) = (target.client(), target.resident()?);
+        let padded = create_padded(&client, 1_000, 64 << 10).await?;
+        let small = create_padded(&target.client(), 40_000, 0).await?;
+        let (accepted, growth) = (padded.1 + small.1, target.resident()?.saturating_sub(before));
+        eprintln!("{accepted} watchers take {} MiB", mib(growth));
+        ensure!((32_000..32_768).contains(&accepted) && growth < SHARE_BYTES * 3 / 2);
+        // The first watcher of a stream is accepted in any case.
+        ensure!(create_padded(&client, 2, 0).await?.1 == 1);
+        drop((padded, small));
+        wait::eventually("room for watchers", TIMEOUT, || async {
+            ensure!(create_padded(&client, 100, 0).await?.1 == 100);
+            Ok(())
+        })
+        .await
+    })?;
     target.finish()
 }

@@ -89,13 +89,29 @@ pub struct Dispatcher {
     watcher_added: Notify,
     /// Bytes in all mailboxes.
     mailbox_bytes: Arc<AtomicUsize>,
+    /// Memory of the watchers of all threads, and its limit.
+    watcher_bytes: Arc<AtomicUsize>,
+    watcher_bytes_max: usize,
 }
 
 impl Dispatcher {
     /// Creates a dispatcher at the current revision. It delivers events only while
-    /// [`Dispatcher::run`] is polled.
+    /// [`Dispatcher::run`] is polled. Its watchers and those of its forks may take `watcher_bytes_max`.
     #[must_use]
-    pub fn new(node: RaftNode) -> Arc<Self> {
+    pub fn new(node: RaftNode, watcher_bytes_max: usize) -> Arc<Self> {
+        Self::sharing(node, Arc::default(), watcher_bytes_max)
+    }
+
+    /// Creates a dispatcher for another thread.
+    pub(crate) fn fork(&self) -> Arc<Self> {
+        Self::sharing(self.node.clone(), Arc::clone(&self.watcher_bytes), self.watcher_bytes_max)
+    }
+
+    fn sharing(
+        node: RaftNode,
+        watcher_bytes: Arc<AtomicUsize>,
+        watcher_bytes_max: usize,
+    ) -> Arc<Self> {
         let cursor = node.state().read().revision() + 1;
         let state = State {
             watchers: WatcherSet::default(),
@@ -115,7 +131,20 @@ impl Dispatcher {
             counts,
             watcher_added: Notify::new(),
             mailbox_bytes,
+            watcher_bytes,
+            watcher_bytes_max,
         })
+    }
+
+    /// Counts a new watcher of `bytes`. Returns `false` if there is no room, unless it `is_exempt`.
+    pub(super) fn reserve(&self, bytes: usize, is_exempt: bool) -> bool {
+        let add =
+            |total| Some(total + bytes).filter(|it| is_exempt || *it <= self.watcher_bytes_max);
+        self.watcher_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+    }
+
+    pub(super) fn release(&self, bytes: usize) {
+        self.watcher_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Creates a mailbox for a new stream.
@@ -245,8 +274,6 @@ pub(super) struct DispatcherCounts {
     /// Events added to mailboxes.
     queued: AtomicU64,
     pub(super) dequeued: AtomicU64,
-    /// Total size of the watched keys.
-    pub(super) key_bytes: AtomicUsize,
     /// Events sent to clients.
     pub(super) sent: AtomicU64,
 }

@@ -35,8 +35,8 @@ use super::{
 
 /// Maximum number of watchers per stream.
 pub const WATCHERS_PER_STREAM_MAX: usize = 100_000;
-/// Maximum total size of the keys watched by one thread's streams.
-const KEYS_BYTES_MAX: usize = 64 << 20;
+/// Memory of a watcher in its stream and its dispatcher, without its keys.
+const WATCHER_BYTES: usize = 1 << 10;
 /// Events read from history for one watcher before moving on to the next.
 const HISTORY_PAGE_EVENTS: usize = 1000;
 /// The watch ID of responses that do not belong to a watcher.
@@ -61,6 +61,13 @@ pub struct WatchRequest {
     pub filters: Filters,
     /// Allow large responses to be split into fragments.
     pub fragment: bool,
+}
+
+impl WatchRequest {
+    /// Returns what the watcher counts against the member's limit.
+    fn bytes(&self) -> usize {
+        WATCHER_BYTES + self.key.len() + self.range_end.len()
+    }
 }
 
 /// A response on a watch stream.
@@ -134,10 +141,6 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn key_bytes(&self) -> usize {
-        self.request.key.len() + self.request.range_end.len()
-    }
-
     fn is_registered_as(&self, expected: WatcherKey) -> bool {
         matches!(self.position, Position::Live { key, .. } if key == expected)
     }
@@ -221,9 +224,10 @@ impl Session {
     /// Creates a watcher, or queues a rejection. As in etcd, permissions are checked only at
     /// creation.
     pub fn create(&mut self, mut request: WatchRequest) {
-        if request.key.is_empty() {
-            request.key = Bytes::from_static(b"\0");
-        }
+        // The keys may be slices of a much larger message.
+        request.key =
+            Bytes::copy_from_slice(if request.key.is_empty() { b"\0" } else { &request.key });
+        request.range_end = Bytes::copy_from_slice(&request.range_end);
         let access = AccessRequest::Watch { key: &request.key, range_end: &request.range_end };
         let (revision, compact_revision, permitted) = {
             let state = self.node.state().read();
@@ -250,14 +254,11 @@ impl Session {
             let reason = WatchRejection::DuplicateId;
             return self.enqueue(Message::Rejected { revision, reason });
         }
-        if self.watchers.len() >= WATCHERS_PER_STREAM_MAX {
-            let reason = WatchRejection::TooManyWatchers;
-            return self.enqueue(Message::Rejected { revision, reason });
-        }
-        let bytes = request.key.len() + request.range_end.len();
-        let total = &self.dispatcher.counts().key_bytes;
-        if total.fetch_add(bytes, Ordering::Relaxed) + bytes > KEYS_BYTES_MAX {
-            total.fetch_sub(bytes, Ordering::Relaxed);
+        // Whoever has used up the limit must not keep others from watching at all, or from locking.
+        let is_exempt = self.watchers.is_empty() && request.bytes() <= 2 * WATCHER_BYTES;
+        if self.watchers.len() >= WATCHERS_PER_STREAM_MAX
+            || !self.dispatcher.reserve(request.bytes(), is_exempt)
+        {
             let reason = WatchRejection::TooManyWatchers;
             return self.enqueue(Message::Rejected { revision, reason });
         }
@@ -287,7 +288,7 @@ impl Session {
     /// Cancels a watcher. As in etcd, an unknown ID gets no response.
     pub fn cancel(&mut self, watch_id: i64) {
         let Some(watcher) = self.watchers.remove(&watch_id) else { return };
-        self.dispatcher.counts().key_bytes.fetch_sub(watcher.key_bytes(), Ordering::Relaxed);
+        self.dispatcher.release(watcher.request.bytes());
         if let Position::Live { key, .. } = watcher.position {
             self.dispatcher.unregister(key);
         }
@@ -301,6 +302,12 @@ impl Session {
         self.progress_requests = self.progress_requests.saturating_add(1);
         // Respond now if possible, so that later creates and cancels do not affect the result.
         self.try_send_progress();
+    }
+
+    /// Returns whether requests should wait for their responses to be taken. A request can queue two.
+    #[must_use]
+    pub fn is_backlogged(&self) -> bool {
+        self.outbox.len() >= 64
     }
 
     /// Waits for the next response. Cancel safe.
@@ -526,7 +533,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         for watcher in self.watchers.values() {
-            self.dispatcher.counts().key_bytes.fetch_sub(watcher.key_bytes(), Ordering::Relaxed);
+            self.dispatcher.release(watcher.request.bytes());
             if let Position::Live { key, .. } = watcher.position {
                 self.dispatcher.unregister(key);
             }

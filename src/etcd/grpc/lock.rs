@@ -17,6 +17,7 @@ pub(super) fn concurrency_status(error: client::Error) -> Status {
     match error {
         client::Error::Learner
         | client::Error::RateQuota { .. }
+        | client::Error::TooManyLeases { .. }
         | client::Error::Rejected(
             Rejected::ByteQuota { .. } | Rejected::KeyQuota { .. } | Rejected::SpaceReserved,
         ) => error.into(),

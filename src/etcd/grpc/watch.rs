@@ -63,7 +63,7 @@ pub(super) async fn run(
     let mut encoded_responses = Vec::new();
     loop {
         tokio::select! {
-            request = requests.recv(), if open => match request {
+            request = requests.recv(), if open && !session.is_backlogged() => match request {
                 Some(request) => {
                     let mut caller = rpc.caller(&context).await;
                     if let Some(wait) = rpc.client.pace_request(&caller) {
