@@ -68,11 +68,13 @@ fn h2_limits(config: &Config) -> Limits {
     let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
     let (default, share) = (Limits::default(), config.memory_share(16));
     let thread_share = share / workers(config).get();
+    let message_bytes_max = config.max_request_bytes as usize + GRPC_OVERHEAD_BYTES;
     Limits {
         stream_budget: StreamBudget::new(share.min(STREAM_BUDGET_BYTES_MAX)),
+        request_budget: StreamBudget::new(config.memory_share(8).max(2 * message_bytes_max)),
         thread_request_bytes_max: default.thread_request_bytes_max.min(thread_share),
         thread_response_bytes_max: default.thread_response_bytes_max.min(thread_share),
-        message_bytes_max: config.max_request_bytes as usize + GRPC_OVERHEAD_BYTES,
+        message_bytes_max,
         streams_max: config.max_concurrent_streams.min(STREAMS_MAX),
         ping_interval_min: config.grpc_keepalive_min_time,
         keepalive_interval: or_never(config.grpc_keepalive_interval),

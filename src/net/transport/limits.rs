@@ -26,6 +26,8 @@ pub struct Limits {
     /// Memory of the open streams of all connections, without their data, which the byte limits
     /// bound. Beyond it, new streams are refused.
     pub stream_budget: StreamBudget,
+    /// Size of the requests of the running unary calls of all connections. Beyond it, large ones fail.
+    pub request_budget: StreamBudget,
     /// Maximum unconsumed request bytes across all streams. A plain HTTP request counts until its
     /// response starts.
     pub request_bytes_max: usize,
@@ -103,6 +105,7 @@ impl Default for Limits {
             message_bytes_max: REQUEST_BYTES_MAX_DEFAULT + REQUEST_OVERHEAD_BYTES,
             streams_max: STREAMS_MAX,
             stream_budget: StreamBudget::new(STREAM_BUDGET_BYTES_MAX),
+            request_budget: StreamBudget::new(STREAM_BUDGET_BYTES_MAX),
             request_bytes_max: 64 << 20,
             small_response_bytes_max: 8 << 20,
             large_response_bytes: 2 << 20,

@@ -8,7 +8,8 @@
 //!   ones do not block them;
 //! - buffered request bytes stay below the connection's limit. They include all bytes that no
 //!   service has consumed, and a whole plain HTTP request until its response starts;
-//! - a stream is refused unless the memory that it holds fits the frontend's stream budget.
+//! - a stream is refused unless the memory that it holds fits the frontend's stream budget;
+//! - a unary call may wait for long, so it starts only if its request fits the request budget.
 
 mod limits;
 
@@ -65,7 +66,8 @@ struct Slot {
     stream: u32,
     deadline: Option<Instant>,
     call: Call,
-    /// Bytes of a streaming or plain call counted in [`Calls::buffered_bytes`].
+    /// Bytes of a streaming or plain call counted in [`Calls::buffered_bytes`], or of a unary one in
+    /// [`Calls::running_bytes`].
     buffered: usize,
     /// The call's part of [`Calls::call_bytes`].
     call_bytes: usize,
@@ -94,12 +96,17 @@ pub(super) struct Calls {
     /// Memory of the running calls, without buffered data.
     call_bytes: usize,
     reservation: Reservation,
+    /// The large requests of running unary calls.
+    running_bytes: usize,
+    running: Reservation,
 }
 
 impl Calls {
     pub(super) fn new(environment: Rc<Environment>, info: ConnectionInfo) -> Self {
         Self {
             reservation: Reservation::new(environment.limits.stream_budget.clone()),
+            running: Reservation::new(environment.limits.request_budget.clone()),
+            running_bytes: 0,
             call_bytes: 0,
             environment,
             info,
@@ -127,6 +134,7 @@ impl Calls {
         (self.slots, self.free) = (Vec::new(), Vec::new());
         self.run_queue.clear();
         (self.next_deadline, self.buffered_bytes, self.call_bytes) = (None, 0, 0);
+        self.running_bytes = 0;
     }
 
     /// Returns the earliest time at which [`Calls::expire`] may have work to do.
@@ -347,6 +355,7 @@ impl Calls {
         }
         self.update_usage(core);
         self.reservation.resize(self.stream_bytes(core));
+        self.running.resize(self.running_bytes);
         polled > 0
     }
 
@@ -394,13 +403,20 @@ impl Calls {
         };
         let stream = slot.stream;
         self.buffered_bytes -= message.len();
+        // A small request adds little to what its stream counts.
+        let bytes = if message.len() > CALL_BYTES { message.len() } else { 0 };
+        if bytes > 0 && !self.running.resize(self.running_bytes + bytes) {
+            core.finish(stream, End::Trailers(Err(grpc::too_much_running())));
+            return CallPoll::Finished;
+        }
         let context = head.call.as_ref().map(|call| self.context(call)).unwrap_or_default();
         let mut future = self.environment.services.unary(head.path.value_text(), message, context);
         let Some(slot) = self.slots.get_mut(index as usize) else { return CallPoll::Pending };
         let polled = future.as_mut().poll(&mut Context::from_waker(&slot.waker));
         let result = finish_unary(polled, stream, core);
         if matches!(result, CallPoll::Pending) {
-            slot.call = Call::Unary(future);
+            (slot.call, slot.buffered) = (Call::Unary(future), bytes);
+            self.running_bytes += bytes;
         }
         result
     }
@@ -516,7 +532,8 @@ impl Calls {
             Call::Stream(_) | Call::Http(_) => {
                 self.buffered_bytes -= std::mem::take(&mut slot.buffered)
             }
-            Call::Vacant | Call::AwaitingData(_) | Call::Unary(_) => {}
+            Call::Unary(_) => self.running_bytes -= std::mem::take(&mut slot.buffered),
+            Call::Vacant | Call::AwaitingData(_) => {}
         }
         slot.deadline = None;
         self.call_bytes -= std::mem::take(&mut slot.call_bytes);

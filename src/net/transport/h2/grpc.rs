@@ -123,6 +123,12 @@ pub(super) fn too_much_buffered() -> Status {
     Status::new(Code::ResourceExhausted, text)
 }
 
+/// The status of a unary call whose request does not fit the request budget.
+pub(super) fn too_much_running() -> Status {
+    let text = "grpc: the member is running too many large requests; retry later";
+    Status::new(Code::ResourceExhausted, text)
+}
+
 /// Returns the prefix for an uncompressed message, which must be smaller than 4 GiB.
 pub(super) fn prefix(message: &[u8]) -> [u8; PREFIX_BYTES] {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);

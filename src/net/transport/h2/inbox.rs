@@ -29,6 +29,8 @@ pub(super) struct Inbox {
     backlog: Vec<u8>,
     /// Lengths of the chunks that may still be in the channel.
     sent: VecDeque<usize>,
+    /// Length of the chunk that left the channel last.
+    taken: usize,
     ended: bool,
     counter: Option<SharedMessageCounter>,
 }
@@ -37,7 +39,7 @@ impl Inbox {
     pub(super) fn new(sender: mpsc::Sender<Bytes>, deframer: Option<Deframer>) -> Self {
         let (sender, backlog) = (Some(sender), Vec::new());
         let (sent, counter) = (VecDeque::new(), None);
-        Self { sender, deframer, pending: None, backlog, sent, ended: false, counter }
+        Self { sender, deframer, pending: None, backlog, sent, taken: 0, ended: false, counter }
     }
 
     /// Records the forwarded messages in `counter`.
@@ -45,16 +47,18 @@ impl Inbox {
         Self { counter, ..self }
     }
 
-    /// Returns the number of bytes that the reader has not consumed, after decompression.
+    /// Returns the number of bytes that the reader has not consumed, after decompression. The last
+    /// gRPC message that it took counts too, since it may keep that while it waits.
     pub(super) fn buffered_bytes(&mut self) -> usize {
         // Once the sender is dropped, consumption cannot be observed, so the last chunks count
         // until the call finishes.
         if let Some(sender) = &self.sender {
             let queued = sender.max_capacity() - sender.capacity();
-            self.sent.drain(..self.sent.len().saturating_sub(queued));
+            let taken = self.sent.drain(..self.sent.len().saturating_sub(queued)).next_back();
+            self.taken = taken.unwrap_or(self.taken);
         }
         let pending = self.pending.as_ref().map_or(0, |(chunk, _)| chunk.len());
-        let deframer = self.deframer.as_ref().map_or(0, Deframer::buffered_bytes);
+        let deframer = self.deframer.as_ref().map_or(0, |it| it.buffered_bytes() + self.taken);
         self.backlog.len() + pending + deframer + self.sent.iter().sum::<usize>()
     }
 
@@ -129,7 +133,7 @@ impl Inbox {
     /// Handles a dropped reader, whose queued chunks were dropped with it.
     fn disconnect(&mut self) {
         self.sender = None;
-        self.sent.clear();
+        self.taken = self.sent.drain(..).fold(self.taken, usize::max);
     }
 
     /// Closes the channel once the whole request has been forwarded.
@@ -181,6 +185,17 @@ mod tests {
         let mut inbox = Inbox::new(sender, Some(Deframer::new(100, false)));
         inbox.feed(&wire(&[b"one", b"two"]), true).unwrap();
         assert_eq!(inbox.buffered_bytes(), 6);
+    }
+
+    #[test]
+    fn last_message_that_was_taken_counts() {
+        let (sender, mut reader) = mpsc::channel(4);
+        let mut inbox = Inbox::new(sender, Some(Deframer::new(100, false)));
+        inbox.feed(&wire(&[b"three", b"one"]), false).unwrap();
+        for expected in [8, 3] {
+            reader.try_recv().unwrap();
+            assert_eq!(inbox.buffered_bytes(), expected);
+        }
     }
 
     #[test]

@@ -5,7 +5,10 @@ use std::io::Write as _;
 use flate2::{Compression, write::GzEncoder};
 
 use super::{
-    super::frame::{self, FrameHeader, kind},
+    super::{
+        StreamBudget,
+        frame::{self, FrameHeader, kind},
+    },
     plain::head,
     raw::{KEEP_ALIVE, PUT, RawClient, call_head, message, put},
     *,
@@ -249,6 +252,25 @@ fn thread_memory_limit_rejects_large_requests_and_serves_small_ones() {
         assert!(rejected);
         let mut bystander = RawClient::connect(server.address, &[]).await;
         bystander.send(&put(1, "echo")).await;
+        assert_eq!(bystander.grpc_status().await.unwrap().0, "0");
+    });
+}
+
+#[test]
+fn requests_of_waiting_calls_count_against_a_budget() {
+    let limits = Limits { request_budget: StreamBudget::new(1 << 20), ..Limits::default() };
+    with_server(limits, async |server| {
+        let large_put = |stream, key: &'static str| {
+            let value = vec![0; 16_000].into();
+            let request = pb::PutRequest { key: key.into(), value, ..Default::default() };
+            [call_head(stream, PUT, &[], false), message(stream, &request, true)].concat()
+        };
+        let mut client = RawClient::connect(server.address, &[]).await;
+        let calls: Vec<u8> = (0..80).flat_map(|index| large_put(2 * index + 1, "sleep")).collect();
+        client.send(&calls).await;
+        assert_eq!(client.grpc_status().await.unwrap().0, "8");
+        let mut bystander = RawClient::connect(server.address, &[]).await;
+        bystander.send(&large_put(1, "echo")).await;
         assert_eq!(bystander.grpc_status().await.unwrap().0, "0");
     });
 }
