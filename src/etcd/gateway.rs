@@ -35,7 +35,11 @@ mod ui;
 mod version;
 mod websocket;
 
-use std::{rc::Rc, time::Duration};
+use std::{
+    rc::Rc,
+    sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
+};
 
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode, header};
@@ -137,6 +141,8 @@ pub struct Gateway {
     pub(super) config: Rc<GatewayConfig>,
     v2: Option<Rc<V2>>,
     observer: Option<Rc<dyn Observer>>,
+    /// The input that all streaming bodies hold.
+    streamed_bytes: Arc<AtomicUsize>,
 }
 
 impl Gateway {
@@ -147,7 +153,15 @@ impl Gateway {
         config: GatewayConfig,
     ) -> Self {
         let (routes, config) = (Routes::etcd(), Rc::new(config));
-        Self { services, health, routes, config, v2: None, observer: None }
+        Self {
+            services,
+            health,
+            routes,
+            config,
+            v2: None,
+            observer: None,
+            streamed_bytes: Arc::default(),
+        }
     }
 
     /// Enables `/metrics` and `/debug`.

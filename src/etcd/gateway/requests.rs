@@ -2,9 +2,18 @@
 //!
 //! Invariants:
 //! - each document has a size limit, and a timeout that starts at its first byte;
-//! - the client may be idle between documents.
+//! - the client may be idle between documents;
+//! - while the streams of a thread hold too much input, those that hold much fail. The transports
+//!   count a body only until its response starts, and that of a WebSocket not at all.
 
-use std::{borrow::BorrowMut, time::Duration};
+use std::{
+    borrow::BorrowMut,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -14,33 +23,79 @@ use crate::{
     net::transport::{body::next_chunk, service::HttpBody},
 };
 
+/// Input that the streams of a thread may hold, unless two documents can be larger.
+const THREAD_BYTES_MAX: usize = 32 << 20;
+/// Input that a stream may hold in any case.
+const FREE_BYTES: usize = 64 << 10;
+
+/// Counts bytes for a stream and for its thread, until it is dropped.
+struct Held {
+    bytes: usize,
+    totals: [Arc<AtomicUsize>; 2],
+}
+
+impl Held {
+    fn set(&mut self, bytes: usize) {
+        for total in &self.totals {
+            total.fetch_add(bytes, Relaxed);
+            total.fetch_sub(self.bytes, Relaxed);
+        }
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// A message that counts while it is queued, and while the service keeps any part of it.
+struct HeldMessage(Vec<u8>, Held);
+
+impl AsRef<[u8]> for HeldMessage {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 /// A reader of the JSON documents in a body.
 pub(super) struct Requests<B> {
     pub(super) body: B,
     /// Timeout per document, or `None` if the caller enforces one.
     pub(super) timeout: Option<Duration>,
     documents: Documents,
+    /// The input in `documents`.
+    held: Held,
     bytes_max: usize,
     /// Deadline of the partially received document.
     deadline: Option<Instant>,
 }
 
 impl<B: BorrowMut<HttpBody>> Requests<B> {
-    /// Creates a reader for documents of at most `bytes_max` bytes.
-    pub(super) fn new(body: B, bytes_max: usize) -> Self {
+    /// Creates a reader for documents of at most `bytes_max` bytes. All readers of a thread share `thread_bytes`.
+    pub(super) fn new(body: B, bytes_max: usize, thread_bytes: Arc<AtomicUsize>) -> Self {
         let documents = Documents::new(bytes_max);
-        Self { body, timeout: None, documents, bytes_max, deadline: None }
+        let held = Held { bytes: 0, totals: [Arc::default(), thread_bytes] };
+        Self { body, timeout: None, documents, held, bytes_max, deadline: None }
     }
 
     /// Reads the next document, or returns `None` at the end of the body.
     ///
     /// # Errors
-    /// Returns [`JsonError`] if the document is malformed, too large or incomplete.
+    /// Returns [`JsonError`] if the document is malformed, too large or incomplete, or if there
+    /// is no room for it.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, JsonError> {
         loop {
-            if let Some(document) = self.documents.next_document()? {
+            let document = self.documents.next_document()?;
+            self.held.set(self.documents.buffered_bytes());
+            let [own, thread] = self.held.totals.each_ref().map(|total| total.load(Relaxed));
+            if own > FREE_BYTES && thread > THREAD_BYTES_MAX.max(2 * self.bytes_max) {
+                return Err(JsonError::Overloaded);
+            }
+            if document.is_some() {
                 self.deadline = None;
-                return Ok(Some(document));
+                return Ok(document);
             }
             match self.read_chunk().await {
                 Some(Ok(Some(chunk))) => self.documents.push(&chunk),
@@ -59,12 +114,16 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
         input: MessageId,
     ) -> Result<Option<Bytes>, JsonError> {
         let Some(document) = self.next().await? else { return Ok(None) };
-        Ok(Some(Schema::etcd().decode(input, &document)?.wire.into()))
+        let wire = Schema::etcd().decode(input, &document)?.wire;
+        let mut message = HeldMessage(wire, Held { bytes: 0, totals: self.held.totals.clone() });
+        message.1.set(message.0.capacity());
+        Ok(Some(Bytes::from_owner(message)))
     }
 
     /// Frees any partially received document.
     pub(super) fn clear(&mut self) {
         self.documents = Documents::new(self.bytes_max);
+        self.held.set(0);
     }
 
     /// Reads the next chunk, or returns `None` if the document's deadline passes.

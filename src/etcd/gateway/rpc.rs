@@ -124,14 +124,22 @@ impl Gateway {
         match requests.next().await {
             Ok(Some(document)) => Ok(document),
             Ok(None) => Err(invalid(JsonError::UnexpectedEnd.to_string())),
-            Err(JsonError::TooLarge { limit }) => Err(self.too_large(limit)),
-            Err(error) => Err(invalid(error.to_string())),
+            Err(error) => Err(self.exceeded(&error).unwrap_or_else(|| invalid(error.to_string()))),
         }
     }
 
     /// Returns a reader of the JSON documents in `body` that enforces the request size limit.
     pub(super) fn requests<B: BorrowMut<HttpBody>>(&self, body: B) -> Requests<B> {
-        Requests::new(body, self.config.json_bytes_max())
+        Requests::new(body, self.config.json_bytes_max(), self.streamed_bytes.clone())
+    }
+
+    /// Returns the status for a document that exceeds a limit, or `None` for a malformed one.
+    pub(super) fn exceeded(&self, error: &JsonError) -> Option<Status> {
+        match error {
+            JsonError::TooLarge { limit } => Some(self.too_large(*limit)),
+            JsonError::Overloaded => Some(Status::new(Code::ResourceExhausted, error.to_string())),
+            _ => None,
+        }
     }
 
     /// Returns the timeout for reading the first request. A WebSocket has none until the client

@@ -25,7 +25,7 @@ use crate::{
     etcd::{
         error::{http_status, json_stream_body},
         gateway::rpc::{malformed, unknown_method, with_deadline},
-        json::{JsonError, MessageId, Schema},
+        json::{MessageId, Schema},
     },
     net::transport::service::{
         CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
@@ -101,13 +101,12 @@ impl Gateway {
         let first = async {
             match requests.next_request(input).await {
                 Err(error) => {
+                    requests.clear();
                     if !is_websocket {
                         body::discard(&mut requests.body).await;
                     }
-                    Err(match error {
-                        JsonError::TooLarge { limit } => self.too_large(limit),
-                        error => Status::new(Code::Unknown, error.to_string()),
-                    })
+                    let malformed = || Status::new(Code::Unknown, error.to_string());
+                    Err(self.exceeded(&error).unwrap_or_else(malformed))
                 }
                 Ok(first) => Ok(first),
             }
@@ -189,7 +188,7 @@ impl Call {
     }
 
     /// Forwards requests to the service. A malformed request closes the request side, like the end
-    /// of the body. This future resolves only if a request exceeds the size limit, which fails the
+    /// of the body. This future resolves only if a request exceeds a limit, which fails the
     /// call.
     async fn feed(
         &self,
@@ -213,8 +212,10 @@ impl Call {
                 None => None,
                 Some(rest) => match rest.next_request(self.route.method.input).await {
                     Ok(request) => request,
-                    Err(JsonError::TooLarge { limit }) => return self.gateway.too_large(limit),
-                    Err(_) => {
+                    Err(error) => {
+                        if let Some(status) = self.gateway.exceeded(&error) {
+                            return status;
+                        }
                         rest.clear();
                         None
                     }

@@ -363,6 +363,35 @@ fn unknown_paths_and_methods_match_etcd() {
 }
 
 #[test]
+fn unfinished_documents_of_all_streams_are_limited() {
+    run(async {
+        let (fixture, mut senders) = (Fixture::new(), Vec::new());
+        let mut responses = futures::stream::FuturesUnordered::new();
+        for _ in 0..6 {
+            let (sender, body) = open_body();
+            sender.send(vec![b'{'; 7 << 20].into()).unwrap();
+            let context = CallContext {
+                websocket: crate::net::transport::service::Websocket::Open,
+                ..CallContext::default()
+            };
+            responses.push(fixture.gateway.handle(request("POST", "/v3/watch", body), context));
+            senders.push(sender);
+        }
+        for _ in 0..2 {
+            let response =
+                tokio::time::timeout(TEST_TIMEOUT, futures::StreamExt::next(&mut responses));
+            assert_eq!(response.await.unwrap().unwrap().status(), 429);
+        }
+        assert_eq!(
+            fixture.gateway.streamed_bytes.load(std::sync::atomic::Ordering::Relaxed),
+            28 << 20
+        );
+        drop(responses);
+        assert_eq!(fixture.gateway.streamed_bytes.load(std::sync::atomic::Ordering::Relaxed), 0);
+    });
+}
+
+#[test]
 fn rejects_oversized_requests_like_grpc() {
     run(async {
         let fixture = Fixture::new();

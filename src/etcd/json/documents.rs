@@ -4,6 +4,9 @@ use bytes::{Buf as _, Bytes, BytesMut};
 
 use super::JsonError;
 
+/// After a larger document, the rest of the input moves to a new buffer, so that the old one is freed.
+const RETAINED_BYTES_MAX: usize = 16 << 10;
+
 /// Splits a stream of bytes into JSON objects (or `null`s) without parsing them.
 ///
 /// Each byte is scanned once, regardless of chunk size. This only finds document boundaries; the
@@ -63,8 +66,17 @@ impl Documents {
         }
         Ok(length.map(|length| {
             self.scanned = 0;
-            self.buffer.split_to(length).freeze()
+            let document = self.buffer.split_to(length).freeze();
+            if length > RETAINED_BYTES_MAX {
+                self.buffer = BytesMut::from(&self.buffer[..]);
+            }
+            document
         }))
+    }
+
+    /// Returns the size of the input that no returned document contains.
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
     }
 
     /// Returns whether a partial document is buffered.

@@ -11,6 +11,9 @@ pub enum JsonError {
     /// The text ends inside a value.
     #[error("unexpected EOF")]
     UnexpectedEnd,
+    /// The streams of this thread hold too much input to accept more.
+    #[error("the member holds too many large requests of streams; retry later")]
+    Overloaded,
     /// A syntax error.
     #[error("invalid character at byte {offset}: expected {expected}")]
     Unexpected {
