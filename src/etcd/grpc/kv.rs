@@ -1,7 +1,10 @@
 //! `etcdserverpb.KV`: range, put, delete, transaction, compaction.
 
 use bytes::Bytes;
-use prost::Message as _;
+use prost::{
+    Message as _,
+    encoding::{self, DecodeContext, WireType},
+};
 use tripod_storage::mvcc::validate::{TXN_DEPTH_MAX, ValidationError};
 
 use super::{super::proto::etcdserverpb::request_op, decode_error, header, pb};
@@ -11,6 +14,10 @@ use crate::{
     etcd::convert,
     net::transport::service::Status,
 };
+
+/// Maximum number of comparisons and operations of a transaction and all nested ones, unless
+/// `--max-txn-ops` allows more without nesting.
+const TXN_ITEMS_MAX: usize = 1 << 15;
 
 pub(super) async fn range(
     client: &Client,
@@ -42,46 +49,52 @@ pub(super) async fn delete_range(
     Ok(Budgeted { response: convert::delete_range_response(header(head), response), permit })
 }
 
-/// The branches of a `TxnRequest`, with their operations left encoded.
-#[derive(prost::Message)]
-struct EncodedBranches {
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    success: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    failure: Vec<Bytes>,
+/// Returns the numbers and contents of a message's length-delimited fields, up to the first error.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        loop {
+            let (number, kind) = encoding::decode_key(&mut message).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(encoding::decode_varint(&mut message).ok()?).ok()?;
+                return Some((number, message.split_off(..length)?));
+            }
+            encoding::skip_field(kind, number, &mut message, DecodeContext::default()).ok()?;
+        }
+    })
 }
 
-/// The nested transaction of a `RequestOp`, left encoded.
-#[derive(prost::Message)]
-struct EncodedNested {
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    txn: Option<Bytes>,
-}
-
-/// Returns whether an encoded transaction has more than `levels` levels of nested ones.
-fn nests_deeper_than(txn: Bytes, levels: usize) -> bool {
-    let EncodedBranches { success, failure } = EncodedBranches::decode(txn).unwrap_or_default();
-    let operations = success.into_iter().chain(failure);
-    let mut nested = operations.filter_map(|operation| EncodedNested::decode(operation).ok()?.txn);
-    nested.any(|txn| levels == 0 || nests_deeper_than(txn, levels - 1))
+/// Returns whether an encoded transaction has more than `levels` levels of nested ones, or more
+/// comparisons and operations than are `left`.
+fn is_excessive(txn: &[u8], levels: usize, left: &mut usize) -> bool {
+    fields(txn).filter(|(number, _)| *number <= 3).any(|(number, item)| {
+        let Some(rest) = left.checked_sub(1) else { return true };
+        *left = rest;
+        let mut nested = fields(item).filter(|field| number > 1 && field.0 == 4);
+        nested.any(|(_, txn)| levels == 0 || is_excessive(txn, levels - 1, left))
+    })
 }
 
 /// Decodes a transaction. Exceeding the decoder's recursion limit implies exceeding the nesting
 /// limit, so it is reported as too many operations. This matches etcd, whose decoder has no limit.
-pub(super) fn decode_txn(request: Bytes) -> Result<pb::TxnRequest, Status> {
-    pb::TxnRequest::decode(request.clone()).map_err(|error| {
-        if nests_deeper_than(request, TXN_DEPTH_MAX) {
-            return client::Error::Invalid(ValidationError::TooManyOps).into();
-        }
-        decode_error(&error)
-    })
+fn decode_txn(request: Bytes, max_txn_ops: usize) -> Result<pb::TxnRequest, Status> {
+    let items_max = TXN_ITEMS_MAX.max(max_txn_ops.saturating_mul(3));
+    let check = || match is_excessive(&request, TXN_DEPTH_MAX, &mut { items_max }) {
+        true => Err(Status::from(client::Error::Invalid(ValidationError::TooManyOps))),
+        false => Ok(()),
+    };
+    // An item can have two bytes, and takes over a hundred once it is decoded.
+    if request.len() / 2 > items_max {
+        check()?;
+    }
+    pb::TxnRequest::decode(request.clone()).or_else(|error| check().and(Err(decode_error(&error))))
 }
 
 pub(super) async fn txn(
     client: &Client,
-    request: pb::TxnRequest,
+    request: Bytes,
     size: usize,
 ) -> Result<Budgeted<pb::TxnResponse>, Status> {
+    let request = decode_txn(request, client.limits().max_txn_ops)?;
     let serializable = request.success.iter().chain(&request.failure).all(|op| {
         matches!(&op.request, Some(request_op::Request::RequestRange(range)) if range.serializable)
     });
@@ -119,17 +132,27 @@ mod tests {
     /// Source: etcd 3.5.1.
     #[test]
     fn reports_excessive_nesting_as_too_many_operations() {
-        assert!(decode_txn(nested(32, b"")).is_ok());
+        assert!(decode_txn(nested(32, b""), 128).is_ok());
         for depth in [60, 129, 1_000, 20_000] {
-            let status = decode_txn(nested(depth, b"")).unwrap_err();
+            let status = decode_txn(nested(depth, b""), 128).unwrap_err();
             assert_eq!(status.code, Code::InvalidArgument, "{depth}");
             assert_eq!(status.message, "etcdserver: too many operations in txn request");
         }
         // Truncated input is still a decode error.
         for bytes in [nested(3, b"\x12\xff"), Bytes::from_static(b"\x12\x05")] {
-            let status = decode_txn(bytes).unwrap_err();
+            let status = decode_txn(bytes, 128).unwrap_err();
             assert_eq!(status.code, Code::Internal);
             assert!(status.message.starts_with("grpc: error unmarshalling request: "), "{status}");
+        }
+    }
+
+    #[test]
+    fn operations_are_counted_before_they_are_decoded() {
+        for depth in [0, 2] {
+            let txn = |count: usize| nested(depth, &[0x12, 0].repeat(count - depth));
+            assert!(decode_txn(txn(TXN_ITEMS_MAX), 128).is_ok());
+            assert!(decode_txn(txn(TXN_ITEMS_MAX + 1), 128).is_err());
+            assert!(decode_txn(txn(TXN_ITEMS_MAX + 1), TXN_ITEMS_MAX).is_ok());
         }
     }
 }

@@ -132,7 +132,7 @@ const HOT_METHODS: usize = 4;
 pub(crate) static METHODS: &[Method] = &[
     unary("/etcdserverpb.KV/Range", call!(kv::range), &["/v3/kv/range"]).allow_on_learners(),
     unary("/etcdserverpb.KV/Put", call!(kv::put), &["/v3/kv/put"]).allow_on_learners(),
-    unary("/etcdserverpb.KV/Txn", call!(kv::txn, kv::decode_txn), &["/v3/kv/txn"]).allow_on_learners(),
+    unary("/etcdserverpb.KV/Txn", call!(kv::txn, Ok::<_, Status>), &["/v3/kv/txn"]).allow_on_learners(),
     unary("/etcdserverpb.KV/DeleteRange", call!(kv::delete_range), &["/v3/kv/deleterange"]).allow_on_learners(),
     unary("/etcdserverpb.KV/Compact", call!(kv::compact), &["/v3/kv/compaction"]).allow_on_learners(),
     unary("/etcdserverpb.Lease/LeaseGrant", call!(lease::grant), &["/v3/lease/grant"]),
