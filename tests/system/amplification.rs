@@ -25,9 +25,11 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use tokio::runtime::{Builder, Runtime};
 use tripod::etcd::proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, DefragmentRequest, StatusRequest, alarm_request::AlarmAction,
+    AlarmRequest, CompactionRequest, DefragmentRequest, PutRequest, StatusRequest,
+    alarm_request::AlarmAction,
 };
 use tripod_test_support::{
+    auth,
     client::Client,
     cluster::START_TIMEOUT,
     random::env_number,
@@ -68,6 +70,8 @@ struct Search {
     agent: Agent,
     /// The size of the store from which its history is compacted between attacks.
     store_bytes_max: i64,
+    /// The token of root, once authentication is enabled.
+    token: String,
     quiet_p99: Duration,
     /// Of the member, of the agent with its `nft`, and of `nft` alone.
     peak_bytes: [u64; 3],
@@ -149,10 +153,10 @@ impl Search {
         let flags = [flags, &["--allow-anonymous-admin"]].concat();
         let fixture = Fixture::start_with(&flags, LIMIT_BYTES).await?;
         let agent = Agent::start(&fixture).await?;
-        let (quiet_p99, peak_bytes, costs, failures) = Default::default();
+        let (token, quiet_p99, peak_bytes, costs, failures) = Default::default();
         let store_bytes_max = 256 << 20;
         let mut search =
-            Self { fixture, agent, store_bytes_max, quiet_p99, peak_bytes, costs, failures };
+            Self { fixture, agent, store_bytes_max, token, quiet_p99, peak_bytes, costs, failures };
         search.fixture.assert_others_are_served("before").await?;
         let wait = async |_: &Fixture| {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -165,6 +169,30 @@ impl Search {
 
     fn client(&self) -> Client {
         Client::with_timeout(&self.fixture.cluster.members[0].client_url(), START_TIMEOUT)
+    }
+
+    /// Gets a new token. A flood of logins may still fill the queue.
+    async fn log_in(&mut self) -> Result<()> {
+        let client = self.client();
+        let login = || async { Ok(auth::login(&client, "root", auth::ROOT_PASSWORD).await?) };
+        self.token = wait::eventually("a login", START_TIMEOUT * 6, login).await?;
+        Ok(())
+    }
+
+    fn as_root<T>(&self, message: T) -> tonic::Request<T> {
+        auth::with_token(&self.token, message)
+    }
+
+    /// Removes the store's history.
+    async fn make_room(&self) -> Result<()> {
+        let client = self.client();
+        let status = client.maintenance().status(self.as_root(StatusRequest::default())).await?;
+        let revision = status.into_inner().header.context("no header")?.revision;
+        // The member may have compacted it itself.
+        let _ =
+            client.kv().compact(self.as_root(CompactionRequest { revision, physical: true })).await;
+        client.maintenance().defragment(self.as_root(DefragmentRequest::default())).await?;
+        Ok(())
     }
 
     /// Returns the peaks of the member's and the agent's resident memory since `clear_refs`, unless one
@@ -185,20 +213,15 @@ impl Search {
     /// Lets the next attack find room. It would otherwise only be refused.
     async fn recover(&self) -> Result<()> {
         let client = self.client();
-        let status = client.maintenance().status(StatusRequest::default()).await?.into_inner();
-        if status.db_size > self.store_bytes_max {
-            let revision = client.revision().await?;
-            // The member may have compacted it itself.
-            let _ = client.kv().compact(CompactionRequest { revision, physical: true }).await;
-            client.maintenance().defragment(DefragmentRequest::default()).await?;
+        let status = client.maintenance().status(self.as_root(StatusRequest::default())).await?;
+        if status.into_inner().db_size > self.store_bytes_max {
+            self.make_room().await?;
         }
-        for alarm in client.maintenance().alarm(AlarmRequest::default()).await?.into_inner().alarms
-        {
+        let alarms = client.maintenance().alarm(self.as_root(AlarmRequest::default())).await?;
+        for alarm in alarms.into_inner().alarms {
             let (action, member_id) = (AlarmAction::Deactivate.into(), alarm.member_id);
-            client
-                .maintenance()
-                .alarm(AlarmRequest { action, member_id, alarm: alarm.alarm })
-                .await?;
+            let request = AlarmRequest { action, member_id, alarm: alarm.alarm };
+            client.maintenance().alarm(self.as_root(request)).await?;
         }
         // What the attacks store on purpose can keep it short.
         let _ = wait::eventually("free memory", Duration::from_secs(5), || async {
@@ -273,15 +296,21 @@ impl Search {
             before.push((totals(pid)?, proc_number(pid, "status", "VmRSS:")? << 10));
         }
         let latencies = Arc::new(Mutex::new(Vec::new()));
-        let (url, recorded) =
-            (self.fixture.cluster.members[0].client_url(), Arc::clone(&latencies));
+        let (url, token, recorded) = (
+            self.fixture.cluster.members[0].client_url(),
+            self.token.clone(),
+            Arc::clone(&latencies),
+        );
         let (connected, is_connected) = tokio::sync::oneshot::channel();
         let mut innocent = INNOCENT.spawn(async move {
             let writer = Client::with_timeout(&url, START_TIMEOUT);
-            let _ = connected.send(writer.put("innocent", "").await);
+            let (key, value) = ("innocent".into(), vec![0; 256].into());
+            let request = PutRequest { key, value, ..PutRequest::default() };
+            let put = || async { writer.kv().put(auth::with_token(&token, request.clone())).await };
+            let _ = connected.send(put().await);
             loop {
                 let started = Instant::now();
-                if let Err(status) = writer.put("innocent", vec![0; 256]).await {
+                if let Err(status) = put().await {
                     return status;
                 }
                 recorded.lock().expect("no holder panics").push(started.elapsed());
@@ -303,7 +332,9 @@ impl Search {
         }
         let sent_bytes = sent?;
         // This is a new connection, which may wait until the member has drained those of a flood.
-        let list = || async { Ok(client.maintenance().alarm(AlarmRequest::default()).await?) };
+        let list = || async {
+            Ok(client.maintenance().alarm(self.as_root(AlarmRequest::default())).await?)
+        };
         let alarms =
             wait::eventually("the alarms", START_TIMEOUT * 6, list).await?.into_inner().alarms;
         ensure!(alarms.is_empty(), "{alarms:?}");

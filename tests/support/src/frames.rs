@@ -13,7 +13,7 @@ pub const RST_STREAM: u8 = 3;
 pub const SETTINGS: u8 = 4;
 const PUSH_PROMISE: u8 = 5;
 pub const PING: u8 = 6;
-const WINDOW_UPDATE: u8 = 8;
+pub const WINDOW_UPDATE: u8 = 8;
 pub const CONTINUATION: u8 = 9;
 // Flags of DATA and HEADERS.
 pub const END_STREAM: u8 = 1;
@@ -38,13 +38,18 @@ pub fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
     bytes
 }
 
-/// A literal header field without indexing (RFC 7541, section 6.2.2); short names and values.
+/// A literal header field without indexing (RFC 7541, sections 5.1 and 6.2.2), of up to 16 KiB.
 pub fn header(name: &str, value: &str) -> Vec<u8> {
-    let length = |text: &str| u8::try_from(text.len()).ok().filter(|length| *length < 127);
-    let mut bytes = vec![0, length(name).expect("a short name")];
-    bytes.extend(name.as_bytes());
-    bytes.push(length(value).expect("a short value"));
-    bytes.extend(value.as_bytes());
+    let mut bytes = vec![0];
+    for text in [name, value] {
+        let length = match text.len().checked_sub(127) {
+            None => vec![text.len()],
+            Some(rest @ ..128) => vec![127, rest],
+            Some(rest) => vec![127, 128 + rest % 128, rest / 128],
+        };
+        bytes.extend(length.into_iter().map(|byte| u8::try_from(byte).expect("a short field")));
+        bytes.extend(text.as_bytes());
+    }
     bytes
 }
 

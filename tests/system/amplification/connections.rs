@@ -1,9 +1,13 @@
 //! Opens, floods and stalls connections and streams on every port.
 
+mod peers;
+mod spdy;
+mod users;
+
 use std::{fs, net::Ipv4Addr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, future::join_all};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -28,10 +32,14 @@ use super::{LIMIT_BYTES, Search, agent, sample};
 
 /// Number of connections of an attack.
 const CONNECTIONS: usize = 2000;
+/// How much of an attack is sent to see whether it is accepted.
+const PROBE_BYTES: usize = 4096;
 /// The host of an Ingress.
 const HOST: &str = "a.test";
 /// The store's second client port, which requires a client certificate.
 const SECURE_PORT: u16 = 2479;
+/// The second peer port, which does too.
+const SECURE_PEER_PORT: u16 = 2480;
 const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
@@ -39,6 +47,8 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/a/configmaps";
 /// A pod whose container and server write without end.
 const POD: &str = "/api/v1/namespaces/a/pods/loud";
 const TENANT: (&str, &str) = ("impersonate-user", "system:serviceaccount:a:default");
+const OK: &[u8] = b"HTTP/1.1 200";
+const SWITCHING: &[u8] = b"HTTP/1.1 101";
 /// The attacks that have been worst, which every sample includes.
 const KNOWN: [&str; 5] = [
     "SecureIngress: GET / on HTTP/2 streams without a window",
@@ -58,6 +68,8 @@ enum Port {
     SecureStore,
     NoCertificate,
     Peer,
+    /// The peer port with TLS, and the name of the client certificate, if any.
+    SecurePeer(&'static str),
     /// The agent's ports.
     Ingress,
     SecureIngress,
@@ -77,6 +89,7 @@ impl Port {
             Self::Store => (local, member.client_port()),
             Self::SecureStore | Self::NoCertificate => (local, SECURE_PORT),
             Self::Peer => (local, member.peer_port()),
+            Self::SecurePeer(_) => (local, SECURE_PEER_PORT),
             Self::Ingress => (agent::ADDRESS, 80),
             Self::SecureIngress => (agent::ADDRESS, 443),
             Self::Metrics => (agent::ADDRESS, 10250),
@@ -86,11 +99,15 @@ impl Port {
     }
 }
 
-/// What each connection sends. It then stays open, and reads nothing.
+/// What each connection sends. It then stays open.
 struct Attack {
     name: String,
     port: Port,
     input: Vec<u8>,
+    /// How the response starts, if the attack depends on being accepted.
+    response: &'static [u8],
+    /// Whether responses are read, so that the member goes on with later requests.
+    reads: bool,
 }
 
 fn http2(frames: &[u8]) -> Vec<u8> {
@@ -129,66 +146,57 @@ fn stream_inputs(block: &[u8], has_body: bool) -> Vec<(&'static str, Vec<u8>)> {
     inputs
 }
 
-/// Returns SPDY frames that open a stream for each list of headers.
-fn spdy_streams<'a>(streams: impl IntoIterator<Item = Vec<(&'a str, String)>>) -> Vec<u8> {
-    let length = |bytes: usize| u16::try_from(bytes).expect("the headers are short");
-    let word = |number| u32::from(length(number)).to_be_bytes();
-    let mut frames = Vec::new();
-    for (index, headers) in streams.into_iter().enumerate() {
-        let mut block = word(headers.len()).to_vec();
-        for text in headers.iter().flat_map(|(name, value)| [*name, value]) {
-            block.extend([&word(text.len()), text.as_bytes()].concat());
-        }
-        // One zlib stream with a preset dictionary spans the session. Its blocks are not compressed.
-        let zlib: &[u8] = if index == 0 { &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2] } else { &[] };
-        let sizes = [length(block.len()), !length(block.len())].map(u16::to_le_bytes).concat();
-        let payload = [&word(2 * index + 1), &[0; 6][..], zlib, &[0], &sizes, &block].concat();
-        frames.extend([&[0x80, 3, 0, 1], &word(payload.len()), &payload[..]].concat());
-    }
-    frames
-}
-
-fn spdy_attacks() -> [Attack; 3] {
-    let outputs = || spdy_streams(["error", "stdout"].map(|it| vec![("streamtype", it.into())]));
-    let forwards = spdy_streams((0..2000).map(|i| {
-        let kind = if i % 2 == 0 { "error" } else { "data" };
-        vec![("streamtype", kind.into()), ("requestid", (i / 2).to_string()), ("port", "80".into())]
-    }));
-    [
-        ("attach?stdout=true", "v4.channel.k8s.io", outputs()),
-        ("exec?stdout=true&command=yes", "v4.channel.k8s.io", outputs()),
-        ("portforward", "portforward.k8s.io", forwards),
-    ]
-    .map(|(path, protocol, frames)| {
-        let head = format!(
-            "POST {POD}/{path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{}: {}\r\nconnection: upgrade\r\n\
-             upgrade: SPDY/3.1\r\nx-stream-protocol-version: {protocol}\r\n\r\n",
-            TENANT.0, TENANT.1
-        );
-        let name = format!("Tenant: POST {POD}/{path} on SPDY");
-        Attack { name, port: Port::Tenant, input: [head.into(), frames].concat() }
-    })
-}
-
 /// Returns the attacks on TLS itself, and those on the store in `plain` for its port with TLS.
 fn tls_attacks(plain: &[Attack]) -> Vec<Attack> {
     let secure = plain.iter().filter(|it| it.port == Port::Store).map(|it| Attack {
         name: format!("Secure{}", it.name),
         port: Port::SecureStore,
         input: it.input.clone(),
+        response: if it.name.ends_with("GET /kv/large pipelined") { OK } else { &[] },
+        reads: it.reads,
     });
     let mut attacks: Vec<_> = secure.collect();
-    let (name, port) = ("NoCertificate: handshakes".to_owned(), Port::NoCertificate);
-    attacks.push(Attack { name, port, input: http2(&[]) });
+    attacks.push(Attack::new(Port::NoCertificate, "handshakes", http2(&[])));
     // Four records of 15,000 bytes, which start a ClientHello of 65,000.
     let hello = [&[1, 0, 0xfd, 0xe8][..], &[3; 59_996]].concat();
     let records = hello.chunks(15_000).flat_map(|it| [&[22, 3, 1, 0x3a, 0x98], it].concat());
     let input: Vec<u8> = records.collect();
-    for port in &[Port::Anonymous, Port::SecureStore, Port::SecureIngress, Port::Metrics] {
-        let name = format!("{port:?}: an unfinished ClientHello");
-        attacks.push(Attack { name, port: Port::Handshake(port), input: input.clone() });
+    for port in &[
+        Port::Anonymous,
+        Port::SecureStore,
+        Port::SecurePeer(""),
+        Port::SecureIngress,
+        Port::Metrics,
+    ] {
+        let attack = Attack::new(*port, "an unfinished ClientHello", input.clone());
+        attacks.push(Attack { port: Port::Handshake(port), ..attack });
     }
     attacks
+}
+
+/// Returns the ways to misuse one request, which has the header `user`.
+fn http_attacks(port: Port, method: &str, path: &str, user: Option<(&str, &str)>) -> Vec<Attack> {
+    let line = user.map(|(name, user)| format!("{name}: {user}\r\n")).unwrap_or_default();
+    let head = format!("{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{line}");
+    let fields =
+        [(":method", method), (":scheme", "http"), (":path", path), (":authority", "127.0.0.1")];
+    let block: Vec<u8> =
+        fields.into_iter().chain(user).flat_map(|(name, it)| header(name, it)).collect();
+    let has_http2 = ![Port::Ingress, Port::Metrics].contains(&port);
+    let mut inputs = if has_http2 { stream_inputs(&block, method != "GET") } else { Vec::new() };
+    inputs.push(("with an unfinished head", format!("{head}a: {}", "a".repeat(60_000)).into()));
+    inputs.push(match method {
+        "GET" => ("pipelined", format!("{head}\r\n").repeat(50).into()),
+        _ => {
+            let body = " ".repeat(1_500_000);
+            (
+                "with an unfinished body",
+                format!("{head}content-length: 1500001\r\n\r\n{body}").into(),
+            )
+        }
+    });
+    let attack = |(how, input)| Attack::new(port, &format!("{method} {path} {how}"), input);
+    inputs.into_iter().map(attack).collect()
 }
 
 /// `token` may read the agent's metrics.
@@ -222,33 +230,7 @@ fn generate(token: &str) -> Vec<Attack> {
             Port::Metrics => Some(("authorization", "Bearer a")),
             _ => None,
         };
-        let line = user.map(|(name, user)| format!("{name}: {user}\r\n")).unwrap_or_default();
-        let head = format!("{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{line}");
-        let fields = [
-            (":method", method),
-            (":scheme", "http"),
-            (":path", path),
-            (":authority", "127.0.0.1"),
-        ];
-        let block: Vec<u8> =
-            fields.into_iter().chain(user).flat_map(|(name, it)| header(name, it)).collect();
-        let has_http2 = ![Port::Ingress, Port::Metrics].contains(&port);
-        let mut inputs =
-            if has_http2 { stream_inputs(&block, method != "GET") } else { Vec::new() };
-        inputs.push(("with an unfinished head", format!("{head}a: {}", "a".repeat(60_000)).into()));
-        inputs.push(match method {
-            "GET" => ("pipelined", format!("{head}\r\n").repeat(50).into()),
-            _ => {
-                let body = " ".repeat(1_500_000);
-                (
-                    "with an unfinished body",
-                    format!("{head}content-length: 1500001\r\n\r\n{body}").into(),
-                )
-            }
-        });
-        let attack =
-            |(how, input)| Attack { name: format!("{port:?}: {method} {path} {how}"), port, input };
-        attacks.extend(inputs.into_iter().map(attack));
+        attacks.extend(http_attacks(port, method, path, user));
     }
     for (path, protocol) in [
         (watch, ""),
@@ -263,49 +245,41 @@ fn generate(token: &str) -> Vec<Attack> {
              sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n",
             TENANT.0, TENANT.1
         );
-        let name = format!("Tenant: GET {path} on a WebSocket");
-        attacks.push(Attack { name, port: Port::Tenant, input: input.into() });
+        let what = format!("GET {path} on a WebSocket");
+        attacks.push(Attack::new(Port::Tenant, &what, input.into()).expecting(SWITCHING));
     }
     for path in ["/metrics/cadvisor", "/stats/summary"] {
         let input =
             format!("GET {path} HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {token}\r\n\r\n");
-        let name = format!("Metrics: GET {path} with a valid token");
-        attacks.push(Attack { name, port: Port::Metrics, input: input.into() });
+        let what = format!("GET {path} with a valid token");
+        attacks.push(Attack::new(Port::Metrics, &what, input.into()).expecting(OK));
     }
     for path in [PUT, WATCH] {
-        let attack = |(how, input)| Attack {
-            name: format!("Store: {path} {how}"),
-            port: Port::Store,
-            input,
-        };
+        let attack = |(how, input)| Attack::new(Port::Store, &format!("{path} {how}"), input);
         attacks.extend(stream_inputs(&call(path), true).into_iter().map(attack));
     }
-    // An error repeats the path. 15,000 is 127 + 0x19 + 128 * 0x74 as an HPACK integer.
-    let path = [&[4, 127, 0x99, 0x74, b'/'][..], &[b'a'; 14_999]].concat();
-    let block =
-        [header(":method", "GET"), header(":scheme", "http"), header(":authority", "a"), path];
-    let (how, input) = stream_inputs(&block.concat(), false).remove(0);
-    attacks.push(Attack {
-        name: format!("Anonymous: a long path {how}"),
-        port: Port::Anonymous,
-        input,
-    });
+    // An error repeats the path.
+    let path = format!("/{}", "a".repeat(14_999));
+    let fields = [(":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", &path)];
+    let block = fields.map(|(name, value)| header(name, value)).concat();
+    let (how, input) = stream_inputs(&block, false).remove(0);
+    attacks.push(Attack::new(Port::Anonymous, &format!("a long path {how}"), input));
     // A query for the A record of `a.`, which is forwarded, after its length.
     let query = [0, 19, 0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1];
     for (how, input) in
         [("pipelined queries", query.repeat(3000)), ("an unfinished query", vec![255; 65_000])]
     {
-        attacks.push(Attack { name: format!("Dns: {how}"), port: Port::Dns, input });
+        attacks.push(Attack::new(Port::Dns, how, input));
     }
     for (how, input) in [("queries", query[2..].to_vec()), ("large datagrams", vec![255; 60_000])] {
-        attacks.push(Attack { name: format!("UdpDns: {how}"), port: Port::UdpDns, input });
+        attacks.push(Attack::new(Port::UdpDns, how, input));
     }
     for port in
         [Port::Anonymous, Port::Store, Port::Peer, Port::SecureIngress, Port::Metrics, Port::Dns]
     {
-        attacks.push(Attack { name: format!("{port:?}: silence"), port, input: Vec::new() });
+        attacks.push(Attack::new(port, "silence", Vec::new()));
     }
-    attacks.extend(spdy_attacks());
+    attacks.extend(spdy::generate());
     attacks.extend(tls_attacks(&attacks));
     attacks
 }
@@ -315,20 +289,27 @@ trait Connection: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 
 impl Attack {
-    /// Connects once. An attack that depends on being accepted must also get its status.
+    fn new(port: Port, what: &str, input: Vec<u8>) -> Self {
+        Self { name: format!("{port:?}: {what}"), port, input, response: &[], reads: false }
+    }
+
+    fn expecting(self, response: &'static [u8]) -> Self {
+        Self { response, ..self }
+    }
+
+    fn renamed(self, suffix: &str) -> Self {
+        Self { name: format!("{} {suffix}", self.name), ..self }
+    }
+
+    /// Connects once, and checks the response if one is expected.
     async fn probe(&self, fixture: &Fixture, tls: &Connector) -> Result<()> {
         let mut connection = self.connect(fixture, tls).await?;
-        let statuses = [
-            ("on a WebSocket", b"101"),
-            ("on SPDY", b"101"),
-            ("with a valid token", b"200"),
-            ("SecureStore: GET /kv/large pipelined", b"200"),
-        ];
-        if let Some((_, expected)) = statuses.iter().find(|it| self.name.ends_with(it.0)) {
-            connection.write_all(&self.input).await?;
-            let mut status = [0; 12];
-            connection.read_exact(&mut status).await?;
-            ensure!(status.ends_with(*expected), "{}", status.escape_ascii());
+        if !self.response.is_empty() {
+            // The member may respond before it has read a long input.
+            connection.write_all(&self.input[..self.input.len().min(PROBE_BYTES)]).await?;
+            let mut response = vec![0; self.response.len()];
+            connection.read_exact(&mut response).await?;
+            ensure!(response == self.response, "{}", response.escape_ascii());
         }
         // A SYN_REPLY shows that the member has understood the frames.
         let mut received = Vec::new();
@@ -344,9 +325,14 @@ impl Attack {
 
     fn connector(&self, certificates: &Certificates) -> Result<Connector> {
         let mut settings = Settings { protocols: self.protocols(), ..Settings::default() };
-        if self.port == Port::SecureStore {
-            settings.cert_file = certificates.path("eve");
-            settings.key_file = certificates.path("eve-key");
+        let name = match self.port {
+            Port::SecureStore => "eve",
+            Port::SecurePeer(name) => name,
+            _ => "",
+        };
+        if !name.is_empty() {
+            settings.cert_file = certificates.path(name);
+            settings.key_file = certificates.path(&format!("{name}-key"));
         }
         Ok(Connector::new(settings, Trust::Insecure)?)
     }
@@ -360,6 +346,7 @@ impl Attack {
             Port::Anonymous
             | Port::SecureStore
             | Port::NoCertificate
+            | Port::SecurePeer(_)
             | Port::SecureIngress
             | Port::Metrics => Box::new(tls.connect(socket.await?, HOST).await?),
             _ => Box::new(socket.await?),
@@ -403,9 +390,14 @@ impl Attack {
         let mut sending = sending.filter_map(std::future::ready);
         // Many handshakes at once can still wait behind it, so the time runs from the first.
         let first = timeout(START_TIMEOUT, sending.next()).await.unwrap_or_default();
-        let others: Vec<_> = sending.take_until(sleep(Duration::from_secs(8))).collect().await;
-        sleep(Duration::from_secs(1)).await;
-        let opened = first.iter().chain(&others).count();
+        let mut open: Vec<_> = sending.take_until(sleep(Duration::from_secs(8))).collect().await;
+        open.extend(first);
+        let opened = open.len();
+        if self.reads {
+            let read = async |it| tokio::io::copy(it, &mut tokio::io::sink()).await;
+            let _ = timeout(Duration::from_secs(30), join_all(open.iter_mut().map(read))).await;
+        }
+        sleep(Duration::from_secs(size(1, 3) as u64)).await;
         // A busy machine can keep the sample's debug build from accepting any in time.
         ensure!(opened >= size(0, 1), "no connection was opened");
         // A handshake takes about a kilobyte.
@@ -496,21 +488,53 @@ async fn serve_ingress(fixture: &Fixture) -> Result<()> {
     .await
 }
 
+/// Starts a search whose member also has a client and a peer port with TLS.
+async fn start() -> Result<(Search, Certificates)> {
+    tripod_test_support::process::require_open_files(4 * CONNECTIONS as u64)?;
+    let (mut search, certificates) = (Search::start(&[]).await?, Certificates::generate()?);
+    let member = &mut search.fixture.cluster.members[0];
+    let (client, peer) = (member.client_url(), member.peer_url());
+    member.add_flag(format!("--listen-client-urls={client},https://127.0.0.1:{SECURE_PORT}"));
+    member.add_flag(format!("--listen-peer-urls={peer},https://127.0.0.1:{SECURE_PEER_PORT}"));
+    certificates.flags().into_iter().for_each(|flag| member.add_flag(flag));
+    search.fixture.restart().await?;
+    Ok((search, certificates))
+}
+
+async fn run_all(
+    search: &mut Search,
+    certificates: &Certificates,
+    attacks: impl IntoIterator<Item = Attack>,
+) -> Result<()> {
+    // A pool keeps its idle threads for ten seconds.
+    let threads =
+        |it: &Fixture| super::proc_number(it.cluster.members[0].pid()?, "status", "Threads:");
+    let threads_max = threads(&search.fixture)? + 24;
+    for attack in attacks {
+        // A member that is still busy with closed connections would hardly read the new ones.
+        let files = format!("/proc/{}/fd", search.fixture.cluster.members[0].pid()?);
+        let _ = wait::eventually("idleness", Duration::from_secs(size(0, 60) as u64), || async {
+            ensure!(fs::read_dir(&files)?.count() < CONNECTIONS / 10);
+            Ok(())
+        })
+        .await;
+        let run = async |fixture: &Fixture| {
+            let (sent_bytes, threads) =
+                (attack.run(fixture, certificates).await?, threads(fixture)?);
+            ensure!(threads <= threads_max, "the member has {threads} threads");
+            Ok(sent_bytes)
+        };
+        search.measure(attack.name.clone(), run).await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
     }
-    tripod_test_support::process::require_open_files(4 * CONNECTIONS as u64)?;
-    let mut search = Search::start(&[]).await?;
-    let (certificates, member) =
-        (Certificates::generate()?, &mut search.fixture.cluster.members[0]);
-    let urls = format!("{},https://127.0.0.1:{SECURE_PORT}", member.client_url());
-    member.add_flag(format!("--listen-client-urls={urls}"));
-    for flag in certificates.flags().into_iter().filter(|flag| !flag.starts_with("--peer-")) {
-        member.add_flag(flag);
-    }
-    search.fixture.restart().await?;
+    let (mut search, certificates) = start().await?;
     let (fixture, value) = (&search.fixture, "a".repeat(1_000_000));
     fixture.add_tenant("a", "admin").await?;
     let large: Value = json!({ "metadata": { "name": "large" }, "data": { "a": value } });
@@ -518,22 +542,12 @@ async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     fixture.cluster.members[0].client().put("large", value).await?;
     serve_ingress(fixture).await?;
     let token = start_pod(fixture).await?;
-    let (known, others): (Vec<_>, _) =
-        generate(&token).into_iter().partition(|it| KNOWN.contains(&&*it.name));
+    let header = search.client().status().await?.header.context("no header")?;
+    let attacks = generate(&token).into_iter().chain(peers::generate(&header));
+    let (known, others): (Vec<_>, _) = attacks.partition(|it| KNOWN.contains(&&*it.name));
     assert_eq!(known.len(), KNOWN.len());
-    // A pool keeps its idle threads for ten seconds.
-    let threads =
-        |it: &Fixture| super::proc_number(it.cluster.members[0].pid()?, "status", "Threads:");
-    let threads_max = threads(&search.fixture)? + 24;
-    for attack in known.into_iter().chain(sample(others, 1, |it| &it.name)) {
-        let run = async |fixture: &Fixture| {
-            let (sent_bytes, threads) =
-                (attack.run(fixture, &certificates).await?, threads(fixture)?);
-            ensure!(threads <= threads_max, "the member has {threads} threads");
-            Ok(sent_bytes)
-        };
-        search.measure(attack.name.clone(), run).await?;
-    }
+    let attacks = known.into_iter().chain(sample(others, 1, |it| &it.name));
+    run_all(&mut search, &certificates, attacks).await?;
     let delete = format!("{POD}?gracePeriodSeconds=1");
     wait::eventually("the API", START_TIMEOUT, || {
         search.fixture.call("DELETE", &delete, Value::Null)
