@@ -15,6 +15,7 @@ use tripod_test_support::{
         connection, frame, header,
     },
     target::{Target, mib, size},
+    wait,
 };
 
 /// The member's open file limit during the connection flood.
@@ -299,5 +300,29 @@ fn rejects_oversized_headers() -> Result<()> {
     };
     ensure!(rejected, "130 KiB of headers were accepted");
     ensure!(PREFACE.len() == 24, "preface must match the RFC");
+    target.finish()
+}
+
+/// The watch has no events, so no failed write tells the member that the client is gone.
+#[test]
+fn json_watch_with_an_unfinished_body_ends_with_its_connection() -> Result<()> {
+    let target = Target::single(&[])?;
+    let head = "POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: 9000000\r\n\r\n";
+    for rest in [String::new(), "x".repeat(100_000)] {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, target.port()))?;
+        write!(stream, r#"{head}{{"create_request":{{"key":"aw=="}}}}{rest}"#)?;
+        let mut response = Vec::new();
+        while !response.ends_with(b"}}\n\r\n") {
+            let mut byte = [0];
+            stream.read_exact(&mut byte)?;
+            response.extend(byte);
+        }
+        drop(stream);
+        wait::eventually_blocking("the end of the watch", Duration::from_secs(20), || {
+            let metrics = target.http().get("/metrics")?.text();
+            ensure!(metrics.contains("\netcd_debugging_mvcc_watch_stream_total 0\n"));
+            Ok(())
+        })?;
+    }
     target.finish()
 }

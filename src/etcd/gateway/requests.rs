@@ -70,6 +70,8 @@ pub(super) struct Requests<B> {
     bytes_max: usize,
     /// Deadline of the partially received document.
     deadline: Option<Instant>,
+    /// Whether reading the body has failed.
+    is_broken: bool,
 }
 
 impl<B: BorrowMut<HttpBody>> Requests<B> {
@@ -77,7 +79,7 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
     pub(super) fn new(body: B, bytes_max: usize, thread_bytes: Arc<AtomicUsize>) -> Self {
         let documents = Documents::new(bytes_max);
         let held = Held { bytes: 0, totals: [Arc::default(), thread_bytes] };
-        Self { body, timeout: None, documents, held, bytes_max, deadline: None }
+        Self { body, timeout: None, documents, held, bytes_max, deadline: None, is_broken: false }
     }
 
     /// Reads the next document, or returns `None` at the end of the body.
@@ -100,7 +102,10 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
             match self.read_chunk().await {
                 Some(Ok(Some(chunk))) => self.documents.push(&chunk),
                 Some(Ok(None)) => return self.documents.finish().map(|()| None),
-                Some(Err(_)) | None => return Err(JsonError::UnexpectedEnd),
+                failure => {
+                    self.is_broken = failure.is_some();
+                    return Err(JsonError::UnexpectedEnd);
+                }
             }
         }
     }
@@ -124,6 +129,20 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
     pub(super) fn clear(&mut self) {
         self.documents = Documents::new(self.bytes_max);
         self.held.set(0);
+    }
+
+    /// Discards the rest of the body, and returns whether the connection has failed. HTTP/1.1 notices
+    /// that only by reading.
+    pub(super) async fn discard(&mut self) -> bool {
+        self.clear();
+        while !self.is_broken {
+            match next_chunk(self.body.borrow_mut()).await {
+                Ok(Some(_)) => {}
+                Ok(None) => return false,
+                Err(_) => break,
+            }
+        }
+        true
     }
 
     /// Reads the next chunk, or returns `None` if the document's deadline passes.

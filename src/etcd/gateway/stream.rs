@@ -188,8 +188,8 @@ impl Call {
     }
 
     /// Forwards requests to the service. A malformed request closes the request side, like the end
-    /// of the body. This future resolves only if a request exceeds a limit, which fails the
-    /// call.
+    /// of the body. This future resolves only if a request exceeds a limit or the
+    /// connection fails, which fails the call.
     async fn feed(
         &self,
         first: Option<Bytes>,
@@ -216,13 +216,17 @@ impl Call {
                         if let Some(status) = self.gateway.exceeded(&error) {
                             return status;
                         }
-                        rest.clear();
                         None
                     }
                 },
             };
         }
         drop(requests);
+        if let Some(rest) = &mut rest
+            && rest.discard().await
+        {
+            return Status::new(Code::Cancelled, "context canceled");
+        }
         std::future::pending().await
     }
 }
