@@ -253,5 +253,7 @@ async fn no_user_of_the_store_takes_a_member_over_the_limit() -> Result<()> {
     let forged = token.replacen(".e", ".f", 1);
     run(&mut search, &certificates, generate("JWT", &token, &forged)).await?;
     search.log_in().await?;
+    search.client().auth().auth_disable(search.as_root(pb::AuthDisableRequest {})).await?;
+    search.token.clear();
     search.finish().await
 }
