@@ -33,6 +33,10 @@ use super::mailbox::{Delivery, EventBatch, Mailbox, SharedEvent, SharedEvents};
 
 pub use tripod_storage::watch::Filters;
 
+/// Maximum total size of the keys watched by one thread's streams.
+const KEYS_BYTES_MAX: usize = 64 << 20;
+/// Memory of a watcher in its stream and its dispatcher, without its keys.
+const WATCHER_BYTES: usize = 1 << 10;
 /// Capacity retained by the buffer of matched watchers.
 const MATCHED_CAPACITY: usize = 4096;
 /// Maximum direct deliveries per page. They bypass the mailbox limits, so they need their own.
@@ -136,15 +140,24 @@ impl Dispatcher {
         })
     }
 
-    /// Counts a new watcher of `bytes`. Returns `false` if there is no room, unless it `is_exempt`.
-    pub(super) fn reserve(&self, bytes: usize, is_exempt: bool) -> bool {
-        let add =
-            |total| Some(total + bytes).filter(|it| is_exempt || *it <= self.watcher_bytes_max);
-        self.watcher_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+    /// Counts a new watcher whose keys have `key_bytes`. Returns `false` if there is no room. A small
+    /// watcher that `is_first` on its stream may exceed the member's limit, so that a client that
+    /// exhausts it does not block all watches and locks.
+    pub(super) fn reserve(&self, key_bytes: usize, is_first: bool) -> bool {
+        let keys = self.counts.key_bytes.fetch_add(key_bytes, Ordering::Relaxed) + key_bytes;
+        let bytes = WATCHER_BYTES + key_bytes;
+        let total = self.watcher_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let is_exempt = is_first && key_bytes <= WATCHER_BYTES;
+        let has_room = keys <= KEYS_BYTES_MAX && (is_exempt || total <= self.watcher_bytes_max);
+        if !has_room {
+            self.release(key_bytes);
+        }
+        has_room
     }
 
-    pub(super) fn release(&self, bytes: usize) {
-        self.watcher_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    pub(super) fn release(&self, key_bytes: usize) {
+        self.counts.key_bytes.fetch_sub(key_bytes, Ordering::Relaxed);
+        self.watcher_bytes.fetch_sub(WATCHER_BYTES + key_bytes, Ordering::Relaxed);
     }
 
     /// Creates a mailbox for a new stream.
@@ -274,6 +287,8 @@ pub(super) struct DispatcherCounts {
     /// Events added to mailboxes.
     queued: AtomicU64,
     pub(super) dequeued: AtomicU64,
+    /// Total size of the watched keys.
+    key_bytes: AtomicUsize,
     /// Events sent to clients.
     pub(super) sent: AtomicU64,
 }

@@ -23,7 +23,7 @@ pub enum WatchRejection {
     EmptyRange,
     /// The stream already has a watcher with this ID.
     DuplicateId,
-    /// The stream or the member has reached its limit of watchers.
+    /// The stream, the thread or the member has reached its limit of watchers.
     TooManyWatchers,
 }
 

@@ -35,8 +35,6 @@ use super::{
 
 /// Maximum number of watchers per stream.
 pub const WATCHERS_PER_STREAM_MAX: usize = 100_000;
-/// Memory of a watcher in its stream and its dispatcher, without its keys.
-const WATCHER_BYTES: usize = 1 << 10;
 /// Events read from history for one watcher before moving on to the next.
 const HISTORY_PAGE_EVENTS: usize = 1000;
 /// The watch ID of responses that do not belong to a watcher.
@@ -64,9 +62,8 @@ pub struct WatchRequest {
 }
 
 impl WatchRequest {
-    /// Returns what the watcher counts against the member's limit.
-    fn bytes(&self) -> usize {
-        WATCHER_BYTES + self.key.len() + self.range_end.len()
+    fn key_bytes(&self) -> usize {
+        self.key.len() + self.range_end.len()
     }
 }
 
@@ -254,10 +251,8 @@ impl Session {
             let reason = WatchRejection::DuplicateId;
             return self.enqueue(Message::Rejected { revision, reason });
         }
-        // Whoever has used up the limit must not keep others from watching at all, or from locking.
-        let is_exempt = self.watchers.is_empty() && request.bytes() <= 2 * WATCHER_BYTES;
         if self.watchers.len() >= WATCHERS_PER_STREAM_MAX
-            || !self.dispatcher.reserve(request.bytes(), is_exempt)
+            || !self.dispatcher.reserve(request.key_bytes(), self.watchers.is_empty())
         {
             let reason = WatchRejection::TooManyWatchers;
             return self.enqueue(Message::Rejected { revision, reason });
@@ -288,7 +283,7 @@ impl Session {
     /// Cancels a watcher. As in etcd, an unknown ID gets no response.
     pub fn cancel(&mut self, watch_id: i64) {
         let Some(watcher) = self.watchers.remove(&watch_id) else { return };
-        self.dispatcher.release(watcher.request.bytes());
+        self.dispatcher.release(watcher.request.key_bytes());
         if let Position::Live { key, .. } = watcher.position {
             self.dispatcher.unregister(key);
         }
@@ -533,7 +528,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         for watcher in self.watchers.values() {
-            self.dispatcher.release(watcher.request.bytes());
+            self.dispatcher.release(watcher.request.key_bytes());
             if let Position::Live { key, .. } = watcher.position {
                 self.dispatcher.unregister(key);
             }
