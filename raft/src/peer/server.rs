@@ -43,8 +43,8 @@ use crate::{
         network::Network,
         transport::{Lane, PeerIdentity, PeerStream},
         wire::{
-            self, CallReply, ForwardReply, Frame, FrameReader, HELLO_BYTES, Hello, ReadIndexReply,
-            Status, Welcome, kind, transfer_time,
+            self, CallReply, ForwardReply, Frame, FrameBudget, FrameReader, HELLO_BYTES, Hello,
+            ReadIndexReply, Status, Welcome, kind, transfer_time,
         },
     },
     request::{
@@ -126,6 +126,9 @@ pub(crate) struct PeerServer {
     incoming: Semaphore,
     state: Arc<RwLock<StateMachine>>,
     connections: Arc<Semaphore>,
+    /// The leader's frames have their own budget, so that they never wait behind forwarded writes.
+    replication_frames: FrameBudget,
+    other_frames: FrameBudget,
     /// Limits concurrent snapshot fetches by peers.
     fetches: Semaphore,
     rejections: RejectionLog,
@@ -197,6 +200,8 @@ impl PeerServer {
             incoming: Semaphore::new(1),
             state,
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            replication_frames: FrameBudget::default(),
+            other_frames: FrameBudget::default(),
             fetches: Semaphore::new(SNAPSHOT_FETCHES_MAX),
             rejections: RejectionLog::default(),
         }
@@ -248,7 +253,11 @@ impl PeerServer {
         peer.record_versions(hello.versions);
         let stream = MeteredStream::wrap(stream, peer);
         let (reader, writer) = tokio::io::split(stream);
-        let reader = FrameReader::new(reader);
+        let budget = match hello.lane {
+            Lane::Append | Lane::Snapshot => &self.replication_frames,
+            _ => &self.other_frames,
+        };
+        let reader = FrameReader::with_budget(reader, budget.clone());
         match hello.lane {
             Lane::Append => self.serve_append(hello.from, reader, writer).await,
             Lane::Control | Lane::Forward => self.serve_requests(hello.from, reader, writer).await,
@@ -477,7 +486,11 @@ impl PeerServer {
                 }
             }
             kind::FORWARD => reply_frame(id, &self.handle_forward(body).await)?,
-            kind::READ_INDEX => reply_frame(id, &self.read_index().await)?,
+            kind::READ_INDEX => {
+                // Thousands of these can wait, and nothing limits their unused bodies.
+                drop(body);
+                reply_frame(id, &self.read_index().await)?
+            }
             kind::CALL => reply_frame(id, &self.handle_leader_call(body).await)?,
             kind::CALL_MEMBER => {
                 reply_frame(id, &dispatch_call(&self.member_handlers, body).await)?

@@ -21,7 +21,7 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 use tripod_storage::{codec, snapshot::CHUNK_BYTES_TARGET};
 
-pub(crate) use self::reader::{FrameReader, transfer_time};
+pub(crate) use self::reader::{FrameBudget, FrameReader, transfer_time};
 use crate::{
     error::{CallError, ReadError},
     log::record,
