@@ -53,7 +53,9 @@ pub(super) fn kinds() -> Vec<Kind> {
             .short_names(&["sc"])
             .table(class, table::storage::class),
     ];
-    kinds.extend(csi().map(|kind| kind.no_effect("nodes do not run CSI drivers")));
+    kinds.extend(csi().map(|kind| {
+        kind.no_effect("only a real kubelet runs CSI drivers, and Tripod's agents do not")
+    }));
     kinds
 }
 
