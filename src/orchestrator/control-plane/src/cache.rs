@@ -222,8 +222,9 @@ impl WatchCache {
             return None;
         };
         // The indexes have an entry for each label and owner, in the cache and for the controllers.
-        object.memory = (kv.value.len() + size_of::<Object>()) as u64
-            + 3 * summary.net.max(0).unsigned_abs() as u64;
+        let indexed = 3 * summary.net.max(0).unsigned_abs() as u64;
+        object.memory = (kv.value.len() + size_of::<Object>()) as u64 + indexed;
+        object.cost += indexed;
         object.budget = Some(self.typed_forms.clone());
         Some(Arc::new(object))
     }

@@ -105,7 +105,8 @@ pub struct Object {
     pub revision: Revision,
     /// The stored JSON, without `resourceVersion`.
     pub raw: Bytes,
-    /// The estimated memory of this version in bytes, which counts against its namespace's limit.
+    /// The bytes that this version counts against its namespace's limit. The watch cache adds its
+    /// measurement of the summary to [`base_cost`].
     pub(crate) cost: u64,
     /// What the watch cache holds for this version, from a measurement of its summary. Zero outside
     /// of the cache.
@@ -238,7 +239,7 @@ impl Object {
             finalizers: items(meta, "finalizers").filter_map(Value::as_str).map(boxed).collect(),
             fields: resource.selectable_fields.iter().map(field).collect(),
             pod: (resource.builtin_kind() == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
-            cost: estimate_cost(resource, &kv.value),
+            cost: base_cost(resource, &kv.value),
             splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
             memory: 0,
             decoded: Decoded::default(),
@@ -321,11 +322,10 @@ pub(crate) fn typed_bytes(resource: &Resource, json: &[u8]) -> usize {
     footprint::structure_bytes(if resource.is_custom() { None } else { resource.schema() }, json)
 }
 
-/// Estimates the memory of an object in bytes from its JSON: the text, the summary and indexes, and
-/// the typed form.
-pub(crate) fn estimate_cost(resource: &Resource, json: &[u8]) -> u64 {
+/// Returns the bytes of [`Object::cost`] that are known before an object is stored: a fixed part, the
+/// text and the typed form.
+pub(crate) fn base_cost(resource: &Resource, json: &[u8]) -> u64 {
     const FIXED_BYTES: usize = 1024;
-    const INDEXED_VALUE_BYTES: usize = 16;
     /// The part of a typed form that is free for pods and Events. They are numerous, and a member
     /// never keeps them in typed form.
     const TRANSIENT_BYTES: usize = 32 << 10;
@@ -333,9 +333,7 @@ pub(crate) fn estimate_cost(resource: &Resource, json: &[u8]) -> u64 {
     if typed::is_numerous(resource) {
         typed = typed.saturating_sub(TRANSIENT_BYTES);
     }
-    // A quote within a string follows a backslash, so this matches little but structure.
-    let values = std::str::from_utf8(json).unwrap_or_default().matches(",\"").count();
-    (FIXED_BYTES + json.len() + values * INDEXED_VALUE_BYTES + typed) as u64
+    (FIXED_BYTES + json.len() + typed) as u64
 }
 
 /// Returns the offset after the top-level `"metadata":{`, if it appears in exactly that form.

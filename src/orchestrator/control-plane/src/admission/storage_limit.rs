@@ -17,7 +17,7 @@ use crate::{
     ca::MASTERS_GROUP,
     cache::usage::Account,
     memory::{DECODED_BYTES_MAX, Pressure},
-    object::{estimate_cost, typed_bytes},
+    object::{base_cost, typed_bytes},
     resources::{custom_resource_definitions, events, leases, nodes, pods},
     strategy::should_delete_after_update,
 };
@@ -84,7 +84,7 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
     {
         return Ok(());
     }
-    let cost = |object: &Value| estimate_cost(attrs.resource, object.to_string().as_bytes());
+    let cost = |object: &Value| base_cost(attrs.resource, object.to_string().as_bytes());
     let finalizers = |object| items(object, "metadata.finalizers").count();
     let is_node = node_name(attrs.user).is_some();
     // A node could give its Events any number of finalizers to remove.

@@ -1,6 +1,7 @@
 //! Tests for the watch cache: indexes, scoped watches and the limits on history.
 
 use futures::FutureExt as _;
+use k8s_openapi::api::core::v1::ConfigMap;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -14,7 +15,11 @@ struct Feeder {
 
 impl Feeder {
     fn new() -> Self {
-        let cache = Arc::new(WatchCache::default());
+        Self::of(WatchCache::default())
+    }
+
+    fn of(cache: WatchCache) -> Self {
+        let cache = Arc::new(cache);
         cache.apply(WatchEvent::List { revision: 1, kvs: Vec::new() }, Duration::ZERO);
         Self { cache }
     }
@@ -90,6 +95,44 @@ fn scoped_watch_expires_only_if_it_misses_a_change_of_its_own() {
     assert_eq!(names(&late.try_next().unwrap()), ["recent"]);
     assert_eq!(slow.try_next().unwrap_err(), TooOld { requested: 1, oldest: 2 });
     assert!(feeder.watch_node("n3", 2).try_next().is_err(), "its history is unknown");
+}
+
+#[test]
+fn typed_forms_and_history_are_dropped_at_half_of_the_memory_limit() {
+    let (memory, set_mib) = crate::memory::tests::limited();
+    let feeder = Feeder::of(WatchCache::new(memory));
+    let (cache, value) =
+        (&feeder.cache, json!({ "metadata": {}, "data": { "a": "a".repeat(100_000) } }));
+    for name in (0..100).map(|i| i.to_string()) {
+        feeder.put(config_maps(), "ns", &name, &value);
+        cache.object(config_maps(), "ns", &name).unwrap().typed::<ConfigMap>().unwrap();
+    }
+    // Each resource stays within its own limit on history.
+    let (revision, resources) = (cache.revision(), [config_maps(), pods()]);
+    for resource in resources.repeat(60) {
+        feeder.put(resource, "ns", "busy", &value);
+    }
+    for (mib, is_kept) in [(490, true), (510, false)] {
+        set_mib(mib);
+        cache.apply(WatchEvent::Progress(0), Duration::ZERO);
+        assert_eq!(cache.typed_forms.is_used(), is_kept);
+        let mut watch = cache.watch_scope(pods(), Scope::Namespace("ns".into()), revision);
+        assert_eq!(watch.try_next().is_ok(), is_kept);
+        assert_eq!(cache.count(config_maps()), 101);
+    }
+}
+
+#[test]
+fn namespace_is_charged_for_what_the_cache_indexes() {
+    let feeder = Feeder::new();
+    // The first object also pays for tables that are built once.
+    feeder.put(config_maps(), "ns", "a", &json!({ "metadata": {} }));
+    let map: Value = (0..1000).map(|i| (i.to_string(), "a".repeat(50))).collect();
+    let [labels, annotations] = ["labels", "annotations"].map(|field| {
+        feeder.put(config_maps(), field, "a", &json!({ "metadata": { field: map } }));
+        feeder.cache.usage(&usage::Account::Namespace(field.into())).objects
+    });
+    assert!(labels > annotations + 3 * 50_000, "{labels} and {annotations}");
 }
 
 #[test]
