@@ -1,6 +1,6 @@
 //! Grows each list, map and string of each kind as far as it is accepted, and sends it by every verb.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
@@ -45,24 +45,33 @@ struct Attack<'a> {
 }
 
 impl Attack<'_> {
-    fn grown(&self, mut object: Value, bytes: usize) -> Value {
-        let field = object.pointer_mut(&self.pointer).expect("the field exists");
+    /// Returns the JSON of the field, with a size of about `bytes`.
+    fn grown(&self, bytes: usize) -> String {
+        let field = self.field.objects[0].pointer(&self.pointer).expect("the field exists");
         let count = |item: &Value, extra: usize| bytes / (item.to_string().len() + extra);
-        *field = match field.take() {
+        let list = |items: String| format!("[{}]", items.trim_end_matches(','));
+        match field {
             Value::Array(items) if self.has_empty_items => {
                 let item = if items[0].is_object() { json!({}) } else { json!("") };
-                vec![item.clone(); count(&item, 1)].into()
+                list(format!("{item},").repeat(count(&item, 1)))
             }
             Value::Array(items) => {
-                (0..count(&items[0], 7)).map(|i| distinct(items[0].clone(), i)).collect()
+                let item = |i| distinct(items[0].clone(), i).to_string() + ",";
+                list((0..count(&items[0], 7)).map(item).collect())
             }
             Value::Object(map) => {
                 let value = map.values().next().cloned().unwrap_or_default();
-                (0..count(&value, 9)).map(|i| (format!("{i:x}"), value.clone())).collect()
+                let entries = (0..count(&value, 9)).map(|i| (format!("{i:x}"), value.clone()));
+                entries.collect::<Value>().to_string()
             }
-            _ => "a".repeat(bytes).into(),
-        };
-        object
+            _ => format!(r#""{}""#, "a".repeat(bytes)),
+        }
+    }
+
+    /// Returns the JSON of `object`, with `grown` in place of the field.
+    fn splice(&self, mut object: Value, grown: &str) -> String {
+        *object.pointer_mut(&self.pointer).expect("the field exists") = "GROWN".into();
+        object.to_string().replacen(r#""GROWN""#, grown, 1)
     }
 
     /// Returns the bytes sent, and whether an object was accepted. `serial` makes the names unique.
@@ -70,17 +79,25 @@ impl Attack<'_> {
         // Only a list or a map grows when it is decoded, so a text needs no company.
         let is_text = self.field.objects[0].pointer(&self.pointer).is_some_and(Value::is_string);
         let count = if is_text { 1 } else { TENANTS.len() };
+        // If each tenant built its own, their requests would not arrive together.
+        let grown = SIZES.map(|_| OnceCell::new());
         let tenants = TENANTS[..count].iter().enumerate().map(async |(index, namespace)| {
             let attacker = Attacker::tenant(fixture, namespace);
             let is_accepted =
-                self.run_in(&attacker, namespace, serial * TENANTS.len() + index).await;
+                self.run_in(&attacker, namespace, serial * TENANTS.len() + index, &grown).await;
             (attacker.sent_bytes.get(), is_accepted)
         });
         let results = join_all(tenants).await;
         (results.iter().map(|it| it.0).sum(), results.iter().any(|it| it.1))
     }
 
-    async fn run_in(&self, attacker: &Attacker<'_>, namespace: &str, serial: usize) -> bool {
+    async fn run_in(
+        &self,
+        attacker: &Attacker<'_>,
+        namespace: &str,
+        serial: usize,
+        grown: &[OnceCell<String>],
+    ) -> bool {
         let collection = self.kind.path(namespace);
         let is_on_agent = self.kind.plural == "pods" && namespace == TENANTS[0];
         let mut named = self.field.objects[0].clone();
@@ -92,10 +109,10 @@ impl Attack<'_> {
             named["spec"]["terminationGracePeriodSeconds"] = 1.into();
         }
         let path = format!("{collection}/{name}");
-        for bytes in SIZES {
+        for (bytes, grown) in SIZES.into_iter().zip(grown) {
+            let grown = grown.get_or_init(|| self.grown(bytes));
             let image = format!(r#""image":"{}""#, agent::IMAGE);
-            let object =
-                self.grown(named.clone(), bytes).to_string().replace(r#""image":"a""#, &image);
+            let object = self.splice(named.clone(), grown).replace(r#""image":"a""#, &image);
             if !attacker.send("POST", &collection, "json", &object).await {
                 continue;
             }
@@ -328,7 +345,8 @@ async fn member_starts_and_can_be_emptied_whatever_is_stored() -> Result<()> {
     let kinds = kinds::all(&search.fixture).await?;
     let attacks = generate(&kinds);
     let sources = attacks.iter().find(|attack| attack.name == KNOWN[0]).context("no attack")?;
-    let mut deployment = sources.grown(sources.field.objects[0].clone(), 60_000);
+    let text = sources.splice(sources.field.objects[0].clone(), &sources.grown(60_000));
+    let mut deployment: Value = serde_json::from_str(&text)?;
     deployment["spec"]["replicas"] = 0.into();
     let config_map = json!({ "data": { "a": "a".repeat(1_000_000) } });
     for i in 0..12 {
