@@ -108,6 +108,8 @@ struct Attack {
     response: &'static [u8],
     /// Whether responses are read, so that the member goes on with later requests.
     reads: bool,
+    /// How long each connection tries to send the input.
+    write_timeout: Duration,
 }
 
 fn http2(frames: &[u8]) -> Vec<u8> {
@@ -153,7 +155,7 @@ fn tls_attacks(plain: &[Attack]) -> Vec<Attack> {
         port: Port::SecureStore,
         input: it.input.clone(),
         response: if it.name.ends_with("GET /kv/large pipelined") { OK } else { &[] },
-        reads: it.reads,
+        ..*it
     });
     let mut attacks: Vec<_> = secure.collect();
     attacks.push(Attack::new(Port::NoCertificate, "handshakes", http2(&[])));
@@ -290,7 +292,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 
 impl Attack {
     fn new(port: Port, what: &str, input: Vec<u8>) -> Self {
-        Self { name: format!("{port:?}: {what}"), port, input, response: &[], reads: false }
+        let (name, write_timeout) = (format!("{port:?}: {what}"), Duration::from_secs(1));
+        Self { name, port, input, response: &[], reads: false, write_timeout }
     }
 
     fn expecting(self, response: &'static [u8]) -> Self {
@@ -378,7 +381,7 @@ impl Attack {
                 connection.write_all(&self.input).await?;
                 connection.flush().await
             };
-            let _ = timeout(Duration::from_secs(1), write).await;
+            let _ = timeout(self.write_timeout, write).await;
             Some(connection)
         };
         let count =

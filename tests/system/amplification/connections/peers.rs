@@ -1,5 +1,7 @@
 //! Attacks in the peer protocol, whose layouts are in `raft/src/peer/wire.rs`.
 
+use std::time::Duration;
+
 use tripod::etcd::proto::etcdserverpb::ResponseHeader;
 
 use super::{Attack, Port};
@@ -13,6 +15,8 @@ const LANES: [(&str, u8); 6] = [
     ("fetch-snapshot", 5),
 ];
 const READ_INDEX: u8 = 6;
+/// The longest body of a frame, and the longest that is read however many others are unfinished.
+const LENGTHS: [u32; 2] = [24 << 20, 256 << 10];
 /// The start of an answer to a handshake.
 pub(super) const MAGIC: &[u8; 8] = b"TRIPODp\n";
 
@@ -23,23 +27,26 @@ fn hello(lane: u8, header: &ResponseHeader) -> Vec<u8> {
     [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat()
 }
 
-/// Returns the header of a frame with a body of `length` bytes. Its checksum is that of an empty one.
-fn frame_header(kind: u8, length: u32) -> Vec<u8> {
-    let rest = [kind, 1, 0, 0, 0, 0, 0, 0, 0];
+/// Returns a ReadIndex request with a body of `length` bytes, which the member ignores.
+fn read(length: u32) -> Vec<u8> {
+    let rest = [vec![READ_INDEX, 1], vec![0; 7 + length as usize]].concat();
     [&length.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
 }
 
 /// Returns attacks that change nothing. A peer that is admitted could also replace the log.
 pub(super) fn generate(header: &ResponseHeader) -> Vec<Attack> {
-    let unfinished = [frame_header(READ_INDEX, 1_500_001), vec![0; 1_500_000]].concat();
-    let mut inputs: Vec<_> = LANES
-        .iter()
-        .map(|(name, lane)| {
-            let input = [hello(*lane, header), unfinished.clone()].concat();
-            (format!("an unfinished frame on the {name} lane"), input)
-        })
-        .collect();
-    let reads = [hello(2, header), frame_header(READ_INDEX, 0).repeat(10_000)].concat();
+    let mut inputs = Vec::new();
+    for length in LENGTHS {
+        let input =
+            [hello(2, header), read(length).repeat((LENGTHS[0] / length) as usize)].concat();
+        inputs.push((format!("frames of {length} bytes on the forward lane"), input));
+    }
+    for (name, lane) in LANES {
+        let mut input = [hello(lane, header), read(LENGTHS[0])].concat();
+        input.pop();
+        inputs.push((format!("an unfinished frame on the {name} lane"), input));
+    }
+    let reads = [hello(2, header), read(0).repeat(10_000)].concat();
     inputs.push(("pipelined reads on the forward lane".to_owned(), reads));
     // The certificate of `eve` is trusted, but is not valid for the host of a member.
     let ports =
@@ -47,8 +54,10 @@ pub(super) fn generate(header: &ResponseHeader) -> Vec<Attack> {
     let mut attacks = Vec::new();
     for port in ports {
         let is_admitted = ports[..2].contains(&port);
-        for (how, input) in inputs.iter().skip(if is_admitted { 0 } else { LANES.len() - 2 }) {
-            let attack = Attack::new(port, how, input.clone());
+        for (how, input) in inputs.iter().skip(if is_admitted { 0 } else { inputs.len() - 3 }) {
+            let mut attack = Attack::new(port, how, input.clone());
+            // All connections together have over a gigabyte to send.
+            attack.write_timeout += Duration::from_secs(input.len() as u64 >> 22);
             attacks.push(if is_admitted { attack.expecting(MAGIC) } else { attack });
         }
     }
