@@ -26,7 +26,8 @@ SOURCE_TREE = "go/src/k8s.io/kubernetes"
 ETCD = pathlib.Path(__file__).parents[3] / "target/etcd-older/usr/bin/etcd"
 # These tests wait for minutes to confirm that nothing happens.
 SLOW = re.compile(r"\[Slow\]|Probing container|CronJob|NoExecuteTaintManager|SchedulerPreemption|affinity timeout|exists conflict")
-SERIAL = re.compile(r"\[Serial\]|\[Disruptive\]")
+# Each OpenAPI test changes the document, which takes every other one seconds of CPU time to parse again.
+SERIAL = re.compile(r"\[Serial\]|\[Disruptive\]|CustomResourcePublishOpenAPI")
 
 
 def layer(entries):
