@@ -33,6 +33,7 @@ use super::{
     http_call::HttpCall,
     receiving::Receiving,
     stream_call::StreamCall,
+    turns::Slice,
     wake::{ReadyQueue, SlotWaker},
 };
 
@@ -322,8 +323,8 @@ impl Calls {
         }
     }
 
-    /// Polls the ready calls. Returns whether there were any.
-    pub(super) fn run(&mut self, core: &mut Core) -> bool {
+    /// Polls the ready calls until `slice` ends. Returns whether there were any.
+    pub(super) fn run(&mut self, core: &mut Core, slice: Slice) -> bool {
         let limits = &self.environment.limits;
         core.set_memory_pressure(
             self.environment.buffered.http2.get().responses > limits.thread_response_bytes_max,
@@ -351,6 +352,9 @@ impl Calls {
             }
             if self.run_queue.is_empty() {
                 self.ready.drain_into(&mut self.run_queue);
+            }
+            if slice.has_ended() {
+                break;
             }
         }
         self.update_usage(core);

@@ -27,15 +27,16 @@ use super::{
     },
     calls::Calls,
     core::{Core, OUTPUT_BYTES_HARD, OUTPUT_BYTES_SOFT, Step},
+    turns::Slice,
 };
 use crate::net::transport::limits::Limits;
 
 /// Size of the read buffer.
 const READ_BYTES: usize = 128 << 10;
+/// The part of it that is used among many connections, each of which may have to keep what it has read.
+const CROWDED_READ_BYTES: usize = 32 << 10;
 /// Maximum number of iterations before yielding to other tasks.
 const ITERATIONS_MAX: usize = 8;
-/// The same among many connections. The second one finds out that a small request was all.
-const ITERATIONS_MIN: usize = 2;
 /// Capacity retained for a partial frame.
 const PARTIAL_FRAME_CAPACITY: usize = 1024;
 /// An output buffer above this size is freed instead of being reused.
@@ -81,8 +82,10 @@ struct Driver {
     limits: Rc<Limits>,
     drain: DrainSignal,
     phase: Phase,
-    /// A partially received frame.
+    /// A partially received frame, which complete ones may precede if `has_backlog`.
     partial_frame: Vec<u8>,
+    /// Whether the last turn ended before all input was handled.
+    has_backlog: bool,
     started: Instant,
     last_read: Instant,
     /// When the pending keepalive ping was sent, and the ping ack count at that time.
@@ -116,6 +119,7 @@ impl Driver {
             calls: Calls::new(environment, info),
             phase: Phase::Open,
             partial_frame: received,
+            has_backlog: false,
             started: now,
             last_read: now,
             ping_sent: None,
@@ -135,8 +139,7 @@ impl Driver {
         self.drain.register(context.waker());
         let mut spare = SPARE_OUTPUT.take();
         self.core.swap_buffer(&mut spare);
-        let outcome =
-            self.run_loop(context, if is_crowded { ITERATIONS_MIN } else { ITERATIONS_MAX });
+        let outcome = self.run_loop(context, is_crowded);
         self.core.swap_buffer(&mut spare);
         if spare.capacity() <= SPARE_BYTES_MAX {
             SPARE_OUTPUT.set(spare);
@@ -147,17 +150,20 @@ impl Driver {
         }
     }
 
-    fn run_loop(&mut self, context: &mut Context<'_>, iterations: usize) -> Result<(), Finished> {
+    fn run_loop(&mut self, context: &mut Context<'_>, is_crowded: bool) -> Result<(), Finished> {
         let now = now();
         if now >= self.timer_deadline || self.drain.is_draining() {
             self.handle_timeouts(now)?;
         }
-        for _ in 0..iterations {
+        let slice = Slice::start(is_crowded);
+        let read_bytes = if is_crowded { CROWDED_READ_BYTES } else { READ_BYTES };
+        for _ in 0..ITERATIONS_MAX {
             // Reading is skipped, so no read waker fires once the output has drained.
             let skipped =
                 self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD;
-            let read = self.read(context, now)?;
-            let ran = self.calls.run(&mut self.core);
+            let read = self.read(context, now, read_bytes, slice)?;
+            // The calls have their own slice, or a steady input would starve them.
+            let ran = self.calls.run(&mut self.core, Slice::start(is_crowded));
             self.core.pump(now);
             if self.phase == Phase::Open && (self.core.is_closed() || self.core.is_drained()) {
                 self.phase = Phase::Flushing;
@@ -165,9 +171,14 @@ impl Driver {
             let wrote = self.write(context, now)?;
             let stalled = self.stalled_since.is_some() && !wrote;
             let more = ran || wrote && (skipped || self.has_more());
-            if !read && (stalled || !more) {
+            // Nothing else wakes the calls that a slice has left.
+            let is_cut_short = is_crowded && self.calls.has_runnable(&self.core);
+            if !read && !is_cut_short && (stalled || !more) {
                 self.arm_timer(context, now);
                 return Ok(());
+            }
+            if slice.has_ended() {
+                break;
             }
         }
         context.waker().wake_by_ref(); // Yield to other tasks.
@@ -179,8 +190,15 @@ impl Driver {
         self.core.has_queued() || self.core.has_writable() || self.calls.has_runnable(&self.core)
     }
 
-    /// Reads once and handles every complete frame. Returns whether any bytes were read.
-    fn read(&mut self, context: &mut Context<'_>, now: Instant) -> Result<bool, Finished> {
+    /// Takes the backlog or reads once, and handles complete frames until `slice` ends. Returns whether
+    /// there may be more input.
+    fn read(
+        &mut self,
+        context: &mut Context<'_>,
+        now: Instant,
+        bytes_max: usize,
+        slice: Slice,
+    ) -> Result<bool, Finished> {
         if self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD {
             return Ok(false);
         }
@@ -188,7 +206,8 @@ impl Driver {
         if buffer.len() < READ_BYTES {
             buffer.resize(READ_BYTES, 0);
         }
-        let outcome = self.read_into(&mut buffer, context, now);
+        let part = buffer.get_mut(..bytes_max).unwrap_or_default();
+        let outcome = self.read_into(part, context, now, slice);
         READ_BUFFER.set(buffer);
         outcome
     }
@@ -198,6 +217,7 @@ impl Driver {
         buffer: &mut [u8],
         context: &mut Context<'_>,
         now: Instant,
+        slice: Slice,
     ) -> Result<bool, Finished> {
         let buffered = self.partial_frame.len();
         let Some((front, back)) = buffer.split_at_mut_checked(buffered) else {
@@ -205,20 +225,26 @@ impl Driver {
         };
         front.copy_from_slice(&self.partial_frame);
         let mut read = ReadBuf::new(back);
-        let received = match Pin::new(&mut self.io).poll_read(context, &mut read) {
+        let had_backlog = std::mem::take(&mut self.has_backlog);
+        let polled = match had_backlog {
+            true => Poll::Pending,
+            false => Pin::new(&mut self.io).poll_read(context, &mut read),
+        };
+        let received = match polled {
             Poll::Pending => 0,
             Poll::Ready(Ok(())) if read.filled().is_empty() => return Err(Finished),
             Poll::Ready(Ok(())) => read.filled().len(),
             Poll::Ready(Err(_)) => return Err(Finished),
         };
+        let has_input = had_backlog || received > 0;
         // Bytes received along with the preface have not been processed yet.
-        let has_new_input = received > 0 || (buffered > 0 && !self.core.is_ready());
+        let has_new_input = has_input || (buffered > 0 && !self.core.is_ready());
         if !has_new_input || self.phase != Phase::Open {
-            return Ok(received > 0);
+            return Ok(has_input);
         }
         self.last_read = now;
         let mut input = buffer.get(..buffered + received).unwrap_or_default();
-        self.handle(&mut input, now);
+        self.handle(&mut input, now, slice);
         self.partial_frame.clear();
         if self.partial_frame.capacity() > PARTIAL_FRAME_CAPACITY
             && input.len() <= PARTIAL_FRAME_CAPACITY
@@ -226,11 +252,11 @@ impl Driver {
             self.partial_frame = Vec::new();
         }
         self.partial_frame.extend_from_slice(input);
-        Ok(received > 0)
+        Ok(has_input || self.has_backlog)
     }
 
-    fn handle(&mut self, input: &mut &[u8], now: Instant) {
-        loop {
+    fn handle(&mut self, input: &mut &[u8], now: Instant, slice: Slice) {
+        while !self.has_backlog {
             match self.core.next(input, now) {
                 Step::Event(event) => self.calls.handle(event, &mut self.core, now),
                 Step::Incomplete => return,
@@ -240,6 +266,7 @@ impl Driver {
                     return;
                 }
             }
+            self.has_backlog = !input.is_empty() && slice.has_ended();
         }
     }
 

@@ -24,12 +24,30 @@ use crate::net::transport::connection::DrainSignal;
 const CROWD: usize = 64;
 /// A turn up to this long is free.
 const SHORT_TURN: Duration = Duration::from_micros(200);
+/// The length of a [`Slice`]. A turn takes up to two, and the frame and the call that end them.
+const SLICE: Duration = Duration::from_millis(1);
 /// A longer turn means that the process was paused.
 const CHARGE_MAX: Duration = Duration::from_millis(20);
 /// After this many short turns, a long one is free too. The thread may just have been preempted.
 const SHORT_TURNS_PER_PARDON: u8 = 8;
 
 thread_local!(static THREAD: Rc<Turns> = Rc::default());
+
+/// The time for one part of a turn. A count of bytes or calls would not limit it: a kilobyte can
+/// decompress to a megabyte, and a new connection waits for one turn of each that came before it.
+#[derive(Clone, Copy)]
+pub(super) struct Slice(Option<Instant>);
+
+impl Slice {
+    /// Starts a slice, which ends only if the thread `is_crowded`.
+    pub(super) fn start(is_crowded: bool) -> Self {
+        Self(is_crowded.then(|| Instant::now() + SLICE))
+    }
+
+    pub(super) fn has_ended(self) -> bool {
+        self.0.is_some_and(|end| Instant::now() >= end)
+    }
+}
 
 /// By time used, and then by arrival, with the length of the last turn.
 type Queue = BTreeMap<(Duration, u64), (oneshot::Sender<()>, Duration)>;

@@ -10,7 +10,7 @@ use super::{
         frame::{self, FrameHeader, kind},
     },
     plain::head,
-    raw::{KEEP_ALIVE, PUT, RawClient, call_head, message, put},
+    raw::{KEEP_ALIVE, PUT, RANGE, RawClient, call_head, message, put},
     *,
 };
 use crate::etcd::proto::etcdserverpb as pb;
@@ -272,5 +272,84 @@ fn requests_of_waiting_calls_count_against_a_budget() {
         let mut bystander = RawClient::connect(server.address, &[]).await;
         bystander.send(&large_put(1, "echo")).await;
         assert_eq!(bystander.grpc_status().await.unwrap().0, "0");
+    });
+}
+
+/// Returns so many connections that they take turns.
+async fn crowd(server: &Server) -> Vec<RawClient> {
+    let mut clients = Vec::new();
+    for _ in 0..70 {
+        let mut client = RawClient::connect(server.address, &[]).await;
+        client.frame().await.unwrap();
+        clients.push(client);
+    }
+    clients
+}
+
+#[test]
+fn turn_ends_between_costly_calls() {
+    with_server(Limits::default(), async |server| {
+        let mut clients = crowd(&server).await;
+        let calls: Vec<u8> = (0..200).flat_map(|n| put(2 * n + 1, "block")).collect();
+        clients[0].send(&calls).await;
+        clients[0].grpc_status().await.unwrap();
+        let mut newcomer = RawClient::connect(server.address, &[]).await;
+        newcomer.send(&put(1, "echo")).await;
+        assert_eq!(newcomer.grpc_status().await.unwrap().0, "0");
+        assert!(server.services.started.get() < 200);
+        for _ in 1..200 {
+            assert_eq!(clients[0].grpc_status().await.unwrap().0, "0");
+        }
+    });
+}
+
+#[test]
+fn turn_ends_between_costly_frames() {
+    const CALLS: u32 = 20;
+    with_server(Limits::default(), async |server| {
+        let request = pb::PutRequest {
+            key: "fail".into(),
+            value: vec![0; 1 << 20].into(),
+            ..Default::default()
+        };
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(&prost::Message::encode_to_vec(&request)).unwrap();
+        let compressed = encoder.finish().unwrap();
+        let length = u32::try_from(compressed.len()).unwrap().to_be_bytes();
+        let (body, mut input) = ([&[1][..], &length, &compressed].concat(), Vec::new());
+        for stream in (0..CALLS).map(|n| 2 * n + 1) {
+            input.extend(call_head(stream, PUT, &[("grpc-encoding", "gzip")], false));
+            let flags = frame::flag::END_STREAM;
+            FrameHeader { length: body.len(), kind: kind::DATA, flags, stream }.put(&mut input);
+            input.extend(&body);
+        }
+        frame::put_ping(&mut input, [0; 8], false);
+        let mut clients = crowd(&server).await;
+        let client = &mut clients[0];
+        client.send(&input).await;
+        // In a single turn, the ping would be answered before any call runs.
+        let mut kinds = Vec::new();
+        while kinds.len() <= CALLS as usize {
+            let found = client.frame().await.unwrap().head.kind;
+            kinds.extend([kind::HEADERS, kind::PING].into_iter().find(|it| *it == found));
+        }
+        assert_eq!((kinds[0], server.services.started.get()), (kind::HEADERS, CALLS as usize));
+        client.send(&put(2 * CALLS + 1, "echo")).await;
+        client.frame_of(kind::DATA).await.expect("reading resumes after a backlog");
+    });
+}
+
+#[test]
+fn calls_of_a_short_turn_resume_while_the_socket_is_full() {
+    with_server(Limits::default(), async |server| {
+        let (_others, started) = (crowd(&server).await, &server.services.started);
+        let settings = [(frame::setting::INITIAL_WINDOW_SIZE, 1 << 30)];
+        let mut client = RawClient::connect(server.address, &settings).await;
+        let range = pb::RangeRequest { limit: 12 << 20, ..Default::default() };
+        let mut input = [call_head(1, RANGE, &[], false), message(1, &range, true)].concat();
+        frame::put_window_update(&mut input, 0, 1 << 30);
+        input.extend((1..200).flat_map(|n| put(2 * n + 1, "block")));
+        client.send(&input).await;
+        eventually("all calls run", || started.get() == 200).await;
     });
 }

@@ -94,13 +94,14 @@ impl Services for Rc<TestServices> {
     }
 }
 
-/// The key selects the behavior: `sleep` never responds, `nap` responds after a delay, and `fail`
-/// fails. Responses echo the value.
+/// The key selects the behavior: `sleep` never responds, `nap` responds after a delay, `block` after
+/// blocking its thread, and `fail` fails. Responses echo the value.
 async fn put(request: Bytes) -> Result<Bytes, Status> {
     let request = pb::PutRequest::decode(request).unwrap();
     match request.key.as_ref() {
         b"sleep" => std::future::pending().await,
         b"nap" => tokio::time::sleep(Duration::from_millis(5)).await,
+        b"block" => std::thread::sleep(Duration::from_millis(1)),
         b"fail" => return Err(Status::new(Code::Unavailable, "etcdserver: no leader: 100%")),
         _ => {}
     }
