@@ -60,6 +60,8 @@ struct Cost {
     disk_bytes: u64,
     /// Of the innocent writer.
     p99: Duration,
+    /// How long a new connection to the store then waited for its first response.
+    connection_delay: Duration,
     /// How long another tenant's change then waited for the controllers.
     controller_delay: Duration,
 }
@@ -275,8 +277,11 @@ impl Search {
                 return self.agent.restart();
             }
         };
-        let Cost { attack, sent_bytes, memory_bytes, p99, .. } = &cost;
-        eprintln!("{attack}: {sent_bytes} bytes take {} MiB; p99 {p99:.1?}", mib(*memory_bytes));
+        let Cost { attack, sent_bytes, memory_bytes, p99, connection_delay, .. } = &cost;
+        eprintln!(
+            "{attack}: {sent_bytes} bytes take {} MiB; p99 {p99:.1?}; new connection {connection_delay:.1?}",
+            mib(*memory_bytes)
+        );
         self.costs.push(cost);
         Ok(())
     }
@@ -335,6 +340,7 @@ impl Search {
         let list = || async {
             Ok(client.maintenance().alarm(self.as_root(AlarmRequest::default())).await?)
         };
+        let connecting = Instant::now();
         let alarms =
             wait::eventually("the alarms", START_TIMEOUT * 6, list).await?.into_inner().alarms;
         ensure!(alarms.is_empty(), "{alarms:?}");
@@ -348,6 +354,7 @@ impl Search {
             cpu_us,
             disk_bytes,
             p99,
+            connection_delay: connecting.elapsed(),
             controller_delay: Duration::ZERO,
         })
     }
@@ -378,6 +385,9 @@ impl Search {
         list("Disk writes per byte sent", &|it| per_byte(it.disk_bytes, it));
         list(&format!("The innocent p99, relative to {quiet:.1?}"), &|it| {
             it.p99.div_duration_f64(quiet)
+        });
+        list("Seconds until the store served a new connection", &|it| {
+            it.connection_delay.as_secs_f64()
         });
         list("Seconds until the controllers served another tenant", &|it| {
             it.controller_delay.as_secs_f64()
