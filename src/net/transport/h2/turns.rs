@@ -4,7 +4,8 @@
 //! floods the thread. Instead, a connection whose turn was long waits in a fair queue, ordered by the
 //! time that each has used. They leave it one by one, and all other tasks run in between.
 //!
-//! A thread with few connections neither measures nor queues them.
+//! That applies while a thread is crowded: it has many connections, or several and a recent turn was
+//! very long. Such turns delay the acceptor, so a flood may never reach a high count by itself.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,6 +23,12 @@ use crate::net::transport::connection::DrainSignal;
 
 /// Number of connections of a thread above which they take turns.
 const CROWD: usize = 64;
+/// Number of connections of a thread up to which their turns are not measured.
+const FEW: usize = 8;
+/// A turn of this length makes a thread with more than [`FEW`] connections crowded.
+const LONG_TURN: Duration = Duration::from_millis(5);
+/// How long it then stays so.
+const CROWDED_PERIOD: Duration = Duration::from_secs(1);
 /// A turn up to this long is free.
 const SHORT_TURN: Duration = Duration::from_micros(200);
 /// The length of a [`Slice`]. A turn takes up to two, and the frame and the call that end them.
@@ -61,6 +68,8 @@ struct Turns {
     first_turn: Cell<Duration>,
     /// The time of the free turns since connections last left the queue.
     free: Cell<Duration>,
+    /// When the last [`LONG_TURN`] of a thread that was not crowded ended.
+    long_turn: Cell<Option<Instant>>,
     arrivals: Cell<u64>,
     waiting: RefCell<Queue>,
     /// Alive while the queue has a task.
@@ -108,9 +117,18 @@ pub(super) async fn share(
     let (mut charge, mut is_new) = (Some(turns.first_turn.get().max(SHORT_TURN)), true);
     let (mut ticket, mut short_turns) = (None, 0_u8);
     poll_fn(|context| {
-        if Rc::strong_count(&turns) <= CROWD || drain.is_draining() {
+        let count = Rc::strong_count(&turns);
+        let is_recent = |ended: Instant| ended.elapsed() < CROWDED_PERIOD;
+        let is_crowded =
+            count > CROWD || count > FEW && turns.long_turn.get().is_some_and(is_recent);
+        if !is_crowded || drain.is_draining() {
             (charge, is_new, ticket) = (None, false, None);
-            return poll(context, false);
+            let started = (count > FEW).then(Instant::now);
+            let polled = poll(context, false);
+            if started.is_some_and(|started| started.elapsed() >= LONG_TURN) {
+                turns.long_turn.set(Some(Instant::now()));
+            }
+            return polled;
         }
         if let Some(charge) = charge.take() {
             ticket = Some(turns.enqueue(charge));
@@ -143,6 +161,29 @@ mod tests {
     use tokio::task::{LocalSet, spawn_local};
 
     use super::*;
+
+    #[tokio::test]
+    async fn long_turn_makes_several_connections_take_short_ones() {
+        let drain = Rc::<crate::net::transport::connection::Drain>::default();
+        let turn = async |length| {
+            let mut is_short = false;
+            share(drain.subscribe(), |_, is_crowded| {
+                std::thread::sleep(length);
+                is_short = is_crowded;
+                Poll::Ready(())
+            })
+            .await;
+            is_short
+        };
+        let test = async {
+            assert!(!turn(LONG_TURN).await && !turn(Duration::ZERO).await, "it is alone");
+            let others = [(); FEW].map(|()| THREAD.with(Rc::clone));
+            assert!(!turn(LONG_TURN).await && turn(Duration::ZERO).await);
+            others[0].long_turn.set(Some(Instant::now() - CROWDED_PERIOD));
+            assert!(!turn(Duration::ZERO).await);
+        };
+        LocalSet::new().run_until(test).await;
+    }
 
     #[tokio::test]
     async fn light_connection_does_not_wait_for_a_turn_of_each_busy_one() {
