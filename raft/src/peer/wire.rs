@@ -10,7 +10,7 @@
 //! Version 1 sends zero as the number of higher versions, and ignores it. The frame layout is the same in
 //! all versions so far.
 //!
-//! Decoders never panic, and allocate for an untrusted length only within a [`FrameBudget`].
+//! Decoders never allocate based on an untrusted length and never panic.
 
 mod reader;
 

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, BufMut as _, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -95,8 +95,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 && length as usize > SMALL_FRAME_BYTES_MAX
             {
                 self.room = Some(budget.reserve(length).await?);
-                let missing = FRAME_HEADER_BYTES + length as usize - self.buffer.len();
-                self.buffer.reserve(missing + READ_AHEAD_BYTES / 16);
             }
             if self.buffer.capacity() - self.buffer.len() < READ_AHEAD_BYTES / 16 {
                 // Grow with the received data, not with the length that the header claims.
@@ -116,8 +114,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let (Some(budget), Some(_)) = (&self.budget, &self.room) else {
             return self.stream.read_buf(&mut self.buffer).await;
         };
+        // The buffer may have grown beyond this frame, and the next one has no room yet.
+        let mut buffer = (&mut self.buffer).limit(READ_AHEAD_BYTES);
         loop {
-            match timeout(budget.timeout / 3, self.stream.read_buf(&mut self.buffer)).await {
+            match timeout(budget.timeout / 3, self.stream.read_buf(&mut buffer)).await {
                 Ok(count) => return count,
                 // The first waiter takes all permits that are left.
                 Err(_) if budget.bytes.available_permits() > 0 => {}
@@ -169,6 +169,7 @@ mod tests {
             client.write_all(&longest[..100]).await.unwrap();
             let mut reader = FrameReader::with_budget(server, budget.clone());
             assert!(reader.next().now_or_never().is_none());
+            assert!(reader.buffer.capacity() < 1 << 20, "a claimed length allocates nothing");
             stalled.push((client, reader));
         }
         let input = [frame(SMALL_FRAME_BYTES_MAX), longest].concat();
