@@ -41,10 +41,14 @@ pub(super) fn generate(header: &ResponseHeader) -> Vec<Attack> {
             [hello(2, header), read(length).repeat((LENGTHS[0] / length) as usize)].concat();
         inputs.push((format!("frames of {length} bytes on the forward lane"), input));
     }
-    for (name, lane) in LANES {
-        let mut input = [hello(lane, header), read(LENGTHS[0])].concat();
-        input.pop();
-        inputs.push((format!("an unfinished frame on the {name} lane"), input));
+    // A shorter input is sent on more connections than the port accepts.
+    for length in [LENGTHS[0], 1_500_001] {
+        for (name, lane) in LANES {
+            let mut input = [hello(lane, header), read(length)].concat();
+            input.pop();
+            inputs
+                .push((format!("an unfinished frame of {length} bytes on the {name} lane"), input));
+        }
     }
     let reads = [hello(2, header), read(0).repeat(10_000)].concat();
     inputs.push(("pipelined reads on the forward lane".to_owned(), reads));
