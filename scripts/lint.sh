@@ -19,4 +19,7 @@ if grep -E '^(tripod-(agent|control-plane|kube-api)|k8s-openapi|kube[a-z-]*|cel)
   echo "lint: the binary without Kubernetes depends on the crates above" >&2
   exit 1
 fi
-RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --lib --example client --no-deps --quiet
+# With the environment that `cargo clippy` sets, Cargo reuses the crates that were checked above.
+RUSTC_WORKSPACE_WRAPPER=$(rustc --print sysroot)/bin/clippy-driver \
+  CLIPPY_ARGS=$(printf '%s__CLIPPY_HACKERY__' "${warnings[@]}") \
+  RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --lib --example client --no-deps --quiet
