@@ -12,10 +12,12 @@ export RUST_BACKTRACE=0
 step() { printf '\nverify [%d s]: %s\n' $SECONDS "$*"; "$@"; }
 
 targets=(--locked --workspace --lib --bins --test '*')
+wrapped=(env "RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-for-tests.sh")
 build() {
   step scripts/lint.sh   # fmt, clippy and doc
-  step cargo build --locked --workspace --examples   # the tests run them
-  step cargo test "${targets[@]}" --no-run
+  # The tests run the examples. Unit tests compile while the examples wait for the library.
+  step "${wrapped[@]}" cargo build --locked --workspace --examples --tests
+  step "${wrapped[@]}" cargo test "${targets[@]}" --no-run
   step scripts/build-previous.sh   # reuses the dependencies that were just built
 }
 
@@ -26,14 +28,17 @@ set -m; build </dev/null & builds=$!; set +m
 trap 'kill -- -$builds 2>/dev/null || true' EXIT
 step scripts/setup.sh
 step cargo deny --log-level error check bans licenses sources
-step tests/embed/run.sh --check
 wait $builds || { echo "verify: a lint or build failed; its error is above" >&2; exit 1; }
-trap - EXIT
+
+# No test needs this check, so it gets the CPU time in which the tests wait.
+set -m; step chrt --idle 0 tests/embed/run.sh --check </dev/null & builds=$!; set +m
 
 if [ "$(id -u)" != 0 ]; then
   step sudo true
   export NEXTEST_PROFILE=sudo   # runs the system tier as root
 fi
-step cargo nextest run "${targets[@]}"
-step cargo test --locked --workspace --doc
+step "${wrapped[@]}" cargo nextest run "${targets[@]}"
+step "${wrapped[@]}" cargo test --locked --workspace --doc
+wait $builds || { echo "verify: tests/embed/run.sh --check failed; its error is above" >&2; exit 1; }
+trap - EXIT
 echo "verify [$SECONDS s]: passed"
