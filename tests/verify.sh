@@ -39,6 +39,7 @@ if [ "$(id -u)" != 0 ]; then
 fi
 step "${wrapped[@]}" cargo nextest run "${targets[@]}"
 step "${wrapped[@]}" cargo test --locked --workspace --doc
+echo "verify [$SECONDS s]: waiting for tests/embed/run.sh --check, which runs only while a core is idle"
 wait $builds || { echo "verify: tests/embed/run.sh --check failed; its error is above" >&2; exit 1; }
 trap - EXIT
 echo "verify [$SECONDS s]: passed"
