@@ -64,7 +64,7 @@ fn workers(config: &Config) -> NonZeroUsize {
 }
 
 /// Returns the limits of client connections. As in etcd, zero disables a keepalive setting.
-fn h2_limits(config: &Config) -> Limits {
+pub(super) fn h2_limits(config: &Config) -> Limits {
     let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
     let (default, share) = (Limits::default(), config.memory_share(16));
     let thread_share = share / workers(config).get();

@@ -22,7 +22,10 @@ use crate::{
         frontend,
         frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
         tls::Inventory,
-        transport::service::NoServices,
+        transport::{
+            connection::{Http1Limits, Http2},
+            service::NoServices,
+        },
     },
 };
 
@@ -143,6 +146,9 @@ pub(super) fn bind(
         listen,
         workers: NonZeroUsize::new(1),
         connections_max: Some(CONNECTIONS_MAX),
+        // Scrapers and probes need no streams, each of which could hold a response.
+        http1: Http1Limits { http2: Http2::Refused, ..Http1Limits::default() },
+        limits: clients::h2_limits(config),
         ..Frontend::default()
     };
     Ok(Some(frontend.bind()?))

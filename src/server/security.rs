@@ -64,7 +64,7 @@ pub(super) fn metrics_tls(
     config: &Config,
     inventory: &Inventory,
 ) -> Result<Option<ListenerTls>, StartError> {
-    listener_tls(config, inventory, &[&config.listen_metrics_urls], CLIENT_PROTOCOLS)
+    listener_tls(config, inventory, &[&config.listen_metrics_urls], &[b"http/1.1"])
 }
 
 fn listener_tls(

@@ -207,6 +207,10 @@ async fn metrics_listener_serves_without_quorum() -> Result<()> {
         );
     }
     assert_eq!(http.call("POST", "/health", b"")?.status, 405);
+    let mut socket = std::net::TcpStream::connect(("127.0.0.1", port.number))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    std::io::Write::write_all(&mut socket, tripod_test_support::frames::PREFACE)?;
+    assert_eq!(std::io::Read::read(&mut socket, &mut [0])?, 0, "HTTP/2 is refused");
     let families = scrape(port.number)?;
     assert_eq!(value(&families, "etcd_server_has_leader", &[])?, 0.0);
     assert!(value(&families, "etcd_server_health_failures", &[])? >= 1.0);
