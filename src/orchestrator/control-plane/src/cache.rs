@@ -28,6 +28,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
+use serde_json::Value;
 use tokio::sync::Notify;
 use tripod_kube_api::{catalog::Catalog, kinds::Resource, selector::Selector};
 use tripod_storage::{
@@ -204,6 +205,18 @@ impl WatchCache {
     pub(crate) fn object_memory(&self, account: &usage::Account) -> (u64, u64) {
         let usage = &self.state.read().usage;
         (usage.memory, usage.get(account).memory)
+    }
+
+    /// Returns whether `new` would count as more than `old`, against the limit of its namespace or
+    /// that of the member. A shorter text can, because labels take more than annotations.
+    pub(crate) fn grows(&self, resource: &Resource, old: &Value, new: &Value) -> bool {
+        let [(old_cost, old_memory), (cost, memory)] = [old, new].map(|object| {
+            let kv = KeyValue { value: object.to_string().into(), ..KeyValue::default() };
+            // The first clone of a `Bytes` can allocate, which would be measured.
+            let object = self.decode(resource, &Key::new("", ""), &kv.clone(), Duration::ZERO);
+            object.map_or((0, 0), |object| (object.cost, object.memory))
+        });
+        cost > old_cost || memory > old_memory
     }
 
     fn decode(

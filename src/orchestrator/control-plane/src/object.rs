@@ -324,7 +324,7 @@ pub(crate) fn typed_bytes(resource: &Resource, json: &[u8]) -> usize {
 
 /// Returns the bytes of [`Object::cost`] that are known before an object is stored: a fixed part, the
 /// text and the typed form.
-pub(crate) fn base_cost(resource: &Resource, json: &[u8]) -> u64 {
+fn base_cost(resource: &Resource, json: &[u8]) -> u64 {
     const FIXED_BYTES: usize = 1024;
     /// The part of a typed form that is free for pods and Events. They are numerous, and a member
     /// never keeps them in typed form.

@@ -17,7 +17,7 @@ use crate::{
     ca::MASTERS_GROUP,
     cache::usage::Account,
     memory::{DECODED_BYTES_MAX, Pressure},
-    object::{base_cost, typed_bytes},
+    object::typed_bytes,
     resources::{custom_resource_definitions, events, leases, nodes, pods},
     strategy::should_delete_after_update,
 };
@@ -47,6 +47,9 @@ const NODE_OBJECT_BYTES_MAX: usize = 256 << 10;
 const OBJECT_MEMORY_DIVISOR: u64 = 4;
 /// An object with at most this many values is far below [`DECODED_BYTES_MAX`] in every form.
 const SMALL_OBJECT_VALUES: usize = 2000;
+/// Decoded size that an update may reach without a longer text. A map's memory depends on the order
+/// of its insertions, and an object at the limit must be able to lose its finalizers.
+const SHORTENED_BYTES_MAX: usize = DECODED_BYTES_MAX + DECODED_BYTES_MAX / 4;
 /// JSON size to which a status, a heartbeat or a step toward deletion may take an object, however
 /// short memory is.
 const SMALL_OBJECT_BYTES: usize = 16 << 10;
@@ -84,12 +87,13 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
     {
         return Ok(());
     }
-    let cost = |object: &Value| base_cost(attrs.resource, object.to_string().as_bytes());
     let finalizers = |object| items(object, "metadata.finalizers").count();
     let is_node = node_name(attrs.user).is_some();
     // A node could give its Events any number of finalizers to remove.
     let is_node_event = is_node && attrs.is(events());
-    let is_release = |old| finalizers(object) < finalizers(old) && cost(object) <= cost(old);
+    let is_release = |old| {
+        finalizers(object) < finalizers(old) && !attrs.cache.grows(attrs.resource, old, object)
+    };
     if !is_node_event && attrs.old.is_some_and(is_release) {
         return check_history(attrs, object, Priority::Essential);
     }
@@ -98,7 +102,7 @@ pub(super) fn validate(attrs: &Attributes<'_>, object: &Value) -> Result<(), Sta
     }
     // A node may create any number of Events, in any namespace.
     if !is_system_scope(attrs) || is_node_event {
-        check_objects(attrs, object, |old| cost(object) > cost(old))?;
+        check_objects(attrs, object)?;
     }
     let is_system = is_system_scope(attrs) && !is_node;
     check_history(attrs, object, if is_system { Priority::Essential } else { Priority::Ordinary })
@@ -125,6 +129,16 @@ fn count_values(value: &Value) -> usize {
     }
 }
 
+/// Returns the memory of the larger of an object's two decoded forms.
+fn decoded_bytes(attrs: &Attributes<'_>, object: &Value) -> usize {
+    let untyped = tripod_allocator::measure(|| object.clone()).1.peak;
+    // A definition is never decoded into its type, in which a schema would be very large.
+    if attrs.is(custom_resource_definitions()) {
+        return untyped;
+    }
+    untyped.max(typed_bytes(attrs.resource, object.to_string().as_bytes()))
+}
+
 /// Keeps each object, and all of them together, within the member's memory limit.
 fn check_memory(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
     if !attrs.resource.is_stored()
@@ -134,12 +148,12 @@ fn check_memory(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
     }
     let length = |object: &Value| object.to_string().len();
     if count_values(object) > SMALL_OBJECT_VALUES {
-        let json = object.to_string();
-        // A definition is never decoded into its type, in which a schema would be very large.
-        let is_typed = !attrs.is(custom_resource_definitions());
-        let typed = if is_typed { typed_bytes(attrs.resource, json.as_bytes()) } else { 0 };
-        let bytes = typed.max(tripod_allocator::measure(|| object.clone()).1.peak);
-        if bytes > DECODED_BYTES_MAX && attrs.old.is_none_or(|old| json.len() > length(old)) {
+        let bytes = decoded_bytes(attrs, object);
+        let grows = |old| {
+            length(object) > length(old)
+                || bytes > decoded_bytes(attrs, old).max(SHORTENED_BYTES_MAX)
+        };
+        if bytes > DECODED_BYTES_MAX && attrs.old.is_none_or(grows) {
             return Err(Status::entity_too_large(&format!(
                 "the object takes {bytes} bytes of memory when it is decoded, but the limit is \
                  {DECODED_BYTES_MAX}; shorten its lists"
@@ -166,7 +180,8 @@ fn check_memory(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
         let is_routine = attrs.subresource == "status"
             || is_system_scope(attrs)
             || finalizers(object) < finalizers(old);
-        to <= from || is_routine && to <= SMALL_OBJECT_BYTES
+        is_routine && to <= SMALL_OBJECT_BYTES
+            || to <= from && !attrs.cache.grows(attrs.resource, old, object)
     };
     if !is_over || attrs.old.is_some_and(is_slight) {
         return Ok(());
@@ -197,12 +212,8 @@ fn check_node_size(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status>
     Err(attrs.forbidden(object, &reason))
 }
 
-/// Limits the memory of a namespace's objects. `grows_from` compares with the stored object.
-fn check_objects(
-    attrs: &Attributes<'_>,
-    object: &Value,
-    grows_from: impl Fn(&Value) -> bool,
-) -> Result<(), Status> {
+/// Limits the memory of a namespace's objects.
+fn check_objects(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
     let namespace = attrs.namespace;
     let usage = attrs.cache.usage(&Account::Namespace(namespace.into()));
     let default = || BASE_BYTES + BYTES_PER_NODE * attrs.cache.count(nodes()) as u64;
@@ -213,7 +224,10 @@ fn check_objects(
     };
     let is_over = match attrs.old {
         None => used >= limit,
-        Some(old) => used >= limit.saturating_add(limit / EXTRA_DIVISOR) && grows_from(old),
+        Some(old) => {
+            used >= limit.saturating_add(limit / EXTRA_DIVISOR)
+                && attrs.cache.grows(attrs.resource, old, object)
+        }
     };
     if !is_over {
         return Ok(());

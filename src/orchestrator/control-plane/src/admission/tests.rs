@@ -432,6 +432,32 @@ fn full_namespace_can_only_shrink() {
 }
 
 #[test]
+fn shorter_update_cannot_take_more_memory_than_a_limit_allows() {
+    let padded =
+        |text: &str| json!({ "metadata": { "annotations": { "a": text.repeat(200_000) } } });
+    let labels: Value = (0..4000).map(|i| (i.to_string(), "")).collect();
+    let labeled = json!({ "metadata": { "labels": labels } });
+    let containers = json!({ "metadata": {}, "spec": { "containers": vec![json!({}); 60_000] } });
+    for (memory_limit, namespace_limit, new, reason) in [
+        (1 << 30, 10_000, &labeled, "exceeded the storage limit"),
+        (1 << 20, 1 << 30, &labeled, "short of memory"),
+        (1 << 30, 1 << 30, &containers, "when it is decoded"),
+    ] {
+        let mut request = Request::new();
+        let environment = std::sync::Arc::new(FakeEnvironment::default());
+        request.cache.memory = crate::memory::Memory::new(memory_limit, environment).into();
+        request.settings.namespace_storage_bytes = Some(namespace_limit);
+        request.store(pods(), "ns", "a", padded("a"));
+        request.old = Some(padded("a"));
+        let update = |new| request.run(pods(), "a", |attrs| storage_limit::validate(attrs, new));
+        let same_size = padded("b");
+        assert_eq!(update(&same_size), Ok(Vec::new()));
+        assert!(new.to_string().len() < same_size.to_string().len());
+        assert!(update(new).is_err_and(|error| error.contains(reason)), "{reason}");
+    }
+}
+
+#[test]
 fn removing_a_finalizer_has_priority_only_without_growth() {
     let mut request = Request::new();
     request.settings.namespace_storage_bytes = Some(10_000);
