@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Compares every way to read and watch: paths, pairs of options, formats and transports. Run by probes.sh."""
 
+import collections
 import functools
 import gzip
+import io
 import itertools
 import json
 import os
@@ -36,8 +38,8 @@ ACCEPTS = [
     "application/json;q=0.5, application/yaml", "application/yaml;q=0.5, application/json", "application/json;pretty=1",
     "application/json;as=Unknown;g=meta.k8s.io;v=v1", "application/json;as=Unknown;g=meta.k8s.io;v=v1, application/json",
     "application/json;as=Table", "application/json;as=Table;g=meta.k8s.io;v=v9",
-    *(f"application/{syntax};as={kind};g=meta.k8s.io;v={version}" for syntax in ["json", "yaml"] for version in ["v1", "v1beta1"]
-      for kind in ["Table", "PartialObjectMetadata", "PartialObjectMetadataList"]),
+    *(f"application/{syntax};as={kind};g=meta.k8s.io;v={version}" for syntax in ["json", "yaml", "vnd.kubernetes.protobuf"]
+      for version in ["v1", "v1beta1"] for kind in ["Table", "PartialObjectMetadata", "PartialObjectMetadataList"]),
 ]
 # Strings that YAML must quote.
 TEXTS = {f"t{index}": text for index, text in enumerate(["no", "0644", "1e3", "~", "1:30", "2026-01-01", "", " a: b\n# c ", "\u00e9\t"])}
@@ -79,9 +81,38 @@ def summary(obj):
     return found
 
 
+def fields(message):
+    """Returns the values of a protobuf message's length-delimited fields, by number."""
+    stream, found = io.BytesIO(message), collections.defaultdict(list)
+
+    def varint():
+        byte = stream.read(1)[0]
+        return byte if byte < 128 else byte - 128 + (varint() << 7)
+
+    while stream.tell() < len(message):
+        key, value = varint(), varint()
+        if key & 7 == 2:
+            found[key >> 3].append(stream.read(value))
+    return found
+
+
+def protobuf_summary(body):
+    """Returns the type of an object or list, and the names in it."""
+    envelope = fields(body.removeprefix(b"k8s\0"))
+    version, kind = (fields(envelope[1][0])[number][0].decode() for number in [1, 2])
+    objects = fields(envelope[2][0])[1 if version.endswith("v1beta1") else 2] if kind.endswith("List") else envelope[2]
+    return {"type": [version, kind], "names": [b"".join(fields(fields(it)[1][0])[1]).decode() for it in objects]}
+
+
 def decode(media_type, body):
     if "protobuf" in media_type:
-        return "protobuf"
+        if body.startswith(b"k8s"):
+            return [protobuf_summary(body)]
+        stream, events = io.BytesIO(body), []
+        while length := stream.read(4):
+            event = fields(stream.read(int.from_bytes(length, "big")))
+            events.append({"event": event[1][0].decode(), **protobuf_summary(fields(event[2][0])[1][0])})
+        return events
     if "yaml" in media_type:
         return [summary(yaml.safe_load(body))]
     decoder, text, found = json.JSONDecoder(), body.decode(), []

@@ -148,13 +148,19 @@ fn envelope(object: &Value, write: impl FnOnce(&mut Writer)) -> Vec<u8> {
     body.0
 }
 
-/// Encodes a built-in object or a `Status`. Returns `None` if its kind has no schema.
+fn response_schema(api_version: &str, kind: &str) -> Option<&'static Schema> {
+    match kind {
+        "Status" => Schema::by_name("meta.v1.Status"),
+        // OpenAPI lacks this kind. Its only field has the same number as in every object.
+        "PartialObjectMetadata" => find_schema("v1", "ConfigMap"),
+        _ => find_schema(api_version, kind),
+    }
+}
+
+/// Encodes a built-in object, metadata or a `Status`. Returns `None` if its kind has no schema.
 #[must_use]
 pub fn encode(object: &Value) -> Option<Vec<u8>> {
-    let schema = match text(object, "kind") {
-        "Status" => Schema::by_name("meta.v1.Status"),
-        kind => find_schema(text(object, "apiVersion"), kind),
-    }?;
+    let schema = response_schema(text(object, "apiVersion"), text(object, "kind"))?;
     Some(envelope(object, |message| message.object(object, schema, 0)))
 }
 
@@ -162,12 +168,15 @@ pub fn encode(object: &Value) -> Option<Vec<u8>> {
 /// consumed one at a time. Returns `None` if their kind has no schema.
 #[must_use]
 pub fn encode_list(head: &Value, items: impl Iterator<Item = Value>) -> Option<Vec<u8>> {
-    let schema = find_schema(text(head, "apiVersion"), text(head, "kind").strip_suffix("List")?)?;
+    let api_version = text(head, "apiVersion");
+    let schema = response_schema(api_version, text(head, "kind").strip_suffix("List")?)?;
+    let (meta_number, item_number) =
+        if api_version == "meta.k8s.io/v1beta1" { (2, 1) } else { (1, 2) };
     let list_meta = Schema::by_name("meta.v1.ListMeta")?;
     Some(envelope(head, |list| {
-        list.nested(1, |metadata| metadata.object(&head["metadata"], list_meta, 0));
+        list.nested(meta_number, |metadata| metadata.object(&head["metadata"], list_meta, 0));
         for item in items {
-            list.nested(2, |message| message.object(&item, schema, 0));
+            list.nested(item_number, |message| message.object(&item, schema, 0));
         }
     }))
 }

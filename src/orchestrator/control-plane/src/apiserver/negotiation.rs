@@ -26,20 +26,19 @@ pub(super) enum Format {
     Metadata,
     /// What NetworkPolicies need to know about a pod. Not selected by `Accept`.
     NetworkView,
-    /// The complete object in protobuf. Objects are stored as JSON, so this is chosen only if the
-    /// client accepts no JSON.
-    Protobuf,
     /// None of the accepted formats is supported.
     Unsupported,
 }
 
-/// The syntax of a response that is not protobuf.
+/// The syntax of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Style {
     #[default]
     Compact,
     Pretty,
     Yaml,
+    /// Objects are stored as JSON, so this is chosen only if the client accepts nothing else.
+    Protobuf,
 }
 
 /// What a table row embeds of its object: the parameter `includeObject`.
@@ -67,7 +66,7 @@ impl Accepts {
     pub(super) fn parse(headers: &HeaderMap, query: &Query) -> Self {
         let text = |name| headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
         let entries = text(ACCEPT).split(',').take(ENTRIES_MAX).filter_map(parse_entry);
-        let rank = |(quality, it): &(u16, Self)| (it.format == Format::Protobuf, 1000 - quality);
+        let rank = |(quality, it): &(u16, Self)| (it.style == Style::Protobuf, 1000 - quality);
         let unsupported = Self { format: Format::Unsupported, ..Self::default() };
         let mut accepts = entries.min_by_key(rank).map_or(unsupported, |(_, accepts)| accepts);
         let is_person =
@@ -91,7 +90,9 @@ impl Accepts {
     pub(super) fn check(&self, resource: &Resource) -> Result<(), Status> {
         match self.format {
             Format::Unsupported => Err(Status::not_acceptable()),
-            Format::Protobuf if resource.is_custom() => Err(Status::not_acceptable()),
+            Format::Full if self.style == Style::Protobuf && resource.is_custom() => {
+                Err(Status::not_acceptable())
+            }
             Format::Table if self.embedded == Embedded::Invalid => {
                 Err(Status::bad_request("includeObject must be Metadata, Object, None or empty"))
             }
@@ -107,7 +108,7 @@ impl Accepts {
     /// Renders an object in the requested format.
     pub(super) fn render(&self, resource: &Resource, object: Value, now: i64) -> Value {
         match self.format {
-            Format::Full | Format::Protobuf | Format::NetworkView | Format::Unsupported => object,
+            Format::Full | Format::NetworkView | Format::Unsupported => object,
             Format::Metadata => self.partial_metadata(&object),
             Format::Table => {
                 let metadata = json!({ "resourceVersion": object["metadata"]["resourceVersion"] });
@@ -149,20 +150,18 @@ fn parse_entry(entry: &str) -> Option<(u16, Accepts)> {
     let parameter = |name: &str| {
         parameters.split(';').find_map(|part| part.trim().strip_prefix(name)?.strip_prefix('='))
     };
-    let (is_protobuf, style) = match media_type.trim() {
-        protobuf::MEDIA_TYPE => (true, Style::Compact),
-        "application/yaml" => (false, Style::Yaml),
-        "application/json" if parameter("pretty") == Some("1") => (false, Style::Pretty),
-        "application/json" | "application/*" | "*/*" | "text/plain" | "" => (false, Style::Compact),
+    let style = match media_type.trim() {
+        protobuf::MEDIA_TYPE => Style::Protobuf,
+        "application/yaml" => Style::Yaml,
+        "application/json" if parameter("pretty") == Some("1") => Style::Pretty,
+        "application/json" | "application/*" | "*/*" | "text/plain" | "" => Style::Compact,
         _ => return None,
     };
-    let is_meta = parameter("g") == Some("meta.k8s.io")
-        && matches!(parameter("v"), Some("v1" | "v1beta1"))
-        && !is_protobuf;
+    let is_meta =
+        parameter("g") == Some("meta.k8s.io") && matches!(parameter("v"), Some("v1" | "v1beta1"));
     let format = match parameter("as") {
-        None if is_protobuf => Format::Protobuf,
         None => Format::Full,
-        Some("Table") if is_meta => Format::Table,
+        Some("Table") if is_meta && style != Style::Protobuf => Format::Table,
         Some("PartialObjectMetadata" | "PartialObjectMetadataList") if is_meta => Format::Metadata,
         Some(_) => return None,
     };
@@ -185,12 +184,18 @@ mod tests {
             ("application/json;as=Table;v=v1;g=meta.k8s.io;q=0.9,*/*;q=0.95", Format::Full),
             ("application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1", Format::Metadata),
             ("application/vnd.kubernetes.protobuf,application/json", Format::Full),
-            ("application/vnd.kubernetes.protobuf", Format::Protobuf),
+            ("application/vnd.kubernetes.protobuf", Format::Full),
             ("application/cbor", Format::Unsupported),
             ("", Format::Full),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
-            assert_eq!(Accepts::parse(&headers, &Query::default()).format, expected, "{accept}");
+            let accepts = Accepts::parse(&headers, &Query::default());
+            assert_eq!(accepts.format, expected, "{accept}");
+            assert_eq!(
+                accepts.style == Style::Protobuf,
+                accept == protobuf::MEDIA_TYPE,
+                "{accept}"
+            );
         }
     }
 }

@@ -23,7 +23,7 @@ use super::{
     ApiServer, RequestContext,
     custom::convert_objects,
     list_options::{ContinueToken, ListOptions, Version, bad_token},
-    negotiation::Format,
+    negotiation::{Format, Style},
     network_view,
     response::{Content, Reply},
     target::{Query, Target},
@@ -153,17 +153,6 @@ impl ApiServer {
         let list = |kind: &str, api_version: &str| json!({ "kind": kind, "apiVersion": api_version, "metadata": metadata });
         let (head, field) = match format {
             Format::Unsupported => return Err(Status::not_acceptable()),
-            Format::Protobuf => {
-                let head = list(&resource.list_kind, &resource.api_version());
-                let items = page
-                    .objects
-                    .iter()
-                    .map(|object| convert::from_storage(resource, object.value()));
-                let bytes =
-                    protobuf::encode_list(&head, items).ok_or_else(Status::not_acceptable)?.into();
-                let content_type = protobuf::MEDIA_TYPE;
-                return Ok(Reply::new(Content::Bytes { content_type, bytes, is_gzipped: false }));
-            }
             Format::Full | Format::NetworkView => {
                 (list(&resource.list_kind, &resource.api_version()), "items")
             }
@@ -177,19 +166,27 @@ impl ApiServer {
             }
         };
         let now = self.registry.env.now();
+        let render = |object: &Object| match format {
+            Format::Table => {
+                accepts.row(resource, &convert::from_storage(resource, object.value()), now)
+            }
+            Format::Metadata => accepts.partial_metadata(&object.value()),
+            Format::NetworkView => network_view::render(&object.value()),
+            Format::Full | Format::Unsupported => convert::from_storage(resource, object.value()),
+        };
+        if accepts.style == Style::Protobuf {
+            let items = page.objects.iter().map(|object| render(object));
+            let bytes =
+                protobuf::encode_list(&head, items).ok_or_else(Status::not_acceptable)?.into();
+            let content_type = protobuf::MEDIA_TYPE;
+            return Ok(Reply::new(Content::Bytes { content_type, bytes, is_gzipped: false }));
+        }
         let bytes = encode_list(&head, field, &page.objects, |object, out| {
-            let item = match format {
-                Format::Table => {
-                    accepts.row(resource, &convert::from_storage(resource, object.value()), now)
-                }
-                Format::Metadata => accepts.partial_metadata(&object.value()),
-                Format::NetworkView => network_view::render(&object.value()),
-                _ if convert::needs_conversion(resource) => {
-                    convert::from_storage(resource, object.value())
-                }
-                _ => return object.write_json(object.revision, out),
-            };
-            out.extend_from_slice(item.to_string().as_bytes());
+            if format == Format::Full && !convert::needs_conversion(resource) {
+                object.write_json(object.revision, out);
+            } else {
+                out.extend_from_slice(render(object).to_string().as_bytes());
+            }
         });
         Ok(Reply::new(Content::Bytes {
             content_type: "application/json",

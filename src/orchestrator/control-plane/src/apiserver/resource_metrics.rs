@@ -13,7 +13,7 @@ use tripod_kube_api::{catalog::Catalog, quantity::Quantity, status::Status, time
 use super::{
     ApiServer, RequestContext,
     filters::check_selectors,
-    negotiation::{Accepts, Format},
+    negotiation::{Accepts, Format, Style},
     read::Filter,
     response::{Content, Reply},
     target::Target,
@@ -147,7 +147,8 @@ impl ApiServer {
         }
         match ctx.accepts.format {
             Format::Table => Ok(table(&ctx.accepts, items).into()),
-            Format::Protobuf | Format::Unsupported => Err(Status::not_acceptable()),
+            Format::Unsupported => Err(Status::not_acceptable()),
+            _ if ctx.accepts.style == Style::Protobuf => Err(Status::not_acceptable()),
             _ if target.name.is_empty() => Ok(list(kind(target), items.map(|(item, _)| item))),
             _ => {
                 let (mut item, _) = items.next().unwrap_or_default();

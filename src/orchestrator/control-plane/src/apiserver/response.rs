@@ -14,7 +14,7 @@ use tripod_kube_api::{protobuf, status::Status};
 
 use super::{
     ApiResponse, Body,
-    negotiation::{Accepts, Format, Style},
+    negotiation::{Accepts, Style},
 };
 
 /// Minimum size at which a response is gzipped if the client accepts it, as in Kubernetes.
@@ -91,7 +91,7 @@ impl Reply {
         let is_long_running = matches!(self.content, Content::Stream { .. });
         let (mut bytes, is_gzipped) = match self.content {
             Content::Json(value) => {
-                let is_protobuf = accepts.format == Format::Protobuf;
+                let is_protobuf = accepts.style == Style::Protobuf;
                 let encoded = is_protobuf.then(|| protobuf::encode(&value)).flatten();
                 if encoded.is_some() {
                     content_type = protobuf::MEDIA_TYPE;
@@ -146,7 +146,7 @@ impl Reply {
 /// Indents JSON or converts it to YAML. Indentation can make a body a hundred times larger, so a
 /// large one stays compact JSON, which is YAML too.
 fn restyle(json: Bytes, style: Style) -> Bytes {
-    if style == Style::Compact || json.len() > RESTYLE_INPUT_BYTES_MAX {
+    if matches!(style, Style::Compact | Style::Protobuf) || json.len() > RESTYLE_INPUT_BYTES_MAX {
         return json;
     }
     let Ok(value) = serde_json::from_slice::<Value>(&json) else { return json };

@@ -93,10 +93,7 @@ impl ApiServer {
             return Err(Status::not_acceptable());
         }
         let (is_protobuf, is_websocket) =
-            (accepts.format == Format::Protobuf, streams::is_websocket(&ctx.headers));
-        if is_protobuf {
-            accepts.format = Format::Full;
-        }
+            (accepts.style == Style::Protobuf, streams::is_websocket(&ctx.headers));
         let encoder = EventEncoder {
             resource: target.resource.clone(),
             accepts,
