@@ -21,6 +21,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tripod_kube_api::status::Status;
 
 use crate::settings::Environment;
 
@@ -67,6 +68,19 @@ pub(crate) struct Memory {
     limit: Option<(u64, Arc<dyn Environment>)>,
     sample: Mutex<Sample>,
     stalled_threads: AtomicUsize,
+}
+
+/// Runs a step of decoding a body, and fails with status 413 if it has kept too much memory.
+pub(crate) fn within_decoded_limit<T>(step: impl FnOnce() -> T) -> Result<T, Status> {
+    let (result, allocated) = tripod_allocator::measure(step);
+    let bytes = allocated.net.max(0).unsigned_abs();
+    if bytes > DECODED_BYTES_MAX {
+        return Err(Status::entity_too_large(&format!(
+            "the body takes {bytes} bytes of memory when it is decoded, but the limit is \
+             {DECODED_BYTES_MAX}; shorten its lists"
+        )));
+    }
+    Ok(result)
 }
 
 fn is_due(last: Option<Instant>, now: Instant, interval: Duration) -> bool {

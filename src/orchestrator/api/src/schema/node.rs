@@ -11,6 +11,7 @@ use serde_json::{Number, Value, json};
 
 use crate::{
     cel::{self, Declaration, Program, Type},
+    decode::OBJECTS_MAX,
     pattern::Pattern,
 };
 
@@ -80,7 +81,7 @@ pub(crate) struct Node {
     pub(crate) properties: Box<[(Box<str>, Node)]>,
     pub(crate) additional: Additional,
     pub(crate) items: Option<Box<Node>>,
-    /// The default and its length in JSON.
+    /// The default and its [`default_bytes`].
     default: Option<Box<(Value, usize)>>,
     /// Indexes of the properties that have a default.
     defaulted: Box<[usize]>,
@@ -174,6 +175,13 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Returns what a default counts against [`DEFAULT_BYTES_MAX`]: its JSON, and enough for each object
+/// with fields that no more than [`OBJECTS_MAX`] are added.
+fn default_bytes(value: &Value) -> usize {
+    let json = value.to_string();
+    json.len() + json.matches("{\"").count() * (DEFAULT_BYTES_MAX / OBJECTS_MAX)
+}
+
 impl<'a> Builder<'a> {
     fn node(&mut self, schema: &'a Value) -> Node {
         let properties = schema["properties"].as_object().into_iter().flatten();
@@ -206,7 +214,7 @@ impl<'a> Builder<'a> {
                 _ => Additional::Unspecified,
             },
             items: schema["items"].is_object().then(|| Box::new(self.node(&schema["items"]))),
-            default: default.map(|value| Box::new((value.clone(), value.to_string().len()))),
+            default: default.map(|value| Box::new((value.clone(), default_bytes(value)))),
             constraints: has_constraints.then(|| Box::new(self.constraints(schema))),
             rules: list(&schema["x-kubernetes-validations"]).map(|rule| self.rule(rule)).collect(),
             has_defaults: false,
@@ -305,11 +313,13 @@ impl Node {
     }
 
     pub(crate) fn apply_defaults(&self, value: &mut Value) {
-        self.fill(value, &mut { DEFAULT_BYTES_MAX });
+        self.fill(value, &mut { DEFAULT_BYTES_MAX }, &mut 0);
     }
 
-    fn fill(&self, value: &mut Value, bytes_left: &mut usize) {
-        if !self.has_defaults || *bytes_left == 0 {
+    /// Stops once the decoder would refuse the result for its number of `objects`. Nested defaults
+    /// take a hundred times their JSON size.
+    fn fill(&self, value: &mut Value, bytes_left: &mut usize, objects: &mut usize) {
+        if !self.has_defaults || *bytes_left == 0 || *objects > OBJECTS_MAX {
             return;
         }
         if value.is_null() && !self.is_nullable {
@@ -317,6 +327,7 @@ impl Node {
         }
         match value {
             Value::Object(fields) => {
+                *objects += 1;
                 for (name, property) in self.defaulted.iter().map(|index| &self.properties[*index])
                 {
                     if !fields.contains_key(&**name) {
@@ -326,13 +337,13 @@ impl Node {
                 }
                 for (name, field) in fields {
                     if let Some(child) = self.child(name) {
-                        child.fill(field, bytes_left);
+                        child.fill(field, bytes_left, objects);
                     }
                 }
             }
             Value::Array(items) => {
                 if let Some(node) = &self.items {
-                    items.iter_mut().for_each(|item| node.fill(item, bytes_left));
+                    items.iter_mut().for_each(|item| node.fill(item, bytes_left, objects));
                 }
             }
             _ => {}

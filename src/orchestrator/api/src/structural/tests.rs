@@ -58,6 +58,27 @@ fn defaults_cannot_multiply_an_object() {
     let mut object = json!({"spec": vec![json!({}); 50_000]});
     schema.apply_defaults(&mut object);
     assert!((3 << 20..4 << 20).contains(&object.to_string().len()));
+
+    let deep = (0..20).fold(json!(1), |inner, _| json!({"b": inner}));
+    let free =
+        json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "default": deep});
+    let schema =
+        compile(&json!({"type": "array", "items": {"type": "object", "properties": {"a": free}}}));
+    let mut object = json!({"spec": vec![json!({}); 50_000]});
+    schema.apply_defaults(&mut object);
+    assert!((1 << 16..1 << 17).contains(&object.to_string().matches('b').count()));
+}
+
+#[test]
+fn nested_defaults_stop_where_the_object_is_refused() {
+    let nest = |inner, _| json!({"type": "object", "default": {}, "properties": {"a": inner}});
+    let item = (0..4).fold(json!({"type": "integer", "default": 1}), nest);
+    let schema = compile(&json!({"type": "array", "items": item}));
+    let mut object = json!({"spec": vec![json!({}); 50_000]});
+    // A request is defaulted more than once.
+    (0..2).for_each(|_| schema.apply_defaults(&mut object));
+    assert_eq!(object.to_string().matches(r#"{"a""#).count(), crate::decode::OBJECTS_MAX);
+    assert!(normalize(&mut object, &schema).is_err());
 }
 
 #[test]

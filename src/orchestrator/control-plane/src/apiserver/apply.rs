@@ -19,7 +19,7 @@ use super::{
     target::Target,
     write::parse_subresource,
 };
-use crate::{authz::Action, strategy::Subresource};
+use crate::{authz::Action, memory::within_decoded_limit, strategy::Subresource};
 
 /// Maximum attempts when racing with concurrent creates and deletes.
 const ATTEMPTS_MAX: usize = 5;
@@ -51,14 +51,14 @@ impl ApiServer {
         old: &Value,
         new: Value,
         manager: &FieldManager,
-    ) -> Value {
+    ) -> Result<Value, Status> {
         let (mut new, stored) = (convert::to_storage(resource, new), resource.internal_version());
-        let Some(schema) = resource.schema() else { return new };
-        // The manager also owns defaulted fields.
-        defaults::apply_defaults(stored, &mut new);
+        let Some(schema) = resource.schema() else { return Ok(new) };
+        // The manager also owns defaulted fields, and tracking them takes several times their memory.
+        within_decoded_limit(|| defaults::apply_defaults(stored, &mut new))?;
         if stored.api_version() == manager.api_version {
             managed_fields::track_update(old, &mut new, schema, manager);
-            return new;
+            return Ok(new);
         }
         // Field paths refer to the version of the request.
         let old =
@@ -66,7 +66,7 @@ impl ApiServer {
         let mut requested = convert::from_storage(resource, new.clone());
         managed_fields::track_update(&old, &mut requested, schema, manager);
         new["metadata"]["managedFields"] = requested["metadata"]["managedFields"].take();
-        new
+        Ok(new)
     }
 
     /// Applies a configuration to an object, creating the object if it does not exist.

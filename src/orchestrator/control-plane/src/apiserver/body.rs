@@ -17,7 +17,7 @@ use super::{
     Body, RequestContext,
     target::{Target, dry_run},
 };
-use crate::memory::DECODED_BYTES_MAX;
+use crate::memory::within_decoded_limit;
 
 /// Maximum request body size, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -221,15 +221,7 @@ pub(super) async fn read(mut body: Body) -> Result<Bytes, Status> {
 
 /// Parses a body in any supported format. Also returns duplicate fields.
 pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
-    let (parsed, allocated) = tripod_allocator::measure(|| parse_unmeasured(content_type, bytes));
-    let bytes = allocated.net.max(0).unsigned_abs();
-    if bytes > DECODED_BYTES_MAX {
-        return Err(Status::entity_too_large(&format!(
-            "the body takes {bytes} bytes of memory when it is decoded, but the limit is \
-             {DECODED_BYTES_MAX}; shorten its lists"
-        )));
-    }
-    parsed
+    within_decoded_limit(|| parse_unmeasured(content_type, bytes))?
 }
 
 fn parse_unmeasured(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {

@@ -98,7 +98,7 @@ impl ApiServer {
                     new["metadata"][field] = precondition.clone();
                 }
             }
-            Ok(Self::track_managed_fields(resource, old, new, &manager))
+            Self::track_managed_fields(resource, old, new, &manager)
         };
         let writer = self.writer(target, &ctx);
         let updated =

@@ -96,7 +96,7 @@ impl ApiServer {
             &Value::Null,
             object,
             &self.field_manager(target, &ctx),
-        );
+        )?;
         let object = Self::fill_server_fields(resource, object, &ctx.user);
         let dry_run = ctx.is_dry_run()?;
         let created = self
@@ -145,7 +145,7 @@ impl ApiServer {
         let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
         let manager = self.field_manager(target, &ctx);
         let change =
-            |old: &Value| Ok(Self::track_managed_fields(resource, old, object.clone(), &manager));
+            |old: &Value| Self::track_managed_fields(resource, old, object.clone(), &manager);
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self
             .writer(target, &ctx)
@@ -186,7 +186,7 @@ impl ApiServer {
             check_kind(resource, &new)?;
             check_name_and_namespace(target, &new)?;
             self.authorize_write(&ctx.user, target, &new)?;
-            Ok(Self::track_managed_fields(resource, old, new, &manager))
+            Self::track_managed_fields(resource, old, new, &manager)
         };
         let (namespace, name) = (&target.namespace, &target.name);
         let updated = self

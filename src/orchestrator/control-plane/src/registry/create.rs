@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     admission::{Attributes, Operation, webhook::Matches},
+    memory::within_decoded_limit,
     resources::{config_maps, jobs, namespaces, service_accounts, services},
     settings::name_suffix,
     store::object_key,
@@ -59,7 +60,7 @@ impl Registry {
             meta.remove("namespace");
         }
         strategy::set_type_meta(resource, &mut object);
-        defaults::apply_defaults(resource, &mut object);
+        within_decoded_limit(|| defaults::apply_defaults(resource, &mut object))?;
         let name = text(&object, "metadata.name").to_owned();
         let attrs = Attributes {
             dry_run,

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     admission::{Attributes, Operation, webhook::Matches},
+    memory::within_decoded_limit,
     object::with_revision,
     resources::{pods, services},
     store::object_key,
@@ -151,7 +152,7 @@ impl Registry {
         strategy::set_type_meta(resource, &mut desired);
         // Custom resources also have defaults in their status.
         if changes_spec || resource.is_custom() {
-            defaults::apply_defaults(resource, &mut desired);
+            within_decoded_limit(|| defaults::apply_defaults(resource, &mut desired))?;
             // The strategy compares the spec to maintain the generation.
             normalize(resource, &mut desired)?;
         } else if subresource == Subresource::Status {
