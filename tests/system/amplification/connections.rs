@@ -40,6 +40,8 @@ const HOST: &str = "a.test";
 const SECURE_PORT: u16 = 2479;
 /// The second peer port, which does too.
 const SECURE_PEER_PORT: u16 = 2480;
+const MEMBER_METRICS_PORT: u16 = 2481;
+const HEALTH_CHECK_PORT: u16 = 30_000;
 const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// `SETTINGS_INITIAL_WINDOW_SIZE = 0`.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
@@ -70,7 +72,11 @@ enum Port {
     Peer,
     /// The peer port with TLS, and the name of the client certificate, if any.
     SecurePeer(&'static str),
+    /// It refuses HTTP/2, and those attacks guard against its return.
+    MemberMetrics,
     /// The agent's ports.
+    ApiProxy,
+    HealthCheck,
     Ingress,
     SecureIngress,
     Metrics,
@@ -90,6 +96,9 @@ impl Port {
             Self::SecureStore | Self::NoCertificate => (local, SECURE_PORT),
             Self::Peer => (local, member.peer_port()),
             Self::SecurePeer(_) => (local, SECURE_PEER_PORT),
+            Self::MemberMetrics => (local, MEMBER_METRICS_PORT),
+            Self::ApiProxy => (CLUSTER_DNS, 6443),
+            Self::HealthCheck => (agent::ADDRESS, HEALTH_CHECK_PORT),
             Self::Ingress => (agent::ADDRESS, 80),
             Self::SecureIngress => (agent::ADDRESS, 443),
             Self::Metrics => (agent::ADDRESS, 10250),
@@ -184,7 +193,7 @@ fn http_attacks(port: Port, method: &str, path: &str, user: Option<(&str, &str)>
         [(":method", method), (":scheme", "http"), (":path", path), (":authority", "127.0.0.1")];
     let block: Vec<u8> =
         fields.into_iter().chain(user).flat_map(|(name, it)| header(name, it)).collect();
-    let has_http2 = ![Port::Ingress, Port::Metrics].contains(&port);
+    let has_http2 = ![Port::Ingress, Port::Metrics, Port::HealthCheck].contains(&port);
     let mut inputs = if has_http2 { stream_inputs(&block, method != "GET") } else { Vec::new() };
     inputs.push(("with an unfinished head", format!("{head}a: {}", "a".repeat(60_000)).into()));
     inputs.push(match method {
@@ -221,6 +230,10 @@ fn generate(token: &str) -> Vec<Attack> {
         (Port::Store, "POST", "/v3/watch"),
         (Port::Store, "PUT", "/v2/keys/a"),
         (Port::Peer, "POST", "/"),
+        (Port::MemberMetrics, "GET", "/metrics"),
+        (Port::MemberMetrics, "POST", "/health"),
+        (Port::ApiProxy, "POST", CONFIG_MAPS),
+        (Port::HealthCheck, "GET", "/"),
         (Port::Ingress, "GET", "/"),
         (Port::Ingress, "POST", "/"),
         (Port::SecureIngress, "GET", "/"),
@@ -350,6 +363,7 @@ impl Attack {
             | Port::SecureStore
             | Port::NoCertificate
             | Port::SecurePeer(_)
+            | Port::ApiProxy
             | Port::SecureIngress
             | Port::Metrics => Box::new(tls.connect(socket.await?, HOST).await?),
             _ => Box::new(socket.await?),
@@ -491,7 +505,7 @@ async fn serve_ingress(fixture: &Fixture) -> Result<()> {
     .await
 }
 
-/// Starts a search whose member also has a client and a peer port with TLS.
+/// Starts a search whose member also has a metrics port, and a client and a peer port with TLS.
 async fn start() -> Result<(Search, Certificates)> {
     tripod_test_support::process::require_open_files(4 * CONNECTIONS as u64)?;
     let (mut search, certificates) = (Search::start(&[]).await?, Certificates::generate()?);
@@ -499,6 +513,7 @@ async fn start() -> Result<(Search, Certificates)> {
     let (client, peer) = (member.client_url(), member.peer_url());
     member.add_flag(format!("--listen-client-urls={client},https://127.0.0.1:{SECURE_PORT}"));
     member.add_flag(format!("--listen-peer-urls={peer},https://127.0.0.1:{SECURE_PEER_PORT}"));
+    member.add_flag(format!("--listen-metrics-urls=http://127.0.0.1:{MEMBER_METRICS_PORT}"));
     certificates.flags().into_iter().for_each(|flag| member.add_flag(flag));
     search.fixture.restart().await?;
     Ok((search, certificates))
@@ -544,6 +559,11 @@ async fn no_connection_takes_a_member_or_agent_over_the_limit() -> Result<()> {
     fixture.call("POST", CONFIG_MAPS, large).await?;
     fixture.cluster.members[0].client().put("large", value).await?;
     serve_ingress(fixture).await?;
+    let balanced = json!({ "metadata": { "name": "balanced" }, "spec": {
+        "type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{ "port": 1 }],
+        "allocateLoadBalancerNodePorts": false, "healthCheckNodePort": HEALTH_CHECK_PORT,
+    } });
+    fixture.call("POST", "/api/v1/namespaces/a/services", balanced).await?;
     let token = start_pod(fixture).await?;
     let header = search.client().status().await?.header.context("no header")?;
     let attacks = generate(&token).into_iter().chain(peers::generate(&header));
