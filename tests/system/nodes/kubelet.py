@@ -161,6 +161,7 @@ def kube_proxy(lab):
     machine.start("kube-proxy", lab.client_path.with_name("kube-proxy"), "--config", config)
     address = lab.kubectl("expose", "pod", "web", "--port=81", "--target-port=80", "-o", "jsonpath={.spec.clusterIP}")
     wait_for(lambda: "pod=web" in http_get(machine, f"http://{address}:81/cgi-bin/who"), "the Service")
+    assert_contains(lab.kubectl("get", "--raw", "/api/v1/namespaces/default/services/web:81/proxy/cgi-bin/who"), "pod=web")
     assert_equal([line for line in (machine.dir / "kube-proxy.log").read_text().splitlines() if "forbidden" in line], [])
 
 
