@@ -113,6 +113,8 @@ struct Attack {
     name: String,
     port: Port,
     input: Vec<u8>,
+    /// What one more connection sends once the others are open, and the member must answer with 200.
+    trigger: Option<Vec<u8>>,
     /// How the response starts, if the attack depends on being accepted.
     response: &'static [u8],
     /// Whether responses are read, so that the member goes on with later requests.
@@ -163,6 +165,7 @@ fn tls_attacks(plain: &[Attack]) -> Vec<Attack> {
         name: format!("Secure{}", it.name),
         port: Port::SecureStore,
         input: it.input.clone(),
+        trigger: it.trigger.clone(),
         response: if it.name.ends_with("GET /kv/large pipelined") { OK } else { &[] },
         ..*it
     });
@@ -306,7 +309,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 impl Attack {
     fn new(port: Port, what: &str, input: Vec<u8>) -> Self {
         let (name, write_timeout) = (format!("{port:?}: {what}"), Duration::from_secs(1));
-        Self { name, port, input, response: &[], reads: false, write_timeout }
+        Self { name, port, input, trigger: None, response: &[], reads: false, write_timeout }
     }
 
     fn expecting(self, response: &'static [u8]) -> Self {
@@ -410,6 +413,13 @@ impl Attack {
         let mut open: Vec<_> = sending.take_until(sleep(Duration::from_secs(8))).collect().await;
         open.extend(first);
         let opened = open.len();
+        if let Some(trigger) = &self.trigger {
+            sleep(Duration::from_secs(2)).await;
+            let (mut connection, mut status) = (self.connect(fixture, &tls).await?, [0; OK.len()]);
+            connection.write_all(trigger).await?;
+            timeout(START_TIMEOUT, connection.read_exact(&mut status)).await??;
+            ensure!(status == OK, "{}", status.escape_ascii());
+        }
         if self.reads {
             let read = async |it| tokio::io::copy(it, &mut tokio::io::sink()).await;
             let _ = timeout(Duration::from_secs(30), join_all(open.iter_mut().map(read))).await;

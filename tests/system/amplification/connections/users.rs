@@ -83,6 +83,12 @@ fn nested_reads() -> Vec<u8> {
     txn(RequestTxn(txn(RequestTxn(txn(range))))).encode_to_vec()
 }
 
+fn watch_request() -> Vec<u8> {
+    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    pb::WatchRequest { request_union }.encode_to_vec()
+}
+
 /// Returns the attacks of a client with `token`, which `who` describes.
 fn token_attacks(port: Port, who: &str, token: &str, is_valid: bool) -> Vec<Attack> {
     let (key, methods) = (bytes::Bytes::from("k"), methods());
@@ -93,9 +99,7 @@ fn token_attacks(port: Port, who: &str, token: &str, is_valid: bool) -> Vec<Atta
         ..Default::default()
     };
     let range = pb::RangeRequest { key: key.clone(), ..Default::default() }.encode_to_vec();
-    let create = pb::WatchCreateRequest { key: key.clone(), ..Default::default() };
-    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let watch = pb::WatchRequest { request_union }.encode_to_vec();
+    let watch = watch_request();
     // A watcher must not keep the whole request. Field 15 is unknown, and has 8,192 bytes.
     let padded = [&watch[..], &[0x7a, 0x80, 0x40], &[0; 8192]].concat();
     let grant = pb::LeaseGrantRequest { ttl: 60, ..Default::default() }.encode_to_vec();
@@ -187,6 +191,14 @@ fn logins() -> Vec<Attack> {
 fn generate(kind: &str, token: &str, forged: &str) -> Vec<Attack> {
     let mut attacks = Vec::new();
     let large = serde_json::json!({ "key": "aw==", "value": "a".repeat(LARGE_BYTES) }).to_string();
+    for (protocol, input) in [
+        ("gRPC", calls(&[WATCH], token, 1, &watch_request(), 2)),
+        ("JSON", post("/v3/watch", token, &r#"{"create_request":{"key":"aw=="}}"#.repeat(2), 1)),
+    ] {
+        let what = format!("a large event for unread {protocol} watches by a valid {kind}");
+        let trigger = Some(post("/v3/kv/put", token, &large, 1));
+        attacks.push(Attack { trigger, ..Attack::new(Port::Store, &what, input) });
+    }
     for (who, token, status) in [("valid", token, OK), ("forged", forged, b"HTTP/1.1 401")] {
         let who = format!("a {who} {kind}");
         attacks.extend(token_attacks(Port::Store, &who, token, status == OK));
