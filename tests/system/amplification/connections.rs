@@ -72,7 +72,7 @@ enum Port {
     Peer,
     /// The peer port with TLS, and the name of the client certificate, if any.
     SecurePeer(&'static str),
-    /// It refuses HTTP/2, and those attacks guard against its return.
+    /// `--listen-metrics-urls`, which closes HTTP/2 connections at their preface.
     MemberMetrics,
     /// The agent's ports.
     ApiProxy,
@@ -113,8 +113,8 @@ struct Attack {
     name: String,
     port: Port,
     input: Vec<u8>,
-    /// What one more connection sends once the others are open, and the member must answer with 200.
-    trigger: Option<Vec<u8>>,
+    /// An HTTP request that writes the key which the connections watch.
+    put: Option<Vec<u8>>,
     /// How the response starts, if the attack depends on being accepted.
     response: &'static [u8],
     /// Whether responses are read, so that the member goes on with later requests.
@@ -165,7 +165,7 @@ fn tls_attacks(plain: &[Attack]) -> Vec<Attack> {
         name: format!("Secure{}", it.name),
         port: Port::SecureStore,
         input: it.input.clone(),
-        trigger: it.trigger.clone(),
+        put: it.put.clone(),
         response: if it.name.ends_with("GET /kv/large pipelined") { OK } else { &[] },
         ..*it
     });
@@ -309,7 +309,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 impl Attack {
     fn new(port: Port, what: &str, input: Vec<u8>) -> Self {
         let (name, write_timeout) = (format!("{port:?}: {what}"), Duration::from_secs(1));
-        Self { name, port, input, trigger: None, response: &[], reads: false, write_timeout }
+        Self { name, port, input, put: None, response: &[], reads: false, write_timeout }
     }
 
     fn expecting(self, response: &'static [u8]) -> Self {
@@ -413,12 +413,8 @@ impl Attack {
         let mut open: Vec<_> = sending.take_until(sleep(Duration::from_secs(8))).collect().await;
         open.extend(first);
         let opened = open.len();
-        if let Some(trigger) = &self.trigger {
-            sleep(Duration::from_secs(2)).await;
-            let (mut connection, mut status) = (self.connect(fixture, &tls).await?, [0; OK.len()]);
-            connection.write_all(trigger).await?;
-            timeout(START_TIMEOUT, connection.read_exact(&mut status)).await??;
-            ensure!(status == OK, "{}", status.escape_ascii());
+        if let Some(put) = &self.put {
+            users::put_when_watched(fixture, put, opened).await?;
         }
         if self.reads {
             let read = async |it| tokio::io::copy(it, &mut tokio::io::sink()).await;

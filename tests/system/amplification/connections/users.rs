@@ -4,6 +4,11 @@ use std::{io::Read as _, process::Command};
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
 use tripod::etcd::proto::etcdserverpb as pb;
 use tripod_test_support::{
     auth::{self, ROOT_PASSWORD, USER_PASSWORD},
@@ -13,6 +18,7 @@ use tripod_test_support::{
         header, message, on_streams,
     },
     namespaces,
+    tenants::Fixture,
     tls::Certificates,
     wait,
 };
@@ -191,14 +197,6 @@ fn logins() -> Vec<Attack> {
 fn generate(kind: &str, token: &str, forged: &str) -> Vec<Attack> {
     let mut attacks = Vec::new();
     let large = serde_json::json!({ "key": "aw==", "value": "a".repeat(LARGE_BYTES) }).to_string();
-    for (protocol, input) in [
-        ("gRPC", calls(&[WATCH], token, 1, &watch_request(), 2)),
-        ("JSON", post("/v3/watch", token, &r#"{"create_request":{"key":"aw=="}}"#.repeat(2), 1)),
-    ] {
-        let what = format!("a large event for unread {protocol} watches by a valid {kind}");
-        let trigger = Some(post("/v3/kv/put", token, &large, 1));
-        attacks.push(Attack { trigger, ..Attack::new(Port::Store, &what, input) });
-    }
     for (who, token, status) in [("valid", token, OK), ("forged", forged, b"HTTP/1.1 401")] {
         let who = format!("a {who} {kind}");
         attacks.extend(token_attacks(Port::Store, &who, token, status == OK));
@@ -211,7 +209,34 @@ fn generate(kind: &str, token: &str, forged: &str) -> Vec<Attack> {
         let streams = http_attacks(Port::Store, "GET", "/kv/k", Some(("authorization", token)));
         attacks.extend(streams.into_iter().map(|it| it.renamed(&format!("by {who}"))));
     }
+    // These come last: a failure restarts the member, which invalidates simple tokens.
+    for (protocol, input) in [
+        ("gRPC", calls(&[WATCH], token, 1, &watch_request(), 2)),
+        ("JSON", post("/v3/watch", token, &r#"{"create_request":{"key":"aw=="}}"#.repeat(2), 1)),
+    ] {
+        let what = format!("a large event for unread {protocol} watches by a valid {kind}");
+        let put = Some(post("/v3/kv/put", token, &large, 1));
+        attacks.push(Attack { put, ..Attack::new(Port::Store, &what, input) });
+    }
     attacks
+}
+
+/// Sends `put`, an HTTP request, once the member has at least `watchers`.
+pub(super) async fn put_when_watched(fixture: &Fixture, put: &[u8], watchers: usize) -> Result<()> {
+    wait::eventually("the watchers", START_TIMEOUT, || async {
+        let metrics = fixture.cluster.members[0].http().get("/metrics")?.text();
+        let count =
+            metrics.lines().find_map(|it| it.strip_prefix("etcd_debugging_mvcc_watcher_total "));
+        ensure!(count.unwrap_or_default().parse::<usize>()? >= watchers, "{count:?} of {watchers}");
+        Ok(())
+    })
+    .await?;
+    let (mut socket, mut status) =
+        (TcpStream::connect(Port::Store.address(fixture)).await?, [0; OK.len()]);
+    socket.write_all(put).await?;
+    timeout(START_TIMEOUT, socket.read_exact(&mut status)).await??;
+    ensure!(status == OK, "{}", status.escape_ascii());
+    Ok(())
 }
 
 /// Runs `attacks`. The innocent client logs in before each, since logins share one queue.
