@@ -11,7 +11,7 @@ mod parse;
 
 use serde_json::{Number, Value};
 
-use crate::schema::{Node, Path, Schema};
+use crate::schema::{Node, OBJECTS_MAX, Path, Schema};
 
 pub(crate) use parse::embedded_json;
 pub use parse::{deserialize, json, sort_warnings};
@@ -19,9 +19,6 @@ pub use parse::{deserialize, json, sort_warnings};
 /// Maximum nesting depth of a body. The margin to `serde_json`'s limit of 128 leaves room for
 /// `managedFields` and for the lists and reviews that wrap an object.
 pub(crate) const DEPTH_MAX: usize = 100;
-/// Maximum number of JSON objects in a body. Each takes about 650 bytes of memory, however short
-/// its encoding. The largest CustomResourceDefinitions have a tenth as many.
-pub(crate) const OBJECTS_MAX: usize = 1 << 17;
 /// Maximum number of unknown or duplicate fields to report.
 const WARNINGS_MAX: usize = 100;
 

@@ -11,9 +11,9 @@ pub use encode::{encode, encode_event, encode_list};
 use serde_json::{Map, Value};
 
 use crate::{
-    decode::{self, DEPTH_MAX, OBJECTS_MAX},
+    decode::{self, DEPTH_MAX},
     resource_info::schema_name,
-    schema::{FieldType, Schema},
+    schema::{FieldType, OBJECTS_MAX, Schema},
     time,
 };
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-pub(crate) use node::{Additional, Constraints, JsonType, ListType, Node, Rule};
+pub(crate) use node::{Additional, Constraints, JsonType, ListType, Node, OBJECTS_MAX, Rule};
 pub(crate) use path::{Path, abbreviate};
 
 /// The type of a field.

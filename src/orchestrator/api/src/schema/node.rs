@@ -11,13 +11,15 @@ use serde_json::{Number, Value, json};
 
 use crate::{
     cel::{self, Declaration, Program, Type},
-    decode::OBJECTS_MAX,
     pattern::Pattern,
 };
 
 /// Maximum JSON bytes that defaulting adds to an object. Each item of a list can receive a large
 /// default. An object that reaches this limit is too large to be stored.
 const DEFAULT_BYTES_MAX: usize = 3 << 20;
+/// Maximum number of JSON objects in a body. Each takes about 650 bytes of memory, however short
+/// its encoding. The largest CustomResourceDefinitions have a tenth as many.
+pub(crate) const OBJECTS_MAX: usize = 1 << 17;
 
 /// The `type` keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

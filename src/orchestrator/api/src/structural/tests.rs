@@ -77,7 +77,7 @@ fn nested_defaults_stop_where_the_object_is_refused() {
     let mut object = json!({"spec": vec![json!({}); 50_000]});
     // A request is defaulted more than once.
     (0..2).for_each(|_| schema.apply_defaults(&mut object));
-    assert_eq!(object.to_string().matches(r#"{"a""#).count(), crate::decode::OBJECTS_MAX);
+    assert_eq!(object.to_string().matches(r#"{"a""#).count(), crate::schema::OBJECTS_MAX);
     assert!(normalize(&mut object, &schema).is_err());
 }
 
