@@ -237,14 +237,16 @@ def node_view_of_pods(lab):
     directory = next(lab.machines["a"].dir.rglob("node.key")).parent
     def get(path, accept="application/json"):
         credentials = ["--cert", directory / "node.key", "--key", directory / "node.key", "--cacert", lab.dir / "m1.etcd/kubernetes/ca.crt"]
-        return lab.machines["lan"].run("curl", "-sS", "--noproxy", "*", *credentials, "-H", f"Accept: {accept}", f"https://{MEMBERS['m1']}:6443/api/v1/{path}").stdout
+        return lab.machines["lan"].run("curl", "-sS", "--noproxy", "*", *credentials, "-H", f"Accept: {accept}", f"https://{MEMBERS['m1']}:6443/api/v1/{path}", errors="replace").stdout
     remote = next(item for item in json.loads(get("pods?view=network"))["items"] if item["spec"].get("nodeName") == "b" and item["metadata"].get("labels", {}).get("app") == "web")
     assert_equal(remote["spec"]["containers"], [{"name": "web", "ports": [{"name": "http", "containerPort": 80, "protocol": "TCP"}]}])
     name = remote["metadata"]["name"]
     for path, accept in (("includeObject=Object", "application/json;as=Table;g=meta.k8s.io;v=v1"), ("", "application/vnd.kubernetes.protobuf"),
                          ("watch=1&timeoutSeconds=1", "application/json")):
         response = get(f"pods?view=network&{path}", accept)
-        assert_equal((name in response, re.findall('"image"|"envFrom"|"annotations"|"managedFields"', response)), (True, []))
+        # Protobuf has no field names, so look for values too.
+        hidden = re.findall('"image"|"envFrom"|"annotations"|"managedFields"|lab.test/|shop|FieldsV1', response)
+        assert_equal((name in response, hidden), (True, []))
     for path in ("pods", "secrets?view=network", f"namespaces/default/pods/{name}?view=network", f"namespaces/default/pods/{name}/log?view=network"):
         assert_equal(json.loads(get(path))["code"], 403)
 
