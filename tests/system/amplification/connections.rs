@@ -2,6 +2,7 @@
 
 mod peers;
 mod spdy;
+mod unread;
 mod users;
 
 use std::{fs, net::Ipv4Addr, time::Duration};
@@ -113,8 +114,8 @@ struct Attack {
     name: String,
     port: Port,
     input: Vec<u8>,
-    /// An HTTP request that writes the key which the connections watch.
-    put: Option<Vec<u8>>,
+    /// HTTP requests that write the keys which the connections watch.
+    writes: Vec<Vec<u8>>,
     /// How the response starts, if the attack depends on being accepted.
     response: &'static [u8],
     /// Whether responses are read, so that the member goes on with later requests.
@@ -165,7 +166,7 @@ fn tls_attacks(plain: &[Attack]) -> Vec<Attack> {
         name: format!("Secure{}", it.name),
         port: Port::SecureStore,
         input: it.input.clone(),
-        put: it.put.clone(),
+        writes: it.writes.clone(),
         response: if it.name.ends_with("GET /kv/large pipelined") { OK } else { &[] },
         ..*it
     });
@@ -309,7 +310,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 impl Attack {
     fn new(port: Port, what: &str, input: Vec<u8>) -> Self {
         let (name, write_timeout) = (format!("{port:?}: {what}"), Duration::from_secs(1));
-        Self { name, port, input, put: None, response: &[], reads: false, write_timeout }
+        Self { name, port, input, writes: Vec::new(), response: &[], reads: false, write_timeout }
     }
 
     fn expecting(self, response: &'static [u8]) -> Self {
@@ -413,8 +414,8 @@ impl Attack {
         let mut open: Vec<_> = sending.take_until(sleep(Duration::from_secs(8))).collect().await;
         open.extend(first);
         let opened = open.len();
-        if let Some(put) = &self.put {
-            users::put_when_watched(fixture, put, opened).await?;
+        if !self.writes.is_empty() {
+            unread::write_when_watched(fixture, &self.writes, opened).await?;
         }
         if self.reads {
             let read = async |it| tokio::io::copy(it, &mut tokio::io::sink()).await;

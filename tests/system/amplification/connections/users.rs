@@ -4,11 +4,6 @@ use std::{io::Read as _, process::Command};
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
 use tripod::etcd::proto::etcdserverpb as pb;
 use tripod_test_support::{
     auth::{self, ROOT_PASSWORD, USER_PASSWORD},
@@ -18,7 +13,6 @@ use tripod_test_support::{
         header, message, on_streams,
     },
     namespaces,
-    tenants::Fixture,
     tls::Certificates,
     wait,
 };
@@ -32,7 +26,7 @@ const PROTOCOLS: [&str; 3] = [
 ];
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-const OBSERVE: &str = "/v3electionpb.Election/Observe";
+pub(super) const OBSERVE: &str = "/v3electionpb.Election/Observe";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 /// The default `SETTINGS_MAX_FRAME_SIZE`.
@@ -55,7 +49,13 @@ fn methods() -> Vec<String> {
 }
 
 /// Returns a connection with `streams` calls of `paths` in turn. Each sends `request` `count` times.
-fn calls(paths: &[&str], token: &str, streams: u32, request: &[u8], count: usize) -> Vec<u8> {
+pub(super) fn calls(
+    paths: &[&str],
+    token: &str,
+    streams: u32,
+    request: &[u8],
+    count: usize,
+) -> Vec<u8> {
     let length = u32::try_from(request.len()).expect("the request is small");
     let is_compressed = request.starts_with(&[0x1f, 0x8b]);
     let body = message(is_compressed.into(), length, request).repeat(count);
@@ -71,7 +71,7 @@ fn calls(paths: &[&str], token: &str, streams: u32, request: &[u8], count: usize
     }))
 }
 
-fn compress(request: &[u8]) -> Vec<u8> {
+pub(super) fn compress(request: &[u8]) -> Vec<u8> {
     let mut compressed = Vec::new();
     let mut encoder = flate2::read::GzEncoder::new(request, flate2::Compression::best());
     encoder.read_to_end(&mut compressed).expect("a slice can be read");
@@ -146,29 +146,37 @@ fn reading(mut attack: Attack) -> Attack {
 }
 
 /// Returns `count` pipelined requests to the JSON gateway.
-fn post(path: &str, token: &str, body: &str, count: usize) -> Vec<u8> {
+pub(super) fn post(path: &str, token: &str, body: &str, count: usize) -> Vec<u8> {
     let head = format!("POST {path} HTTP/1.1\r\nhost: a\r\nauthorization: {token}\r\n");
     format!("{head}content-length: {}\r\n\r\n{body}", body.len()).repeat(count).into()
 }
 
+/// Opens a watch on a WebSocket, and sends `body` as one text frame with a mask of zeros.
+pub(super) fn websocket(token: &str, body: &str) -> Vec<u8> {
+    let head = format!(
+        "GET /v3/watch HTTP/1.1\r\nhost: a\r\nauthorization: {token}\r\nconnection: upgrade\r\n\
+         upgrade: websocket\r\nsec-websocket-version: 13\r\n\
+         sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    );
+    let length = match u16::try_from(body.len()) {
+        Ok(length) => [&[0xfe][..], &length.to_be_bytes()].concat(),
+        Err(_) => [&[0xff][..], &(body.len() as u64).to_be_bytes()].concat(),
+    };
+    [head.as_bytes(), &[0x81], &length, &[0; 4], body.as_bytes()].concat()
+}
+
 /// Returns streams of JSON documents that are unfinished, or that the service does not take in time.
 fn json_streams(token: &str) -> Vec<Attack> {
-    let head = |start: &str, rest: &str| {
-        format!("{start} /v3/watch HTTP/1.1\r\nhost: a\r\nauthorization: {token}\r\n{rest}\r\n\r\n")
-    };
-    let websocket = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
-                     sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==";
+    let head = format!("POST /v3/watch HTTP/1.1\r\nhost: a\r\nauthorization: {token}\r\n");
     let create = |key: &str| format!(r#"{{"create_request":{{"key":"{key}"}}}}"#);
     let mut attacks = Vec::new();
     for (what, body) in [
         ("an unfinished document", create("aw==") + &"{".repeat(LARGE_BYTES)),
         ("many documents", create(&"a".repeat(60_000)).repeat(20)),
     ] {
-        let input = head("POST", "content-length: 9000000") + &body;
+        let input = format!("{head}content-length: 9000000\r\n\r\n{body}");
         attacks.push(Attack::new(Port::Store, &format!("{what} in a body"), input.into()));
-        // One text frame with a mask of zeros.
-        let frame = [&[0x81, 0xff][..], &(body.len() as u64).to_be_bytes(), &[0; 4]].concat();
-        let input = [head("GET", websocket).into(), frame, body.into()].concat();
+        let input = websocket(token, &body);
         let attack = Attack::new(Port::Store, &format!("{what} on a WebSocket"), input);
         attacks.push(attack.expecting(SWITCHING));
     }
@@ -215,28 +223,10 @@ fn generate(kind: &str, token: &str, forged: &str) -> Vec<Attack> {
         ("JSON", post("/v3/watch", token, &r#"{"create_request":{"key":"aw=="}}"#.repeat(2), 1)),
     ] {
         let what = format!("a large event for unread {protocol} watches by a valid {kind}");
-        let put = Some(post("/v3/kv/put", token, &large, 1));
-        attacks.push(Attack { put, ..Attack::new(Port::Store, &what, input) });
+        let writes = vec![post("/v3/kv/put", token, &large, 1)];
+        attacks.push(Attack { writes, ..Attack::new(Port::Store, &what, input) });
     }
     attacks
-}
-
-/// Sends `put`, an HTTP request, once the member has at least `watchers`.
-pub(super) async fn put_when_watched(fixture: &Fixture, put: &[u8], watchers: usize) -> Result<()> {
-    wait::eventually("the watchers", START_TIMEOUT, || async {
-        let metrics = fixture.cluster.members[0].http().get("/metrics")?.text();
-        let count =
-            metrics.lines().find_map(|it| it.strip_prefix("etcd_debugging_mvcc_watcher_total "));
-        ensure!(count.unwrap_or_default().parse::<usize>()? >= watchers, "{count:?} of {watchers}");
-        Ok(())
-    })
-    .await?;
-    let (mut socket, mut status) =
-        (TcpStream::connect(Port::Store.address(fixture)).await?, [0; OK.len()]);
-    socket.write_all(put).await?;
-    timeout(START_TIMEOUT, socket.read_exact(&mut status)).await??;
-    ensure!(status == OK, "{}", status.escape_ascii());
-    Ok(())
 }
 
 /// Runs `attacks`. The innocent client logs in before each, since logins share one queue.
