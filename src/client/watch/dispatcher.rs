@@ -29,7 +29,9 @@ use tripod_storage::{
     watch::{Listener, WatcherSet},
 };
 
-use super::mailbox::{Delivery, EventBatch, Mailbox, SharedEvent, SharedEvents};
+use super::mailbox::{
+    Delivery, EventBatch, MAILBOXES_BYTES_MAX, Mailbox, SharedEvent, SharedEvents,
+};
 
 pub use tripod_storage::watch::Filters;
 
@@ -41,6 +43,8 @@ const WATCHER_BYTES: usize = 1 << 10;
 const MATCHED_CAPACITY: usize = 4096;
 /// Maximum direct deliveries per page. They bypass the mailbox limits, so they need their own.
 const DIRECT_MAX: usize = 1 << 16;
+/// Maximum pairs of an event and a watcher in one revision. Each takes eight bytes.
+const MATCHES_MAX: usize = 1 << 21;
 /// Maximum events read from the ring per lock acquisition.
 const DISPATCH_EVENTS_MAX: usize = 4096;
 
@@ -100,7 +104,8 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Creates a dispatcher at the current revision. It delivers events only while
-    /// [`Dispatcher::run`] is polled. Its watchers and those of its forks may take `watcher_bytes_max`.
+    /// [`Dispatcher::run`] is polled. Its watchers and those of its forks may take `watcher_bytes_max`,
+    /// and their mailboxes twice that.
     #[must_use]
     pub fn new(node: RaftNode, watcher_bytes_max: usize) -> Arc<Self> {
         Self::sharing(node, Arc::default(), watcher_bytes_max)
@@ -163,7 +168,10 @@ impl Dispatcher {
     /// Creates a mailbox for a new stream.
     #[must_use]
     pub fn mailbox(&self) -> Arc<Mailbox> {
-        Arc::new(Mailbox::new(Arc::clone(&self.mailbox_bytes)))
+        let dispatchers = Arc::strong_count(&self.watcher_bytes);
+        let total_bytes_max =
+            MAILBOXES_BYTES_MAX.min(self.watcher_bytes_max.saturating_mul(2) / dispatchers);
+        Arc::new(Mailbox::new(Arc::clone(&self.mailbox_bytes), total_bytes_max))
     }
 
     /// Dispatches events until the member stops.
@@ -340,7 +348,7 @@ impl Dispatcher {
 }
 
 impl State {
-    /// Moves every watcher to history, because the ring no longer contains the cursor.
+    /// Moves every watcher to history, because the events at the cursor cannot be dispatched.
     fn mark_all_lagging(&mut self, cursor: Revision) {
         let mut registered: Vec<_> = self.registered.drain().collect();
         // Sort by registration order for determinism.
@@ -390,6 +398,7 @@ impl State {
         }
         let mut by_watcher: Vec<(WatcherKey, Vec<Arc<SharedEvent>>)> = Vec::new();
         let mut position: HashMap<WatcherKey, usize> = HashMap::new();
+        let mut matches = 0;
         for event in &*shared {
             self.watchers.matches(&event.event.kv.key, |&key| {
                 let index = *position.entry(key).or_insert_with(|| {
@@ -397,7 +406,11 @@ impl State {
                     by_watcher.len() - 1
                 });
                 by_watcher[index].1.push(Arc::clone(event));
+                matches += 1;
             });
+            if matches > MATCHES_MAX {
+                return self.mark_all_lagging(revision + 1);
+            }
         }
         for (key, matching) in by_watcher {
             if matching.len() == shared.len() {

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - a mailbox holds at most [`MAILBOX_DELIVERIES_MAX`] deliveries and [`MAILBOX_BYTES_MAX`] bytes,
-//!   and a dispatcher's mailboxes total little more than [`MAILBOXES_BYTES_MAX`];
+//!   and a dispatcher's mailboxes exceed their total by at most one delivery, and
+//!   [`PRESSURE_BYTES_MAX`] each;
 //! - events bypass the mailbox only while it is empty and its stream is idle, which preserves
 //!   ordering.
 
@@ -19,20 +20,23 @@ use std::{
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tripod_storage::{Revision, command::Event};
+use tripod_storage::{KeyValue, Revision, command::Event};
 
 use super::dispatcher::WatcherKey;
 
 /// Maximum deliveries in a mailbox before its watchers fall back to history.
 pub const MAILBOX_DELIVERIES_MAX: usize = 1024;
-/// Maximum bytes in a mailbox. A single delivery of any size is always accepted.
+/// Maximum bytes in a mailbox. Without memory pressure, a single delivery of any size is accepted.
 pub const MAILBOX_BYTES_MAX: usize = 4 << 20;
-/// Total bytes in a dispatcher's mailboxes above which each is limited to [`PRESSURE_BYTES_MAX`].
+/// Total bytes in a dispatcher's mailboxes above which each is limited to [`PRESSURE_BYTES_MAX`],
+/// unless the memory limit is low.
 pub const MAILBOXES_BYTES_MAX: usize = 256 << 20;
 /// Maximum bytes in a mailbox under memory pressure.
 pub const PRESSURE_BYTES_MAX: usize = 16 << 10;
 /// Memory overhead of a delivery, excluding its events.
 const DELIVERY_OVERHEAD_BYTES: usize = 256;
+/// Memory of a pair in a delivery, excluding its key and value.
+const PAIR_OVERHEAD_BYTES: usize = 32;
 /// Capacity retained by an empty mailbox.
 const IDLE_CAPACITY: usize = 16;
 
@@ -70,8 +74,10 @@ pub struct Delivery {
 impl Delivery {
     /// Returns the memory that this delivery retains. Shared events count once per mailbox.
     fn bytes(&self) -> usize {
-        let event =
-            |shared: &Arc<SharedEvent>| shared.event.kv.key.len() + shared.event.kv.value.len();
+        let pair = |kv: &KeyValue| PAIR_OVERHEAD_BYTES + kv.key.len() + kv.value.len();
+        let event = |shared: &Arc<SharedEvent>| {
+            pair(&shared.event.kv) + shared.event.prev_kv.as_ref().map_or(0, pair)
+        };
         DELIVERY_OVERHEAD_BYTES + self.events.iter().map(event).sum::<usize>()
     }
 }
@@ -121,8 +127,9 @@ pub enum MailboxItem {
 #[derive(Debug)]
 pub struct Mailbox {
     inbox: Mutex<Inbox>,
-    /// Bytes in all mailboxes of the dispatcher.
+    /// Bytes in all mailboxes of the dispatcher, and the total above which they are under pressure.
     total_bytes: Arc<AtomicUsize>,
+    total_bytes_max: usize,
     /// Whether the stream is waiting only for events. Never true while the mailbox has items.
     idle: AtomicBool,
     direct: OnceLock<Box<dyn DirectSender>>,
@@ -140,10 +147,11 @@ struct Inbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(total_bytes: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(total_bytes: Arc<AtomicUsize>, total_bytes_max: usize) -> Self {
         Self {
             inbox: Mutex::default(),
             total_bytes,
+            total_bytes_max,
             idle: AtomicBool::new(false),
             direct: OnceLock::new(),
             waker: AtomicWaker::new(),
@@ -206,10 +214,10 @@ impl Mailbox {
         let mut inbox = self.inbox.lock();
         self.set_busy();
         let was_empty = inbox.items.is_empty();
-        let under_pressure = self.total_bytes.load(Ordering::Relaxed) > MAILBOXES_BYTES_MAX;
+        let under_pressure = self.total_bytes.load(Ordering::Relaxed) > self.total_bytes_max;
         let bytes_max = if under_pressure { PRESSURE_BYTES_MAX } else { MAILBOX_BYTES_MAX };
         let full = inbox.items.len() >= MAILBOX_DELIVERIES_MAX
-            || (inbox.bytes > 0 && inbox.bytes + bytes > bytes_max);
+            || ((under_pressure || inbox.bytes > 0) && inbox.bytes + bytes > bytes_max);
         if full {
             let Delivery { watch_id, key, revision, .. } = delivery;
             inbox.items.push_back(MailboxItem::Lagging { watch_id, key, from: revision });
@@ -240,7 +248,7 @@ impl Drop for Mailbox {
 
 #[cfg(test)]
 mod tests {
-    use tripod_storage::{KeyValue, command::EventKind};
+    use tripod_storage::command::EventKind;
 
     use super::*;
 
@@ -264,12 +272,12 @@ mod tests {
     #[test]
     fn is_bounded_by_count_and_bytes() {
         let total_bytes = Arc::<AtomicUsize>::default();
-        let small = Mailbox::new(Arc::clone(&total_bytes));
+        let small = Mailbox::new(Arc::clone(&total_bytes), MAILBOXES_BYTES_MAX);
         assert_eq!(fill(&small, 1), MAILBOX_DELIVERIES_MAX);
-        let large = Mailbox::new(Arc::clone(&total_bytes));
+        let large = Mailbox::new(Arc::clone(&total_bytes), MAILBOXES_BYTES_MAX);
         assert_eq!(fill(&large, 1 << 20), MAILBOX_BYTES_MAX / (1 << 20) - 1);
-        let huge = Mailbox::new(Arc::clone(&total_bytes));
-        assert_eq!(fill(&huge, 2 * MAILBOX_BYTES_MAX), 1, "a single delivery always fits");
+        let huge = Mailbox::new(Arc::clone(&total_bytes), MAILBOXES_BYTES_MAX);
+        assert_eq!(fill(&huge, 2 * MAILBOX_BYTES_MAX), 1, "a single delivery fits");
     }
 
     #[test]
@@ -277,13 +285,14 @@ mod tests {
         let total_bytes = Arc::<AtomicUsize>::default();
         let large: Vec<_> = (0..MAILBOXES_BYTES_MAX / MAILBOX_BYTES_MAX + 40)
             .map(|_| {
-                let mailbox = Mailbox::new(Arc::clone(&total_bytes));
+                let mailbox = Mailbox::new(Arc::clone(&total_bytes), MAILBOXES_BYTES_MAX);
                 fill(&mailbox, MAILBOX_BYTES_MAX / 8);
                 mailbox
             })
             .collect();
         assert!(total_bytes.load(Ordering::Relaxed) > MAILBOXES_BYTES_MAX);
-        let late = Mailbox::new(Arc::clone(&total_bytes));
+        let late = Mailbox::new(Arc::clone(&total_bytes), MAILBOXES_BYTES_MAX);
+        assert_eq!(fill(&late, PRESSURE_BYTES_MAX), 0);
         assert!(fill(&late, 1000) <= PRESSURE_BYTES_MAX / 1000);
         drop(large);
         while late.pop().is_some() {}
@@ -293,7 +302,7 @@ mod tests {
 
     #[test]
     fn lag_marker_follows_earlier_deliveries() {
-        let mailbox = Mailbox::new(Arc::default());
+        let mailbox = Mailbox::new(Arc::default(), MAILBOXES_BYTES_MAX);
         let count = fill(&mailbox, 1);
         let mut seen = 0;
         while let Some(MailboxItem::Delivery(delivery)) = mailbox.pop() {
