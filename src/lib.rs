@@ -59,6 +59,7 @@ pub mod config;
 pub mod deployment;
 mod durability;
 mod embed;
+mod guarded;
 
 // Internal modules, shared with the binary, tests and benchmarks. They are not a stable API.
 #[doc(hidden)]

@@ -112,18 +112,7 @@ fn kv_bytes(page: &RangeResponse) -> usize {
 impl MemoryPermit {
     /// Ties the permit to `encoded`, releasing it when the last slice is dropped.
     pub(crate) fn attach_to(self, encoded: Bytes) -> Bytes {
-        Bytes::from_owner(BytesWithPermit { encoded, _permit: self })
-    }
-}
-
-struct BytesWithPermit {
-    encoded: Bytes,
-    _permit: MemoryPermit,
-}
-
-impl AsRef<[u8]> for BytesWithPermit {
-    fn as_ref(&self) -> &[u8] {
-        &self.encoded
+        crate::guarded::bytes(encoded, self)
     }
 }
 

@@ -202,13 +202,16 @@ impl Gateway {
     ) -> Response<HttpBody> {
         let path = request.uri().path();
         if path.starts_with("/kv/") {
-            return self.kv(request, context).await;
+            let unsent = context.unsent.clone();
+            return response::bounded(self.kv(request, context).await, &unsent);
         }
         let role =
             if self.config.enforces_roles { context.role() } else { Some(ClientRole::Operator) };
         if let Some(v2) = &self.v2 {
             if let Some(path) = v2::match_path(request.uri()) {
-                return v2.serve(&path, request, self.health.auth_enabled(), role).await;
+                let (auth_enabled, unsent) = (self.health.auth_enabled(), &context.unsent);
+                let response = v2.serve(&path, request, auth_enabled, role, unsent).await;
+                return response::bounded(response, unsent);
             }
             if path.starts_with("/v2/") {
                 // The path has an invalid escape.

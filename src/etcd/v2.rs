@@ -28,7 +28,7 @@ use tripod_storage::v2::{Error, ErrorCode};
 use crate::{
     client::{Client, v2::V2Service},
     etcd::gateway::form,
-    net::transport::service::HttpBody,
+    net::transport::service::{HttpBody, Unsent},
     role::ClientRole,
 };
 
@@ -45,6 +45,7 @@ struct Head<'a> {
     method: &'a Method,
     uri: &'a Uri,
     headers: &'a HeaderMap,
+    unsent: &'a Unsent,
 }
 
 /// Rejects the request if authentication is enabled.
@@ -98,13 +99,14 @@ impl V2 {
         request: Request<HttpBody>,
         auth_enabled: bool,
         role: Option<ClientRole>,
+        unsent: &Unsent,
     ) -> Response<HttpBody> {
         let clean = clean(path);
         if clean != path {
             return response::redirect(request.method(), &clean, request.uri().query());
         }
         let (parts, body) = request.into_parts();
-        let head = Head { method: &parts.method, uri: &parts.uri, headers: &parts.headers };
+        let head = Head { method: &parts.method, uri: &parts.uri, headers: &parts.headers, unsent };
         let Some(rest) = path.strip_prefix(b"/v2/") else { return response::not_found() };
         let (first, rest) = split_first(rest);
         if let Err(error) = v2_allowed(auth_enabled) {

@@ -15,5 +15,6 @@ pub mod linger;
 pub mod outbox;
 mod read_rate;
 pub mod service;
+pub mod unsent;
 mod uri_escape;
 pub mod websocket;

@@ -18,6 +18,7 @@ use crate::{
             connection::{Http1Limits, Http2},
             h2::StreamBudget,
             limits::{Limits, STREAM_BUDGET_BYTES_MAX, STREAMS_MAX},
+            unsent::{UNSENT_BYTES_MAX, UnsentBudget},
         },
     },
 };
@@ -72,6 +73,7 @@ pub(super) fn h2_limits(config: &Config) -> Limits {
     Limits {
         stream_budget: StreamBudget::new(share.min(STREAM_BUDGET_BYTES_MAX)),
         request_budget: StreamBudget::new(config.memory_share(8).max(2 * message_bytes_max)),
+        unsent_budget: UnsentBudget::new(config.memory_share(8).min(UNSENT_BYTES_MAX)),
         thread_request_bytes_max: default.thread_request_bytes_max.min(thread_share),
         thread_response_bytes_max: default.thread_response_bytes_max.min(thread_share),
         message_bytes_max,

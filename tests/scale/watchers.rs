@@ -184,6 +184,36 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
     target.finish()
 }
 
+/// Each stream needs its own copy of an event. Those of readers take turns, and those that are never
+/// read lose their connections.
+#[test]
+fn copies_of_large_events_stay_within_the_memory_limit() -> Result<()> {
+    const LIMIT_BYTES: u64 = 384 << 20;
+    let target = Target::single(&[&format!("--memory-limit-bytes={LIMIT_BYTES}")])?;
+    let stalled: Vec<_> =
+        (0..8).map(|_| open_stalled_connection(target.port(), 1)).collect::<Result<_>>()?;
+    let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
+    target.run(async {
+        let (client, mut readers) = (target.client(), Vec::new());
+        for _ in 0..READERS {
+            let mut stream = open(&client, create_request("hot", 0)).await?;
+            readers.push(tokio::spawn(async move { expect_events(&mut stream, 0, 3).await }));
+        }
+        for number in 0..3 {
+            target.client().put("hot", [value(number), vec![0; 1 << 20]].concat()).await?;
+        }
+        futures::future::try_join_all(readers).await?.into_iter().collect::<Result<()>>()
+    })?;
+    let peak_bytes = peak.bytes();
+    ensure!(peak_bytes < LIMIT_BYTES, "{} MiB", mib(peak_bytes));
+    wait::eventually_blocking("the warning", TIMEOUT, || {
+        ensure!(target.cluster.members[0].log().contains("unread responses delay watch events"));
+        Ok(())
+    })?;
+    drop(stalled);
+    target.finish()
+}
+
 /// Number of events written while a watcher is stalled. Exceeds the mailbox, queues and
 /// flow-control windows combined.
 const BACKLOG: usize = 2_500;

@@ -180,6 +180,15 @@ impl ElectionObserver {
         }
     }
 
+    /// Makes the next call continue at the first change that the last one returned.
+    pub(crate) fn rewind(&mut self, (header, kv): &(Header, KeyValue)) {
+        // An older value comes from a read, which is repeated.
+        self.leader_watch = (header.revision == kv.mod_revision).then(|| {
+            let (key, start_revision) = (kv.key.clone(), kv.mod_revision);
+            self.client.watch(WatchRequest { key, start_revision, ..WatchRequest::default() })
+        });
+    }
+
     /// Waits for a leader and starts watching its key.
     async fn find_leader(&mut self) -> Result<Vec<(Header, KeyValue)>, Error> {
         loop {

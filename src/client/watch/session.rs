@@ -9,6 +9,8 @@
 //!
 //! Source: etcd watch API guarantees, <https://etcd.io/docs/latest/learning/api/#watch-api>.
 
+mod postpone;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     future::Future as _,
@@ -162,6 +164,10 @@ pub struct Session {
     reported_watchers: usize,
     /// The watcher that last read history, for round-robin scheduling.
     last_read: i64,
+    /// Whether history was read since the last yield.
+    has_read: bool,
+    /// Postponed events that the metric of sent events already includes.
+    counted_early: u64,
     /// The identity used to authorize new watchers.
     caller: Caller,
     /// Restrictions on new watchers in addition to those of `caller`.
@@ -192,6 +198,8 @@ impl Session {
             timer: None,
             reported_watchers: 0,
             last_read: i64::MIN,
+            has_read: false,
+            counted_early: 0,
             caller,
             policy: AccessPolicy::Open,
         }
@@ -320,17 +328,16 @@ impl Session {
             self.drain_mailbox();
             self.update_watcher_gauge();
             if let Some(message) = self.outbox.pop_front() {
-                if let Message::Events { events, .. } = &message {
-                    self.dispatcher.counts().sent.fetch_add(events.len() as u64, Ordering::Relaxed);
-                }
+                self.count_sent(&message);
                 return Poll::Ready(message);
             }
-            if self.sync_next_watcher() {
-                // Yield to other tasks and schedule another poll.
+            if std::mem::take(&mut self.has_read) {
+                // Yield only once the page is returned, or all streams would hold one at a time.
                 let _ = pin!(tokio::task::yield_now()).poll(context);
                 return Poll::Pending;
             }
-            if self.try_send_progress() {
+            self.has_read = self.sync_next_watcher();
+            if self.has_read || self.try_send_progress() {
                 continue;
             }
             let deadline = self.next_progress;
@@ -425,7 +432,7 @@ impl Session {
         };
         self.last_read = watch_id;
         if !self.go_live(watch_id, next) {
-            self.read_history(watch_id, next);
+            self.read_history(watch_id, next, HISTORY_PAGE_EVENTS);
         }
         true
     }
@@ -438,11 +445,11 @@ impl Session {
         }
     }
 
-    fn read_history(&mut self, watch_id: i64, next: Revision) {
+    fn read_history(&mut self, watch_id: i64, next: Revision, events_max: usize) {
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return };
         let state = self.node.state().read();
         let revision = state.revision();
-        let page = state.history(&watcher.range, next, HISTORY_PAGE_EVENTS, false);
+        let page = state.history(&watcher.range, next, events_max, false);
         drop(state);
         match page {
             Ok(Ok(page)) => {

@@ -41,6 +41,7 @@ pub(in crate::etcd) fn from_headers(
         durability: requested_durability(headers),
         timeout,
         from_gateway: true,
+        unsent: connection.unsent.for_json(),
         ..connection
     })
 }

@@ -3,15 +3,17 @@
 use std::{convert::Infallible, io};
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Method, Response, StatusCode,
+    body::Body as _,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
 
 use crate::{
     etcd::error::{http_status, json_body},
-    net::transport::service::{Code, HttpBody, LongRunning, Status},
+    net::transport::service::{Code, HttpBody, LongRunning, Status, Unsent},
 };
 
 const METADATA_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
@@ -20,6 +22,8 @@ const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8")
 
 /// Maximum number of headers in a response, used to preallocate the map.
 const HEADERS_MAX: usize = 8;
+/// Size up to which the transports bound the total of unsent responses.
+const TRANSPORT_BOUNDED_BYTES_MAX: u64 = 4 << 20;
 
 fn never(error: Infallible) -> io::Error {
     match error {}
@@ -46,6 +50,22 @@ pub(in crate::etcd) fn with_body(status: StatusCode, body: HttpBody) -> Response
 /// Builds a response with a complete body and no content type.
 pub(in crate::etcd) fn full(status: StatusCode, body: impl Into<Bytes>) -> Response<HttpBody> {
     with_body(status, Full::new(body.into()).map_err(never).boxed_unsync())
+}
+
+/// Counts a large [`full`] response until it is sent, or replaces it with an error if there is no room.
+pub(super) fn bounded(mut response: Response<HttpBody>, unsent: &Unsent) -> Response<HttpBody> {
+    if response.size_hint().lower() > TRANSPORT_BOUNDED_BYTES_MAX
+        && let Some(Ok(body)) = response.body_mut().collect().now_or_never()
+    {
+        let body = body.to_bytes();
+        let Some(permit) = unsent.try_reserve(body.len()) else {
+            let line = "the request was executed, but its response was dropped: too many large \
+                        responses are unread; read fewer keys, or read again later";
+            return text(StatusCode::SERVICE_UNAVAILABLE, line);
+        };
+        *response.body_mut() = Full::new(permit.attach_to(body)).map_err(never).boxed_unsync();
+    }
+    response
 }
 
 fn with_header(

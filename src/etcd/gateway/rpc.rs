@@ -87,7 +87,7 @@ impl Gateway {
             return Ok(json.into());
         }
         // Keep the protobuf bytes, and with them their memory permit, until the JSON is sent.
-        Ok(Bytes::from_owner(JsonBody { json, _response: response }))
+        Ok(crate::guarded::bytes(json.into(), response))
     }
 
     /// Reads the request of a call without client streaming and transcodes it to protobuf.
@@ -160,18 +160,6 @@ impl Gateway {
         let limit = self.config.wire_bytes_max();
         let text = format!("grpc: received message larger than max ({length} vs. {limit})");
         Status::new(Code::ResourceExhausted, text)
-    }
-}
-
-/// A JSON response that keeps its protobuf source alive.
-struct JsonBody {
-    json: Vec<u8>,
-    _response: Bytes,
-}
-
-impl AsRef<[u8]> for JsonBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
     }
 }
 

@@ -29,7 +29,7 @@ use crate::{
     },
     net::transport::service::{
         CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
-        Services, SharedMessageCounter, Status, Websocket,
+        Services, SharedMessageCounter, Status, Unsent, Websocket,
     },
 };
 
@@ -130,10 +130,17 @@ impl Gateway {
     ) -> Messages {
         let (responses, received) = mpsc::channel(STREAM_RESPONSES_MAX);
         let (result_tx, end) = oneshot::channel();
+        let unsent = context.unsent.clone();
         let call = Call { gateway: self.clone(), route, context };
         tokio::task::spawn_local(call.run(first, rest, responses, result_tx));
         let counter = self.services.message_counter(route.method_path);
-        Messages { received, end: Completion::Pending(end), output: route.method.output, counter }
+        Messages {
+            received,
+            end: Completion::Pending(end),
+            output: route.method.output,
+            counter,
+            unsent,
+        }
     }
 }
 
@@ -237,6 +244,7 @@ struct Messages {
     end: Completion,
     output: MessageId,
     counter: Option<SharedMessageCounter>,
+    unsent: Unsent,
 }
 
 enum Completion {
@@ -319,10 +327,13 @@ impl Body for Lines {
             None => ready!(self.messages.poll_next(cx)),
         };
         let line = match next {
-            Next::Message(wire) => self.line(&wire),
-            Next::End(Err(status)) => json_stream_body(&status),
+            Next::Message(wire) => {
+                let line = self.line(&wire);
+                self.messages.unsent.charge(line.into())
+            }
+            Next::End(Err(status)) => json_stream_body(&status).into(),
             Next::End(Ok(())) => return Poll::Ready(None),
         };
-        Poll::Ready(Some(Ok(Frame::data(line.into()))))
+        Poll::Ready(Some(Ok(Frame::data(line))))
     }
 }

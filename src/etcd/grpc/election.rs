@@ -1,6 +1,6 @@
 //! `v3electionpb.Election`.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -18,8 +18,16 @@ use crate::{
             },
         },
     },
-    net::transport::service::{CallContext, Code, Status},
+    net::transport::{
+        service::{CallContext, Code, Status},
+        unsent::Permit,
+    },
 };
+
+/// An upper bound on the size of a `LeaderResponse` without its key and value.
+const OVERHEAD_BYTES: usize = 128;
+/// How long an observer keeps memory for a value that it reads again. Its leader may be gone.
+const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn campaign(
     client: &Client,
@@ -77,13 +85,35 @@ pub(super) async fn observe(
     let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
     client.check_request_rate()?;
     let mut observer = client.observe(&request.name);
+    let mut awaited: Option<(usize, Permit)> = None;
     loop {
+        let closed = async {
+            if awaited.is_some() {
+                Box::pin(tokio::time::sleep(REREAD_TIMEOUT)).await;
+                awaited = None;
+            }
+            responses.closed().await;
+        };
         let changes = tokio::select! {
             changes = observer.next() => changes.map_err(concurrency_status)?,
-            () = responses.closed() => return Ok(()),
+            () = closed => return Ok(()),
         };
-        for (head, kv) in changes {
-            if responses.send(encode(&leader_response(head, kv))).await.is_err() {
+        let bytes =
+            changes.iter().map(|(_, kv)| OVERHEAD_BYTES + kv.key.len() + kv.value.len()).sum();
+        let permit = awaited.take().and_then(|(room, permit)| (bytes <= room).then_some(permit));
+        let Some(permit) = permit.or_else(|| context.unsent.try_reserve(bytes)) else {
+            if let Some(first) = changes.first() {
+                observer.rewind(first);
+            }
+            drop(changes);
+            awaited = Some((bytes, context.unsent.reserve(bytes).await));
+            continue;
+        };
+        let mut encoded: Vec<_> =
+            changes.into_iter().map(|(head, kv)| encode(&leader_response(head, kv))).collect();
+        let last = encoded.pop().map(|last| permit.attach_to(last));
+        for response in encoded.into_iter().chain(last) {
+            if responses.send(response).await.is_err() {
                 return Ok(());
             }
         }

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use tokio::sync::mpsc;
 
 use super::{Shared, decode, encode, methods};
@@ -21,6 +22,9 @@ use crate::{
     },
     net::transport::service::{CallContext, Code, Status},
 };
+
+/// A request only names a symbol or a file, and its response repeats it.
+const REQUEST_BYTES_MAX: usize = 1 << 10;
 
 /// Returns the fully qualified names of the services with at least one implemented method.
 pub(super) fn services() -> impl Iterator<Item = &'static str> {
@@ -39,10 +43,19 @@ pub(super) async fn run(
     _rpc: Rc<Shared>,
     mut requests: mpsc::Receiver<Bytes>,
     responses: mpsc::Sender<Bytes>,
-    _context: CallContext,
+    context: CallContext,
 ) -> Result<(), Status> {
     while let Some(request) = requests.recv().await {
-        if responses.send(encode(&respond(decode(request)?))).await.is_err() {
+        if request.len() > REQUEST_BYTES_MAX {
+            let text = format!(
+                "reflection request exceeds {REQUEST_BYTES_MAX} bytes; send a shorter name"
+            );
+            return Err(Status::new(Code::InvalidArgument, text));
+        }
+        // The descriptors are shared until they are encoded.
+        let response = respond(decode(request)?);
+        let permit = context.unsent.reserve(response.encoded_len()).await;
+        if responses.send(permit.attach_to(encode(&response))).await.is_err() {
             break;
         }
     }

@@ -28,7 +28,10 @@ use crate::{
         },
     },
     etcd::convert,
-    net::transport::service::{CallContext, OutboxWriter, Status},
+    net::transport::{
+        service::{CallContext, OutboxWriter, Status},
+        unsent::{Permit, Unsent},
+    },
 };
 
 /// A response above this size is queued only after the client has received all earlier ones.
@@ -76,7 +79,12 @@ pub(super) async fn run(
                 None => open = false,
             },
             message = session.next() => {
+                let admitted = admit(&mut session, message, &context.unsent).await;
+                let Some((message, permit)) = admitted else { continue };
                 encode_message(&rpc, message, &mut encoded_responses);
+                if let (Some(permit), Some(last)) = (permit, encoded_responses.last_mut()) {
+                    *last = permit.attach_to(std::mem::take(last));
+                }
                 for response in encoded_responses.drain(..) {
                     if !send(&responses, response).await {
                         return Ok(());
@@ -88,8 +96,25 @@ pub(super) async fn run(
     }
 }
 
+/// Waits for memory to encode the events of `message`, if it has any. Returns what to send.
+async fn admit(
+    session: &mut Session,
+    message: Message,
+    unsent: &Unsent,
+) -> Option<(Message, Option<Permit>)> {
+    let Some((_, bytes)) = message.measure(usize::MAX) else { return Some((message, None)) };
+    if let Some(permit) = unsent.try_reserve(bytes) {
+        return Some((message, Some(permit)));
+    }
+    // A page of small events need not wait for other connections.
+    let (count, bytes) = message.measure(unsent.free_bytes())?;
+    let (message, permit) =
+        Box::pin(session.postpone(message, count, unsent.reserve(bytes))).await?;
+    Some((message, Some(permit)))
+}
+
 /// Sends a response and returns false if the client has disconnected. A large response waits for an
-/// empty channel, so a stalled client pins at most one of them.
+/// empty channel, so a stalled client holds at most three of them.
 async fn send(responses: &mpsc::Sender<Bytes>, response: Bytes) -> bool {
     if response.len() <= LARGE_RESPONSE_BYTES {
         return match responses.try_send(response) {

@@ -1,4 +1,5 @@
-//! Checks that a client sees the same responses with and without the direct-write fast path.
+//! Checks that a client sees the same responses with and without the direct-write fast path, and
+//! when its events wait for memory.
 
 use std::{
     collections::BTreeMap,
@@ -13,8 +14,20 @@ use prost::Message as _;
 use super::*;
 use crate::{
     Tripod,
-    etcd::proto::etcdserverpb::watch_request::RequestUnion,
-    net::transport::outbox::{Outbox, OutboxWriter},
+    etcd::proto::{
+        etcdserverpb::watch_request::RequestUnion,
+        v3electionpb::{LeaderRequest, LeaderResponse},
+    },
+    net::transport::{
+        outbox::{Outbox, OutboxWriter},
+        unsent::{Unsent, UnsentBudget},
+    },
+};
+
+const OPTIONS: Options = Options {
+    slow_request: Duration::MAX,
+    watch_progress_interval: Duration::from_secs(600),
+    watch_fragment_bytes: 1 << 20,
 };
 
 /// A watch stream with a fake transport that follows the [`Outbox`] contract.
@@ -30,13 +43,13 @@ struct Stream {
 }
 
 impl Stream {
-    fn open(rpc: &Rpc, use_fast_path: bool) -> Self {
+    fn open(rpc: &Rpc, use_fast_path: bool, unsent: Unsent) -> Self {
         let (requests, from_client) = mpsc::channel(64);
         let (to_client, responses) = mpsc::channel(4);
         let outbox = Arc::<Outbox>::default();
         let direct_writer = use_fast_path.then(|| OutboxWriter::new(Arc::clone(&outbox), 1, None));
         let context =
-            CallContext { direct_writer: direct_writer.clone(), ..CallContext::default() };
+            CallContext { direct_writer: direct_writer.clone(), unsent, ..CallContext::default() };
         let call = rpc.streaming("/etcdserverpb.Watch/Watch", from_client, to_client, context);
         Self { requests, responses, call, outbox, direct_writer, seen: vec![], direct_count: 0 }
     }
@@ -58,7 +71,8 @@ impl Stream {
             }
             assert!(self.call.as_mut().poll(context).is_pending(), "the stream ended");
             while let Poll::Ready(Some(response)) = self.responses.poll_recv(context) {
-                self.seen.push(pb::WatchResponse::decode(response).unwrap());
+                // Copied, to return its permit.
+                self.seen.push(pb::WatchResponse::decode(&response[..]).unwrap());
             }
             if let Some(direct_writer) = &self.direct_writer {
                 direct_writer.set_open(true);
@@ -174,6 +188,39 @@ async fn fast_path_delivers_same_responses() {
     store.shutdown().await.unwrap();
 }
 
+#[tokio::test]
+async fn observer_that_waits_for_memory_gets_every_value() {
+    let store = Tripod::builder().in_memory().start().await.unwrap();
+    let client = store.client().member_client();
+    let rpc = Rpc::new(client.clone(), OPTIONS);
+    let unsent = UnsentBudget::new(1).open();
+    let context = CallContext { unsent, ..CallContext::default() };
+    let ((requests, from_client), (to_client, mut responses)) =
+        (mpsc::channel(1), mpsc::channel(9));
+    requests.try_send(encode(&LeaderRequest { name: "a".into() })).unwrap();
+    let call = rpc.streaming("/v3electionpb.Election/Observe", from_client, to_client, context);
+    let proclaim = async |number| client.put(put("a/1", &vec![number; 100_000])).await.unwrap();
+    let read = async {
+        proclaim(0).await;
+        let unread = responses.recv().await;
+        for number in 1..5 {
+            proclaim(number).await;
+        }
+        client.delete("a/1").await.unwrap();
+        assert!(responses.is_empty());
+        drop(unread);
+        for number in 1..5 {
+            let response = LeaderResponse::decode(responses.recv().await.unwrap()).unwrap();
+            assert_eq!(response.kv.unwrap().value[0], number);
+        }
+    };
+    tokio::select! {
+        result = call => panic!("the stream ended: {result:?}"),
+        result = tokio::time::timeout(Duration::from_secs(20), read) => result.unwrap(),
+    }
+    store.shutdown().await.unwrap();
+}
+
 async fn check(store: &Tripod) {
     let seed = RandomState::new().hash_one(0);
     let mut rng = Lcg(seed);
@@ -181,13 +228,12 @@ async fn check(store: &Tripod) {
     let client = writer.fork();
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());
-    let options = Options {
-        slow_request: Duration::MAX,
-        watch_progress_interval: Duration::from_secs(600),
-        watch_fragment_bytes: 1 << 20,
-    };
-    let rpc = Rpc::new(client.clone(), options);
-    let mut streams = [true, false].map(|use_fast_path| Stream::open(&rpc, use_fast_path));
+    let rpc = Rpc::new(client.clone(), OPTIONS);
+    // Once its own bytes are used up, this connection has room for one message at a time.
+    let narrow = UnsentBudget::new(1).open();
+    let _own_bytes = narrow.try_reserve(64 << 10);
+    let mut streams = [(true, Unsent::default()), (false, Unsent::default()), (true, narrow)]
+        .map(|(use_fast_path, unsent)| Stream::open(&rpc, use_fast_path, unsent));
     for round in 0..6 {
         for stream in &mut streams {
             create_requests().into_iter().for_each(|create| stream.request(create));
@@ -203,6 +249,7 @@ async fn check(store: &Tripod) {
             // Poll only sometimes, so that the stream alternates between keeping up and lagging.
             if rng.below(2) == 0 {
                 streams[0].run_until(|_| true).await;
+                streams[2].run_until(|_| true).await;
             }
         }
         for stream in &mut streams {
@@ -225,6 +272,7 @@ async fn check(store: &Tripod) {
                 .await;
         }
         assert_eq!(streams[0].by_watcher(), streams[1].by_watcher(), "seed {seed}");
+        assert_eq!(streams[2].by_watcher(), streams[1].by_watcher(), "seed {seed}");
     }
     assert!(streams[0].direct_count > 0 && streams[1].direct_count == 0, "seed {seed}");
 }

@@ -38,7 +38,7 @@ use crate::{
             mvccpb::{Event, event::EventType},
         },
     },
-    net::transport::service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status},
+    net::transport::service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Unsent},
 };
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -91,6 +91,7 @@ impl Gateway {
             first: Some(first),
             is_done,
             keep_alive,
+            unsent: call.context.unsent.clone(),
         };
         let response = response::with_body(StatusCode::OK, events.boxed_unsync());
         let mut response = response::long_running(response);
@@ -155,6 +156,7 @@ struct Events {
     first: Option<Vec<u8>>,
     is_done: bool,
     keep_alive: Interval,
+    unsent: Unsent,
 }
 
 impl Body for Events {
@@ -171,11 +173,12 @@ impl Body for Events {
         if self.is_done {
             return Poll::Ready(None);
         }
-        let mut chunk = Vec::new();
+        // The message keeps its permit until the chunk has one.
+        let (mut chunk, mut source) = (Vec::new(), None);
         while chunk.is_empty() {
             match self.received.poll_recv(context) {
                 Poll::Ready(Some(wire)) => {
-                    self.is_done = match pb::WatchResponse::decode(wire) {
+                    self.is_done = match pb::WatchResponse::decode(source.insert(wire).clone()) {
                         Ok(message) => put_message(&mut chunk, &message),
                         Err(error) => put_error(&mut chunk, &error.to_string(), 0),
                     };
@@ -200,7 +203,7 @@ impl Body for Events {
             }
         }
         self.keep_alive.reset();
-        Poll::Ready(Some(Ok(Frame::data(chunk.into()))))
+        Poll::Ready(Some(Ok(Frame::data(self.unsent.charge(chunk.into())))))
     }
 }
 

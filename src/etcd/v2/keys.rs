@@ -48,7 +48,9 @@ impl V2 {
         let (event, position, omit_nodes) = match parsed {
             KeyRequest::Wait { key, recursive, stream, index } => {
                 return match self.client.v2_watch(&key, recursive, stream, index) {
-                    Ok((watch, position)) => wait::serve(watch, stream, cluster_id, position),
+                    Ok((watch, position)) => {
+                        wait::serve(watch, stream, cluster_id, position, head.unsent)
+                    }
                     Err(error) => response::failure(error, cluster_id),
                 };
             }

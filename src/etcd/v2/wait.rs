@@ -1,58 +1,41 @@
 //! v2 watch responses. Headers are sent immediately, followed by one line per event.
 
-use std::{
-    io,
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::future::poll_fn;
 
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
-use hyper::{
-    Response, StatusCode,
-    body::{Body, Frame},
-};
-use tripod_storage::v2::Watch;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::{Response, StatusCode, body::Frame};
+use tripod_storage::v2::{NodeView, Watch};
 
 use super::response;
 use crate::{
-    client::v2::V2Position, etcd::gateway::response as http_response,
-    net::transport::service::HttpBody,
+    client::v2::V2Position,
+    etcd::gateway::response as http_response,
+    net::transport::service::{HttpBody, Unsent},
 };
 
-/// A body of JSON event lines. Closing the connection drops it and cancels the watch.
-struct Lines {
-    watch: Watch,
-    stream: bool,
-    is_done: bool,
+/// Waits for the next event, which all watchers share, and for memory to encode it.
+async fn next_line(watch: &Watch, unsent: &Unsent) -> Option<Bytes> {
+    let event = poll_fn(|context| watch.poll_next(context)).await?;
+    let bytes = |node: &NodeView| node.key.len() + node.value.as_ref().map_or(0, Bytes::len);
+    let _permit = unsent.reserve(bytes(&event.node) + event.prev.as_ref().map_or(0, bytes)).await;
+    Some(unsent.charge(response::event_line(&event, false)))
 }
 
-impl Body for Lines {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if self.is_done {
-            return Poll::Ready(None);
-        }
-        self.watch.poll_next(context).map(|event| {
-            self.is_done = event.is_none() || !self.stream;
-            event.map(|event| Ok(Frame::data(response::event_line(&event, false))))
-        })
-    }
-}
-
-/// Builds the streaming response.
+/// Builds the streaming response. Closing the connection drops it and cancels the watch.
 pub(super) fn serve(
     watch: Watch,
     stream: bool,
     cluster_id: u64,
     position: V2Position,
+    unsent: &Unsent,
 ) -> Response<HttpBody> {
-    let lines = Lines { watch, stream, is_done: false };
+    let state = Some((watch, unsent.clone().for_json()));
+    let lines = StreamBody::new(futures::stream::unfold(state, move |state| async move {
+        let (watch, unsent) = state?;
+        let line = next_line(&watch, &unsent).await?;
+        Some((Ok(Frame::data(line)), stream.then_some((watch, unsent))))
+    }));
     let response = http_response::stream(StatusCode::OK, lines.boxed_unsync());
     let response = http_response::long_running(response);
     response::with_position(response, cluster_id, position)

@@ -8,6 +8,7 @@ use std::{
     future::Future,
     io,
     net::SocketAddr,
+    pin::pin,
     rc::Rc,
     task::{Poll, Waker},
     time::Duration,
@@ -19,7 +20,7 @@ use super::{
     h2::{self, PREFACE},
     http1,
     limits::Limits,
-    service::{CallContext, CertificateIdentity, Duplex, HttpHandler, Services},
+    service::{CallContext, CertificateIdentity, Duplex, HttpHandler, Services, Unsent},
 };
 
 /// Limits for HTTP/1.1 connections and protocol detection.
@@ -78,13 +79,22 @@ pub struct ConnectionInfo {
     pub has_certificate: bool,
     /// Whether the connection uses TLS.
     pub is_tls: bool,
+    /// The account for unsent responses, which [`serve`] opens.
+    pub unsent: Unsent,
 }
 
 impl ConnectionInfo {
     /// Returns the context of a plain HTTP request.
     pub(super) fn call_context(&self) -> CallContext {
-        let Self { remote, certificate, has_certificate, is_tls } = self.clone();
-        CallContext { remote, certificate, has_certificate, is_tls, ..CallContext::default() }
+        let Self { remote, certificate, has_certificate, is_tls, unsent } = self.clone();
+        CallContext {
+            remote,
+            certificate,
+            has_certificate,
+            is_tls,
+            unsent,
+            ..CallContext::default()
+        }
     }
 }
 
@@ -170,7 +180,7 @@ impl Drain {
         self: &Rc<Self>,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let (mut signal, mut work) = (self.subscribe(), std::pin::pin!(work));
+        let (mut signal, mut work) = (self.subscribe(), pin!(work));
         std::future::poll_fn(|context| {
             signal.register(context.waker());
             if signal.is_draining() {
@@ -238,7 +248,11 @@ impl Drop for DrainSignal {
 /// each stream type.
 pub async fn serve(io: Box<dyn Duplex>, info: ConnectionInfo, environment: Rc<Environment>) {
     let Some((http, evicted)) = environment.http.accept() else {
-        return serve_protocol(io, info, environment).await;
+        let (unsent, remote) = (environment.limits.unsent_budget.open(), info.remote);
+        let info = ConnectionInfo { unsent: unsent.clone(), ..info };
+        let served = pin!(serve_protocol(io, info, environment));
+        futures::future::select(served, pin!(unsent.evicted(remote))).await;
+        return;
     };
     let own = Rc::new(Environment { http, ..Environment::clone(&environment) });
     futures::future::select(evicted, Box::pin(serve_protocol(io, info, own))).await;

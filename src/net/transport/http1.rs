@@ -55,7 +55,14 @@ pub(super) async fn serve(
     let phase = Rc::<Cell<Phase>>::default();
     let (service_phase, current_phase) = (Rc::clone(&phase), Rc::clone(&phase));
     let write_limits = Rc::clone(&environment.limits);
-    let io = ClientIo::new(io, received, phase, limits.header_timeout, write_limits);
+    let io = ClientIo::new(
+        io,
+        received,
+        phase,
+        limits.header_timeout,
+        write_limits,
+        info.unsent.clone(),
+    );
     let http = Rc::clone(&environment.http);
     let upgrade_slot = UpgradeSlot::default();
     let service_slot = Rc::clone(&upgrade_slot);

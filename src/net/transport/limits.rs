@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use super::{h2::StreamBudget, read_rate::MinReadRate};
+use super::{
+    h2::StreamBudget,
+    read_rate::MinReadRate,
+    unsent::{UNSENT_BYTES_MAX, UnsentBudget},
+};
 
 /// Default maximum request size: etcd's `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 1_572_864;
@@ -28,6 +32,8 @@ pub struct Limits {
     pub stream_budget: StreamBudget,
     /// Size of the requests of the running unary calls of all connections. Beyond it, large ones fail.
     pub request_budget: StreamBudget,
+    /// Memory of the unsent messages of all connections, of any HTTP version. Beyond it, streams wait.
+    pub unsent_budget: UnsentBudget,
     /// Maximum unconsumed request bytes across all streams. A plain HTTP request counts until its
     /// response starts.
     pub request_bytes_max: usize,
@@ -106,6 +112,7 @@ impl Default for Limits {
             streams_max: STREAMS_MAX,
             stream_budget: StreamBudget::new(STREAM_BUDGET_BYTES_MAX),
             request_budget: StreamBudget::new(STREAM_BUDGET_BYTES_MAX),
+            unsent_budget: UnsentBudget::new(UNSENT_BYTES_MAX),
             request_bytes_max: 64 << 20,
             small_response_bytes_max: 8 << 20,
             large_response_bytes: 2 << 20,

@@ -17,7 +17,7 @@ use tokio::{
     sync::mpsc,
 };
 
-pub use super::outbox::OutboxWriter;
+pub use super::{outbox::OutboxWriter, unsent::Unsent};
 use crate::{durability::Durability, role::ClientRole};
 
 /// gRPC status codes, with their wire values.
@@ -189,6 +189,8 @@ pub struct CallContext {
     pub upgrade: Option<Upgrade>,
     /// Fast path for streaming responses, if the transport has one.
     pub direct_writer: Option<Arc<OutboxWriter>>,
+    /// Bounds the unsent messages of a streaming call or a plain HTTP request.
+    pub unsent: Unsent,
 }
 
 impl CallContext {

@@ -22,7 +22,7 @@ use super::{
     super::{
         connection::{BufferedBytes, ConnectionInfo, Environment},
         outbox::Outbox,
-        service::{CallContext, MethodKind, Status, Websocket},
+        service::{CallContext, MethodKind, Status, Unsent, Websocket},
     },
     budget::Reservation,
     call_poll::{CallPoll, finish_unary},
@@ -194,7 +194,7 @@ impl Calls {
         if self.is_draining {
             return core.finish(stream, End::Trailers(Err(grpc::stopping())));
         }
-        let context = self.context(call);
+        let context = CallContext { unsent: self.info.unsent.clone(), ..self.context(call) };
         let (path, sink) = (head.path.value_text(), (stream, &self.outbox));
         let deframer =
             Deframer::new(self.environment.limits.message_bytes_max, call.is_compressed());
@@ -237,6 +237,7 @@ impl Calls {
             websocket: Websocket::Unavailable,
             upgrade: None,
             direct_writer: None,
+            unsent: Unsent::default(),
         }
     }
 

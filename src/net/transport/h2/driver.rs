@@ -23,7 +23,7 @@ use super::{
     super::{
         connection::{ConnectionInfo, DrainSignal, Environment},
         read_rate::ReadRateTracker,
-        service::Duplex,
+        service::{Duplex, Unsent},
     },
     calls::Calls,
     core::{Core, OUTPUT_BYTES_HARD, OUTPUT_BYTES_SOFT, Step},
@@ -79,6 +79,7 @@ struct Driver {
     io: Box<dyn Duplex>,
     core: Core,
     calls: Calls,
+    unsent: Unsent,
     limits: Rc<Limits>,
     drain: DrainSignal,
     phase: Phase,
@@ -116,6 +117,7 @@ impl Driver {
             io,
             core: Core::new(Rc::clone(&limits), now),
             drain: environment.drain.subscribe(),
+            unsent: info.unsent.clone(),
             calls: Calls::new(environment, info),
             phase: Phase::Open,
             partial_frame: received,
@@ -278,6 +280,7 @@ impl Driver {
                 Poll::Ready(Ok(0) | Err(_)) => return Err(Finished),
                 Poll::Ready(Ok(bytes)) => {
                     self.core.consume_output(bytes);
+                    self.unsent.record_sent(bytes);
                     (wrote, written) = (true, written + bytes);
                     self.unflushed = true;
                 }

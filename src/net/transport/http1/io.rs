@@ -30,7 +30,10 @@ use tokio::{
 };
 
 use crate::net::transport::{
-    limits::Limits, read_rate::ReadRateTracker, service::Duplex, uri_escape,
+    limits::Limits,
+    read_rate::ReadRateTracker,
+    service::{Duplex, Unsent},
+    uri_escape,
 };
 
 /// How long a pending request survives after the client half-closes.
@@ -70,6 +73,7 @@ pub(in crate::net::transport) struct ClientIo {
     read_waker: Option<Waker>,
     limits: Rc<Limits>,
     read_rate: ReadRateTracker,
+    unsent: Unsent,
     /// Set while writes are blocked.
     stalled: Option<WriteStall>,
 }
@@ -89,6 +93,7 @@ impl ClientIo {
         phase: Rc<Cell<Phase>>,
         header_timeout: Duration,
         limits: Rc<Limits>,
+        unsent: Unsent,
     ) -> Self {
         phase.set(Phase::ReadingHead);
         let mut in_request_line = true;
@@ -103,6 +108,7 @@ impl ClientIo {
             read_waker: None,
             limits,
             read_rate: ReadRateTracker::default(),
+            unsent,
             stalled: None,
         }
     }
@@ -110,7 +116,8 @@ impl ClientIo {
     /// Wraps a connection of another protocol, to which only the write timeouts apply.
     #[cfg(feature = "kubernetes")]
     pub(in crate::net::transport) fn passthrough(io: Box<dyn Duplex>, limits: Rc<Limits>) -> Self {
-        let mut io = Self::new(io, Vec::new(), Rc::default(), Duration::ZERO, limits);
+        let mut io =
+            Self::new(io, Vec::new(), Rc::default(), Duration::ZERO, limits, Unsent::default());
         io.upgrade(Bytes::new());
         io
     }
@@ -156,6 +163,7 @@ impl ClientIo {
             Poll::Ready(Ok(bytes)) => {
                 self.stalled = None;
                 self.read_rate.record(now(), bytes, false);
+                self.unsent.record_sent(bytes);
                 polled
             }
             Poll::Ready(Err(_)) => polled,

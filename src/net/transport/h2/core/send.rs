@@ -369,7 +369,9 @@ impl Core {
 
     fn queue(&mut self, stream: u32, chunk: Chunk) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
-        let is_large = chunk.len() >= self.limits.large_response_bytes;
+        let large = self.limits.large_response_bytes;
+        // JSON is up to twice the size that the services count.
+        let is_large = if state.plain { chunk.len() > 2 * large } else { chunk.len() >= large };
         if is_large && state.class == ResponseClass::Small && state.pending_bytes == 0 {
             state.class = ResponseClass::Large;
         }

@@ -5,8 +5,8 @@
 //! concurrent responses on a slow link share one minimum. A stream's rate counts only its own data
 //! and the time during which its window is closed.
 //!
-//! The per-stream limit applies only to fully buffered responses. A blocked streaming call holds
-//! little memory and delays nothing else, so an application may stop reading a watch indefinitely,
+//! The per-stream limit applies only to fully buffered responses. The messages of streaming calls
+//! have a budget, and while it has room, an application may stop reading a watch indefinitely,
 //! as with etcd. If that closes the connection window, all other streams stall too and the
 //! connection is closed.
 
