@@ -251,6 +251,9 @@ async fn no_user_of_the_store_takes_a_member_over_the_limit() -> Result<()> {
         return Ok(());
     }
     let (mut search, certificates) = start().await?;
+    // The valid token is not used during the attacks with a forged one, and must not expire.
+    search.fixture.cluster.members[0].add_flag("--auth-token-ttl=86400");
+    search.fixture.restart().await?;
     let client = search.client();
     // Without a quota, a user may fill the store.
     let quota = pb::Quota { prefix: "k".into(), max_bytes: 64 << 20, ..Default::default() };
