@@ -1,11 +1,11 @@
 //! Bounds the memory of responses that clients have not read, where flow control cannot.
 //!
 //! Flow control leaves each stream a few messages, but one write can give every watch stream its own
-//! copy of a large event. A service therefore takes a [`Permit`] before it encodes a message, and
+//! copy of a large event. A service therefore takes a permit before it encodes a message, and
 //! attaches it to the bytes.
 //!
 //! Invariants:
-//! - each connection has [`FREE_BYTES`] of its own, so its small messages never wait for others;
+//! - each connection has `FREE_BYTES` of its own, so its small messages never wait for others;
 //! - beyond that, connections get permits in turn, while the budget has room and they hold less than
 //!   a quarter of it;
 //! - a permit counts as at most half of the budget, so one huge message delays no other connection;
@@ -289,7 +289,7 @@ impl Unsent {
             let (waiting_connections, limit_bytes) = (ledger.waiting.len(), ledger.bytes_max);
             drop(ledger);
             tracing::warn!(
-                ?remote,
+                remote = remote.map(tracing::field::display),
                 waiting_connections,
                 limit_bytes,
                 "closed a client connection whose unread responses delay watch events; make the \
