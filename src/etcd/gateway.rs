@@ -203,7 +203,7 @@ impl Gateway {
         let path = request.uri().path();
         if path.starts_with("/kv/") {
             let unsent = context.unsent.clone();
-            return response::bounded(self.kv(request, context).await, &unsent);
+            return response::bounded(self.kv(request, context).await, &unsent).await;
         }
         let role =
             if self.config.enforces_roles { context.role() } else { Some(ClientRole::Operator) };
@@ -211,7 +211,7 @@ impl Gateway {
             if let Some(path) = v2::match_path(request.uri()) {
                 let (auth_enabled, unsent) = (self.health.auth_enabled(), &context.unsent);
                 let response = v2.serve(&path, request, auth_enabled, role, unsent).await;
-                return response::bounded(response, unsent);
+                return response::bounded(response, unsent).await;
             }
             if path.starts_with("/v2/") {
                 // The path has an invalid escape.

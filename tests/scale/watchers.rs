@@ -214,6 +214,31 @@ fn copies_of_large_events_stay_within_the_memory_limit() -> Result<()> {
     target.finish()
 }
 
+#[test]
+fn refused_listing_makes_room_for_its_retry() -> Result<()> {
+    // Two listings fill an eighth of this, and no stream waits.
+    let target = Target::single(&[&format!("--memory-limit-bytes={}", 256 << 20)])?;
+    for prefix in ["large/a", "large/b", "large/c"] {
+        target.fill(prefix, 1, &vec![1; 1_000_000], 0)?;
+    }
+    let list = |want: &[u8; 12]| {
+        let (mut stream, mut status) = (TcpStream::connect(("127.0.0.1", target.port()))?, [0; 12]);
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(
+            b"GET /kv/large?prefix HTTP/1.1\r\nhost: a\r\naccept: application/json\r\n\r\n",
+        )?;
+        stream.read_exact(&mut status)?;
+        ensure!(status == *want, "{}", status.escape_ascii());
+        Ok(stream)
+    };
+    let unread = [list(b"HTTP/1.1 200")?, list(b"HTTP/1.1 200")?];
+    list(b"HTTP/1.1 503")?;
+    // Sooner than the write timeout would close them.
+    wait::eventually_blocking("room", TIMEOUT / 2, || list(b"HTTP/1.1 200"))?;
+    drop(unread);
+    target.finish()
+}
+
 /// Number of events written while a watcher is stalled. Exceeds the mailbox, queues and
 /// flow-control windows combined.
 const BACKLOG: usize = 2_500;

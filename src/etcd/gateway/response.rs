@@ -1,9 +1,8 @@
 //! HTTP response constructors and common headers.
 
-use std::{convert::Infallible, io};
+use std::{convert::Infallible, io, time::Duration};
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Method, Response, StatusCode,
@@ -24,6 +23,8 @@ const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8")
 const HEADERS_MAX: usize = 8;
 /// Size up to which the transports bound the total of unsent responses.
 const TRANSPORT_BOUNDED_BYTES_MAX: u64 = 4 << 20;
+/// How long a dropped response waits for room. A stalled connection is closed within this time.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn never(error: Infallible) -> io::Error {
     match error {}
@@ -53,12 +54,19 @@ pub(in crate::etcd) fn full(status: StatusCode, body: impl Into<Bytes>) -> Respo
 }
 
 /// Counts a large [`full`] response until it is sent, or replaces it with an error if there is no room.
-pub(super) fn bounded(mut response: Response<HttpBody>, unsent: &Unsent) -> Response<HttpBody> {
+pub(super) async fn bounded(
+    mut response: Response<HttpBody>,
+    unsent: &Unsent,
+) -> Response<HttpBody> {
     if response.size_hint().lower() > TRANSPORT_BOUNDED_BYTES_MAX
-        && let Some(Ok(body)) = response.body_mut().collect().now_or_never()
+        && let Ok(body) = Box::pin(response.body_mut().collect()).await
     {
         let body = body.to_bytes();
-        let Some(permit) = unsent.try_reserve(body.len()) else {
+        let bytes = body.len();
+        let Some(permit) = unsent.try_reserve(bytes) else {
+            drop(body);
+            // Only waiting closes the connections that do not read, so that a retry finds room.
+            let _ = Box::pin(tokio::time::timeout(ROOM_TIMEOUT, unsent.reserve(bytes))).await;
             let line = "the request was executed, but its response was dropped: too many large \
                         responses are unread; read fewer keys, or read again later";
             return text(StatusCode::SERVICE_UNAVAILABLE, line);
