@@ -131,8 +131,8 @@ fn generate(revision: i64) -> Vec<Attack> {
     attacks
 }
 
-/// Sends HTTP requests, each of which must succeed.
-async fn write(fixture: &Fixture, requests: &[Vec<u8>]) -> Result<()> {
+/// Sends HTTP requests, whose responses must start with `want`.
+async fn write(fixture: &Fixture, requests: &[Vec<u8>], want: &[u8]) -> Result<()> {
     // New connections may have to wait once the first event is out.
     let connect = |_| TcpStream::connect(Port::Store.address(fixture));
     let sockets = futures::future::try_join_all(requests.iter().map(connect)).await?;
@@ -140,7 +140,7 @@ async fn write(fixture: &Fixture, requests: &[Vec<u8>]) -> Result<()> {
         let mut status = [0; OK.len()];
         socket.write_all(request).await?;
         timeout(START_TIMEOUT, socket.read_exact(&mut status)).await.context("a write")??;
-        ensure!(status.starts_with(b"HTTP/1.1 20"), "{}", status.escape_ascii());
+        ensure!(status == want, "{}", status.escape_ascii());
     }
     Ok(())
 }
@@ -159,7 +159,7 @@ pub(super) async fn write_when_watched(
         Ok(())
     })
     .await?;
-    write(fixture, writes).await
+    write(fixture, writes, OK).await
 }
 
 /// Writes five large keys below `l/`, and many small ones below `m/`.
@@ -170,7 +170,7 @@ async fn fill(fixture: &Fixture) -> Result<()> {
         let success: Vec<_> = (0..100).map(put).collect();
         post("/v3/kv/txn", "", &json!({ "success": success }).to_string(), 1)
     });
-    write(fixture, &large.chain(small).collect::<Vec<_>>()).await
+    write(fixture, &large.chain(small).collect::<Vec<_>>(), OK).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -190,7 +190,7 @@ async fn no_unread_response_takes_a_member_over_the_limit() -> Result<()> {
          content-type: application/x-www-form-urlencoded\r\n\r\n{form}",
         form.len()
     );
-    write(&search.fixture, &[request.into()]).await?;
+    write(&search.fixture, &[request.into()], b"HTTP/1.1 201").await?;
     for Attack { name, .. } in sample(generate(0), usize::MAX, |it| &it.name) {
         // The member may still be busy with the last attack.
         let prepare = || async {
