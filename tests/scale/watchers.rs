@@ -239,6 +239,40 @@ fn refused_listing_makes_room_for_its_retry() -> Result<()> {
     target.finish()
 }
 
+/// Watchers times events exceed what the dispatcher matches at once, so all of them read history.
+#[test]
+fn revision_with_millions_of_matches_is_delivered_once() -> Result<()> {
+    const KEYS: usize = 4_000;
+    const OTHERS: usize = 600;
+    let target = Target::single(&[])?;
+    target.fill("m", KEYS, b"", 0)?;
+    target.run(async {
+        let (client, key, range_end) = (target.client(), "m/".into(), "m0".into());
+        let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+        let request = |filters| {
+            let create = pb::WatchCreateRequest { filters, ..create.clone() };
+            WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+        };
+        // These filter out every event, and share the reader's connection and so its dispatcher.
+        let others = open_ended(vec![request(vec![0, 1]); OTHERS]);
+        let mut others = client.watch_service().watch(others).await?.into_inner();
+        for _ in 0..OTHERS {
+            ensure!(others.message().await?.is_some_and(|it| it.created && !it.canceled));
+        }
+        let mut reader = open(&client, request(Vec::new())).await?;
+        let (key, range_end) = (create.key, create.range_end);
+        client
+            .kv()
+            .delete_range(pb::DeleteRangeRequest { key, range_end, ..Default::default() })
+            .await?;
+        let deletes = tokio::time::timeout(TIMEOUT, reader.message()).await??;
+        assert_eq!(deletes.map(|it| it.events.len()), Some(KEYS));
+        client.put("m/next", value(0)).await?;
+        expect_events(&mut reader, 0, 1).await
+    })?;
+    target.finish()
+}
+
 /// Number of events written while a watcher is stalled. Exceeds the mailbox, queues and
 /// flow-control windows combined.
 const BACKLOG: usize = 2_500;

@@ -71,6 +71,18 @@ async fn reflect(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reflection_rejects_a_long_request() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?).await?;
+    let mut client = ServerReflectionClient::new(channel(cluster.members[0].client_url()).await?);
+    // The host and the field's tag and length take six bytes.
+    let request = |bytes: usize| MessageRequest::FileByFilename("a".repeat(bytes - 6));
+    reflect(&mut client, request(1024)).await?;
+    let error = reflect(&mut client, request(1025)).await.expect_err("too long");
+    assert_eq!(error.downcast::<tonic::Status>()?.code(), Code::InvalidArgument);
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reflection_describes_every_service_completely() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let mut client = ServerReflectionClient::new(channel(cluster.members[0].client_url()).await?);
