@@ -15,6 +15,8 @@ pub mod linger;
 pub mod outbox;
 mod read_rate;
 pub mod service;
+pub(crate) mod turns;
 pub mod unsent;
 mod uri_escape;
+mod wake;
 pub mod websocket;

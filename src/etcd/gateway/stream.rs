@@ -1,7 +1,7 @@
 //! Streaming calls: watch, lease keep-alive, snapshot.
 //!
-//! Each call runs as a task on the thread's `LocalSet`, which owns the service future and the
-//! request body. The HTTP response owns the receiver, and dropping it ends the task. Nothing is
+//! Each call runs as a subtask of its connection, which owns the service future and the
+//! request body. The HTTP response owns the receiver, and dropping it ends the call. Nothing is
 //! sent, not even headers, until the first message or the end of the call.
 
 use std::{
@@ -27,9 +27,12 @@ use crate::{
         gateway::rpc::{malformed, unknown_method, with_deadline},
         json::{MessageId, Schema},
     },
-    net::transport::service::{
-        CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
-        Services, SharedMessageCounter, Status, Unsent, Websocket,
+    net::transport::{
+        service::{
+            CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
+            Services, SharedMessageCounter, Status, Unsent, Websocket,
+        },
+        turns,
     },
 };
 
@@ -120,7 +123,7 @@ impl Gateway {
         }
     }
 
-    /// Starts the call as a task.
+    /// Starts the call as a subtask.
     fn start(
         &self,
         route: &'static Route,
@@ -132,7 +135,7 @@ impl Gateway {
         let (result_tx, end) = oneshot::channel();
         let unsent = context.unsent.clone();
         let call = Call { gateway: self.clone(), route, context };
-        tokio::task::spawn_local(call.run(first, rest, responses, result_tx));
+        turns::spawn(call.run(first, rest, responses, result_tx));
         let counter = self.services.message_counter(route.method_path);
         Messages {
             received,

@@ -38,7 +38,10 @@ use crate::{
             mvccpb::{Event, event::EventType},
         },
     },
-    net::transport::service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Unsent},
+    net::transport::{
+        service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Unsent},
+        turns,
+    },
 };
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -59,14 +62,7 @@ impl Gateway {
         let (status_tx, mut status_rx) = oneshot::channel::<Status>();
         let (services, context) = (Rc::clone(&self.services), call.context.clone());
         let first = Bytes::from(request.encode_to_vec());
-        tokio::task::spawn_local(run(
-            services,
-            context,
-            (requests, receiver),
-            first,
-            responses,
-            status_tx,
-        ));
+        turns::spawn(run(services, context, (requests, receiver), first, responses, status_tx));
         let Some(wire) = received.recv().await else {
             let text = "failed to create watch; retry the request";
             let unavailable = KvError(StatusCode::SERVICE_UNAVAILABLE, text.to_owned());

@@ -264,18 +264,21 @@ async fn serve_protocol(
     environment: Rc<Environment>,
 ) {
     let sniffed = environment.drain.run_until_draining(sniff(&mut io, &environment.http1)).await;
-    match sniffed {
-        Some(Ok(Sniffed { received, is_http2: true })) => match environment.http1.http2 {
-            Http2::Refused => {}
-            Http2::Grpc => h2::serve(io, received, info, environment).await,
+    let Some(Ok(Sniffed { received, is_http2 })) = sniffed else { return };
+    let (http2, drain) = (environment.http1.http2, environment.drain.subscribe());
+    let served = pin!(async {
+        match is_http2.then_some(http2) {
+            None => http1::serve(io, received, info, environment).await,
+            Some(Http2::Refused) => {}
+            Some(Http2::Grpc) => h2::serve(io, received, info, environment).await,
             #[cfg(feature = "kubernetes")]
-            Http2::Hyper => Box::pin(super::http2::serve(io, received, info, environment)).await,
-        },
-        Some(Ok(Sniffed { received, is_http2: false })) => {
-            http1::serve(io, received, info, environment).await;
+            Some(Http2::Hyper) => {
+                Box::pin(super::http2::serve(io, received, info, environment)).await;
+            }
         }
-        Some(Err(_)) | None => {}
-    }
+    });
+    // The other ports do not serve the store.
+    if http2 == Http2::Grpc { super::turns::share(drain, served).await } else { served.await }
 }
 
 /// The first bytes of a connection and the detected protocol.

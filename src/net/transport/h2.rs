@@ -26,8 +26,6 @@ mod receiving;
 mod stream_call;
 #[cfg(test)]
 mod tests;
-mod turns;
-mod wake;
 
 pub use budget::StreamBudget;
 pub(crate) use driver::serve;

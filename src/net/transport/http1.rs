@@ -40,6 +40,7 @@ use self::{buffers::Buffers, io::Phase, unread_body::UnreadBody};
 use super::{
     connection::{ConnectionInfo, Drain, Environment},
     service::{Duplex, HttpBody, LongRunning, Upgrade, UpgradeHandler, Websocket},
+    turns::Slice,
     websocket::{self, PendingWebsocket},
 };
 use crate::net::transport::linger::linger;
@@ -202,6 +203,11 @@ impl Future for ResponseFuture {
     type Output = Result<Response<ResponseBody>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        // hyper would serve 16 pipelined requests in one turn.
+        if Slice::current().is_some_and(Slice::has_ended) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let mut response = match self.pending_response.take() {
             Some(response) => *response,
             None => ready!(self.response.as_mut().poll(context)),

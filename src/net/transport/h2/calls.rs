@@ -33,6 +33,8 @@ use super::{
     http_call::HttpCall,
     receiving::Receiving,
     stream_call::StreamCall,
+};
+use crate::net::transport::{
     turns::Slice,
     wake::{ReadyQueue, SlotWaker},
 };
@@ -325,7 +327,7 @@ impl Calls {
     }
 
     /// Polls the ready calls until `slice` ends. Returns whether there were any.
-    pub(super) fn run(&mut self, core: &mut Core, slice: Slice) -> bool {
+    pub(super) fn run(&mut self, core: &mut Core, mut slice: Slice) -> bool {
         let limits = &self.environment.limits;
         core.set_memory_pressure(
             self.environment.buffered.http2.get().responses > limits.thread_response_bytes_max,
@@ -354,7 +356,7 @@ impl Calls {
             if self.run_queue.is_empty() {
                 self.ready.drain_into(&mut self.run_queue);
             }
-            if slice.has_ended() {
+            if slice.step() {
                 break;
             }
         }

@@ -24,10 +24,10 @@ use super::{
         connection::{ConnectionInfo, DrainSignal, Environment},
         read_rate::ReadRateTracker,
         service::{Duplex, Unsent},
+        turns::Slice,
     },
     calls::Calls,
     core::{Core, OUTPUT_BYTES_HARD, OUTPUT_BYTES_SOFT, Step},
-    turns::Slice,
 };
 use crate::net::transport::limits::Limits;
 
@@ -60,9 +60,8 @@ pub(crate) async fn serve(
     info: ConnectionInfo,
     environment: Rc<Environment>,
 ) {
-    let drain = environment.drain.subscribe();
     let mut driver = Driver::new(io, received, info, environment);
-    super::turns::share(drain, |context, is_crowded| driver.poll(context, is_crowded)).await;
+    std::future::poll_fn(|context| driver.poll(context)).await;
 }
 
 /// The shutdown phase of the connection.
@@ -136,12 +135,12 @@ impl Driver {
         }
     }
 
-    fn poll(&mut self, context: &mut Context<'_>, is_crowded: bool) -> Poll<()> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.calls.register(context.waker());
         self.drain.register(context.waker());
         let mut spare = SPARE_OUTPUT.take();
         self.core.swap_buffer(&mut spare);
-        let outcome = self.run_loop(context, is_crowded);
+        let outcome = self.run_loop(context);
         self.core.swap_buffer(&mut spare);
         if spare.capacity() <= SPARE_BYTES_MAX {
             SPARE_OUTPUT.set(spare);
@@ -152,12 +151,13 @@ impl Driver {
         }
     }
 
-    fn run_loop(&mut self, context: &mut Context<'_>, is_crowded: bool) -> Result<(), Finished> {
+    fn run_loop(&mut self, context: &mut Context<'_>) -> Result<(), Finished> {
         let now = now();
         if now >= self.timer_deadline || self.drain.is_draining() {
             self.handle_timeouts(now)?;
         }
-        let slice = Slice::start(is_crowded);
+        let is_crowded = Slice::current().is_some_and(|slice| slice.is_crowded);
+        let slice = Slice::start(now.into(), is_crowded);
         let read_bytes = if is_crowded { CROWDED_READ_BYTES } else { READ_BYTES };
         for _ in 0..ITERATIONS_MAX {
             // Reading is skipped, so no read waker fires once the output has drained.
@@ -165,7 +165,7 @@ impl Driver {
                 self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD;
             let read = self.read(context, now, read_bytes, slice)?;
             // The calls have their own slice, or a steady input would starve them.
-            let ran = self.calls.run(&mut self.core, Slice::start(is_crowded));
+            let ran = self.calls.run(&mut self.core, Slice::start(self::now().into(), is_crowded));
             self.core.pump(now);
             if self.phase == Phase::Open && (self.core.is_closed() || self.core.is_drained()) {
                 self.phase = Phase::Flushing;
@@ -174,7 +174,8 @@ impl Driver {
             let stalled = self.stalled_since.is_some() && !wrote;
             let more = ran || wrote && (skipped || self.has_more());
             // Nothing else wakes the calls that a slice has left.
-            let is_cut_short = is_crowded && self.calls.has_runnable(&self.core);
+            let is_cut_short =
+                self.calls.has_runnable(&self.core) && (is_crowded || slice.has_ended());
             if !read && !is_cut_short && (stalled || !more) {
                 self.arm_timer(context, now);
                 return Ok(());
@@ -204,11 +205,16 @@ impl Driver {
         if self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD {
             return Ok(false);
         }
+        if self.phase != Phase::Open {
+            // A backlog could fill the buffer, and a read of nothing means EOF.
+            self.partial_frame.clear();
+        }
         let mut buffer = READ_BUFFER.take();
         if buffer.len() < READ_BYTES {
             buffer.resize(READ_BYTES, 0);
         }
-        let part = buffer.get_mut(..bytes_max).unwrap_or_default();
+        // A backlog may date from before the thread was crowded.
+        let part = buffer.get_mut(..bytes_max.max(self.partial_frame.len())).unwrap_or_default();
         let outcome = self.read_into(part, context, now, slice);
         READ_BUFFER.set(buffer);
         outcome
@@ -257,7 +263,7 @@ impl Driver {
         Ok(has_input || self.has_backlog)
     }
 
-    fn handle(&mut self, input: &mut &[u8], now: Instant, slice: Slice) {
+    fn handle(&mut self, input: &mut &[u8], now: Instant, mut slice: Slice) {
         while !self.has_backlog {
             match self.core.next(input, now) {
                 Step::Event(event) => self.calls.handle(event, &mut self.core, now),
@@ -268,7 +274,7 @@ impl Driver {
                     return;
                 }
             }
-            self.has_backlog = !input.is_empty() && slice.has_ended();
+            self.has_backlog = !input.is_empty() && slice.step();
         }
     }
 

@@ -38,6 +38,8 @@ use crate::net::transport::{
 
 /// How long a pending request survives after the client half-closes.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout has parts, so that the handler is polled even if each turn takes longer to come.
+const HALF_CLOSE_PARTS: u8 = 4;
 
 /// The connection's position in the request/response cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,6 +73,7 @@ pub(in crate::net::transport) struct ClientIo {
     in_request_line: bool,
     /// The task waiting for the withheld EOF.
     read_waker: Option<Waker>,
+    half_close_parts_left: u8,
     limits: Rc<Limits>,
     read_rate: ReadRateTracker,
     unsent: Unsent,
@@ -106,6 +109,7 @@ impl ClientIo {
             phase_timer: None,
             in_request_line,
             read_waker: None,
+            half_close_parts_left: HALF_CLOSE_PARTS,
             limits,
             read_rate: ReadRateTracker::default(),
             unsent,
@@ -140,7 +144,16 @@ impl ClientIo {
             if phase != Phase::Handling {
                 return Poll::Pending;
             }
-            ready!(self.poll_phase_timer(context, HALF_CLOSE_TIMEOUT));
+            while self.half_close_parts_left > 0 {
+                ready!(
+                    self.poll_phase_timer(
+                        context,
+                        HALF_CLOSE_TIMEOUT / u32::from(HALF_CLOSE_PARTS)
+                    )
+                );
+                self.half_close_parts_left -= 1;
+                self.phase_timer = None;
+            }
         }
         Poll::Ready(Ok(()))
     }

@@ -141,3 +141,14 @@ fn large_unread_body_closes_connection() {
         });
     }
 }
+
+#[test]
+fn half_closed_client_gets_response_from_a_busy_thread() {
+    with_connection(async |mut client| {
+        client.write_all(b"GET /late HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        client.shutdown().await.unwrap();
+        tokio::time::sleep(HEADER_TIMEOUT / 2).await;
+        std::thread::sleep(Duration::from_millis(1100));
+        read_response(&mut client, "/late").await;
+    });
+}
