@@ -10,6 +10,7 @@
 mod agent;
 mod connections;
 mod history;
+mod innocent;
 mod kinds;
 mod objects;
 mod products;
@@ -18,15 +19,12 @@ use std::{
     cell::Cell,
     fs,
     net::Ipv4Addr,
-    sync::{Arc, LazyLock, Mutex},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tokio::runtime::{Builder, Runtime};
 use tripod::etcd::proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, DefragmentRequest, PutRequest, StatusRequest,
-    alarm_request::AlarmAction,
+    AlarmRequest, CompactionRequest, DefragmentRequest, StatusRequest, alarm_request::AlarmAction,
 };
 use tripod_test_support::{
     auth,
@@ -44,11 +42,6 @@ const LIMIT_BYTES: u64 = 1 << 30;
 /// Number of attacks that the report lists for each cost.
 const WORST: usize = 8;
 
-/// The innocent writer must not wait for the tasks of an attack.
-static INNOCENT: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a thread can start")
-});
-
 /// What one attack cost the member and the agent together.
 #[derive(Debug)]
 struct Cost {
@@ -60,6 +53,7 @@ struct Cost {
     disk_bytes: u64,
     /// Of the innocent writer.
     p99: Duration,
+    slowest: Duration,
     /// How long a new connection to the store then waited for its first response.
     connection_delay: Duration,
     /// How long another tenant's change then waited for the controllers.
@@ -277,9 +271,9 @@ impl Search {
                 return self.agent.restart();
             }
         };
-        let Cost { attack, sent_bytes, memory_bytes, p99, connection_delay, .. } = &cost;
+        let Cost { attack, sent_bytes, memory_bytes, p99, slowest, connection_delay, .. } = &cost;
         eprintln!(
-            "{attack}: {sent_bytes} bytes take {} MiB; p99 {p99:.1?}; new connection {connection_delay:.1?}",
+            "{attack}: {sent_bytes} bytes take {} MiB; p99 {p99:.1?}; slowest {slowest:.1?}; new connection {connection_delay:.1?}",
             mib(*memory_bytes)
         );
         self.costs.push(cost);
@@ -300,34 +294,8 @@ impl Search {
             fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
             before.push((totals(pid)?, proc_number(pid, "status", "VmRSS:")? << 10));
         }
-        let latencies = Arc::new(Mutex::new(Vec::new()));
-        let (url, token, recorded) = (
-            self.fixture.cluster.members[0].client_url(),
-            self.token.clone(),
-            Arc::clone(&latencies),
-        );
-        let (connected, is_connected) = tokio::sync::oneshot::channel();
-        let mut innocent = INNOCENT.spawn(async move {
-            let writer = Client::with_timeout(&url, START_TIMEOUT);
-            let (key, value) = ("innocent".into(), vec![0; 256].into());
-            let request = PutRequest { key, value, ..PutRequest::default() };
-            let put = || async { writer.kv().put(auth::with_token(&token, request.clone())).await };
-            let _ = connected.send(put().await);
-            loop {
-                let started = Instant::now();
-                if let Err(status) = put().await {
-                    return status;
-                }
-                recorded.lock().expect("no holder panics").push(started.elapsed());
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        });
-        is_connected.await?.inspect_err(|_| innocent.abort())?;
-        let sent = tokio::select! {
-            failed = &mut innocent => Err(anyhow::Error::from(failed?).context("the innocent write failed")),
-            sent = run(&self.fixture) => sent,
-        };
-        innocent.abort();
+        let port = self.fixture.cluster.members[0].client_port();
+        let sent = innocent::beside(port, self.token.clone(), run(&self.fixture)).await;
         let (mut memory_bytes, mut cpu_us, mut disk_bytes) = (0, 0, 0);
         let peaks = self.check_peaks(pids)?;
         for (index, (started, resident)) in before.into_iter().enumerate() {
@@ -335,7 +303,7 @@ impl Search {
             memory_bytes += peaks[index].saturating_sub(resident);
             (cpu_us, disk_bytes) = (cpu_us + ended.0 - started.0, disk_bytes + ended.1 - started.1);
         }
-        let sent_bytes = sent?;
+        let (sent_bytes, latencies) = sent?;
         // This is a new connection, which may wait until the member has drained those of a flood.
         let list = || async {
             Ok(client.maintenance().alarm(self.as_root(AlarmRequest::default())).await?)
@@ -344,8 +312,6 @@ impl Search {
         let alarms =
             wait::eventually("the alarms", START_TIMEOUT * 6, list).await?.into_inner().alarms;
         ensure!(alarms.is_empty(), "{alarms:?}");
-        let mut latencies = latencies.lock().expect("no holder panics");
-        latencies.sort();
         let p99 = latencies.get(latencies.len() * 99 / 100).copied().unwrap_or_default();
         Ok(Cost {
             attack,
@@ -354,6 +320,7 @@ impl Search {
             cpu_us,
             disk_bytes,
             p99,
+            slowest: latencies.last().copied().unwrap_or_default(),
             connection_delay: connecting.elapsed(),
             controller_delay: Duration::ZERO,
         })
@@ -386,6 +353,7 @@ impl Search {
         list(&format!("The innocent p99, relative to {quiet:.1?}"), &|it| {
             it.p99.div_duration_f64(quiet)
         });
+        list("Seconds for the slowest innocent write", &|it| it.slowest.as_secs_f64());
         list("Seconds until the store served a new connection", &|it| {
             it.connection_delay.as_secs_f64()
         });

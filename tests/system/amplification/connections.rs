@@ -31,7 +31,7 @@ use tripod_test_support::{
 
 use super::{LIMIT_BYTES, Search, agent, sample};
 
-/// Number of connections of an attack.
+/// Number of connections of most attacks.
 const CONNECTIONS: usize = 2000;
 /// How much of an attack is sent to see whether it is accepted.
 const PROBE_BYTES: usize = 4096;
@@ -113,6 +113,7 @@ impl Port {
 struct Attack {
     name: String,
     port: Port,
+    connections: usize,
     input: Vec<u8>,
     /// HTTP requests that write the keys which the connections watch.
     writes: Vec<Vec<u8>>,
@@ -310,7 +311,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 impl Attack {
     fn new(port: Port, what: &str, input: Vec<u8>) -> Self {
         let (name, write_timeout) = (format!("{port:?}: {what}"), Duration::from_secs(1));
-        Self { name, port, input, writes: Vec::new(), response: &[], reads: false, write_timeout }
+        let (connections, writes) = (CONNECTIONS, Vec::new());
+        Self { name, port, connections, input, writes, response: &[], reads: false, write_timeout }
     }
 
     fn expecting(self, response: &'static [u8]) -> Self {
@@ -403,7 +405,7 @@ impl Attack {
             Some(connection)
         };
         let count =
-            CONNECTIONS.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
+            self.connections.min(usize::try_from(LIMIT_BYTES)? * 5 / 4 / self.input.len().max(1));
         // The port may still be busy with the last attack, and this one would then send nothing.
         let answers = || async { timeout(START_TIMEOUT, self.probe(fixture, &tls)).await? };
         wait::eventually("the port", START_TIMEOUT * 6, answers).await?;

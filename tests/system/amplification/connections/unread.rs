@@ -12,7 +12,7 @@ use tokio::{
 use tripod::etcd::proto::etcdserverpb as pb;
 use tripod_test_support::{
     cluster::START_TIMEOUT,
-    frames::{DATA, END_HEADERS, END_STREAM, HEADERS, WATCH, frame, header, on_streams},
+    frames::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, WATCH, frame, header, on_streams},
     namespaces,
     tenants::Fixture,
     wait,
@@ -40,12 +40,12 @@ fn puts(key: &str, bytes: usize, count: usize) -> Vec<Vec<u8>> {
 }
 
 /// Returns a request on HTTP/1.1 and on HTTP/2 streams. It is a POST if it has a body.
-fn requests(what: &str, path: &str, body: &str) -> [Attack; 2] {
+fn requests(what: &str, path: &str, body: &str, streams: u32) -> [Attack; 2] {
     let method = if body.is_empty() { "GET" } else { "POST" };
     let fields = [(":method", method), (":scheme", "http"), (":path", path), (":authority", "a")];
     let mut block = fields.map(|(name, value)| header(name, value)).concat();
     block.extend(header("accept", "application/json"));
-    let streams = on_streams(STREAMS, |id| {
+    let streams = on_streams(streams, |id| {
         [frame(HEADERS, END_HEADERS, id, &block), frame(DATA, END_STREAM, id, body.as_bytes())]
             .concat()
     });
@@ -61,7 +61,7 @@ fn requests(what: &str, path: &str, body: &str) -> [Attack; 2] {
 }
 
 /// Returns a watch of `{directory}/` in each protocol.
-fn watches(directory: &str, start_revision: i64, prev_kv: bool) -> Vec<Attack> {
+fn watches(directory: &str, start_revision: i64, prev_kv: bool, streams: u32) -> Vec<Attack> {
     let (key, end) = (format!("{directory}/"), format!("{directory}0"));
     let body = json!({ "create_request": {
         "key": STANDARD.encode(&key), "range_end": STANDARD.encode(&end),
@@ -76,12 +76,12 @@ fn watches(directory: &str, start_revision: i64, prev_kv: bool) -> Vec<Attack> {
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let request = pb::WatchRequest { request_union }.encode_to_vec();
     let mut attacks = vec![
-        Attack::new(Port::Store, "gRPC watches", calls(&[WATCH], "", STREAMS, &request, 2)),
+        Attack::new(Port::Store, "gRPC watches", calls(&[WATCH], "", streams, &request, 2)),
         Attack::new(Port::Store, "WebSocket watches", websocket("", &body)).expecting(SWITCHING),
     ];
-    attacks.extend(requests("JSON watches", "/v3/watch", &body));
+    attacks.extend(requests("JSON watches", "/v3/watch", &body, streams));
     if !prev_kv {
-        attacks.extend(requests("server-sent events", &events, ""));
+        attacks.extend(requests("server-sent events", &events, "", streams));
     }
     attacks
 }
@@ -114,9 +114,18 @@ fn generate(revision: i64) -> Vec<Attack> {
         ("v2 reads of a large value", "/v2/keys/l", ""),
         ("v2 watches of a large value", "/v2/keys/l?wait=true&waitIndex=1", ""),
     ] {
-        attacks.extend(requests(what, path, body));
+        attacks.extend(requests(what, path, body, STREAMS));
     }
     let delete = post("/v3/kv/deleterange", "", r#"{"key":"bS8=","range_end":"bTA="}"#, 1);
+    // So few connections do not crowd a thread, and some of them get the consensus thread.
+    let filtered =
+        r#"{"key":"bS8=","range_end":"bTA=","serializable":true,"min_mod_revision":99999999}"#;
+    let few = watches("m", revision + 1, false, 1000).into_iter();
+    for attack in few.chain(requests("filtered ranges", "/v3/kv/range", filtered, 1000)) {
+        let attack = Attack { connections: 8, ..attack.renamed("with 1,000 streams") };
+        attacks.extend(attack.input.starts_with(PREFACE).then_some(attack));
+    }
+    let watches = |directory, start, prev_kv| watches(directory, start, prev_kv, STREAMS);
     for (what, watches, writes) in [
         ("of large events", watches("l", 0, false), puts("l/0", LARGE_BYTES, 3)),
         ("of many events", watches("s", 0, false), puts("s/0", 3900, 40)),
