@@ -235,9 +235,11 @@ async fn run(search: &mut Search, certificates: &Certificates, attacks: Vec<Atta
         search.log_in().await?;
         let value = vec![0; LARGE_BYTES].into();
         let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
-        search.make_room().await?;
-        let client = search.client();
-        let store = || async { Ok(client.kv().put(search.as_root(put.clone())).await?) };
+        // Queued puts of the last attack can fill the quota again after a compaction.
+        let store = || async {
+            search.make_room().await?;
+            Ok(search.client().kv().put(search.as_root(put.clone())).await?)
+        };
         wait::eventually("room for a large request", START_TIMEOUT, store).await?;
         run_all(search, certificates, [attack]).await?;
     }
