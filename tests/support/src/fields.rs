@@ -346,8 +346,15 @@ pub fn distinct(mut item: Value, number: usize) -> Value {
     if item.is_string() {
         return format!("a{number}").into();
     }
+    // The name of a mount refers to a volume.
+    if let Some(path) = item.get_mut("mountPath") {
+        *path = format!("/a{number}").into();
+        return item;
+    }
+    let is_condition = item.get("status").is_some();
     for (field, value) in item.as_object_mut().into_iter().flatten() {
         match field.as_str() {
+            "type" if is_condition => *value = format!("a{number}").into(),
             "name" | "key" | "path" | "topologyKey" | "uid" => *value = format!("a{number}").into(),
             "port" | "containerPort" => *value = (number + 1).into(),
             _ => {}

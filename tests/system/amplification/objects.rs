@@ -109,12 +109,24 @@ impl Attack<'_> {
             named["spec"]["terminationGracePeriodSeconds"] = 1.into();
         }
         let path = format!("{collection}/{name}");
-        for (bytes, grown) in SIZES.into_iter().zip(grown) {
+        let mut objects = SIZES.into_iter().zip(grown).map(|(bytes, grown)| {
             let grown = grown.get_or_init(|| self.grown(bytes));
             let image = format!(r#""image":"{}""#, agent::IMAGE);
-            let object = self.splice(named.clone(), grown).replace(r#""image":"a""#, &image);
+            self.splice(named.clone(), grown).replace(r#""image":"a""#, &image)
+        });
+        while let Some(mut object) = objects.next() {
             if !attacker.send("POST", &collection, "json", &object).await {
                 continue;
+            }
+            // A create discards the status, so it does not show what size can be stored.
+            let (status, mut is_stored) =
+                (format!("{path}/status"), !self.pointer.starts_with("/status"));
+            while !is_stored {
+                is_stored = attacker.send("PATCH", &status, "merge-patch+json", &object).await;
+                if !is_stored {
+                    let Some(smaller) = objects.next() else { break };
+                    object = smaller;
+                }
             }
             let watch = async {
                 attacker.send("GET", &format!("{collection}?watch=1"), "json", "").await;
@@ -134,7 +146,7 @@ impl Attack<'_> {
                 let _ =
                     attacker.fixture.send(&[], "PUT", &format!("{path}/finalize"), &released).await;
             }
-            return true;
+            return is_stored;
         }
         false
     }
