@@ -14,7 +14,6 @@ use hyper::{
     upgrade::OnUpgrade,
 };
 use hyper_util::rt::TokioIo;
-use percent_encoding::percent_decode_str;
 use tokio::{
     io::copy_bidirectional,
     sync::{Semaphore, watch},
@@ -22,7 +21,7 @@ use tokio::{
 
 use super::{
     backend::{BackendBody, Failure},
-    routes::Routes,
+    routes::{Routes, normalize},
     socket::IdleTimeout,
 };
 
@@ -173,11 +172,7 @@ fn target(request: &Request<Incoming>) -> Result<Authority, Rejection> {
 
 /// A backend would resolve `/public/../admin` to a path that the Ingress does not expose.
 fn has_dot_segment(path: &str) -> bool {
-    let decoded = std::borrow::Cow::<[u8]>::from(percent_decode_str(path));
-    decoded.split(|byte| matches!(byte, b'/' | b'\\')).any(|segment| {
-        // Servlet containers ignore what follows a semicolon.
-        matches!(segment, [b'.'] | [b'.', b'.'] | [b'.', b'.', b';', ..])
-    })
+    normalize(path).split('/').any(|segment| matches!(segment, "." | ".."))
 }
 
 /// Other upgrades are not relayed: with `h2c`, a client could send requests past the routes.

@@ -3,6 +3,7 @@
 //! Source: <https://kubernetes.io/docs/concepts/services-networking/ingress/#path-types>.
 
 use std::{
+    borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
     net::{Ipv4Addr, SocketAddr},
@@ -16,6 +17,7 @@ use k8s_openapi::api::{
     discovery::v1::{Endpoint, EndpointSlice},
     networking::v1::{Ingress, IngressBackend, ServiceBackendPort},
 };
+use percent_encoding::percent_decode_str;
 use tripod_kube_api::ingress::{
     Options, Owners, Protocol, hosts, paths, rules, secret_revisions, selects_port, sort_by_age,
     wildcard,
@@ -50,6 +52,22 @@ enum PathType {
     Exact,
     Prefix,
     DefaultBackend,
+}
+
+/// Returns `path` as a lenient backend reads it: decoded, with single slashes as separators, and without
+/// what follows a semicolon in a segment, which servlet containers ignore.
+pub(super) fn normalize(path: &str) -> Cow<'_, str> {
+    if !path.contains(['%', '\\', ';']) && !path.contains("//") {
+        return path.into();
+    }
+    let mut normal = String::new();
+    for segment in percent_decode_str(path).decode_utf8_lossy().split(['/', '\\']) {
+        if !normal.ends_with('/') {
+            normal.push('/');
+        }
+        normal.extend(segment.split(';').next());
+    }
+    normal.into()
 }
 
 /// One path of an Ingress, or its default backend.
@@ -199,7 +217,12 @@ impl Routes {
 
     /// Returns the route of a request. `host` is in lowercase and has no port.
     pub(super) fn find(&self, host: &str, path: &str, headers: &HeaderMap) -> Option<&Route> {
-        self.host(host)?.routes.iter().find(|route| route.matches(path, headers))
+        // Backends differ on whether `/%61dmin` is `/admin`, so it gets neither that route nor a later one.
+        let normal = Some(normalize(path)).filter(|normal| normal != path);
+        let matches = |route: &&Route| route.matches(path, headers);
+        let may_match =
+            |route: &Route| normal.as_ref().is_some_and(|it| route.matches(it, headers));
+        self.host(host)?.routes.iter().find(|it| matches(it) || may_match(it)).filter(matches)
     }
 
     /// Returns the Secrets for a TLS server name, best first. An entry of `spec.tls` without hosts
