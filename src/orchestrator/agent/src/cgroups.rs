@@ -68,42 +68,60 @@ pub(crate) fn read_counters(pid: i32) -> (String, Counters) {
     (path("memory").unwrap_or_default().to_owned(), parse_counters(read))
 }
 
-/// Values by the name of their cAdvisor series, without `container_`. Times are in seconds.
-pub(crate) type Counters = BTreeMap<&'static str, f64>;
+/// Values by the name of their cAdvisor series, without `container_`, and by disk (`MAJOR:MINOR`), if any.
+/// Times are in seconds.
+pub(crate) type Counters = BTreeMap<(&'static str, Option<String>), f64>;
+
+/// Returns the path of the disk `MAJOR:MINOR`, by which dashboards select it.
+pub(crate) fn device_path(numbers: &str) -> String {
+    let link = fs::read_link(format!("/sys/dev/block/{numbers}")).unwrap_or_default();
+    link.file_name().map_or_else(|| numbers.to_owned(), |name| format!("/dev/{}", name.display()))
+}
 
 /// `read` returns a file of the cgroup. What neither cgroup version provides is left out.
 fn parse_counters(read: impl Fn(&str) -> Option<String>) -> Counters {
     let (cpu, memory) =
         (read("cpu.stat").unwrap_or_default(), read("memory.stat").unwrap_or_default());
     let number = |file: &str| read(file)?.trim().parse::<f64>().ok();
-    // Adds up the values of a key, for files with one line for each device.
-    let sum = |text: &str, key: &str| {
-        let words: Vec<_> = text.split([' ', '=', '\n']).collect();
-        let values = words.windows(2).filter(|pair| pair[0] == key);
-        values.filter_map(|pair| pair[1].parse::<f64>().ok()).reduce(|sum, value| sum + value)
-    };
-    let io = |v1_file: &str, v1_key, v2_key| match read(&format!("blkio.throttle.{v1_file}")) {
-        Some(text) => Some(sum(&text, v1_key).unwrap_or(0.0)),
-        None => read("io.stat").map(|text| sum(&text, v2_key).unwrap_or(0.0)),
+    let field = |text: &str, key: &str| {
+        text.split([' ', '=', '\n']).skip_while(|word| *word != key).nth(1)?.parse::<f64>().ok()
     };
     let throttled_s =
-        (sum(&cpu, "throttled_time").map(|ns| ns / 1e9))
-            .or(sum(&cpu, "throttled_usec").map(|us| us / 1e6));
+        (field(&cpu, "throttled_time").map(|ns| ns / 1e9))
+            .or(field(&cpu, "throttled_usec").map(|us| us / 1e6));
     let counters = [
-        ("cpu_cfs_periods_total", sum(&cpu, "nr_periods")),
-        ("cpu_cfs_throttled_periods_total", sum(&cpu, "nr_throttled")),
+        ("cpu_cfs_periods_total", field(&cpu, "nr_periods")),
+        ("cpu_cfs_throttled_periods_total", field(&cpu, "nr_throttled")),
         ("cpu_cfs_throttled_seconds_total", throttled_s),
         ("memory_usage_bytes", number("memory.usage_in_bytes").or(number("memory.current"))),
-        ("memory_rss", sum(&memory, "total_rss").or(sum(&memory, "anon"))),
-        ("memory_cache", sum(&memory, "total_cache").or(sum(&memory, "file"))),
-        ("memory_swap", sum(&memory, "total_swap").or(number("memory.swap.current"))),
+        ("memory_rss", field(&memory, "total_rss").or(field(&memory, "anon"))),
+        ("memory_cache", field(&memory, "total_cache").or(field(&memory, "file"))),
+        ("memory_swap", field(&memory, "total_swap").or(number("memory.swap.current"))),
         ("threads", number("pids.current")),
-        ("fs_reads_total", io("io_serviced", "Read", "rios")),
-        ("fs_writes_total", io("io_serviced", "Write", "wios")),
-        ("fs_reads_bytes_total", io("io_service_bytes", "Read", "rbytes")),
-        ("fs_writes_bytes_total", io("io_service_bytes", "Write", "wbytes")),
     ];
-    counters.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    let mut counters: Counters =
+        counters.into_iter().filter_map(|(name, value)| Some(((name, None), value?))).collect();
+    for (name, v1_file, keys) in [
+        ("fs_reads_total", "io_serviced", ["Read", "rios"]),
+        ("fs_writes_total", "io_serviced", ["Write", "wios"]),
+        ("fs_reads_bytes_total", "io_service_bytes", ["Read", "rbytes"]),
+        ("fs_writes_bytes_total", "io_service_bytes", ["Write", "wbytes"]),
+    ] {
+        let Some(text) = read(&format!("blkio.throttle.{v1_file}")).or_else(|| read("io.stat"))
+        else {
+            continue;
+        };
+        let count = counters.len();
+        counters.extend(text.lines().filter_map(|line| {
+            let (device, fields) = line.split_once(' ')?;
+            Some(((name, Some(device.to_owned())), keys.iter().find_map(|key| field(fields, key))?))
+        }));
+        // The kernel lists a disk only once it has been used.
+        if counters.len() == count {
+            counters.insert((name, None), 0.0);
+        }
+    }
+    counters
 }
 
 #[cfg(test)]
@@ -117,7 +135,10 @@ mod tests {
             ("memory.stat", "cache 1\nrss 1\ntotal_cache 30\ntotal_rss 40\ntotal_swap 5\n"),
             ("memory.usage_in_bytes", "70\n"),
             ("blkio.throttle.io_serviced", "8:0 Read 1\n8:0 Write 2\n8:16 Read 3\nTotal 6\n"),
-            ("blkio.throttle.io_service_bytes", "8:0 Read 512\nTotal 512\n"),
+            (
+                "blkio.throttle.io_service_bytes",
+                "8:0 Read 512\n8:0 Write 0\n8:16 Read 0\nTotal 512\n",
+            ),
         ];
         let v2 = [
             ("cpu.stat", "usage_usec 7\nnr_periods 9\nnr_throttled 2\nthrottled_usec 500000\n"),
@@ -131,6 +152,7 @@ mod tests {
         });
         assert_eq!(v1, v2);
         let values: Vec<_> = v1.values().map(f64::to_string).collect();
-        assert_eq!(values.join(" "), "9 2 0.5 512 4 0 2 30 40 5 70");
+        assert_eq!(values.join(" "), "9 2 0.5 512 0 1 3 0 2 30 40 5 70");
+        assert_eq!(v1[&("fs_reads_total", Some("8:16".into()))].to_string(), "3");
     }
 }

@@ -153,7 +153,10 @@ async fn cadvisor(agent: &AgentContext, pods: &[RunningPod]) -> String {
             out.add("container_cpu_usage_seconds_total", &cpu_labels, cpu.as_secs_f64());
             out.add("container_memory_working_set_bytes", &labels, sample.memory_bytes);
             out.add("container_fs_usage_bytes", &labels, sample.layer_bytes);
-            for (name, value) in counters {
+            for ((name, device), value) in counters {
+                let (device, mut labels) =
+                    (device.as_deref().map(cgroups::device_path), labels.clone());
+                labels.extend(device.as_deref().map(|path| ("device", path)));
                 out.add(&format!("container_{name}"), &labels, value);
             }
         }
