@@ -42,6 +42,8 @@ pub struct QuotaStatus {
     pub used_bytes: u64,
     /// The number of keys. Zero for a user.
     pub used_keys: u64,
+    /// The user's requests that this member accepted in the last full second. Zero for a prefix.
+    pub used_requests_per_second: u32,
 }
 
 /// # Quotas
@@ -88,20 +90,25 @@ impl Client {
     /// # Errors
     /// Fails if the cluster is unavailable.
     pub async fn quotas(&self) -> Result<Vec<QuotaStatus>, Error> {
-        let call = async |member: MemberClient| member.quotas().await;
-        let (_, quotas) = self.call(Read("list quotas"), call).await?;
-        let status = |(quota, usage): (_, wire::Usage)| {
-            let limit = |max| (max > 0).then_some(max);
-            let quota = match quota {
-                wire::Quota::Prefix { prefix, bytes_max, keys_max } => {
-                    Quota::Prefix { prefix, max_bytes: limit(bytes_max), max_keys: limit(keys_max) }
-                }
-                wire::Quota::User { name, requests_per_s_max } => {
-                    Quota::User { name, max_requests_per_second: Some(requests_per_s_max) }
-                }
-            };
-            QuotaStatus { quota, used_bytes: usage.bytes, used_keys: usage.keys }
+        let call = async |member: MemberClient| {
+            let (header, quotas) = member.quotas().await?;
+            let statuses = quotas.into_iter().map(|(quota, usage)| status(&member, quota, usage));
+            Ok((header, statuses.collect::<Vec<_>>()))
         };
-        Ok(quotas.into_iter().map(status).collect())
+        Ok(self.call(Read("list quotas"), call).await?.1)
     }
+}
+
+fn status(member: &MemberClient, quota: wire::Quota, usage: wire::Usage) -> QuotaStatus {
+    let limit = |max| (max > 0).then_some(max);
+    let (used_requests_per_second, quota) = match quota {
+        wire::Quota::Prefix { prefix, bytes_max, keys_max } => {
+            (0, Quota::Prefix { prefix, max_bytes: limit(bytes_max), max_keys: limit(keys_max) })
+        }
+        wire::Quota::User { name, requests_per_s_max } => (
+            member.used_requests_per_s(&name),
+            Quota::User { name, max_requests_per_second: Some(requests_per_s_max) },
+        ),
+    };
+    QuotaStatus { quota, used_bytes: usage.bytes, used_keys: usage.keys, used_requests_per_second }
 }

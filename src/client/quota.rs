@@ -15,10 +15,33 @@ use super::{Client, ClientResult, Error};
 
 /// A user may send the requests of this period at once.
 const BURST: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
 
-/// For each user with a quota, the time until which its requests have used up its rate.
+/// The requests of one user.
+#[derive(Debug)]
+struct Rate {
+    /// The time until which they have used up its rate.
+    until: Instant,
+    /// The start of the second that `current` counts.
+    second: Instant,
+    current: u32,
+    previous: u32,
+}
+
+impl Rate {
+    fn advance(&mut self, now: Instant) -> &mut Self {
+        if now >= self.second + 2 * SECOND {
+            (self.second, self.previous, self.current) = (now, 0, 0);
+        } else if now >= self.second + SECOND {
+            (self.second, self.previous, self.current) = (self.second + SECOND, self.current, 0);
+        }
+        self
+    }
+}
+
+/// The requests of each user with a quota.
 #[derive(Debug, Default)]
-pub(super) struct RequestRates(Mutex<BTreeMap<Arc<str>, Instant>>);
+pub(super) struct RequestRates(Mutex<BTreeMap<Arc<str>, Rate>>);
 
 impl RequestRates {
     /// Counts a request, and returns how long it must wait for its turn. Unless it `may_wait`, such a
@@ -26,15 +49,20 @@ impl RequestRates {
     fn admit(&self, user: &Arc<str>, per_s: u32, may_wait: bool, now: Instant) -> Duration {
         let mut users = self.0.lock();
         if users.len() > 2 * QUOTAS_MAX {
-            users.retain(|_, until| *until > now);
+            users.retain(|_, rate| rate.until > now);
         }
-        let until = users.entry(Arc::clone(user)).or_insert(now);
-        let next = now.max(*until) + Duration::from_secs(1) / per_s;
+        let idle = Rate { until: now, second: now, current: 0, previous: 0 };
+        let rate = users.entry(Arc::clone(user)).or_insert(idle).advance(now);
+        let next = now.max(rate.until) + SECOND / per_s;
         let wait = next.saturating_duration_since(now + BURST);
         if may_wait || wait.is_zero() {
-            *until = next;
+            (rate.until, rate.current) = (next, rate.current + 1);
         }
         wait
+    }
+
+    fn used(&self, user: &str, now: Instant) -> u32 {
+        self.0.lock().get_mut(user).map_or(0, |rate| rate.advance(now).previous)
     }
 }
 
@@ -83,6 +111,11 @@ impl Client {
             Ok(visible)
         })
         .await
+    }
+
+    /// Returns the requests of a user with a quota that this member accepted in the last full second.
+    pub(crate) fn used_requests_per_s(&self, user: &str) -> u32 {
+        self.request_rates.used(user, Instant::now())
     }
 
     /// Counts a request of this client's caller.
@@ -135,5 +168,6 @@ mod tests {
             [false, true, true].map(|may_wait| rates.admit(&user, 10, may_wait, now).as_millis());
         assert_eq!(waits_ms, [100, 100, 200]);
         assert!(rates.admit(&"b".into(), 10, false, now).is_zero());
+        assert_eq!([0, 1, 2].map(|seconds| rates.used(&user, now + seconds * SECOND)), [0, 12, 0]);
     }
 }

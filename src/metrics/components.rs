@@ -8,7 +8,7 @@ use tripod_storage::{quota::Quota, version::FORMAT_VERSION_MAX};
 use super::text::TextEncoder;
 use crate::{
     audit::AuditLog,
-    client::{ClientStats, MaintenanceMetrics},
+    client::{Client, ClientStats, MaintenanceMetrics},
 };
 
 /// First bucket bound of etcd's disk latency histograms.
@@ -95,18 +95,19 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
 }
 
 /// Renders the limits and usage of each quota.
-pub(super) fn quotas(text: &mut TextEncoder, node: &RaftNode) {
-    let quotas = node.state().read().quotas();
+pub(super) fn quotas(text: &mut TextEncoder, client: &Client) {
+    let quotas = client.node().state().read().quotas();
     let mut rows = Vec::new();
     for (quota, usage) in &quotas {
         match quota {
             Quota::Prefix { prefix, bytes_max, keys_max } => {
                 let prefix = prefix.escape_ascii().to_string();
-                rows.push(("prefix", prefix.clone(), "bytes", *bytes_max, Some(usage.bytes)));
-                rows.push(("prefix", prefix, "keys", *keys_max, Some(usage.keys)));
+                rows.push(("prefix", prefix.clone(), "bytes", *bytes_max, usage.bytes));
+                rows.push(("prefix", prefix, "keys", *keys_max, usage.keys));
             }
             Quota::User { name, requests_per_s_max: max } => {
-                rows.push(("user", name.clone(), "requests_per_second", (*max).into(), None));
+                let used = client.used_requests_per_s(name).into();
+                rows.push(("user", name.clone(), "requests_per_second", (*max).into(), used));
             }
         }
     }
@@ -114,11 +115,9 @@ pub(super) fn quotas(text: &mut TextEncoder, node: &RaftNode) {
     for (kind, subject, resource, max, _) in rows.iter().filter(|row| row.3 > 0) {
         family.sample(&[(kind, subject), ("resource", resource)], max);
     }
-    let mut family = text.family("tripod_quota_used", "gauge", "Usage of a prefix with a quota.");
+    let mut family = text.family("tripod_quota_used", "gauge", "Usage of a quota.");
     for (kind, subject, resource, _, used) in &rows {
-        if let Some(used) = used {
-            family.sample(&[(kind, subject), ("resource", resource)], used);
-        }
+        family.sample(&[(kind, subject), ("resource", resource)], used);
     }
 }
 

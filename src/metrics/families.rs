@@ -94,7 +94,7 @@ impl MetricsSource {
         watches(&mut text, stats);
         disk(&mut text, &raft_metrics);
         maintenance(&mut text, self.client.maintenance_metrics());
-        super::components::quotas(&mut text, self.client.node());
+        super::components::quotas(&mut text, &self.client);
         self.peers(&mut text, &status, &raft_metrics);
         self.sites(&mut text);
         super::backups::families(&mut text, self.backups.stats());

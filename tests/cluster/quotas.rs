@@ -1,6 +1,6 @@
 //! The commands of `docs/runbooks/quotas.md`, on three members with authentication.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use tripod_test_support::{
@@ -102,6 +102,28 @@ async fn tenant_is_limited_and_others_are_not() -> Result<()> {
     ensure!((5..=10 + 5 * started.elapsed().as_secs()).contains(&admitted), "{admitted}");
     ensure!(rejected.iter().all(|it| it.message().contains("limited to 5 per")), "{rejected:?}");
     futures::future::try_join_all((0..200).map(|_| auth::put(&client, &root, "/other"))).await?;
+    let (url, labels) =
+        (cluster.members[1].client_url(), r#"{user="alice",resource="requests_per_second"}"#);
+    let metrics = format!("curl -sf {url}/metrics | grep 'tripod_quota_");
+    let scripts = [
+        format!("{metrics}limit{labels} 5$'"),
+        format!("{metrics}used{labels} [1-9]'"),
+        format!(
+            "ETCDCTL_ENDPOINTS={url} tripod ctl quota list | grep -E 'second[ |]+[1-9][0-9]*[ |]+5'"
+        ),
+    ];
+    // The usage covers one second, so the requests must go on while it is read.
+    let (busy, busy_token) = (cluster.members[1].client(), token.clone());
+    let requests = tokio::spawn(async move {
+        loop {
+            let _ = auth::put(&busy, &busy_token, "/team-a/k").await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    });
+    for script in scripts {
+        wait::eventually("the user's usage", START_TIMEOUT, || async { book.sh(&script) }).await?;
+    }
+    requests.abort();
     book.sh("tripod ctl quota set user root --max-requests-per-second 1")?;
     book.sh("tripod ctl quota delete user root")?;
     book.run("tripod ctl quota delete prefix")?;

@@ -118,9 +118,12 @@ pub(super) async fn quota_list(
             Quota::Prefix { prefix, bytes_max, keys_max } => {
                 pb::Quota { prefix, max_bytes: bytes_max, max_keys: keys_max, ..used }
             }
-            Quota::User { name, requests_per_s_max } => {
-                pb::Quota { user: name, max_requests_per_second: requests_per_s_max, ..used }
-            }
+            Quota::User { name, requests_per_s_max } => pb::Quota {
+                used_requests_per_second: client.used_requests_per_s(&name),
+                user: name,
+                max_requests_per_second: requests_per_s_max,
+                ..used
+            },
         }
     };
     let quotas = quotas.into_iter().map(quota).collect();

@@ -228,6 +228,7 @@ fn quotas(response: &pb::QuotaListResponse) -> String {
             number("maxRequestsPerSecond", quota.max_requests_per_second),
             number("usedBytes", quota.used_bytes),
             number("usedKeys", quota.used_keys),
+            number("usedRequestsPerSecond", quota.used_requests_per_second),
         ])
     };
     let quotas = response.quotas.iter().map(quota).collect();

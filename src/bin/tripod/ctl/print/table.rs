@@ -49,7 +49,12 @@ fn quotas(quotas: &[pb::Quota]) -> Table {
             row(&subject, "keys", quota.used_keys.to_string(), quota.max_keys);
         } else {
             let (subject, max) = (format!("user {}", quota.user), quota.max_requests_per_second);
-            row(&subject, "requests per second", String::new(), max.into());
+            row(
+                &subject,
+                "requests per second",
+                quota.used_requests_per_second.to_string(),
+                max.into(),
+            );
         }
     }
     Table { header: &["QUOTA", "RESOURCE", "USED", "LIMIT"], rows }
