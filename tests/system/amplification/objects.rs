@@ -114,19 +114,18 @@ impl Attack<'_> {
             let image = format!(r#""image":"{}""#, agent::IMAGE);
             self.splice(named.clone(), grown).replace(r#""image":"a""#, &image)
         });
-        while let Some(mut object) = objects.next() {
+        while let Some(object) = objects.next() {
             if !attacker.send("POST", &collection, "json", &object).await {
                 continue;
             }
             // A create discards the status, so it does not show what size can be stored.
             let (status, mut is_stored) =
                 (format!("{path}/status"), !self.pointer.starts_with("/status"));
-            while !is_stored {
-                is_stored = attacker.send("PATCH", &status, "merge-patch+json", &object).await;
-                if !is_stored {
-                    let Some(smaller) = objects.next() else { break };
-                    object = smaller;
-                }
+            let mut bodies = vec![object.clone()];
+            let mut sizes = std::iter::once(object).chain(objects);
+            while !is_stored && let Some(body) = sizes.next() {
+                is_stored = attacker.send("PATCH", &status, "merge-patch+json", &body).await;
+                bodies.extend(is_stored.then_some(body));
             }
             let watch = async {
                 attacker.send("GET", &format!("{collection}?watch=1"), "json", "").await;
@@ -136,7 +135,7 @@ impl Attack<'_> {
                 if is_on_agent {
                     wait_for_container(attacker.fixture, &path).await;
                 }
-                self.send_every_verb(attacker, &collection, &path, &object).await;
+                self.send_every_verb(attacker, &collection, &path, &bodies).await;
             };
             tokio::select! { () = uses => {}, () = watch => {} }
             remove(attacker.fixture, &path).await;
@@ -156,7 +155,7 @@ impl Attack<'_> {
         attacker: &Attacker<'_>,
         collection: &str,
         path: &str,
-        object: &str,
+        bodies: &[String],
     ) {
         let part = if self.pointer.starts_with("/status") { "/status" } else { "" };
         let (target, apply) =
@@ -166,10 +165,12 @@ impl Attack<'_> {
         let namesakes = format!("{collection}?fieldSelector=metadata.name%3D{name}&dryRun=All");
         let copy =
             json!([{ "op": "copy", "from": self.pointer, "path": self.pointer }]).to_string();
+        for body in bodies {
+            attacker.send("PUT", target, "json", body).await;
+            attacker.send("PATCH", apply, "apply-patch+yaml", body).await;
+            attacker.send("PATCH", target, "strategic-merge-patch+json", body).await;
+        }
         for (method, path, media_type, body) in [
-            ("PUT", &**target, "json", object),
-            ("PATCH", apply, "apply-patch+yaml", object),
-            ("PATCH", target, "strategic-merge-patch+json", object),
             ("PATCH", path, "merge-patch+json", r#"{"metadata": {"annotations": {"a": "b"}}}"#),
             ("PATCH", target, "json-patch+json", &copy),
             ("GET", path, "yaml", ""),
