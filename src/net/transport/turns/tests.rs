@@ -1,6 +1,6 @@
 use std::pin::pin;
 
-use tokio::task::{LocalSet, spawn_local, yield_now};
+use tokio::task::{LocalSet, yield_now};
 
 use super::*;
 use crate::net::transport::connection::Drain;
@@ -52,17 +52,21 @@ async fn long_turn_makes_several_connections_take_short_ones() {
 
 #[tokio::test]
 async fn light_connection_does_not_wait_for_a_turn_of_each_busy_one() {
-    for streams in [0, 4] {
+    for (streams, head_start) in [(0, 0), (4, 0), (0, 3 * BUSY)] {
         let (steps, mut gaps) = (Rc::new(Cell::new(0)), Vec::new());
         let _crowd = [(); CROWD].map(|()| THREAD.with(Rc::clone));
+        let tasks = LocalSet::new();
+        for steps in std::iter::repeat_n(Rc::clone(&steps), BUSY) {
+            tasks.spawn_local(connection(async move {
+                (0..streams).for_each(|_| spawn(flood(Rc::clone(&steps))));
+                if streams == 0 { flood(steps).await } else { std::future::pending().await }
+            }));
+        }
+        while steps.get() < head_start {
+            tasks.run_until(yield_now()).await;
+        }
         let light = connection(async {
-            for steps in std::iter::repeat_n(Rc::clone(&steps), BUSY) {
-                spawn_local(connection(async move {
-                    (0..streams).for_each(|_| spawn(flood(Rc::clone(&steps))));
-                    if streams == 0 { flood(steps).await } else { std::future::pending().await }
-                }));
-            }
-            while steps.get() < 3 * BUSY {
+            while steps.get() < 3 * BUSY || gaps.len() < 50 {
                 let before = steps.get();
                 yield_now().await;
                 gaps.push(steps.get() - before);
@@ -70,7 +74,7 @@ async fn light_connection_does_not_wait_for_a_turn_of_each_busy_one() {
                 std::thread::sleep(SLICE);
             }
         });
-        LocalSet::new().run_until(light).await;
+        tasks.run_until(light).await;
         gaps.sort_unstable();
         assert!(gaps[gaps.len() / 2] <= 2, "{streams}: {gaps:?}");
     }
