@@ -10,6 +10,7 @@ import json
 import os
 import pathlib
 import re
+import signal
 import subprocess
 import time
 import urllib.parse
@@ -237,6 +238,42 @@ def ingress_without_member(lab):
     poll(lambda: "curl: (7)" in curl(lab, "a", url) and not machine.sh("ls /run/tripod-ingress"), "the deletion to take effect")
 
 
+def admission_order(lab):
+    """Of two pods that need one host port, the earlier one gets it, whether the agent watches or lists them."""
+    space, machine = Namespace(lab, "order"), lab.machines["a"]
+    # The missing volume spares the node their sandboxes.
+    mount, volumes = {"volumeMounts": [{"name": "v", "mountPath": "/v"}]}, [{"name": "v", "configMap": {"name": "absent"}}]
+
+    def contender(name, port):
+        return pod(f"{name}-{port}", container={"ports": [{"containerPort": 80, "hostPort": port}], **mount}, nodeName="a", volumes=volumes)
+
+    def assert_rejected(ports):
+        def rejected():
+            items = json.loads(space.kubectl("get", "pods", "-o", "json"))["items"]
+            return [item["metadata"]["name"] for item in items if item["status"].get("reason") == "NodePorts"]
+        poll(lambda: len(rejected()) >= len(ports), "the rejections")
+        assert_equal(rejected(), [f"new-{port}" for port in ports])
+
+    # A paused agent receives all of them at once.
+    pid = agent_pid(lab)
+    machine.run("kill", "-STOP", pid)
+    try:
+        space.create(*(contender(name, port) for port in range(19000, 19010) for name in ("old", "new")))
+    finally:
+        machine.run("kill", "-CONT", pid)
+        # nsenter has stopped with its child.
+        lab.agents["a"].send_signal(signal.SIGCONT)
+    assert_rejected(range(19000, 19010))
+    lab.stop_agent("a")
+    space.create(contender("old", 19010))
+    # Creation times have whole seconds.
+    time.sleep(1)
+    space.create(contender("new", 19010))
+    lab.start_agent("a")
+    assert_rejected(range(19000, 19011))
+    space.kubectl("delete", "pods", "--all")
+
+
 def archived_image(lab):
     """Garbage collection keeps the image of an archive, and removes another unused one."""
     space, archive = Namespace(lab, "archive"), lab.dir / "once.tar"
@@ -253,5 +290,5 @@ def archived_image(lab):
 
 
 if __name__ == "__main__":
-    checks = [log_readers, [fork_bomb, retained_volume, extended_token, prometheus, backend_protocols], out_of_pids, ingress_without_member, archived_image]
+    checks = [log_readers, [fork_bomb, retained_volume, extended_token, prometheus, backend_protocols], out_of_pids, admission_order, ingress_without_member, archived_image]
     runner.main(__doc__, checks, make_lab=PlainLab, members=["m1"], nodes=["a"], agent_flags=[f"--pod-max-pids={PIDS_MAX}"])

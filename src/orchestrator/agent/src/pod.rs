@@ -15,8 +15,8 @@ pub(crate) mod volumes;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use admission::{AdmittedPods, DesiredPod, Host};
-use k8s_openapi::api::core::v1::{ContainerStatus, LinuxContainerUser, Node, Pod, PodStatus};
+use admission::{Decision, DesiredPod, is_active};
+use k8s_openapi::api::core::v1::{ContainerStatus, LinuxContainerUser, Pod, PodStatus};
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use object::{List, PodExt as _, text};
 use plan::{ContainerExit, ContainerInstance, ObservedPod, Step, WorkerState};
@@ -74,7 +74,6 @@ pub(crate) struct Worker {
     pub(crate) uid: String,
     /// The desired pod, or `None` once it is deleted from the API server.
     pub(crate) desired: DesiredPod,
-    pub(crate) admitted: AdmittedPods,
     /// Notified when the pod's sandboxes or containers change.
     pub(crate) runtime_changed: Arc<Notify>,
     /// The version of the cluster's CA bundle and token key that the pod's volumes have.
@@ -91,10 +90,12 @@ struct Reported {
 
 impl Worker {
     /// Runs the pod, if it has been admitted before or passes admission now.
-    pub(crate) async fn run(mut self, is_admitted: bool) {
+    pub(crate) async fn run(mut self, admission: Option<Decision>) {
         let mut reported = Reported::default();
-        if !is_admitted {
-            self.admit(&mut reported).await;
+        if let Some(decision) = admission
+            && !self.admit(decision, &mut reported).await
+        {
+            return;
         }
         let mut worker_state = WorkerState::default();
         let mut probes = Probes::new(self.agent.clone());
@@ -259,25 +260,18 @@ impl Worker {
     }
 
     /// Returns once the pod has been admitted, has failed admission, or needs none any more.
-    async fn admit(&self, reported: &mut Reported) {
-        let options = Arc::clone(&self.agent.options);
-        while let Some(pod) = self.latest_pod(reported)
-            && !pod.has_terminal_phase()
-            && !pod.is_terminating()
+    /// Returns `false` if the agent stops first.
+    async fn admit(&self, decision: Decision, reported: &mut Reported) -> bool {
+        let mut desired = self.desired.clone();
+        let has_ended =
+            async { desired.wait_for(|pod| !pod.as_deref().is_some_and(is_active)).await.is_ok() };
+        let outcome = tokio::select! {
+            Ok(outcome) = decision => outcome,
+            has_ended = has_ended => return has_ended,
+        };
+        while let Err(rejection) = &outcome
+            && let Some(pod) = self.latest_pod(reported).filter(|pod| is_active(pod))
         {
-            // A cached Node could lack the label for which the scheduler chose it.
-            let Ok(node) = self.agent.client.api::<Node>().get(&options.name).await else {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-                continue;
-            };
-            let pressure = self.agent.evictions.pressure().borrow().clone();
-            let host = Host {
-                node: &node,
-                pressure: &pressure,
-                has_app_armor: admission::has_app_armor(),
-                allowed_unsafe_sysctls: &options.allowed_unsafe_sysctls,
-            };
-            let Err(rejection) = self.admitted.admit(&pod, &self.desired, &host) else { return };
             tokio::time::sleep(REJECTION_DELAY).await;
             let status = PodStatus {
                 phase: Some("Failed".to_owned()),
@@ -290,6 +284,7 @@ impl Worker {
                 self.agent.record_event(&*pod, true, &rejection.reason, &rejection.message);
             }
         }
+        true
     }
 
     /// Reads the pod's sandboxes and containers from the runtime.

@@ -18,9 +18,7 @@ use crate::{
     client::{self, Decoded, Update},
     cri::proto,
     network::Network,
-    pod::{
-        POD_UID_LABEL, Worker, admission::AdmittedPods, object::PodExt as _, pod_dir, pod_log_dir,
-    },
+    pod::{POD_UID_LABEL, Worker, admission::Admission, object::PodExt as _, pod_dir, pod_log_dir},
 };
 
 /// Interval between searches for what is left of pods that no longer exist.
@@ -40,7 +38,7 @@ struct WorkerHandle {
 pub(crate) struct Pods {
     agent: AgentContext,
     network: Network,
-    admitted: AdmittedPods,
+    admission: Admission,
     workers: HashMap<String, WorkerHandle>,
     /// UIDs of all pods that are bound to this node, including those that cannot be decoded.
     bound: HashSet<String>,
@@ -49,7 +47,7 @@ pub(crate) struct Pods {
 impl Pods {
     pub(crate) fn new(agent: AgentContext, network: Network) -> Self {
         let (workers, bound) = (HashMap::new(), HashSet::new());
-        Self { agent, network, admitted: AdmittedPods::default(), workers, bound }
+        Self { admission: Admission::start(agent.clone()), agent, network, workers, bound }
     }
 
     /// Dispatches pod and runtime changes to the workers. Never returns.
@@ -91,7 +89,7 @@ impl Pods {
     fn spawn_worker(&mut self, uid: &str, pod: Option<Arc<Pod>>) {
         let (desired, receiver) = watch::channel(pod);
         let runtime_changed = Arc::new(Notify::new());
-        let is_admitted = self.admitted.adopt(&receiver);
+        let admission = self.admission.request(&receiver);
         // The volumes of a new pod will be up to date. Those of an earlier agent may not be.
         let wanted = self.agent.credentials.wanted.borrow().clone();
         let is_new = !pod_dir(&self.agent, uid).exists();
@@ -102,7 +100,6 @@ impl Pods {
             network: self.network.clone(),
             uid: uid.to_owned(),
             desired: receiver,
-            admitted: self.admitted.clone(),
             runtime_changed: Arc::clone(&runtime_changed),
         };
         self.workers.insert(
@@ -111,7 +108,7 @@ impl Pods {
                 desired,
                 runtime_changed,
                 credentials,
-                task: tokio::spawn(worker.run(is_admitted)),
+                task: tokio::spawn(worker.run(admission)),
             },
         );
     }
@@ -138,8 +135,12 @@ impl Pods {
 
     /// Applies a full pod list, and tears down all other pods that have a worker.
     fn replace_all(&mut self, mut listed: Vec<Decoded<Pod>>) {
-        // Pods that have been started hold their resources before any new pod is admitted.
-        listed.sort_by_key(|pod| pod.as_ref().is_ok_and(|pod| pod.status().start_time.is_none()));
+        // Pods that have been started hold their resources before any new pod is admitted. Among
+        // new pods, the oldest comes first, as with the kubelet.
+        listed.sort_by_key(|pod| {
+            let pod = pod.as_ref().ok().filter(|pod| pod.status().start_time.is_none())?;
+            Some(pod.metadata.creation_timestamp.clone())
+        });
         let previous = std::mem::take(&mut self.bound);
         listed.into_iter().for_each(|pod| self.update(pod));
         for uid in &(&previous - &self.bound) {

@@ -3,19 +3,20 @@
 //!
 //! Invariants:
 //! - a pod that has a `startTime` is never checked again, so an agent restart rejects nothing;
-//! - pods are checked one at a time, so two pods cannot both get the last of a resource.
+//! - pods are checked one at a time as they arrive, so the earlier of two gets the last of a resource.
 //!
 //! The reasons are the kubelet's. Taints are left to the control plane.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, PoisonError},
 };
 
 use k8s_openapi::api::core::v1::{
     Container, Node, NodeSelector, NodeSelectorRequirement, Pod, Toleration,
 };
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tripod_kube_api::{quantity::Quantity, selector::parse_expression};
 
 use super::{
@@ -25,6 +26,7 @@ use super::{
         totals,
     },
 };
+use crate::{AgentContext, RETRY_INTERVAL};
 
 /// Sysctls that cannot affect other pods.
 /// Source: <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/>.
@@ -48,9 +50,13 @@ const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mq
 /// The latest version of a pod, or `None` once it is deleted.
 pub(crate) type DesiredPod = watch::Receiver<Option<Arc<Pod>>>;
 
+/// The pending outcome of a pod's admission.
+pub(crate) type Decision = oneshot::Receiver<Result<(), Rejection>>;
+type Request = (DesiredPod, oneshot::Sender<Result<(), Rejection>>);
+
 /// Why a pod is not admitted.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Rejection {
+pub(crate) struct Rejection {
     pub(super) reason: String,
     pub(super) message: String,
 }
@@ -60,27 +66,91 @@ fn reject(reason: &str, message: &str) -> Result<(), Rejection> {
 }
 
 /// What admission knows about this node.
-pub(super) struct Host<'a> {
-    pub(super) node: &'a Node,
+struct Host<'a> {
+    node: &'a Node,
     /// The types of the pressure conditions that are true.
-    pub(super) pressure: &'a BTreeSet<&'static str>,
-    pub(super) has_app_armor: bool,
+    pressure: &'a BTreeSet<&'static str>,
+    has_app_armor: bool,
     /// Names, or prefixes followed by `*`.
-    pub(super) allowed_unsafe_sysctls: &'a [String],
+    allowed_unsafe_sysctls: &'a [String],
 }
 
 /// Returns whether the kernel enforces AppArmor profiles.
-pub(super) fn has_app_armor() -> bool {
+fn has_app_armor() -> bool {
     std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|it| it.starts_with(b"Y"))
+}
+
+/// Returns whether a pod still needs its resources. One that is about to free them must not make
+/// its successor fail.
+pub(super) fn is_active(pod: &Pod) -> bool {
+    !pod.has_terminal_phase() && !pod.is_terminating()
+}
+
+/// The task that admits new pods. It ends after this handle and the pending decisions are dropped.
+pub(crate) struct Admission {
+    admitted: AdmittedPods,
+    /// Gets one request from each worker, and is drained before each read of the Node.
+    queue: mpsc::UnboundedSender<Request>,
+}
+
+impl Admission {
+    pub(crate) fn start(agent: AgentContext) -> Self {
+        let (admitted, (queue, requests)) = (AdmittedPods::default(), mpsc::unbounded_channel());
+        tokio::spawn(decide(agent, admitted.clone(), requests));
+        Self { admitted, queue }
+    }
+
+    /// Queues a pod, unless it has been admitted before or will never run.
+    pub(crate) fn request(&self, desired: &DesiredPod) -> Option<Decision> {
+        if self.admitted.adopt(desired) || !desired.borrow().as_deref().is_some_and(is_active) {
+            return None;
+        }
+        let (reply, decision) = oneshot::channel();
+        let _ = self.queue.send((desired.clone(), reply));
+        Some(decision)
+    }
+}
+
+async fn decide(
+    agent: AgentContext,
+    admitted: AdmittedPods,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+) {
+    let mut waiting = Vec::new();
+    while !waiting.is_empty() || requests.recv_many(&mut waiting, 1).await > 0 {
+        waiting.extend(std::iter::from_fn(|| requests.try_recv().ok()));
+        // A Node that was read before a pod arrived could lack the label for which it was chosen.
+        let Ok(node) = agent.client.api::<Node>().get(&agent.options.name).await else {
+            waiting.retain(|(_, reply)| !reply.is_closed());
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        let pressure = agent.evictions.pressure().borrow().clone();
+        let host = Host {
+            node: &node,
+            pressure: &pressure,
+            has_app_armor: has_app_armor(),
+            allowed_unsafe_sysctls: &agent.options.allowed_unsafe_sysctls,
+        };
+        for (desired, reply) in std::mem::take(&mut waiting) {
+            let Some(pod) = desired.borrow().clone() else { continue };
+            // One pod must not end the admission of all others.
+            let outcome = catch_unwind(AssertUnwindSafe(|| admitted.admit(&pod, &desired, &host)));
+            let _ = reply.send(outcome.unwrap_or_else(|_| {
+                reject("UnexpectedAdmissionError", "the agent failed to check it; see its log")
+            }));
+            tokio::task::coop::consume_budget().await;
+        }
+    }
 }
 
 /// The admitted pods of this node, by UID. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct AdmittedPods(Arc<Mutex<BTreeMap<String, DesiredPod>>>);
+struct AdmittedPods(Arc<Mutex<BTreeMap<String, DesiredPod>>>);
 
 impl AdmittedPods {
     /// Records the pod as admitted if it has been started before, and returns whether it has.
-    pub(crate) fn adopt(&self, desired: &DesiredPod) -> bool {
+    fn adopt(&self, desired: &DesiredPod) -> bool {
         let pod = desired.borrow().clone();
         let Some(pod) = pod.filter(|pod| pod.status().start_time.is_some()) else {
             return false;
@@ -91,19 +161,11 @@ impl AdmittedPods {
     }
 
     /// Checks a new pod against the admitted ones, and records it if it passes.
-    pub(super) fn admit(
-        &self,
-        pod: &Pod,
-        desired: &DesiredPod,
-        host: &Host<'_>,
-    ) -> Result<(), Rejection> {
+    fn admit(&self, pod: &Pod, desired: &DesiredPod, host: &Host<'_>) -> Result<(), Rejection> {
         let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut active = Vec::new();
         pods.retain(|_, other| {
-            let other = other.borrow().clone();
-            // A pod that is about to free its resources must not make its successor fail.
-            let other =
-                other.filter(|other| !other.has_terminal_phase() && !other.is_terminating());
+            let other = other.borrow().clone().filter(|other| is_active(other));
             other.map(|other| active.push(other)).is_some()
         });
         check(pod, &active, host)?;
