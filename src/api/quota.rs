@@ -91,11 +91,11 @@ impl Client {
     /// Fails if the cluster is unavailable.
     pub async fn quotas(&self) -> Result<Vec<QuotaStatus>, Error> {
         let call = async |member: MemberClient| {
-            let (header, quotas) = member.quotas().await?;
+            let (_, quotas) = member.quotas().await?;
             let statuses = quotas.into_iter().map(|(quota, usage)| status(&member, quota, usage));
-            Ok((header, statuses.collect::<Vec<_>>()))
+            Ok(statuses.collect())
         };
-        Ok(self.call(Read("list quotas"), call).await?.1)
+        self.call(Read("list quotas"), call).await
     }
 }
 
