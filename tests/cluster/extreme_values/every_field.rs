@@ -376,6 +376,14 @@ async fn attack_group(fixture: &Fixture, prefix: &str, tally: &mut Tally) -> Res
         let mut seed = schema.placeholder();
         seed["apiVersion"] = prefix.split_once('/').map(|(_, api_version)| api_version).into();
         seed["kind"] = resource["kind"].clone();
+        if plural == "mutatingadmissionpolicies" {
+            seed["metadata"]["name"] = "a".into();
+            let mut operator = Tenant::connect(fixture, OPERATOR).await?;
+            let (status, body) =
+                operator.send("POST", &format!("/{prefix}/{plural}"), &seed).await?;
+            ensure!(status == 422 && body.contains("cannot enforce"), "{status}: {body}");
+            continue;
+        }
         let (is_namespaced, is_stored) =
             (resource["namespaced"] == true, has_verb(resource, "list"));
         let kind = Kind { prefix, plural, is_namespaced, is_stored, schema, seed };

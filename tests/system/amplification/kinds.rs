@@ -74,7 +74,9 @@ pub(super) async fn all(fixture: &Fixture) -> Result<Vec<Kind>> {
         for resource in discovery["resources"].as_array().context("no resources")? {
             let (plural, kind) = (resource["name"].as_str().context("no name")?, &resource["kind"]);
             let verbs = resource["verbs"].as_array().context("no verbs")?;
-            if plural.contains('/') || !verbs.contains(&"create".into()) {
+            // A kind that is always rejected must not stand in for others with the same fields.
+            let is_rejected = plural == "mutatingadmissionpolicies";
+            if is_rejected || plural.contains('/') || !verbs.contains(&"create".into()) {
                 continue;
             }
             let suffix = format!(".{version}.{}", kind.as_str().context("no kind")?);

@@ -21,7 +21,8 @@ pub(crate) const API_SERVICE: Rules = Rules::new(api_service)
     .name(crate::names::validate_path_segment)
     .any_finalizer()
     .status(api_service_status);
-pub(crate) const MUTATING_ADMISSION_POLICY: Rules = Rules::new(mutating_policy).any_finalizer();
+pub(crate) const MUTATING_ADMISSION_POLICY: Rules =
+    Rules::new(mutating_policy).update(super::rules::immutable_spec).any_finalizer();
 pub(crate) const MUTATING_ADMISSION_POLICY_BINDING: Rules =
     Rules::new(policy_binding).any_finalizer();
 pub(crate) const WEBHOOK_CONFIGURATION: Rules = Rules::new(webhook_configuration).any_finalizer();
@@ -176,22 +177,20 @@ fn webhook_expression(source: &Field) {
     }
 }
 
-/// Validates a CEL expression of a kind that is only stored. Returns `None` if it is invalid, or
-/// calls a function that Tripod lacks, which is allowed.
-pub(super) fn unevaluated_expression(source: &Field, variables: &[&str]) -> Option<Program> {
+/// Validates a CEL expression of a kind that is only stored. It may call functions that Tripod lacks.
+pub(super) fn unevaluated_expression(source: &Field, variables: &[&str]) {
     if !required_expression(source) {
-        return None;
+        return;
     }
     let is_function = |name: &str| {
         !POLICY_VARIABLES.contains(&name)
             && ["(", "."].iter().any(|next| source.str().contains(&format!("{name}{next}")))
     };
     match Program::compile(source.str(), variables) {
-        Ok(program) => return Some(program),
+        Ok(_) => {}
         Err(cel::Error::Undeclared(name)) if is_function(&name) => {}
         Err(error) => source.invalid(&error.to_string()),
     }
-    None
 }
 
 /// Validates a CEL expression of a policy that is enforced. Returns `None` if it is invalid.
@@ -212,8 +211,6 @@ fn enforced_expression(source: &Field, variables: &[&str]) -> Option<Program> {
 
 /// What the expressions of a policy can refer to. As a [`Declaration`], it is that of `variables`.
 struct PolicyScope {
-    /// Whether Tripod evaluates the expressions, and so must know all their functions.
-    is_enforced: bool,
     has_params: bool,
     /// The names in `spec.variables` so far.
     variables: BTreeSet<String>,
@@ -226,12 +223,11 @@ impl PolicyScope {
     fn check(&self, source: &Field, result: Type) {
         let is_declared = |name: &&str| match *name {
             "params" => self.has_params,
-            "authorizer" => !self.is_enforced,
+            "authorizer" => false,
             _ => true,
         };
         let names: Vec<&str> = POLICY_VARIABLES.into_iter().filter(is_declared).collect();
-        let compile = if self.is_enforced { enforced_expression } else { unevaluated_expression };
-        let Some(program) = compile(source, &names) else { return };
+        let Some(program) = enforced_expression(source, &names) else { return };
         let declare = |name: &&str| (*name == "variables").then_some(self as &dyn Declaration);
         match program.check(&names.iter().map(declare).collect::<Vec<_>>()) {
             Err(error) => source.invalid(&error.to_string()),
@@ -265,8 +261,8 @@ impl Declaration for PolicyScope {
     }
 }
 
-/// Validates what both kinds of policy have. Returns the scope of their other expressions.
-fn policy(policy: &Field, is_enforced: bool) -> PolicyScope {
+/// Validates what a policy matches and declares. Returns the scope of its other expressions.
+fn policy(policy: &Field) -> PolicyScope {
     let spec = policy.get("spec");
     spec.get("failurePolicy").one_of(&FAILURE_POLICIES);
     if let Some(kind) = spec.opt("paramKind") {
@@ -288,8 +284,7 @@ fn policy(policy: &Field, is_enforced: bool) -> PolicyScope {
         None => spec.get("matchConstraints").required(""),
     }
     let has_params = spec.get("paramKind").is_set();
-    let mut scope =
-        PolicyScope { is_enforced, has_params, variables: BTreeSet::new(), any: Node::default() };
+    let mut scope = PolicyScope { has_params, variables: BTreeSet::new(), any: Node::default() };
     match_conditions(&spec.get("matchConditions"), |source| scope.check(source, Type::Bool));
     for variable in spec.list("variables") {
         let name = variable.get("name");
@@ -307,7 +302,7 @@ fn policy(policy: &Field, is_enforced: bool) -> PolicyScope {
 }
 
 fn validating_policy(object: &Field) {
-    let scope = policy(object, true);
+    let scope = policy(object);
     let spec = object.get("spec");
     if spec.count("validations") + spec.count("auditAnnotations") == 0 {
         spec.require_all(&["validations", "auditAnnotations"]);
@@ -342,24 +337,11 @@ fn validating_policy(object: &Field) {
     }
 }
 
+/// An administrator would rely on a policy that is accepted, for example to harden pods.
 fn mutating_policy(object: &Field) {
-    policy(object, false);
-    let spec = object.get("spec");
-    spec.get("reinvocationPolicy").required_one_of(&REINVOCATION_POLICIES);
-    spec.get("mutations").require();
-    for mutation in spec.list("mutations") {
-        if !mutation.get("patchType").required_one_of(&["ApplyConfiguration", "JSONPatch"]) {
-            continue;
-        }
-        let is_json = mutation.text("patchType") == "JSONPatch";
-        let (used, unused) = if is_json {
-            ("jsonPatch", "applyConfiguration")
-        } else {
-            ("applyConfiguration", "jsonPatch")
-        };
-        required_expression(&mutation.get(used).get("expression"));
-        mutation.opt(unused).iter().for_each(|field| field.invalid("does not match patchType"));
-    }
+    object.get("spec").forbidden(
+        "Tripod cannot enforce a MutatingAdmissionPolicy; use a mutating admission webhook",
+    );
 }
 
 fn match_resources(resources: &Field) {
@@ -454,6 +436,16 @@ mod tests {
     use serde_json::json;
 
     use crate::validate::tests::validation_errors;
+
+    #[test]
+    fn stored_mutating_policy_can_change_only_its_metadata() {
+        let old = json!({"metadata": {"name": "p", "finalizers": ["a"]}, "spec": {}});
+        let new = json!({"metadata": {"name": "p"}, "spec": {}});
+        assert_eq!(super::MUTATING_ADMISSION_POLICY.validate(&new).len(), 1);
+        assert!(super::MUTATING_ADMISSION_POLICY.validate_update(&old, &new).is_empty());
+        let changed = json!({"metadata": {"name": "p"}, "spec": {"failurePolicy": "Fail"}});
+        assert_eq!(super::MUTATING_ADMISSION_POLICY.validate_update(&old, &changed).len(), 1);
+    }
 
     #[test]
     fn policy_expressions_refer_only_to_what_is_declared() {

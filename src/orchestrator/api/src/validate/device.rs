@@ -66,7 +66,7 @@ fn opaque_config(config: &Field) {
 
 fn class(class: &Field) {
     let spec = class.get("spec");
-    selectors(&spec, |source| _ = unevaluated_expression(source, &["device"]));
+    selectors(&spec, |source| unevaluated_expression(source, &["device"]));
     bounded(&spec.get("config"), ITEMS_MAX).for_each(|config| opaque_config(&config));
 }
 
