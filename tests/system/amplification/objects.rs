@@ -150,6 +150,39 @@ impl Attack<'_> {
         false
     }
 
+    /// Keeps many objects of a medium size stored at once. Returns the bytes sent and their number.
+    async fn accumulate(&self, fixture: &Fixture, serial: usize) -> (u64, usize) {
+        const COPIES: usize = 60;
+        let (attacker, collection) = (Attacker::tenant(fixture, "a"), self.kind.path("a"));
+        let (grown, mut paths) = (self.grown(60_000), Vec::new());
+        for number in serial * COPIES..(serial + 1) * COPIES {
+            let mut named = self.field.objects[0].clone();
+            let name = required_name(&self.kind.plural, &mut named, number);
+            let name = name.unwrap_or_else(|| format!("x{number}"));
+            named["metadata"]["name"] = name.as_str().into();
+            let (path, object) = (format!("{collection}/{name}"), self.splice(named, &grown));
+            if !attacker.send("POST", &collection, "json", &object).await {
+                break;
+            }
+            let status = format!("{path}/status");
+            if self.pointer.starts_with("/status")
+                && !attacker.send("PATCH", &status, "merge-patch+json", &object).await
+            {
+                remove(fixture, &path).await;
+                break;
+            }
+            paths.push(path);
+        }
+        if !paths.is_empty() {
+            // The controllers and the agent must get to see the last ones.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        for path in &paths {
+            remove(fixture, path).await;
+        }
+        (attacker.sent_bytes.get(), paths.len())
+    }
+
     async fn send_every_verb(
         &self,
         attacker: &Attacker<'_>,
@@ -274,6 +307,34 @@ async fn no_object_takes_a_member_or_agent_over_the_limit() -> Result<()> {
             Ok(sent_bytes)
         };
         search.measure(attack.name.clone(), run).await?;
+    }
+    eprintln!("{accepted} attacks got past validation");
+    search.finish().await
+}
+
+/// A cache may keep the decoded form of every object that is not very large.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "part of the full run; CI has `extreme_values::long_lists`"]
+async fn objects_together_do_not_take_a_member_over_the_limit() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let mut search = start_with_tenants().await?;
+    let kinds = kinds::all(&search.fixture).await?;
+    let lists =
+        generate(&kinds).into_iter().filter(|it| it.has_empty_items && it.kind.is_namespaced);
+    let (known, others): (Vec<_>, Vec<_>) = lists.partition(|it| it.name == KNOWN[0]);
+    let (others, mut accepted) = (without_repetitions(others), 0);
+    ensure!(known.len() == 1);
+    eprintln!("{} attacks are selected", others.len());
+    for (serial, attack) in known.into_iter().chain(sample(others, 1, |it| &it.name)).enumerate() {
+        let run = async |fixture: &Fixture| {
+            let (sent_bytes, stored) = attack.accumulate(fixture, serial).await;
+            ensure!(stored > 0 || serial > 0, "no object was accepted");
+            accepted += usize::from(stored > 0);
+            Ok(sent_bytes)
+        };
+        search.measure(format!("many {}", attack.name), run).await?;
     }
     eprintln!("{accepted} attacks got past validation");
     search.finish().await
