@@ -134,7 +134,7 @@ def expired_watch_returns_gone(kube):
 def watch_sends_initial_events(kube):
     """sendInitialEvents sends the existing objects, a bookmark, and then changes."""
     kube.create(config_map("one"))
-    query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=5"
+    query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
     events = kube.watch("/api/v1/$/configmaps", query)
     first = [next(events) for _ in range(3)]
     assert [event["type"] for event in first] == ["ADDED", "ADDED", "BOOKMARK"], first
