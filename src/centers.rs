@@ -6,6 +6,7 @@
 pub mod assessment;
 pub(crate) mod durability;
 pub(crate) mod history;
+pub(crate) mod layout;
 mod learners;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod lost;
@@ -16,11 +17,11 @@ pub(crate) mod reachability;
 pub mod recovery;
 mod remote;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use tripod_raft::{Peer, RaftNode};
 
-use crate::{centers::durability::SitePolicy, config::Config};
+use crate::{centers::layout::SharedLayout, config::Config};
 
 /// Runs all tasks until the member stops. They are nearly free if no center is configured.
 pub(super) fn run(
@@ -28,14 +29,13 @@ pub(super) fn run(
     member_id: u64,
     config: &Config,
     initial_learners: BTreeMap<u64, (String, Peer)>,
-    site_policy: Arc<SitePolicy>,
+    layout: SharedLayout,
 ) -> impl Future<Output = ()> + Send + 'static {
     let (center, site) = (config.center.clone(), config.site.clone());
-    let leader_preference: Arc<[String]> = config.leader_preference.clone().into();
-    let preference = preference::run(node.clone(), center.clone(), leader_preference);
+    let preference = preference::run(node.clone(), center.clone(), layout.clone());
     let learners = learners::add(node.clone(), initial_learners);
     let placement = placement::publish(node.clone(), member_id, center, site);
-    let remote = remote::run(node.clone(), site_policy);
+    let remote = remote::run(node.clone(), layout);
     async move {
         tokio::join!(preference, learners, placement, remote);
     }

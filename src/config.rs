@@ -43,6 +43,7 @@ pub use audit::AuditLogConfig;
 pub use auth_token::{AuthToken, AuthTokenError, JwtOptions};
 pub use authentication::Authentication;
 pub use backup::Backup;
+pub(crate) use center_member::CENTER_MEMBERS_MAX;
 pub use center_member::CenterMember;
 pub use cluster::{ClusterError, InitialCluster};
 pub use compaction::{AutoCompaction, CompactionMode};

@@ -26,14 +26,15 @@ pub use crate::centers::{
         Api, DivergenceSummary, LostWrite, Phase,
         coordinator::{
             Cause, Coordinator, DataLoss, FailbackPlan, Goal, HttpMembers, MemberPlan, Members,
-            OpenError, Operation, Progress, Promoted, PromotionPlan, RecoveryError, Unusable,
-            Values,
+            OpenError, Operation, Progress, Promoted, PromotionPlan, RecoveryError, SwitchoverPlan,
+            Unusable, Values,
         },
     },
 };
 
 /// The messages of the recovery API, for implementations of [`Members`].
 pub mod protocol {
+    pub use crate::centers::planning::switchover::Primary;
     pub use crate::centers::recovery::{
         Action, ActionResult, DivergenceLine, DivergenceRequest, MemberReport, RequestError,
         coordinator::DivergenceLines,

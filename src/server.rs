@@ -58,6 +58,7 @@ use tripod_raft::{Failure, RaftNode};
 pub use tripod_raft::{Platform, SystemPlatform};
 
 use crate::{
+    centers::layout::{Layout, SharedLayout},
     client::{AccessPolicy, Client, v2::V2Service},
     config::Config,
     etcd::{
@@ -104,6 +105,8 @@ pub struct Dependencies {
     pub join: Join,
     /// Receives what the member is waiting for.
     pub state: watch::Sender<State>,
+    /// Sends a new configuration, of which a member of a deployment takes the members and centers.
+    pub reload: watch::Sender<Option<Config>>,
     /// Custom controllers that run alongside the built-in ones.
     #[cfg(feature = "kubernetes")]
     pub controllers: Vec<ControllerFactory>,
@@ -116,6 +119,7 @@ impl Default for Dependencies {
             platform: Arc::new(SystemPlatform),
             join: Join::Configured,
             state: watch::Sender::default(),
+            reload: watch::Sender::default(),
             #[cfg(feature = "kubernetes")]
             controllers: Vec::new(),
         }
@@ -135,8 +139,7 @@ pub struct Member {
     metrics_addrs: Vec<SocketAddr>,
     #[cfg(feature = "kubernetes")]
     orchestrator: Option<orchestrator::OrchestratorHandle>,
-    /// Centers in leader preference order.
-    leader_preference: Vec<String>,
+    layout: SharedLayout,
     failed: watch::Receiver<Option<Failure>>,
 }
 
@@ -270,7 +273,11 @@ impl Member {
         if let Some(recovery) = &recovery {
             recovery.attach(opened.node.clone(), Arc::clone(&opened.engine));
         }
-        let mut member = opened.start_services(&config, certificates.clone()).await?;
+        let layout = match &recovery {
+            Some(recovery) => recovery.layout.clone(),
+            None => SharedLayout::new(Layout::new(&config, None)),
+        };
+        let mut member = opened.start_services(&config, certificates.clone(), layout).await?;
         member.diagnostics.source.audit_log = audit_log;
         if let Some(recovery) = &recovery {
             *recovery.encryption.lock() = Arc::clone(member.client.encryption());

@@ -30,7 +30,7 @@ use super::{
     policy::{self, Candidate},
 };
 use crate::{
-    centers::durability::remote_member_ids,
+    centers::{durability::remote_member_ids, layout::SharedLayout},
     client::snapshot,
     config::{Backup, Config},
 };
@@ -156,12 +156,17 @@ impl Monitor {
 /// A member's part in scheduled backups.
 pub(crate) struct Scheduler {
     node: RaftNode,
-    leader_preference: Vec<String>,
+    layout: SharedLayout,
     worker: Arc<Worker>,
 }
 
 impl Scheduler {
-    pub(crate) fn new(node: &RaftNode, config: &Config, cluster_id: u64) -> Self {
+    pub(crate) fn new(
+        node: &RaftNode,
+        config: &Config,
+        layout: SharedLayout,
+        cluster_id: u64,
+    ) -> Self {
         let settings = config.backup.clone();
         let series = Series { name: settings.name_or(&config.initial_cluster_token), cluster_id };
         let worker = Arc::new(Worker {
@@ -171,7 +176,7 @@ impl Scheduler {
             staging_dir: config.data_dir.clone(),
             monitor: Monitor::default(),
         });
-        Self { node: node.clone(), leader_preference: config.leader_preference.clone(), worker }
+        Self { node: node.clone(), layout, worker }
     }
 
     pub(crate) fn monitor(&self) -> Monitor {
@@ -320,7 +325,7 @@ impl Scheduler {
     }
 
     fn candidates(&self, status: &Status, reports: &[(u64, Report)]) -> Vec<Candidate> {
-        let remote = remote_member_ids(status, &self.leader_preference);
+        let remote = remote_member_ids(status, &self.layout.get().preference);
         let idle = reports.iter().filter(|(_, report)| report.since_progress.is_none());
         let candidate = |&(id, report): &(u64, Report)| Candidate {
             id,

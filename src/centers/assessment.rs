@@ -168,6 +168,8 @@ pub struct Assessment {
     pub summary: String,
     /// The highest epoch that is known to have started.
     pub epoch: Option<u64>,
+    /// The primary site, if there is also another one. A switchover changes it.
+    pub primary_site: Option<String>,
     /// The promoted site, until failback.
     pub promoted_site: Option<String>,
     /// The name of the current epoch's leader.
@@ -258,11 +260,13 @@ pub fn assess(observations: &Observations) -> Assessment {
     } else {
         Health::Degraded
     };
+    let has_sites = view.at_remote_site().next().is_some();
     Assessment {
         cluster: observations.cluster.clone(),
         health,
         summary: summary(&view, health),
         epoch: view.epoch,
+        primary_site: has_sites.then(|| observations.primary_site.clone()),
         promoted_site: view.promoted_site().map(str::to_owned),
         leader: view.leader.clone(),
         revision: view.raft().map(|raft| crate::Revision::new(raft.revision)),

@@ -2,7 +2,8 @@
 //!
 //! The write commits normally and is visible as soon as a quorum has it. The member then calls the
 //! leader, which tracks replication progress and responds when enough remote members have the
-//! entry. The primary site is the site of the first center in `--leader-preference`.
+//! entry. The primary site is the site of the first center in `--leader-preference`, until a
+//! switchover.
 
 mod shared_calls;
 
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
 
 use self::shared_calls::{FreshCalls, SharedCalls};
+use super::layout::SharedLayout;
 use crate::{
     centers::planning::durability::{
         MemberLocation, can_confirm, majority, members_in_other_sites, remote_members,
@@ -35,25 +37,21 @@ pub(crate) const CONFIRMED: &[u8] = b"1";
 /// The write durability policy of a multi-site cluster.
 #[derive(Debug, Default)]
 pub(crate) struct SitePolicy {
-    /// Preferred leader centers. The first is in the primary site.
-    pub(crate) leader_preference: Vec<String>,
+    pub(crate) layout: SharedLayout,
     /// Durability of writes that do not specify one.
     pub(crate) default_durability: Durability,
     pub(crate) when_lost: WhenSiteLost,
-    /// The number of members that the manifest has outside the primary site.
-    pub(crate) expected_remote_members: usize,
     /// This member's confirmation calls to the leader.
     pub(crate) calls: SharedCalls,
     pub(crate) renewal_calls: FreshCalls,
 }
 
 impl SitePolicy {
-    pub(crate) fn from_config(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config, layout: SharedLayout) -> Self {
         Self {
-            leader_preference: config.leader_preference.clone(),
+            layout,
             default_durability: config.default_durability,
             when_lost: config.when_site_lost,
-            expected_remote_members: config.remote_member_count(),
             calls: SharedCalls::default(),
             renewal_calls: FreshCalls::default(),
         }

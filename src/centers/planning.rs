@@ -12,6 +12,7 @@
 //! | [`durability`] | the members that acknowledge site-durable writes |
 //! | [`preference`] | leader preference |
 //! | [`promotion`] | the safety rules of site promotion and fencing |
+//! | [`switchover`] | the rules by which the primary site changes |
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
 
@@ -30,3 +31,4 @@ pub mod manifest;
 pub mod plan;
 pub mod preference;
 pub mod promotion;
+pub mod switchover;

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -14,6 +13,7 @@ use tripod_raft::{RaftNode, Status};
 
 use crate::centers::{
     durability,
+    layout::SharedLayout,
     planning::preference::{
         CHECK_INTERVAL, Candidate, Incumbent, TRANSFER_COOLDOWN, rank, successor,
     },
@@ -23,14 +23,14 @@ use crate::centers::{
 /// Maximum lag, in entries, for a follower to count as caught up.
 const LAG_MAX: u64 = 1_000;
 
-/// Runs until the member stops. `order` lists the centers from most to least preferred.
-pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String]>) {
+/// Runs until the member stops.
+pub(super) async fn run(node: RaftNode, local_center: String, layout: SharedLayout) {
     reachability::register_handlers(&node);
     let mut tracker = StabilityTracker::default();
     let mut last_transfer: Option<Instant> = None;
-    while !order.is_empty() && !node.is_stopped() {
+    while !layout.get().preference.is_empty() && !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let links = probe_links(&node, &local_center, &order).await;
+        let links = probe_links(&node, &local_center, &layout.get().preference).await;
         // On a promoted site, failback decides when leadership returns.
         if !node.is_leader() || node.state().read().promoted_site().is_some() {
             tracker = StabilityTracker::default();
@@ -44,7 +44,7 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
             remote_lost_for: tracker.remote_lost_since.map_or(Duration::ZERO, |since| now - since),
             since_transfer: last_transfer.map(|time| time.elapsed()),
         };
-        let Some(successor) = successor(&order, leader, &candidates) else {
+        let Some(successor) = successor(&layout.get().preference, leader, &candidates) else {
             continue;
         };
         last_transfer = Some(Instant::now());

@@ -3,7 +3,7 @@
 //! Maintains the set of remote members that acknowledge writes, and raises the REMOTE alarm while
 //! they are unavailable. [`next_ack_set`] decides how the set may change.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use tripod_raft::{RaftNode, Status};
@@ -13,7 +13,8 @@ use tripod_storage::{
 };
 
 use crate::centers::{
-    durability::{CONFIRM_TIMEOUT, SitePolicy, is_available, remote_member_ids},
+    durability::{CONFIRM_TIMEOUT, is_available, remote_member_ids},
+    layout::SharedLayout,
     planning::durability::next_ack_set,
 };
 
@@ -23,9 +24,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const CLUSTER_WIDE: u64 = 0;
 
 /// Runs until the member stops. Nearly free in a single-site cluster.
-pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
+pub(super) async fn run(node: RaftNode, layout: SharedLayout) {
     let mut tracker = RemoteTracker::default();
-    while !site_policy.leader_preference.is_empty() && !node.is_stopped() {
+    while !layout.get().preference.is_empty() && !node.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let status = node.status();
         if tracker.term != status.term {
@@ -45,10 +46,10 @@ pub(super) async fn run(node: RaftNode, site_policy: Arc<SitePolicy>) {
             let is_raised = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
             (state.remote_members().to_vec(), is_raised)
         };
-        let remote = remote_member_ids(&status, &site_policy.leader_preference);
+        let remote = remote_member_ids(&status, &layout.get().preference);
         // A failback may leave out remote members that are lost.
         let is_promoted = node.state().read().promoted_site().is_some();
-        let expected = if is_promoted { 0 } else { site_policy.expected_remote_members };
+        let expected = if is_promoted { 0 } else { layout.get().remote_members };
         if let Some(next) = tracker.next_ack_set(&ack_set, &remote, expected, &status) {
             let ids: Vec<String> = next.iter().map(|id| format!("{id:x}")).collect();
             tracing::info!(

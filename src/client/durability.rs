@@ -94,7 +94,7 @@ impl Client {
 
     /// Returns whether a leader preference is configured.
     pub(crate) fn is_multi_center(&self) -> bool {
-        !self.site_policy.leader_preference.is_empty()
+        !self.site_policy.layout.get().preference.is_empty()
     }
 
     /// Returns the durability to wait for, or rejects the write before it is proposed if that
@@ -116,7 +116,7 @@ impl Client {
         if self.is_single_site() {
             // Just after the first start, the members have not published their sites yet.
             let members = self.node.status().members;
-            let is_starting = self.site_policy.expected_remote_members > 0
+            let is_starting = self.site_policy.layout.get().remote_members > 0
                 && members.values().any(|member| member.peer.site.is_empty());
             let error = if is_starting { Error::RemoteSiteNotReady } else { Error::NoRemoteSite };
             return if falls_back { Ok(Durability::Quorum) } else { Err(error) };
@@ -208,7 +208,7 @@ impl Client {
             response.await.as_deref() == Ok(CONFIRMED)
         };
         // The manifest's remote site can be promoted even if the membership does not show it.
-        let is_alone = self.is_single_site() && self.site_policy.expected_remote_members == 0;
+        let is_alone = self.is_single_site() && self.site_policy.layout.get().remote_members == 0;
         let may_prune = !is_needed || is_alone || is_ready && is_confirmed.await;
         if may_prune {
             self.node.state().write().release_history(revision);
@@ -234,7 +234,7 @@ impl Client {
     }
 
     fn is_single_site(&self) -> bool {
-        remote_member_ids(&self.node.status(), &self.site_policy.leader_preference).is_empty()
+        remote_member_ids(&self.node.status(), &self.site_policy.layout.get().preference).is_empty()
     }
 
     /// Waits until the write at `index` has the requested durability, and returns the level

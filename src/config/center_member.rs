@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Config, Url};
 
 /// Maximum number of entries. Every member polls all others.
-const MEMBERS_MAX: usize = 32;
+pub(crate) const CENTER_MEMBERS_MAX: usize = 32;
 
 /// One member, written as `NAME=SITE/CENTER@CLIENT_URL`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,10 +72,31 @@ impl Config {
         Some(&member.site)
     }
 
-    /// Returns the number of members outside the primary site.
-    pub(crate) fn remote_member_count(&self) -> usize {
-        let primary = self.primary_site().unwrap_or_default();
-        self.center_members.iter().filter(|member| member.site != primary).count()
+    /// The keys of the configuration file that [`Config::reloaded`] takes over.
+    #[doc(hidden)]
+    pub const RELOADED_KEYS: [&str; 5] = [
+        "center-members",
+        "leader-preference",
+        "initial-cluster",
+        "initial-cluster-state",
+        "initial-learners",
+    ];
+
+    /// Returns this configuration with the members and centers of `new`, which need no restart. It
+    /// is unchanged unless both belong to the same member of a deployment with the same primary site.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reloaded(&self, new: &Self) -> Self {
+        let reloaded = Self {
+            center_members: new.center_members.clone(),
+            leader_preference: new.leader_preference.clone(),
+            initial_cluster: new.initial_cluster.clone(),
+            initial_cluster_state: new.initial_cluster_state,
+            initial_learners: new.initial_learners.clone(),
+            ..self.clone()
+        };
+        let is_same = self.primary_site().is_some_and(|site| new.primary_site() == Some(site));
+        if is_same && reloaded.has_valid_center_members() { reloaded } else { self.clone() }
     }
 
     pub(super) fn has_valid_center_members(&self) -> bool {
@@ -86,7 +107,7 @@ impl Config {
         };
         members.is_empty()
             || names.len() == members.len()
-                && members.len() <= MEMBERS_MAX
+                && members.len() <= CENTER_MEMBERS_MAX
                 && members.iter().any(is_self)
                 && self.primary_site().is_some()
     }

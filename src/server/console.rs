@@ -92,7 +92,8 @@ async fn fetch_overview(client: &Client) -> Option<Overview> {
 fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
     let ClusterReport { primary_site, local, peers } = cluster;
     let current = peers.iter().filter(|peer| local.reaches(&peer.name)).chain([&local]);
-    let members = recovery.center_members().iter().map(|member| Observation {
+    let layout = recovery.layout.get();
+    let members = layout.members.iter().map(|member| Observation {
         name: member.name.clone(),
         center: member.center.clone(),
         site: member.site.clone(),
@@ -103,7 +104,7 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
         cluster: local.cluster.clone(),
         primary_site,
         durability_settings: local.durability_settings.clone(),
-        learners: Some(recovery.learners()),
+        learners: recovery.learners(),
         members: members.collect(),
         time: jiff::Timestamp::now(),
         ..Observations::default()

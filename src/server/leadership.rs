@@ -7,7 +7,9 @@ use tokio::time::Instant;
 use tripod_raft::{MemberStatus, RaftNode, Status};
 
 use super::Member;
-use crate::centers::{planning::preference::rank, reachability::keeping_remote_site};
+use crate::centers::{
+    layout::SharedLayout, planning::preference::rank, reachability::keeping_remote_site,
+};
 
 /// Interval between the leader's comparisons with the other voters.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,8 +19,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 
 /// Hands leadership over whenever this member's disk or link is much slower than another voter's. Runs
-/// until the member stops. `order` lists the centers from most to least preferred.
-pub(super) async fn hand_over_if_slow(node: RaftNode, order: Vec<String>) {
+/// until the member stops.
+pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
     let (mut voters, mut changed_at) = (0, Instant::now());
     while !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -47,8 +49,10 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, order: Vec<String>) {
                     false => member.quorum_round_trip.is_some() && !status.has_slow_link(*id),
                 }
         };
-        let faster =
-            successors(&status, silence_max, &order).into_iter().filter(is_faster).collect();
+        let faster = successors(&status, silence_max, &layout.get().preference)
+            .into_iter()
+            .filter(is_faster)
+            .collect();
         if let Some(&successor) = keeping_remote_site(&node, faster).await.first() {
             let result = node.transfer_leader(successor).await;
             let successor = format!("{successor:x}");
@@ -77,7 +81,8 @@ impl Member {
         }
         self.client.checkpoint_leases().await;
         let election_timeout = self.node.config().election_timeout();
-        let successors = successors(&self.node.status(), election_timeout, &self.leader_preference);
+        let successors =
+            successors(&self.node.status(), election_timeout, &self.layout.get().preference);
         let transfer = async {
             for successor in successors {
                 match self.node.transfer_leader(successor).await {

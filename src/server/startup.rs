@@ -25,7 +25,7 @@ use crate::{
     auth::AuthService,
     backup::Scheduler,
     centers,
-    centers::{durability, history, history::History},
+    centers::{durability, history, history::History, layout::SharedLayout},
     client::{
         Client, Identity, LeaseService, Limits, overview, v2::V2Service,
         watch::dispatcher::Dispatcher,
@@ -96,6 +96,7 @@ impl StartingMember {
         self,
         config: &Config,
         certificates: Certificates,
+        layout: SharedLayout,
     ) -> Result<Member, StartError> {
         let Self { node, engine, identity, failed } = self;
         let auth = match AuthService::new(node.clone(), &auth::Options::from_config(config)) {
@@ -133,15 +134,15 @@ impl StartingMember {
             engine,
             auth.clone(),
         );
-        let site_policy = Arc::new(durability::SitePolicy::from_config(config));
-        let client = client.with_site_policy(Arc::clone(&site_policy));
+        let site_policy = Arc::new(durability::SitePolicy::new(config, layout.clone()));
+        let client = client.with_site_policy(site_policy);
         let client = client.with_certificates(certificates.inventory.clone());
         let compaction = config.effective_auto_compaction();
         corruption::register_handler(&node);
         let checks = corruption::Checks::from_config(config);
         let learners = named_peers(config, &config.initial_learners);
         let centers =
-            centers::run(&node, client.identity().member_id, config, learners, site_policy);
+            centers::run(&node, client.identity().member_id, config, learners, layout.clone());
         let task_client = client.clone();
         durability::register_handler(&node);
         overview::register_handler(&node);
@@ -149,10 +150,9 @@ impl StartingMember {
         let history = History::default();
         let has_ui = config.enable_ui && !config.listen_client_urls.is_empty();
         let sampler = has_ui.then(|| history.clone().record(node.clone()));
-        let backups = Scheduler::new(&node, config, client.identity().cluster_id);
+        let backups = Scheduler::new(&node, config, layout.clone(), client.identity().cluster_id);
         let backup_monitor = backups.monitor();
-        let handover =
-            leadership::hand_over_if_slow(node.clone(), config.leader_preference.clone());
+        let handover = leadership::hand_over_if_slow(node.clone(), layout.clone());
         let task_v2 = Arc::clone(&v2);
         let tasks = move || -> LocalBoxFuture<'static, ()> {
             Box::pin(async move {
@@ -202,7 +202,7 @@ impl StartingMember {
             metrics_addrs: Vec::new(),
             #[cfg(feature = "kubernetes")]
             orchestrator: None,
-            leader_preference: config.leader_preference.clone(),
+            layout,
             failed,
         })
     }
@@ -232,8 +232,11 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.state.holds_history = !config.leader_preference.is_empty();
     raft.state.cache_bytes = raft.state.cache_bytes.min(config.memory_limit() / 8);
     raft.slow_apply = config.warning_apply_duration;
-    // During a failback, all members of a site are learners at once.
-    let learners = config.initial_learners.len().max(config.center_members.len());
+    // A failback, a switchover or a reload can make nearly all members of a manifest learners.
+    let learners = match config.center_members.is_empty() {
+        true => config.initial_learners.len(),
+        false => crate::config::CENTER_MEMBERS_MAX,
+    };
     raft.learners_max = learners.max(config.max_learners as usize);
     raft.strict_reconfiguration = config.strict_reconfig_check;
     raft.wal_dir = config.separate_wal_dir().map(PathBuf::from);

@@ -35,7 +35,10 @@ use tripod_storage::{apply::StateMachine, engine::Engine};
 
 use super::{Dependencies, Member, StartError, State, identity};
 use crate::{
-    centers::{planning::promotion::may_start, recovery::Phase},
+    centers::{
+        planning::promotion::{Sites, may_start},
+        recovery::Phase,
+    },
     config::{ClusterState, Config},
     net::frontend::FrontendHandle,
 };
@@ -73,7 +76,7 @@ impl Supervisor {
         super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
         let recovery = Arc::new(Recovery::load(config, dependencies.state.subscribe())?);
-        let polling = peers::poll(&recovery)?;
+        let polling = peers::poll(&recovery, dependencies.reload.subscribe())?;
         Ok(Self { dependencies, recovery, standby: None, force_new_cluster, _polling: polling })
     }
 
@@ -90,7 +93,7 @@ impl Supervisor {
             self.wait_until_startable().await?;
             self.recovery.blocking(Recovery::begin_start).await?;
             let force_new_cluster = std::mem::take(&mut self.force_new_cluster);
-            let config = Config { force_new_cluster, ..self.recovery.config.clone() };
+            let config = Config { force_new_cluster, ..self.recovery.reloaded.lock().clone() };
             match Member::launch(config, self.dependencies.clone(), Some(self)).await {
                 Ok(member) => {
                     self.recovery.blocking(Recovery::finish_start).await?;
@@ -257,9 +260,16 @@ impl Supervisor {
         debug_assert_ne!(local.phase, Phase::Serving);
         // An empty member may have forgotten a promise, so it first polls its peers.
         let is_informed = local.member_id != 0 || recovery.has_polled_all();
+        let layout = recovery.layout.get();
+        // During a switchover, either site may have the quorum while the other is promoted.
+        let is_open =
+            local.has_data && local.primary.iter().any(|it| it.is_switching && it.generation > 0);
+        let primary = if is_open { &local.site } else { &layout.primary_site };
+        let remote = layout.members.iter().filter(|member| member.site != *primary);
+        let sites = Sites { primary, remote_members: remote.count() };
         self.force_new_cluster
             || recovery.state().start_without_remote
-            || is_informed && may_start(recovery.sites(), &local, &peers)
+            || is_informed && may_start(sites, &local, &peers)
     }
 }
 

@@ -18,6 +18,7 @@ mod promote;
 mod render;
 mod restart;
 mod status;
+mod switchover;
 
 use std::{
     fs,
@@ -50,6 +51,9 @@ pub(crate) enum CenterCommand {
         /// Write an interactive HTML map for exploring failures
         #[arg(long, value_name = "FILE", conflicts_with = "json")]
         html: Option<PathBuf>,
+        /// Show the plan after a switchover to this site
+        #[arg(long, value_name = "SITE")]
+        primary: Option<String>,
     },
     /// Generate the configuration, certificates and systemd unit for each machine
     Render {
@@ -82,6 +86,8 @@ pub(crate) enum CenterCommand {
     Status(health::StatusArgs),
     /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),
+    /// Move the quorum and the leader to the other site, without losing a write
+    Switchover(switchover::SwitchoverArgs),
     /// Serve from the remote site after the primary site is lost
     Promote(promote::PromoteArgs),
     /// Report the writes that a promotion lost, resync the primary site and restore the layout
@@ -116,7 +122,9 @@ pub(crate) enum CenterCommand {
 /// Runs a subcommand.
 pub(crate) fn run(command: CenterCommand) -> ExitCode {
     let result = match command {
-        CenterCommand::Plan { file, json, html } => plan(&file, json, html.as_deref()),
+        CenterCommand::Plan { file, json, html, primary } => {
+            plan(&file, json, html.as_deref(), primary.as_deref())
+        }
         CenterCommand::Render { file, out, joining, certificate_lifetime } => {
             render(&file, &out, &joining, certificate_lifetime)
         }
@@ -127,6 +135,9 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         }
         CenterCommand::Drill(args) => {
             runtime().and_then(|runtime| runtime.block_on(drill::run(&args)))
+        }
+        CenterCommand::Switchover(args) => {
+            runtime().and_then(|runtime| runtime.block_on(switchover::run(&args)))
         }
         CenterCommand::Promote(args) => {
             runtime().and_then(|runtime| runtime.block_on(promote::run(&args)))
@@ -171,8 +182,15 @@ pub(crate) fn read_deployment(dir: &Path) -> anyhow::Result<(Manifest, Vec<(Stri
     Ok((render::load_manifest(dir)?, env))
 }
 
-fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
-    let manifest = Manifest::read(file)?;
+fn plan(file: &Path, json: bool, html: Option<&Path>, primary: Option<&str>) -> anyhow::Result<()> {
+    let mut manifest = Manifest::read(file)?;
+    if let Some(site) = primary.filter(|site| *site != manifest.primary_site()) {
+        let sites = manifest.sites().join(", ");
+        let reversed = manifest.reversed().filter(|reversed| reversed.primary_site() == site);
+        manifest = reversed.with_context(|| {
+            format!("--primary must be one of exactly two sites, but the manifest has: {sites}")
+        })?;
+    }
     let plan = Plan::new(&manifest);
     if let Some(html) = html {
         fs::write(html, plan.to_html(&manifest))

@@ -14,6 +14,7 @@ use crate::centers::{
     planning::{
         durability::majority,
         promotion::{Shortfall, Sites, check_remote},
+        switchover::may_promote_primary,
     },
     recovery::MemberReport,
 };
@@ -45,7 +46,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Compare the members. Then replace those that differ, as if they had lost their disks.",
                 "tripod ctl endpoint hashkv --cluster",
             )),
-            ProblemKind::NoLeader => Some(restore_quorum(view)),
+            ProblemKind::NoLeader => promote_primary(view).or_else(|| Some(restore_quorum(view))),
             ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(unfence(view)),
             ProblemKind::Promoted => Some(fail_back(view, problems)),
             ProblemKind::Alarm => clear_alarm(view, problems),
@@ -57,6 +58,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 center_command(view, "failback"),
             )),
             ProblemKind::Layout => Some(restore_layout(view)),
+            ProblemKind::IncompleteSwitchover => Some(step(
+                "Unless the switchover is still running, finish it. You can name either site.",
+                center_command(view, &format!("switchover {}", view.observations.primary_site)),
+            )),
             ProblemKind::Settings => Some(step(
                 "Install the rendered configuration where it is outdated, and restart one member at a time.",
                 "systemctl restart tripod",
@@ -196,6 +201,18 @@ fn fail_back(view: &View<'_>, problems: &[Problem]) -> NextStep {
         format!("Once {} can be reached again, restore the original layout.", missing.join(", "))
     };
     step(reason, center_command(view, "failback"))
+}
+
+/// Returns the step for a switchover that has left the quorum in a site that is now lost.
+fn promote_primary(view: &View<'_>) -> Option<NextStep> {
+    let site = &view.observations.primary_site;
+    let reports: Vec<MemberReport> = view.reports().cloned().collect();
+    let is_decided = reports.iter().any(|report| report.decision.is_some());
+    let is_alone = view.at_remote_site().all(|member| member.state == MemberState::Unreachable);
+    let reason = "A switchover has not finished. If the other site is down, and not just partitioned \
+                  from here, promote this one, with all of its members running.";
+    (may_promote_primary(site, &reports) && (is_decided || is_alone))
+        .then(|| step(reason, center_command(view, &format!("promote {site}"))))
 }
 
 /// Returns the step for a cluster without a leader.

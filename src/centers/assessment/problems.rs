@@ -57,6 +57,8 @@ pub enum ProblemKind {
     /// Members reach each other's client ports, but not their peer ports, or only with connections
     /// that keep breaking.
     PeerLink,
+    /// A switchover has started, but has not finished.
+    IncompleteSwitchover,
     /// The Kubernetes API of members refuses work, because they are short of memory.
     Memory,
     /// The Kubernetes controllers of members have failed or are stuck.
@@ -167,6 +169,10 @@ fn cluster_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
     if let Some(site) = view.promoted_site() {
         let message = format!("Until failback, new writes may exist only at site {site}.");
         problems.push((ProblemKind::Promoted, message));
+    } else if view.is_switching() {
+        let message =
+            "A switchover has not finished, so a promotion needs all members of its site.";
+        problems.push((ProblemKind::IncompleteSwitchover, message.to_owned()));
     }
     problems
 }
@@ -328,6 +334,7 @@ fn layout_differences(view: &View<'_>) -> Vec<String> {
         let name = &member.name;
         let entry = raft.members.iter().find(|entry| view.name_of(entry.id) == *name);
         match entry.map(|entry| (entry.is_learner, learners.contains(name))) {
+            Some(_) if view.is_switching() => {}
             Some((true, false)) => differences.push(format!("{name} does not vote")),
             Some((false, true)) => differences.push(format!("{name} votes")),
             // A member's name is unknown until it has started.

@@ -1,7 +1,10 @@
 //! Decides which reports describe the current cluster, and derives each member's state.
 
 use super::{MemberAssessment, MemberState, Observation, Observations};
-use crate::centers::recovery::{MemberReport, Phase, RaftReport};
+use crate::centers::{
+    planning::switchover::Primary,
+    recovery::{MemberReport, Phase, RaftReport},
+};
 
 /// The observations, and the conclusions that the rest of the assessment builds on.
 pub(super) struct View<'a> {
@@ -168,6 +171,11 @@ impl<'a> View<'a> {
 
     pub(super) fn promoted_site(&self) -> Option<&'a str> {
         self.raft()?.promoted_site()
+    }
+
+    pub(super) fn is_switching(&self) -> bool {
+        let own = self.reports().filter(|report| !self.has_left(report));
+        Primary::newest(own).is_switching && self.at_remote_site().next().is_some()
     }
 
     /// Returns each reachable member with its report.

@@ -3,6 +3,8 @@
 //! Invalid input is rejected with its line number and is never corrected silently. Valid but unwise
 //! layouts, such as an even number of voters, show up in the [`plan`](super::plan).
 
+mod sites;
+
 use std::{
     collections::BTreeSet,
     fmt, fs,
@@ -380,8 +382,7 @@ impl Manifest {
         &self,
         is_lost: impl Fn(&Center, &Member) -> bool,
     ) -> Option<usize> {
-        let primary = self.centers().min_by_key(|center| center.role).map(|center| &center.site);
-        let remote = || self.members().filter(|(center, _)| Some(&center.site) != primary);
+        let remote = || self.members().filter(|(center, _)| center.site != self.primary_site());
         let remaining = remote().filter(|(center, member)| !is_lost(center, member)).count();
         remaining.checked_sub(majority(remote().count()))
     }

@@ -15,7 +15,7 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 use tripod_raft::{LogPosition, LogSummary};
 
-use super::durability::majority;
+use super::{durability::majority, switchover};
 use crate::centers::recovery::{Decision, MemberReport, Voter};
 
 /// Upper bound for epochs, which leaves room for further promotions.
@@ -219,7 +219,8 @@ pub fn check_majority(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), 
 ///
 /// `log` is the most up-to-date remote log. Intersecting the majorities of its ack sets is not
 /// enough: the leader may be one change ahead, and only a majority of a set is certain to intersect
-/// a majority of its successor. The first ack set may be any single remote member.
+/// a majority of its successor. The first ack set may be any single remote member. During a
+/// switchover, the ack set may be in either site, and a write has reached only one member of the other.
 ///
 /// # Errors
 /// Returns the first [`Shortfall`].
@@ -231,7 +232,7 @@ pub fn check_fence(
     check_majority(sites, members)?;
     let fenced = remote_ids(sites, members);
     // A promoted epoch confirms no writes, and ends only once its members know the new ack set.
-    if !log.is_ack_set_applied && !log.is_promoted {
+    if (!log.is_ack_set_applied || switchover::is_open(members)) && !log.is_promoted {
         return require(fenced.len(), sites.remote_members);
     }
     let count = |ids: &mut dyn Iterator<Item = u64>| ids.filter(|id| fenced.contains(id)).count();

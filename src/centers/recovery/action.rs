@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use tripod_raft::LogPosition;
 use tripod_storage::{Revision, apply::Promotion};
 
+use crate::centers::planning::switchover::Primary;
+
 /// The choice of the log and the voters that a new epoch starts with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -73,6 +75,22 @@ pub enum Action {
     },
     /// Start without confirmation from the remote site. Applies only to the running process.
     StartWithoutRemote,
+    /// Persist a step of a switchover.
+    SetPrimary {
+        /// The epoch in which the switchover runs.
+        epoch: u64,
+        /// The new record.
+        primary: Primary,
+    },
+    /// On the leader: perform `action`, unless another switchover has taken over.
+    If {
+        /// The record that the leader must have.
+        primary: Primary,
+        /// An action of the leader.
+        action: Box<Self>,
+    },
+    /// On the leader: apply everything that has been proposed.
+    Barrier,
     /// On the leader: add a learner with a new ID, replacing a stopped member at the same URLs.
     AddLearner {
         /// The ID that the member had, which it must not get again, or 0.

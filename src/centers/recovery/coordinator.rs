@@ -1,4 +1,4 @@
-//! Drives promotion and failback through the members' recovery API.
+//! Drives promotion, failback and switchover through the members' recovery API.
 //!
 //! The coordinator keeps no state of its own. It derives each step from the members' reports, so an
 //! interrupted operation resumes when it is planned and run again, from any machine. The safety
@@ -13,6 +13,7 @@ mod failback;
 mod members;
 mod progress;
 mod promote;
+mod switchover;
 #[cfg(test)]
 mod tests;
 mod voters;
@@ -29,12 +30,13 @@ pub use self::{
     members::{DivergenceLines, HttpMembers, Members},
     progress::{Goal, Progress},
     promote::{DataLoss, MemberPlan, Promoted, PromotionPlan, Unusable},
+    switchover::SwitchoverPlan,
 };
 use super::{Action, ActionResult, Build, MemberReport, RequestError};
 use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
-        planning::{deploy, manifest::Manifest, promotion::Sites},
+        planning::{deploy, manifest::Manifest, promotion::Sites, switchover::Primary},
     },
     config::CenterMember,
 };
@@ -113,6 +115,8 @@ pub struct Coordinator {
     expected: Vec<CenterMember>,
     members: Arc<dyn Members>,
     on_progress: Arc<dyn Fn(&Progress) + Send + Sync>,
+    /// The same with [`Manifest::reversed`].
+    reversed: Option<Box<Self>>,
 }
 
 impl fmt::Debug for Coordinator {
@@ -164,12 +168,15 @@ impl Coordinator {
     /// # Ok::<_, Box<dyn std::error::Error>>(())
     /// ```
     pub fn new(manifest: &Manifest, members: impl Members + 'static) -> Self {
-        Self {
+        let written = Self {
             manifest: manifest.clone(),
             expected: deploy::center_members(manifest),
             members: Arc::new(members),
             on_progress: Arc::new(|progress| tracing::info!("{progress}")),
-        }
+            reversed: None,
+        };
+        let reversed = manifest.reversed().map(|manifest| Self { manifest, ..written.clone() });
+        Self { reversed: reversed.map(Box::new), ..written }
     }
 
     /// Opens the output of `tripod center render`, or a copy of its `manifest.yaml` and `client`.
@@ -183,8 +190,12 @@ impl Coordinator {
 
     /// Passes each step to `report`, which must not block. By default, steps are logged.
     #[must_use]
-    pub fn on_progress(self, report: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
-        Self { on_progress: Arc::new(report), ..self }
+    pub fn on_progress(mut self, report: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+        self.on_progress = Arc::new(report);
+        if let Some(reversed) = &mut self.reversed {
+            reversed.on_progress = Arc::clone(&self.on_progress);
+        }
+        self
     }
 
     /// Returns the manifest.
@@ -193,11 +204,22 @@ impl Coordinator {
         &self.manifest
     }
 
-    /// Returns the site of the production center.
+    /// Returns the site of the manifest's production center. After a switchover,
+    /// [`Assessment::primary_site`] differs from it.
     #[must_use]
     pub fn primary_site(&self) -> &str {
-        let production = self.manifest.centers().min_by_key(|center| center.role);
-        production.map_or("", |center| &center.site)
+        self.manifest.primary_site()
+    }
+
+    /// Returns the coordinator whose primary site is `site`, or else this one.
+    fn with_primary(&self, site: Option<&str>) -> &Self {
+        self.reversed.as_deref().filter(|it| Some(it.primary_site()) == site).unwrap_or(self)
+    }
+
+    /// Returns the coordinator for the primary site that `members` report.
+    fn current<'a>(&self, members: impl IntoIterator<Item = &'a MemberReport>) -> &Self {
+        let own = members.into_iter().filter(|member| member.cluster == self.manifest.name());
+        self.with_primary(Primary::newest(own).site.as_deref())
     }
 
     /// Asks every member for its state, and returns the cluster's health, its problems and what to
@@ -227,12 +249,13 @@ impl Coordinator {
         time: jiff::Timestamp,
     ) -> Observations {
         let version_max = self.manifest.cluster_version_max.as_ref().map(|max| max.value);
-        let learners = self.manifest.members().filter(|(_, member)| member.learner);
+        let current = self.current(members.iter().filter_map(|member| member.report.as_ref()));
+        let learners = current.manifest.members().filter(|(_, member)| member.learner);
         Observations {
             cluster: self.manifest.cluster.value.clone(),
             build: Some(Build::current()),
             format_version: version_max.or(Some(tripod_storage::version::FORMAT_VERSION_MAX)),
-            primary_site: self.primary_site().to_owned(),
+            primary_site: current.primary_site().to_owned(),
             learners: Some(learners.map(|(_, member)| member.name.clone()).collect()),
             durability_settings: deploy::durability_settings(&self.manifest),
             hashes: self.hashes(&members).await.unwrap_or_default(),

@@ -12,7 +12,7 @@ use tripod_storage::{
 };
 
 use super::Decision;
-use crate::net::tls::CertificateStatus;
+use crate::{centers::planning::switchover::Primary, net::tls::CertificateStatus};
 
 /// The lifecycle phase of a member's process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -100,6 +100,8 @@ pub struct MemberReport {
     pub newest_epoch: u64,
     /// The promotion that it has accepted, until it serves in that epoch.
     pub decision: Option<Decision>,
+    /// Its record of switchovers. `None` from a build that has none.
+    pub primary: Option<Primary>,
     /// Its Raft state, while Raft runs.
     pub raft: Option<RaftReport>,
     /// Its log, once it is fenced and has read it.

@@ -9,12 +9,15 @@ use super::{
     state::{State, Transition},
 };
 use crate::centers::{
-    planning::promotion::Conflict,
+    layout::Layout,
+    planning::{promotion::Conflict, switchover::Primary},
     recovery::{Action, ActionResult, Archive, Decision, Phase},
 };
 
 /// Upper bound for the first term of an epoch, well below the peer protocol's limit.
 const TERM_MAX: u64 = 1 << 48;
+
+const OVERTAKEN: &str = "another switchover has taken over";
 
 /// An update of the member's state, which may be rejected.
 type Change = Box<dyn FnOnce(&mut State) -> Result<(), ApiError> + Send>;
@@ -37,11 +40,21 @@ pub(super) async fn perform(
             Box::new(move |state| Ok(state.stored.promise.fence(epoch)?))
         }
         Action::Decide(decision) => Box::new(move |state| decide(state, &decision)),
-        Action::Activate { epoch } => Box::new(move |state| activate(state, epoch)),
+        Action::Activate { epoch } => {
+            let layout = recovery.layout.clone();
+            Box::new(move |state| activate(state, epoch, &layout.get()))
+        }
+        Action::SetPrimary { epoch, primary } => {
+            Box::new(move |state| set_primary(state, epoch, primary))
+        }
         Action::Rejoin { epoch, cluster_id, member_id } => {
             Box::new(move |state| rejoin(state, epoch, (cluster_id, member_id)))
         }
         Action::StartWithoutRemote => Box::new(start_without_remote),
+        Action::If { primary, action } if primary == recovery.state().stored.primary => {
+            return leader::perform(recovery, *action).await;
+        }
+        Action::If { .. } => return Err(ApiError::conflict(OVERTAKEN)),
         action => return leader::perform(recovery, action).await,
     };
     recovery.blocking(|recovery| recovery.update(change)).await?;
@@ -56,7 +69,19 @@ fn decide(state: &mut State, decision: &Decision) -> Result<(), ApiError> {
     Ok(state.stored.promise.accept(decision)?)
 }
 
-fn activate(state: &mut State, epoch: u64) -> Result<(), ApiError> {
+fn set_primary(state: &mut State, epoch: u64, primary: Primary) -> Result<(), ApiError> {
+    // A promotion relies on the record that this member had when it was fenced.
+    if state.stored.promise.fenced_epoch > epoch {
+        return Err(Conflict::Superseded(state.stored.promise.fenced_epoch).into());
+    }
+    if !state.stored.primary.accepts(&primary) {
+        return Err(ApiError::conflict(OVERTAKEN));
+    }
+    state.stored.primary = primary;
+    Ok(())
+}
+
+fn activate(state: &mut State, epoch: u64, layout: &Layout) -> Result<(), ApiError> {
     if state.stored.promise.epoch == epoch {
         return Ok(());
     }
@@ -72,6 +97,13 @@ fn activate(state: &mut State, epoch: u64) -> Result<(), ApiError> {
         .any(|log| log.term < decision.term && (id != decision.seed || log.last == decision.fork));
     if !is_voter || !fits || state.stored.is_catching_up {
         return Err(ApiError::conflict("this member's log is not part of the decision"));
+    }
+    // A failback returns to the site that was not promoted, wherever a switchover was heading.
+    if state.stored.primary.is_switching || layout.primary_site == decision.site {
+        let other = layout.members.iter().find(|member| member.site != decision.site);
+        let site = other.map(|member| member.site.clone());
+        let primary = Primary { epoch, generation: 0, site, is_switching: true };
+        state.stored.primary = primary.max(state.stored.primary.clone());
     }
     state.stored.promise.epoch = epoch;
     state.stored.promise.learn(epoch);

@@ -30,6 +30,7 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
         Action::PromoteLearner(id) => node.promote(id).await?,
         Action::DemoteVoter(id) => node.demote_voters([id].into()).await?,
         Action::TransferLeader(id) => node.transfer_leader(id).await?,
+        Action::Barrier => drop(node.propose(Command::Noop).await.map_err(ApiError::unavailable)?),
         Action::Hash => {
             let hashes = corruption::hash_all_members(&node).await;
             let (revision, hashes) = hashes.map_err(ApiError::unavailable)?;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 
 use super::{Recovery, state::State};
 use crate::{
@@ -19,15 +19,28 @@ use crate::{
 /// Interval between polls of a peer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts one task per peer. They run until the set is dropped.
-pub(super) fn poll(recovery: &Arc<Recovery>) -> Result<JoinSet<()>, StartError> {
+/// Runs one task per peer, and follows `reloads`, until the set is dropped.
+pub(super) fn poll(
+    recovery: &Arc<Recovery>,
+    mut reloads: watch::Receiver<Option<Config>>,
+) -> Result<JoinSet<()>, StartError> {
     let tls = security::client_connector(&recovery.config, &recovery.certificates.inventory)?;
-    let mut tasks = JoinSet::new();
-    for peer in recovery.other_members() {
-        let client = RecoveryClient::new(peer.client_url.clone(), tls.clone());
-        tasks.spawn(poll_peer(Arc::clone(recovery), peer.name.clone(), client));
-    }
-    Ok(tasks)
+    let (recovery, mut task) = (Arc::clone(recovery), JoinSet::new());
+    task.spawn(async move {
+        loop {
+            let mut polls = JoinSet::new();
+            for peer in recovery.other_members() {
+                let client = RecoveryClient::new(peer.client_url, tls.clone());
+                polls.spawn(poll_peer(Arc::clone(&recovery), peer.name, client));
+            }
+            // The supervisor holds the sender.
+            let Ok(()) = reloads.changed().await else { return };
+            polls.shutdown().await;
+            let Some(config) = reloads.borrow_and_update().clone() else { continue };
+            recovery.reload(&config);
+        }
+    });
+    Ok(task)
 }
 
 /// Returns whether `peer` leads the cluster of `local`, and `local` is not in its membership.
@@ -79,19 +92,19 @@ async fn record_epoch(recovery: &Arc<Recovery>, peer: &MemberReport) {
         })
     };
     if let Err(error) = recovery.blocking(update).await {
-        tracing::error!(%error, "failed to persist a newer epoch");
+        tracing::error!(%error, "failed to persist a newer epoch or primary site");
         // The member must stop serving even if its disk is failing.
         if let Some(node) = recovery.node() {
             let source = std::io::Error::other(error);
             node.fail(&tripod_storage::Error::Io {
-                action: "persist a newer epoch".into(),
+                action: "persist a newer epoch or primary site".into(),
                 source,
             });
         }
     }
 }
 
-/// Updates the member's epochs from a peer's report.
+/// Updates the member's epochs and primary site from a peer's report.
 fn observe(config: &Config, state: &mut State, peer: &MemberReport) {
     let restored_us = peer.restored_us.unwrap_or(state.stored.restored_us);
     let is_same_cluster = state.ids.is_some_and(|(cluster_id, _)| cluster_id == peer.cluster_id);
@@ -99,8 +112,14 @@ fn observe(config: &Config, state: &mut State, peer: &MemberReport) {
         // A machine that returns with data from before the restore must not fence the new cluster.
         return;
     }
-    if is_same_cluster || state.ids.is_none() {
-        state.stored.restored_us = state.stored.restored_us.max(restored_us);
+    if (is_same_cluster || state.ids.is_none()) && restored_us > state.stored.restored_us {
+        // A restored cluster starts again with the manifest's primary site.
+        (state.stored.restored_us, state.stored.primary) = (restored_us, Default::default());
+    }
+    if let Some(primary) = peer.primary.as_ref().filter(|it| **it > state.stored.primary)
+        && restored_us == state.stored.restored_us
+    {
+        state.stored.primary = primary.clone();
     }
     let promise = &mut state.stored.promise;
     promise.learn(peer.newest_epoch);

@@ -16,7 +16,8 @@ use tripod_storage::{disk::DirDisk, engine::Engine};
 use super::{Summary, data};
 use crate::{
     centers::{
-        planning::promotion::{Promise, Sites},
+        layout::{Layout, SharedLayout},
+        planning::{promotion::Promise, switchover::Primary},
         recovery::{
             Archive, Build, ClusterReport, Decision, MemberReport, MembershipEntry, PeerContact,
             Phase, RaftReport,
@@ -57,6 +58,7 @@ pub(super) struct Stored {
     pub(super) archives: Vec<Archive>,
     /// See [`MemberReport::restored_us`].
     pub(super) restored_us: u64,
+    pub(super) primary: Primary,
 }
 
 /// A move into another cluster.
@@ -115,7 +117,11 @@ impl Polled {
 
 /// State shared by the supervisor, the peer pollers and the recovery API.
 pub(in crate::server) struct Recovery {
+    /// The configuration that the process started with.
     pub(super) config: Config,
+    /// The same, with the members and centers of the last reload. Locked while `layout` changes.
+    pub(super) reloaded: Mutex<Config>,
+    pub(in crate::server) layout: SharedLayout,
     /// Outlives the member, because the standby front end also needs renewed certificates.
     pub(in crate::server) certificates: Certificates,
     /// Shared with the member, because the recovery API is also served without one.
@@ -152,6 +158,8 @@ impl Recovery {
         Ok(Self {
             certificates: Certificates::start(&config)?,
             audit_log: crate::server::audit::open(&config)?,
+            reloaded: Mutex::new(config.clone()),
+            layout: SharedLayout::new(Layout::new(&config, stored.primary.site.as_deref())),
             config,
             encryption: Mutex::default(),
             kubernetes: Mutex::default(),
@@ -184,8 +192,21 @@ impl Recovery {
         if !state.stored.promise.is_fenced() || state.stored.pending.is_some() {
             state.summary = None;
         }
+        let config = self.reloaded.lock();
+        self.layout.set(Layout::new(&config, state.stored.primary.site.as_deref()));
         self.state.send_replace(state);
         Ok(())
+    }
+
+    /// Takes over the members and centers of `new`. No poll may be running.
+    pub(super) fn reload(&self, new: &Config) {
+        let mut config = self.reloaded.lock();
+        let reloaded = config.reloaded(new);
+        let old = std::mem::replace(&mut *config, reloaded).center_members;
+        self.layout.set(Layout::new(&config, self.state().stored.primary.site.as_deref()));
+        for member in old.iter().filter(|member| !config.center_members.contains(member)) {
+            self.peers.lock().remove(&member.name);
+        }
     }
 
     /// Runs `work` on a thread that may block. It completes even if the caller is canceled.
@@ -272,22 +293,17 @@ impl Recovery {
         });
     }
 
-    pub(super) fn sites(&self) -> Sites<'_> {
-        let primary = self.config.primary_site().unwrap_or_default();
-        Sites { primary, remote_members: self.config.remote_member_count() }
+    /// Returns the names of the members that the manifest makes learners, unless a switchover has
+    /// changed that.
+    pub(in crate::server) fn learners(&self) -> Option<Vec<String>> {
+        let config = self.reloaded.lock();
+        let names = config.initial_learners.members().map(|(name, _)| name.to_owned());
+        (config.primary_site() == Some(&self.layout.get().primary_site)).then(|| names.collect())
     }
 
-    pub(in crate::server) fn center_members(&self) -> &[CenterMember] {
-        &self.config.center_members
-    }
-
-    /// Returns the names of the members that the manifest makes learners.
-    pub(in crate::server) fn learners(&self) -> Vec<String> {
-        self.config.initial_learners.members().map(|(name, _)| name.to_owned()).collect()
-    }
-
-    pub(super) fn other_members(&self) -> impl Iterator<Item = &CenterMember> {
-        self.config.center_members.iter().filter(|member| member.name != self.config.name)
+    pub(super) fn other_members(&self) -> impl Iterator<Item = CenterMember> {
+        let members = self.layout.get().members.clone();
+        members.into_iter().filter(|member| member.name != self.config.name)
     }
 
     /// Records the report and round-trip time of a poll, or its failure.
@@ -319,7 +335,7 @@ impl Recovery {
 
     pub(in crate::server) fn cluster_report(&self) -> ClusterReport {
         ClusterReport {
-            primary_site: self.sites().primary.to_owned(),
+            primary_site: self.layout.get().primary_site.clone(),
             local: self.report(),
             peers: self.peer_reports(|_| true),
         }
@@ -327,7 +343,7 @@ impl Recovery {
 
     pub(super) fn report(&self) -> MemberReport {
         let State { stored, ids, phase, summary, .. } = self.state();
-        let Stored { promise, is_catching_up, pending, archives, restored_us } = stored;
+        let Stored { promise, is_catching_up, pending, archives, restored_us, primary } = stored;
         let (cluster_id, member_id) = match (&pending, ids.unwrap_or_default()) {
             (Some(Transition::Activate(decision)), (_, id)) => (data::cluster_id(decision), id),
             (Some(Transition::Rejoin { cluster_id, member_id, .. }), _) => {
@@ -371,6 +387,7 @@ impl Recovery {
             fenced_epoch: promise.fenced_epoch,
             newest_epoch: promise.newest_epoch,
             decision: promise.decision,
+            primary: Some(primary),
             raft: node.as_ref().map(|node| self.raft_report(node)),
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err).or(key_error).or(damage),
@@ -381,7 +398,7 @@ impl Recovery {
             certificates: tls.certificates,
             trusted_cas: tls.trusted_cas,
             certificate_errors: tls.certificate_errors,
-            peers: self.other_members().map(|member| self.contact(member)).collect(),
+            peers: self.other_members().map(|member| self.contact(&member)).collect(),
         }
     }
 

@@ -256,6 +256,7 @@ fn format(assessment: &Assessment) -> String {
         let event = if rpo.writes.is_some() { "fails now" } else { "does not return" };
         format!("RPO if site {} {event}: {}", rpo.site, rpo.description)
     });
+    let primary = assessment.primary_site.iter().map(|site| format!("Primary site: {site}"));
     let problems = problems.iter().map(|problem| format!("- {}", problem.message));
     let next =
         assessment.next.iter().map(|next| format!("Next: {}\n  {}", next.reason, next.command));
@@ -265,7 +266,7 @@ fn format(assessment: &Assessment) -> String {
              cluster version {version}, alarms: {alarms}"
         )],
         vec![output::table(&headings, &members.iter().map(row).collect::<Vec<_>>())],
-        links.chain(rpo).chain(restart::describe(&assessment.upgrade)).collect(),
+        primary.chain(links).chain(rpo).chain(restart::describe(&assessment.upgrade)).collect(),
         problems.chain(members.iter().filter_map(explain)).collect(),
         expiry::format(assessment),
         next.collect(),

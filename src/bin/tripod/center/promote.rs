@@ -1,8 +1,8 @@
 //! `tripod center promote`: starts a new epoch on the remote site after the primary site is lost.
 
-use std::{io::Write as _, path::PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use tripod::deployment::{Coordinator, DataLoss, MemberPlan, PromotionPlan};
 
 use super::deployment;
@@ -42,23 +42,26 @@ pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
     if let Some(confirmation) = &args.confirm {
         check_confirmation(confirmation, plan.site())?;
     } else if plan.promoted_epoch().is_none() {
-        check_confirmation(&prompt(plan.site())?, plan.site())?;
+        let question =
+            format!("Type the name of the promoted site ({}) to continue: ", plan.site());
+        check_confirmation(&deployment::prompt(&question)?, plan.site())?;
         stopwatch.restart();
     }
+    let (site, lost) = (plan.site().to_owned(), plan.lost_site().to_owned());
     plan.run().await?;
     stopwatch.print("promotion complete");
     output::print_line(&format!(
-        "\nWrites use quorum durability until failback. When site {} is back, run 'tripod center \
-         failback'.",
-        coordinator.primary_site()
+        "\nWrites use quorum durability until failback. When site {lost} is back, run 'tripod center \
+         failback'."
     ));
+    deployment::print_context(coordinator.manifest(), &site);
     Ok(())
 }
 
 /// Describes the members and what may be lost.
 fn preview(coordinator: &Coordinator, plan: &PromotionPlan<'_>) -> String {
     let cluster = coordinator.manifest().name();
-    let (site, primary) = (plan.site(), coordinator.primary_site());
+    let (site, primary) = (plan.site(), plan.lost_site());
     let row = |member: MemberPlan| {
         let state = match (member.phase, member.unusable) {
             (None, _) => "unreachable".to_owned(),
@@ -88,14 +91,6 @@ fn preview(coordinator: &Coordinator, plan: &PromotionPlan<'_>) -> String {
          If {primary} is only partitioned, it accepts quorum writes until it reaches {site} again, \
          and those are lost too.\n"
     )
-}
-
-fn prompt(site: &str) -> anyhow::Result<String> {
-    eprint!("Type the name of the promoted site ({site}) to continue: ");
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line).context("failed to read the confirmation")?;
-    Ok(line.trim().to_owned())
 }
 
 fn check_confirmation(confirmation: &str, site: &str) -> anyhow::Result<()> {

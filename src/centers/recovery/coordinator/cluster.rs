@@ -6,7 +6,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{Cause, Coordinator, Goal, POLL_INTERVAL, Progress, REPORT_TIMEOUT};
 use crate::{
-    centers::recovery::{Action, ActionResult, MemberReport, Phase, RequestError},
+    centers::{
+        planning::switchover::Primary,
+        recovery::{Action, ActionResult, MemberReport, Phase, RequestError},
+    },
     config::CenterMember,
 };
 
@@ -20,6 +23,8 @@ pub(super) struct Cluster<'a> {
     pub(super) coordinator: &'a Coordinator,
     /// The leader's last report.
     pub(super) leader: MemberReport,
+    /// If set, the leader acts only while it has this record.
+    pub(super) primary: Option<Primary>,
 }
 
 /// Returns the error for a `result` that does not belong to the action of `step`.
@@ -38,7 +43,7 @@ pub(super) fn check_not_superseded(member: &MemberReport) -> Result<(), Cause> {
 
 impl<'a> Cluster<'a> {
     pub(super) fn new(coordinator: &'a Coordinator, leader: &MemberReport) -> Self {
-        Self { coordinator, leader: leader.clone() }
+        Self { coordinator, leader: leader.clone(), primary: None }
     }
 
     /// Returns whether `member` must discard its data to take part in this cluster.
@@ -76,6 +81,10 @@ impl<'a> Cluster<'a> {
 
     /// Performs `action` on the leader. `step` describes it, after "failed to".
     pub(super) async fn act(&mut self, step: &str, action: Action) -> Result<ActionResult, Cause> {
+        let action = match self.primary.clone() {
+            Some(primary) => Action::If { primary, action: Box::new(action) },
+            None => action,
+        };
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leader = self.coordinator.member(&self.leader.name)?;

@@ -30,6 +30,8 @@ pub enum Operation {
     Failback,
     /// The start of the primary site without the remote one.
     Start,
+    /// The planned move to the other site.
+    Switchover,
 }
 
 impl fmt::Display for Operation {
@@ -38,6 +40,7 @@ impl fmt::Display for Operation {
             Self::Promotion => "promotion",
             Self::Failback => "failback",
             Self::Start => "start",
+            Self::Switchover => "switchover",
         })
     }
 }
@@ -106,6 +109,9 @@ impl fmt::Display for RecoveryError {
                 .try_for_each(|(name, it)| write!(f, "\n  {name}: {it}"));
         }
         write!(f, "the {operation} is incomplete: {cause}. Run it again to resume it")?;
+        if *operation == Operation::Switchover {
+            f.write_str(", or switch over to the other site to revert it")?;
+        }
         if *operation == Operation::Promotion {
             f.write_str(
                 ". If the primary site is serving again, run 'tripod center failback' to return \
@@ -138,6 +144,15 @@ pub enum Cause {
         centers.join(", ")
     )]
     NotRemote { name: String, primary: String, centers: Vec<String> },
+    /// The manifest does not have two `sites`, or `name` is neither of them.
+    #[error(
+        "{name} must be one of exactly two sites, but the manifest has: {}",
+        sites.join(", ")
+    )]
+    NotSwitchable { name: String, sites: Vec<String> },
+    /// The cluster is in no state for a planned change, for this reason.
+    #[error("{0}; see 'tripod center status'")]
+    NotReady(String),
     /// No remote member responds and has data.
     #[error(
         "no remote member is reachable with its data; check --dir and start the remote members"

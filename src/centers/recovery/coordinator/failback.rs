@@ -59,7 +59,7 @@ impl Coordinator {
         let deadline = Instant::now() + CONTACT_TIMEOUT;
         let mut plan = loop {
             let survey = self.survey(&|_| Some(REPORT_TIMEOUT)).await.map_err(refused)?;
-            match self.check_failback(&survey, &absent) {
+            match self.current(&survey.reports).check_failback(&survey, &absent) {
                 Ok(cluster) => {
                     break FailbackPlan { cluster, reports: survey.reports, without: absent };
                 }
@@ -77,7 +77,8 @@ impl Coordinator {
         let has_rejoined = plan.reports.iter().any(|member| !member.archives.is_empty());
         let membership = plan.cluster.leader.raft.iter().flat_map(|raft| &raft.members);
         let has_drifted = membership.clone().any(|entry| {
-            self.member(&entry.name).is_ok() && entry.is_learner == self.is_voter(&entry.name)
+            self.member(&entry.name).is_ok()
+                && entry.is_learner == plan.cluster.coordinator.is_voter(&entry.name)
         });
         if plan.epoch() == 0 && plan.rejoining().is_empty() && !has_rejoined && !has_drifted {
             return Err(refused(Cause::NotPromoted));
@@ -225,7 +226,10 @@ impl FailbackPlan<'_> {
     }
 }
 
-async fn compare_hashes(cluster: &mut Cluster<'_>, members: &[MemberReport]) -> Result<(), Cause> {
+pub(super) async fn compare_hashes(
+    cluster: &mut Cluster<'_>,
+    members: &[MemberReport],
+) -> Result<(), Cause> {
     let step = "hash the members' data";
     for _ in 0..HASH_ATTEMPTS {
         let result = cluster.act(step, Action::Hash).await?;
@@ -248,7 +252,10 @@ async fn compare_hashes(cluster: &mut Cluster<'_>, members: &[MemberReport]) -> 
 }
 
 /// Adds voters before it removes any, so the quorum never depends on fewer members.
-async fn restore_layout(cluster: &mut Cluster<'_>, members: &[MemberReport]) -> Result<(), Cause> {
+pub(super) async fn restore_layout(
+    cluster: &mut Cluster<'_>,
+    members: &[MemberReport],
+) -> Result<(), Cause> {
     let coordinator = cluster.coordinator;
     let (voters, learners): (Vec<_>, Vec<_>) =
         members.iter().cloned().partition(|member| coordinator.is_voter(&member.name));

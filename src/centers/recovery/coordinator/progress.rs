@@ -29,7 +29,7 @@ impl fmt::Display for Goal {
     }
 }
 
-/// A step of a promotion or failback. It displays as one line for an operator.
+/// A step of an operation. It displays as one line for an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
@@ -69,6 +69,12 @@ pub enum Progress {
     LayoutRestored { voters: usize, learners: usize },
     /// `member` no longer waits for the remote site.
     StartingWithoutRemote { member: String },
+    /// Every member knows that a switchover has started.
+    SwitchoverAnnounced,
+    /// Every member takes `site` for the primary one.
+    PrimaryChanged { site: String },
+    /// `members` confirm `site` writes from now on.
+    Confirming { members: Vec<String> },
 }
 
 impl fmt::Display for Progress {
@@ -115,6 +121,9 @@ impl fmt::Display for Progress {
             Self::LayoutRestored { voters, learners } => {
                 write!(f, "restored {voters} voters and {learners} learners")
             }
+            Self::SwitchoverAnnounced => f.write_str("announced the switchover to all members"),
+            Self::PrimaryChanged { site } => write!(f, "site {site} is the primary site"),
+            Self::Confirming { members } => write!(f, "{} confirm site writes", members.join(", ")),
             Self::StartingWithoutRemote { member } => {
                 write!(f, "starting {member} without the remote site")
             }

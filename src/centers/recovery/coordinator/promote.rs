@@ -25,6 +25,7 @@ use crate::{
         planning::{
             deploy,
             promotion::{self, Shortfall, Sites, expected_log},
+            switchover::may_promote_primary,
         },
         recovery::{Action, Decision, MemberReport, Phase, RequestError},
     },
@@ -134,15 +135,22 @@ impl Coordinator {
         center: &str,
         data_loss: DataLoss,
     ) -> Result<PromotionPlan<'_>, RecoveryError> {
-        let site = self.promoted_site(center).map_err(|cause| Promotion.refused(cause))?;
+        let reversed = self.reversed.as_deref().filter(|it| it.promoted_site(center).is_ok());
+        let coordinator = reversed.filter(|_| self.promoted_site(center).is_err()).unwrap_or(self);
+        let site = coordinator.promoted_site(center).map_err(|cause| Promotion.refused(cause))?;
         let election_timeout = Duration::from_millis(deploy::election_timeout_ms(&self.manifest));
         let deadline = Instant::now() + DETECTION_ELECTION_TIMEOUTS * election_timeout;
         loop {
             let is_last = Instant::now() >= deadline;
-            let survey = self.survey_for_promotion().await.map_err(|it| Promotion.refused(it))?;
-            match check(self.sites(), &survey, data_loss) {
+            let survey =
+                coordinator.survey_for_promotion().await.map_err(|it| Promotion.refused(it))?;
+            if !may_promote_primary(&site, &survey.reports) {
+                let is_remote = self.current(&survey.reports).promoted_site(center);
+                is_remote.map_err(|cause| Promotion.refused(cause))?;
+            }
+            match check(coordinator.sites(), &survey, data_loss) {
                 Ok(shortfall) => {
-                    let (coordinator, surveyed_at) = (self, Instant::now());
+                    let surveyed_at = Instant::now();
                     return Ok(PromotionPlan {
                         coordinator,
                         site,
@@ -189,6 +197,12 @@ impl PromotionPlan<'_> {
     #[must_use]
     pub fn site(&self) -> &str {
         &self.site
+    }
+
+    /// Returns the site that is given up until the failback.
+    #[must_use]
+    pub fn lost_site(&self) -> &str {
+        self.coordinator.primary_site()
     }
 
     /// Returns the current epoch if the site has been promoted already. Running the plan then only
@@ -256,6 +270,7 @@ impl PromotionPlan<'_> {
             && is_under_way(&self.survey)
             && let Ok(survey) = coordinator.survey_for_promotion().await
             && promoted_leader(&survey).is_some()
+            && check(coordinator.sites(), &survey, self.data_loss).is_ok()
         {
             self.survey = survey;
             result = self.run_steps().await;
@@ -285,7 +300,8 @@ impl PromotionPlan<'_> {
         let (coordinator, reports) = (self.coordinator, &self.survey.reports[..]);
         let sites = coordinator.sites();
         let can_elect = |decision: &&Decision| {
-            decision.voters.iter().all(|it| !promotion::is_cut_off(sites, &it.name, reports))
+            decision.site != sites.primary
+                && decision.voters.iter().all(|it| !promotion::is_cut_off(sites, &it.name, reports))
         };
         let resumable = promotion::resumable_decision(sites, reports).filter(can_elect);
         let (decision, mut members) = match resumable {
@@ -476,7 +492,11 @@ fn check(
     survey: &Survey,
     data_loss: DataLoss,
 ) -> Result<Option<Shortfall>, Cause> {
-    if promoted_leader(survey).is_some() {
+    if let Some(leader) = promoted_leader(survey) {
+        // During a switchover, another operator may have chosen the other site.
+        if leader.raft.as_ref().and_then(|raft| raft.promoted_site()) == Some(sites.primary) {
+            return Err(Cause::NotReady(format!("site {} has been promoted", sites.primary)));
+        }
         return Ok(None);
     }
     let reports = &survey.reports[..];

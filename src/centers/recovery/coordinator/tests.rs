@@ -180,7 +180,7 @@ impl World {
             Action::CompleteFailback { .. } => {
                 self.promotions.iter_mut().for_each(|it| it.is_failed_back = true);
             }
-            Action::Remove(_) | Action::StartWithoutRemote => unreachable!("{action:?}"),
+            _ => unreachable!("{action:?}"),
         }
         Ok(ActionResult::Done)
     }

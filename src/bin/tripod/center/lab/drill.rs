@@ -122,7 +122,10 @@ impl Writer {
 
 /// Runs the drill.
 pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
-    let manifest = render::load_manifest(&args.dir)?;
+    let written = render::load_manifest(&args.dir)?;
+    let primary = tripod::deployment::Coordinator::open(&args.dir)?.status().await.primary_site;
+    let reversed = written.reversed().filter(|it| Some(it.primary_site()) == primary.as_deref());
+    let manifest = reversed.unwrap_or(written);
     let serving = wait_for_members(&manifest, args).await?;
     let outcome = check_drill(&manifest, args, &serving)?;
     let preferred_leader =

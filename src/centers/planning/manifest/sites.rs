@@ -1,0 +1,79 @@
+//! The sites of a manifest, and its layout after a switchover.
+
+use super::{Manifest, Role};
+
+impl Manifest {
+    /// Returns the site of the production center.
+    #[must_use]
+    pub fn primary_site(&self) -> &str {
+        self.centers().min_by_key(|center| center.role).map_or("", |center| &center.site)
+    }
+
+    /// Returns the site with this name, or else that of the center with this name.
+    #[must_use]
+    pub fn site_of(&self, name: &str) -> Option<&str> {
+        let center = self.centers().find(|center| center.site == name);
+        let center = center.or_else(|| self.centers().find(|center| center.name == name));
+        center.map(|center| center.site.as_str())
+    }
+
+    /// Returns the layout after a switchover to the other site, or `None` unless there are two sites.
+    ///
+    /// The new primary site gets as many of the votes as it has members. The old one keeps the rest as
+    /// far as they are a minority and the total is odd. In both, the centers take turns.
+    #[must_use]
+    pub fn reversed(&self) -> Option<Self> {
+        let old = Some(self.primary_site()).filter(|_| self.sites().len() == 2)?;
+        let candidates = |is_old: bool| {
+            let centers = self.centers().filter(|center| (center.site == old) == is_old);
+            let mut members: Vec<_> = centers
+                .flat_map(|center| center.members.iter().enumerate().map(move |it| (center, it)))
+                .map(|(center, (turn, it))| (it.value.learner, turn, center.role, &it.value.name))
+                .collect();
+            members.sort();
+            members.into_iter().map(|(.., name)| name)
+        };
+        let votes = self.members().filter(|(_, member)| !member.learner).count();
+        let moved = candidates(false).len().min(votes);
+        let kept = (votes - moved).min(moved - 1);
+        let kept = kept.saturating_sub(usize::from((moved + kept).is_multiple_of(2)));
+        let voters: Vec<_> =
+            candidates(false).take(moved).chain(candidates(true).take(kept)).collect();
+        let production = self.centers().filter(|it| it.site != old).min_by_key(|it| it.role)?;
+        let mut reversed = self.clone();
+        for center in reversed.centers.iter_mut().map(|center| &mut center.value) {
+            center.role = match center.site == old {
+                true => Role::RemoteRecovery,
+                false if center.name == production.name => Role::Production,
+                false => Role::LocalRecovery,
+            };
+            for member in &mut center.members {
+                member.value.learner = !voters.contains(&&member.value.name);
+            }
+        }
+        Some(reversed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::EXAMPLE, *};
+
+    #[test]
+    fn new_primary_site_has_a_quorum_of_its_own() {
+        let voters = |without: &[&str]| {
+            let lines = EXAMPLE.lines().filter(|line| without.iter().all(|it| !line.contains(it)));
+            let manifest = Manifest::parse(&lines.collect::<Vec<_>>().join("\n")).unwrap();
+            let reversed = manifest.reversed().unwrap();
+            assert_eq!(reversed.primary_site(), "beijing");
+            let voters = reversed.members().filter(|(_, member)| !member.learner);
+            voters.map(|(_, member)| member.name.as_str()).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(voters(&[]), "p1 d1 r1 r2 r3");
+        assert_eq!(voters(&["name: r3"]), "p1 r1 r2");
+        assert_eq!(voters(&["name: r2", "name: r3"]), "r1");
+        assert_eq!(voters(&["name: p2"]), "r1 r2 r3");
+        let one_site = Manifest::parse(&EXAMPLE.replace("beijing", "shanghai")).unwrap();
+        assert!(one_site.reversed().is_none());
+    }
+}
