@@ -67,7 +67,7 @@ deb=tripod_${deb_version}_$architecture.deb root=$work/debian/tripod
 echo "package: building $deb" >&2
 stage "$root/usr" vendor-completions
 cat "$repository"/LICENSE{,-MIT,-APACHE} > "$root/usr/share/doc/tripod/copyright"
-install -D -m 755 -t "$root/DEBIAN" "$repository"/scripts/package/{postinst,postrm}
+install -D -m 755 -t "$root/DEBIAN" "$repository"/scripts/package/{postinst,prerm,postrm}
 (cd "$root" && find usr -type f | sort | xargs md5sum > DEBIAN/md5sums)
 touch "$work/debian/control"   # dpkg-shlibdeps requires one
 depends=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/tripod")
@@ -85,8 +85,8 @@ Section: database
 Priority: optional
 Description: etcd-compatible key-value store with a Kubernetes control plane
  One binary for the store's members, the node agent and the command-line tools.
- Installing, upgrading or removing the package never starts or stops a service,
- and never deletes data.
+ Installing or upgrading the package never starts or stops a service. Removing
+ it stops them, and keeps the data.
 END
 compression=(-Zxz -z"$level")
 [ "$level" != 0 ] || compression=(-Znone)

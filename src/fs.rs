@@ -6,7 +6,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown},
     path::{Path, PathBuf},
 };
 
@@ -37,8 +37,9 @@ pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
     let _ = fs::remove_file(&part);
     write_new(&part, bytes, mode)?;
     if let Ok(old) = fs::metadata(path) {
-        // Only root can give a file away, and only root needs to.
-        let _ = chown(&part, Some(old.uid()), Some(old.gid()));
+        // Only root can give a file away, and only root needs to. The directory's owner may
+        // have put a link in its place.
+        let _ = lchown(&part, Some(old.uid()), Some(old.gid()));
     }
     rename_synced(&part, path).map_err(|source| Error {
         action: "replace",

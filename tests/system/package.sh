@@ -76,7 +76,7 @@ dpkg --purge tripod
 [ ! -e /usr/bin/tripod ]
 [ "$(cat /var/lib/tripod/data)" = precious ]
 [ -e /var/lib/tripod/tripod.yaml ]
-[ "$(sort -u /run/calls)" = daemon-reload ]
+[ "$(sort -u /run/calls)" = $'daemon-reload\ndisable --now tripod-node tripod' ]
 
 eval "$INSTALL_ARCHIVE"
 XDG_DATA_DIRS=/usr/local/share check_installation /usr/local

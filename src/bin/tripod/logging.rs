@@ -33,7 +33,7 @@ pub(crate) fn init(level: LogLevel, format: LogFormat, outputs: &LogOutputs) -> 
     let targets = outputs.0.iter().map(Target::open).collect::<io::Result<Vec<_>>>()?;
     let layer = tracing_subscriber::fmt::layer()
         .event_format(ZapFormat(format))
-        .with_writer(Outputs(Arc::new(targets)));
+        .with_writer(Outputs { targets: Arc::new(targets), level: Level::INFO });
     // openraft logs every step at `info` and every failed heartbeat at `error`, many times per
     // second. Tripod logs the events that matter to operators itself.
     let filter = Targets::new()
@@ -62,6 +62,8 @@ fn only_at_debug(level: LogLevel) -> LevelFilter {
 /// A log destination.
 enum Target {
     Stderr,
+    /// Standard error, where systemd has connected it to the journal.
+    Journal,
     Stdout,
     File(File),
 }
@@ -69,6 +71,7 @@ enum Target {
 impl Target {
     fn open(output: &LogOutput) -> io::Result<Self> {
         Ok(match output {
+            LogOutput::Stderr if is_journal() => Self::Journal,
             LogOutput::Stderr => Self::Stderr,
             LogOutput::Stdout => Self::Stdout,
             LogOutput::File(path) => {
@@ -81,16 +84,37 @@ impl Target {
     }
 }
 
+/// Source: `$JOURNAL_STREAM` in systemd.exec(5).
+fn is_journal() -> bool {
+    let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+}
+
+/// Returns the prefix from which the journal takes a line's priority. Source: sd-daemon(3).
+fn priority(level: Level) -> &'static [u8] {
+    match level {
+        Level::ERROR => b"<3>",
+        Level::WARN => b"<4>",
+        Level::INFO => b"<6>",
+        Level::DEBUG | Level::TRACE => b"<7>",
+    }
+}
+
 /// Writes each line to every destination, with one write per destination.
 #[derive(Clone)]
-struct Outputs(Arc<Vec<Target>>);
+struct Outputs {
+    targets: Arc<Vec<Target>>,
+    /// That of the line.
+    level: Level,
+}
 
 impl Write for Outputs {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut result = Ok(line.len());
-        for target in self.0.iter() {
+        for target in self.targets.iter() {
             let written = match target {
                 Target::Stderr => io::stderr().lock().write_all(line),
+                Target::Journal => io::stderr().write_all(&[priority(self.level), line].concat()),
                 Target::Stdout => io::stdout().lock().write_all(line),
                 Target::File(file) => (&*file).write_all(line),
             };
@@ -111,6 +135,10 @@ impl<'a> MakeWriter<'a> for Outputs {
 
     fn make_writer(&'a self) -> Self {
         self.clone()
+    }
+
+    fn make_writer_for(&'a self, metadata: &tracing::Metadata<'_>) -> Self {
+        Self { level: *metadata.level(), ..self.clone() }
     }
 }
 

@@ -4,7 +4,6 @@
 use std::{
     io::Write as _,
     net::{IpAddr, UdpSocket},
-    pin::pin,
     process::ExitCode,
 };
 
@@ -21,17 +20,17 @@ use super::{
     EXIT_FAILURE, EXIT_USAGE, dns,
     flags::{self, Notice, Parsed},
     logging, runtime,
-    signals::StopSignals,
+    signals::{self, StopSignals},
     systemd, version,
 };
 
 /// Runs `serve` with the arguments that follow it. `bin_name` is the name shown in help.
 pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
-    match flags::parse_with_host(args, std::env::vars_os().filter_map(utf8), default_host) {
+    match parse(args) {
         Ok(Parsed::Run(mut config, notices)) => match dns::resolver() {
             Ok(resolver) => {
                 config.dns_resolver = resolver;
-                run_member(*config, &notices)
+                run_member(*config, &notices, args)
             }
             Err(reason) => {
                 eprintln!("{reason}");
@@ -45,6 +44,27 @@ pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
             ExitCode::from(EXIT_USAGE)
         }
     }
+}
+
+fn parse(args: &[String]) -> Result<Parsed, flags::FlagError> {
+    flags::parse_with_host(args, std::env::vars_os().filter_map(utf8), default_host)
+}
+
+/// Reads the configuration again, and returns it unless it is invalid.
+fn reload(args: &[String], running: &Config) -> Option<Config> {
+    let parsed = parse(args).inspect_err(|error| {
+        tracing::error!(%error, "failed to reload the configuration; keeping the current one");
+    });
+    let Ok(Parsed::Run(config, _)) = parsed else { return None };
+    let config = Config { dns_resolver: running.dns_resolver, ..*config };
+    if running.reloaded(&config) == config {
+        tracing::info!("reloaded the configuration");
+    } else {
+        tracing::warn!(
+            "a reload changes only the members of a manifest; restart for the other changes"
+        );
+    }
+    Some(config)
 }
 
 /// Skips variables that are not UTF-8, since they cannot be valid settings.
@@ -68,7 +88,7 @@ fn print(text: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
+fn run_member(config: Config, notices: &[Notice], args: &[String]) -> ExitCode {
     if let Err(error) = logging::init(config.log_level, config.log_format, &config.log_outputs) {
         eprintln!("cannot open the log: {error}");
         return ExitCode::from(EXIT_USAGE);
@@ -77,9 +97,10 @@ fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
         tracing::warn!("{text}");
     }
     raise_file_limit();
-    let Err(error) = runtime().and_then(|runtime| runtime.block_on(serve(config))) else {
+    let Err(error) = runtime().and_then(|runtime| runtime.block_on(serve(config, args))) else {
         return ExitCode::SUCCESS;
     };
+    systemd::send(&format!("STATUS=stopped: {error:#}").replace('\n', " "));
     // Like etcd, exit successfully after removal so that the service manager does not restart it.
     if error.downcast_ref().is_some_and(StartError::is_removed) {
         tracing::warn!(reason = %format!("{error:#}"), "member stopped");
@@ -101,8 +122,10 @@ pub(crate) fn raise_file_limit() {
 }
 
 /// Runs the member until it fails or a stop signal arrives.
-async fn serve(config: Config) -> anyhow::Result<()> {
+async fn serve(config: Config, args: &[String]) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
+    // Elsewhere, it means that the terminal has closed.
+    let mut hangup = systemd::is_supervising().then(|| signals.take_hangup()).flatten();
     let name = config.name.clone();
     tracing::info!(
         name,
@@ -124,11 +147,21 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let mut host = Announcer { name: name.clone(), secure };
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let mut run = pin!(lifecycle::run(config, Dependencies::default(), &mut host, stopped));
-    tokio::select! {
-        result = &mut run => return Ok(result?),
-        signal = signals.wait() => tracing::info!(signal, "stopping"),
-    }
+    let dependencies = Dependencies::default();
+    let mut run =
+        Box::pin(lifecycle::run(config.clone(), dependencies.clone(), &mut host, stopped));
+    let signal = loop {
+        tokio::select! {
+            result = &mut run => return Ok(result?),
+            signal = signals.wait() => break signal,
+            never = systemd::report(&dependencies.state) => match never {},
+            Some(()) = signals::recv(&mut hangup) => {
+                dependencies.reload.send_replace(reload(args, &config));
+            }
+        }
+    };
+    tracing::info!(signal, "stopping");
+    systemd::send("STATUS=stopping");
     drop(stop);
     let mut result = Ok(());
     signals.abortable(async { result = run.await }).await;
@@ -149,7 +182,7 @@ impl Host for Announcer {
         // Scripts wait for these two etcd log lines; those written for 3.4 wait for the first.
         tracing::info!(cluster_version = version::ETCD_VERSION, "enabled capabilities for version");
         tracing::info!(name = self.name, "ready to serve client requests");
-        systemd::notify_ready();
+        systemd::send("READY=1");
         for (address, &secure) in member.client_addrs().iter().zip(&self.secure) {
             if secure {
                 tracing::info!(%address, "serving client traffic securely");

@@ -31,6 +31,11 @@ impl StopSignals {
         })
     }
 
+    /// Makes SIGHUP no longer a stop signal, and returns it.
+    pub(crate) fn take_hangup(&mut self) -> Option<Signal> {
+        self.hangup.take()
+    }
+
     /// Waits for a stop signal and returns its name.
     pub(crate) async fn wait(&mut self) -> &'static str {
         tokio::select! {
@@ -55,7 +60,7 @@ impl StopSignals {
     }
 }
 
-async fn recv(signal: &mut Option<Signal>) -> Option<()> {
+pub(crate) async fn recv(signal: &mut Option<Signal>) -> Option<()> {
     signal.as_mut()?.recv().await
 }
 

@@ -1,9 +1,10 @@
-//! systemd readiness notification, required because etcd's unit uses `Type=notify`.
+//! Notifications to systemd: readiness, as etcd's unit needs it, the status line and the watchdog.
 //!
 //! Source: sd_notify(3).
 
 use std::{
-    ffi::OsStr,
+    convert::Infallible,
+    ffi::{OsStr, OsString},
     io,
     os::{
         linux::net::SocketAddrExt as _,
@@ -12,15 +13,37 @@ use std::{
             net::{SocketAddr, UnixDatagram},
         },
     },
+    time::Duration,
 };
 
-/// Sends `READY=1` to `NOTIFY_SOCKET`, if it is set.
-pub(super) fn notify_ready() {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
-        return;
-    };
-    if let Err(error) = notify(&socket, b"READY=1") {
-        tracing::warn!(%error, "failed to notify systemd of readiness");
+use tokio::sync::watch;
+use tripod::server::State;
+
+fn socket() -> Option<OsString> {
+    std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
+}
+
+/// Returns whether systemd runs this process and listens to it.
+pub(super) fn is_supervising() -> bool {
+    socket().is_some()
+}
+
+/// Sends `state`, such as `READY=1`, if systemd listens.
+pub(super) fn send(state: &str) {
+    if let Some(Err(error)) = socket().map(|socket| notify(&socket, state.as_bytes())) {
+        tracing::warn!(%error, state, "failed to notify systemd");
+    }
+}
+
+/// Keeps the status line current, and feeds the watchdog for as long as this thread runs.
+pub(super) async fn report(states: &watch::Sender<State>) -> Infallible {
+    let timeout_us = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
+    let timeout = timeout_us.filter(|us| *us > 0).map_or(Duration::MAX, Duration::from_micros);
+    let mut states = states.subscribe();
+    loop {
+        let status = states.borrow_and_update().to_string().replace('\n', " ");
+        send(&format!("STATUS={status}\nWATCHDOG=1"));
+        let _ = tokio::time::timeout(timeout / 4, states.changed()).await;
     }
 }
 

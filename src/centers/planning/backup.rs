@@ -41,56 +41,26 @@ pub(super) fn config_section(manifest: &Manifest) -> String {
 }
 
 /// Returns the target if it is a directory outside the member's.
-fn absolute_directory(manifest: &Manifest) -> Option<&str> {
+pub(super) fn directory(manifest: &Manifest) -> Option<&str> {
     let target = manifest.backup.as_ref()?.value.target.as_str();
     target.starts_with('/').then_some(target)
-}
-
-/// Returns the addition to the unit's `ReadWritePaths`. With the `-`, the member starts even if the
-/// directory is missing.
-pub(super) fn writable_path(manifest: &Manifest) -> String {
-    absolute_directory(manifest).map(|dir| format!(" -{dir}")).unwrap_or_default()
-}
-
-/// Returns the lines of the install script.
-pub(super) fn install_commands(manifest: &Manifest) -> String {
-    let Some(dir) = absolute_directory(manifest) else {
-        let install = |(_, name)| ["install -m 600 ", name, " /var/lib/tripod/\n"].concat();
-        return files(manifest).into_iter().map(install).collect();
-    };
-    format!("[ -d {dir} ] || install -d -m 700 {dir}\n")
-}
-
-/// Returns the lines that stop the install script, before it changes anything, if the service could
-/// not use the target.
-pub(super) fn install_checks(manifest: &Manifest) -> String {
-    // The unit's PrivateTmp and ProtectHome hide these. `center up` can use them.
-    let hidden = ["/tmp", "/var/tmp", "/home", "/root", "/run/user"];
-    let dir = absolute_directory(manifest).map(Path::new);
-    match hidden.iter().find(|hidden| dir.is_some_and(|dir| dir.starts_with(hidden))) {
-        Some(hidden) => format!(
-            "echo 'the service cannot write backups under {hidden}; choose another target' >&2\n\
-             exit 1\n"
-        ),
-        None => String::new(),
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::centers::planning::manifest::tests::EXAMPLE;
+    use crate::centers::planning::{deploy, manifest::tests::EXAMPLE};
 
     #[test]
     fn gives_the_service_access_to_its_target() {
         let parse = |backup: &str| Manifest::parse(&format!("{EXAMPLE}\nbackup: {{{backup}}}\n"));
         let manifest = parse("target: /srv/b").unwrap();
-        assert_eq!(writable_path(&manifest), " -/srv/b");
-        assert_eq!(install_commands(&manifest), "[ -d /srv/b ] || install -d -m 700 /srv/b\n");
-        assert!(install_checks(&parse("target: /tmp/b").unwrap()).ends_with("exit 1\n"));
+        let files = &deploy::machines(&manifest, &[])[0].files;
+        assert!(files[1].1.contains("\nReadWritePaths=-/srv/b /var/lib/tripod\n"));
+        assert!(files[2].1.contains("\nbackups='/srv/b'\n"));
         let s3 = "target: 's3://b', s3-endpoint: 'https://s3', s3-credentials-file: /keys";
         let manifest = parse(s3).unwrap();
-        assert_eq!(install_commands(&manifest), "install -m 600 s3-credentials /var/lib/tripod/\n");
+        assert!(deploy::state_files(&manifest).contains(&"s3-credentials"));
         assert!(config_section(&manifest).contains("  s3-credentials-file: \"s3-credentials\"\n"));
         for invalid in ["", "target: /", "target: 'a; b'", "target: ../b", &s3.replace("/k", "k")] {
             assert!(parse(invalid).unwrap_err().message.starts_with("backup: "), "{invalid}");

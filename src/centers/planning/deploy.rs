@@ -66,8 +66,6 @@ pub struct Machine {
     pub files: Vec<(&'static str, String)>,
 }
 
-/// Marker file that is created when the member first becomes ready.
-const READY_MARKER_FILE: &str = "/var/lib/tripod/served";
 /// The configuration line for members that join an existing cluster.
 pub const JOIN_EXISTING_LINE: &str = "initial-cluster-state: existing\n";
 
@@ -305,102 +303,39 @@ fn node_unit(center: &Center, member: &Member) -> String {
     )
 }
 
+/// Renders the member's systemd unit from that of the package.
 fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
-    format!(
-        "# /etc/systemd/system/{UNIT_FILE}\n\
-         [Unit]\n\
-         Description=Tripod member {name} of cluster {cluster} ({center}, {site})\n\
-         After=network-online.target\n\
-         Wants=network-online.target\n\
-         \n\
-         [Service]\n\
-         Type=notify\n\
-         WorkingDirectory=/var/lib/tripod\n\
-         ExecStart=tripod serve --config-file {CONFIG_FILE}\n\
-         ExecStartPost=/usr/bin/touch {READY_MARKER_FILE}\n\
-         # Readiness requires a quorum, so startup waits for the other machines.\n\
-         TimeoutStartSec=infinity\n\
-         Restart=on-failure\n\
-         RestartSec=2\n\
-         LimitNOFILE=65536\n\
-         NoNewPrivileges=yes\n\
-         PrivateTmp=yes\n\
-         ProtectHome=yes\n\
-         ProtectSystem=strict\n\
-         ReadWritePaths=/var/lib/tripod{backup_dir}\n\
-         \n\
-         [Install]\n\
-         WantedBy=multi-user.target\n",
-        backup_dir = backup::writable_path(manifest),
-        name = member.name,
-        cluster = manifest.cluster.value,
-        center = center.name,
-        site = center.site,
-    )
+    let (name, cluster, Center { name: center, site, .. }) =
+        (&member.name, manifest.name(), center);
+    // With the `-`, the member starts even if the directory is missing.
+    let backups = backup::directory(manifest).map(|dir| format!("-{dir} ")).unwrap_or_default();
+    include_str!("../../../scripts/package/tripod.service")
+        .replace(
+            "=Tripod member",
+            &format!("=Tripod member {name} of cluster {cluster} ({center}, {site})"),
+        )
+        .replace("ReadWritePaths=", &format!("ReadWritePaths={backups}"))
 }
 
-/// Returns the lines that install the encryption keys, apart from the volume that holds the data.
-fn install_encryption_keys() -> String {
-    let (new, installed) = (ENCRYPTION_KEY_FILE, format!("/etc/tripod/{ENCRYPTION_KEY_FILE}"));
-    format!(
-        "for id in $(grep -so '^[0-9a-f]\\{{16\\}}' {installed}); do\n  \
-           if ! grep -q \"$id\" {new}; then\n    \
-             echo \"{new} lacks key $id of {installed}; render with the current key file\" >&2\n    \
-             exit 1\n  \
-           fi\n\
-         done\n\
-         install -D -m 600 {new} {installed}.part\n\
-         sync {installed}.part && mv {installed}.part {installed} && sync /etc/tripod || exit 1\n\
-         ln -sf {installed} /var/lib/tripod/{new}\n"
-    )
+/// Returns the files that the install script copies to the member's directory, in that order.
+#[must_use]
+pub fn state_files(manifest: &Manifest) -> Vec<&'static str> {
+    let tls = [CA_FILE, CERT_FILE, KEY_FILE].into_iter().filter(|_| manifest.tls);
+    let backup = backup::files(manifest).into_iter().map(|(_, name)| name);
+    tls.chain(backup).chain([CONFIG_FILE]).collect()
 }
 
 fn install(manifest: &Manifest, member: &Member) -> String {
-    let keys = if manifest.is_encrypted() { install_encryption_keys() } else { String::new() };
-    let (node_unit, node, node_restart) = if manifest.kubernetes {
-        let restart = "systemctl restart --no-block tripod-node\n";
-        (format!(" {NODE_UNIT_FILE}"), " tripod-node", restart)
-    } else {
-        // An earlier manifest may have enabled Kubernetes.
-        (String::new(), "", "systemctl disable --now tripod-node 2>/dev/null || true\n")
-    };
-    let secrets =
-        if manifest.tls { format!(" {CA_FILE} {CERT_FILE} {KEY_FILE}") } else { String::new() };
     format!(
         "#!/bin/sh\n\
          # Installs and starts member {name}. Run as root, and again after every manifest change.\n\
-         set -eu\n\
-         cd \"$(dirname \"$0\")\"\n{checks}\
-         if [ -x /usr/bin/tripod ]; then\n  \
-           if [ -e /usr/local/bin/tripod ]; then\n    \
-             echo '/usr/local/bin/tripod hides the package; remove one of them' >&2\n    exit 1\n  \
-           fi\n  \
-           if [ -f tripod ] && ! cmp -s tripod /usr/bin/tripod; then\n    \
-             echo 'the copied binary differs from the package; install its package first' >&2\n    exit 1\n  \
-           fi\n\
-         elif [ -f tripod ]; then\n  \
-           # Replace the binary instead of overwriting it, because it may be running.\n  \
-           install -m 755 tripod /usr/local/bin/tripod\n\
-         elif [ ! -x /usr/local/bin/tripod ]; then\n  \
-           echo 'install the package, or copy the binary to /usr/local/bin/tripod first' >&2\n  exit 1\n\
-         fi\n\
-         install -d -m 700 /var/lib/tripod\n{keys}{backup}\
-         install -m 600 {CONFIG_FILE}{secrets} /var/lib/tripod/\n\
-         install -m 644 {UNIT_FILE}{node_unit} /etc/systemd/system/\n\
-         systemctl daemon-reload\n\
-         systemctl enable tripod{node}\n\
-         # A rolling restart waits for readiness. A first start cannot, because it needs a quorum.\n\
-         if [ -e {READY_MARKER_FILE} ] || systemctl is-active --quiet tripod; then\n  \
-           if ! timeout 120 systemctl restart tripod; then\n    \
-             echo 'tripod is not ready; do not restart other members: see journalctl -u tripod' >&2\n    \
-             echo 'If no member is ready, run systemctl restart --no-block tripod on each' >&2\n    exit 1\n  \
-           fi\n\
-         else\n  \
-           systemctl restart --no-block tripod\n\
-         fi\n{node_restart}",
-        backup = backup::install_commands(manifest),
-        checks = backup::install_checks(manifest),
+         files='{files}'\nunits='{units}'\nbackups='{backups}'\nencrypted={encrypted}\n{script}",
         name = member.name,
+        files = state_files(manifest).join(" "),
+        units = if manifest.kubernetes { "tripod tripod-node" } else { "tripod" },
+        backups = backup::directory(manifest).unwrap_or_default(),
+        encrypted = manifest.is_encrypted(),
+        script = include_str!("install.sh"),
     )
 }
 
@@ -449,7 +384,7 @@ mod tests {
         assert!(file(machine, NODE_UNIT_FILE).contains(" --seccomp-default "));
         let order = "\nAfter=network-online.target\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(order), "must not wait for the member");
-        assert!(file(machine, INSTALL_FILE).contains("enable tripod tripod-node\n"));
+        assert!(file(machine, INSTALL_FILE).contains("units='tripod tripod-node'\n"));
         let plain = Manifest::parse(&format!("{EXAMPLE}\ntls: false\n")).unwrap();
         let machine = &super::machines(&plain, &[])[0];
         assert!(

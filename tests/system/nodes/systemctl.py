@@ -16,6 +16,8 @@ import time
 
 verb, unit, directory = sys.argv[1], sys.argv[-1], pathlib.Path(os.environ["MACHINE_DIR"])
 pid_file = pathlib.Path(f"/run/{unit}.pid")
+# Where the log of the current process starts.
+offset_file = pathlib.Path(f"/run/{unit}.offset")
 
 
 def is_active():
@@ -43,6 +45,7 @@ def start():
     notify.settimeout(0.2)
     is_awaited = settings.get("Type") == "notify" and "--no-block" not in sys.argv
     log = open(directory / f"{unit}.log", "ab")
+    offset_file.write_text(str(log.tell()))
     process = subprocess.Popen(command, cwd=settings["WorkingDirectory"], stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
                                env={**os.environ, **({"NOTIFY_SOCKET": f"@{name}"} if is_awaited else {})})
     pid_file.write_text(str(process.pid))
@@ -60,6 +63,9 @@ if verb == "is-active":
 elif verb == "restart":
     stop()
     start()
+elif verb == "show":
+    log = (directory / f"{unit}.log").read_bytes()[int(offset_file.read_text()):]
+    print("serving" if is_active() and b"ready to serve client requests" in log else "waiting")
 elif verb == "stop":
     stop()
 elif verb not in ("cat", "daemon-reload", "enable"):

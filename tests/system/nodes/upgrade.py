@@ -227,7 +227,8 @@ def version_rises(lab):
 def previous_release_is_refused(lab):
     """The previous release now refuses a data directory without changing it, and the new build starts from it again."""
     machine = lab.machines["c"]
-    lab.operate("ssh c systemctl stop tripod")
+    # systemd would have left this marker of the previous release when its member first served.
+    lab.operate("ssh c touch /var/lib/tripod/served && ssh c systemctl stop tripod")
     checksums = "find /var/lib/tripod/data -type f | sort | xargs md5sum"
     before = machine.sh(checksums)
     assert_equal(lab.operate("name=c\n" + runbook('roll "$name" deploy-previous') + " || echo refused"), "refused\n")

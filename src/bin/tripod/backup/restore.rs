@@ -302,7 +302,7 @@ fn instructions(manifest: &Manifest, dir: &Path, move_aside: bool) -> String {
              ssh {address} sh tripod-{name}/{SCRIPT_FILE}{flag}"
         ));
         start.push(format!(
-            "  ssh {address} sh tripod-{name}/{} && ssh {address} rm -rf tripod-{name}",
+            "  ssh {address} sh tripod-{name}/{} --no-wait && ssh {address} rm -rf tripod-{name}",
             deploy::INSTALL_FILE
         ));
     }

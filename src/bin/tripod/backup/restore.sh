@@ -20,8 +20,6 @@ cp -R data "$state/data.part"
 chmod 700 "$state/data.part"
 sync -f "$state"
 if systemctl cat tripod >/dev/null 2>&1; then systemctl stop tripod; fi
-# Without this marker, install.sh does not wait for a quorum.
-rm -f "$state/served"
 if [ -e "$state/data" ]; then
   mv -T "$state/data" "$state/before-restore.$id"
   echo "the previous data is in $state/before-restore.$id"
