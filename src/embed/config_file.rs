@@ -79,7 +79,7 @@ impl Builder {
 /// Parses a configuration file whose relative paths start at `dir`.
 fn parse(text: &str, dir: &Path) -> Result<Config, String> {
     // Through JSON, for which the binary has compiled both halves already.
-    let value: serde_json::Map<_, _> = serde_saphyr::from_str(text).map_err(|it| it.to_string())?;
+    let value = deploy::parse(text)?;
     let mut config: Config = serde_json::from_value(value.into()).map_err(|it| it.to_string())?;
     let resolve = |path: &mut PathBuf| {
         // An audit log of `-` is standard output.

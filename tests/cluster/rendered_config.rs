@@ -24,7 +24,7 @@ fn manifests(subnet: u16) -> [Value; 5] {
         json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d", "kubernetes-certificate-lifetime": "720h" }),
         json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
-        json!({ "tls": false, "quota-backend-bytes": 1 << 30, "max-request-bytes": 4 << 20, "max-delete-keys": 1000, "memory-limit-bytes": 1 << 30, "durability": "site", "when-site-lost": "fail" }),
+        json!({ "tls": false, "quota-backend-bytes": 1 << 30, "max-request-bytes": 4 << 20, "max-delete-keys": 1000, "auto-compaction-retention": "2h", "settings": { "lease-checkpoint": true, "socket-options": { "reuse-port": true } }, "memory-limit-bytes": 1 << 30, "durability": "site", "when-site-lost": "fail" }),
     ];
     options.map(|mut manifest| {
         // The `certificates` tests cover TLS between members.

@@ -218,6 +218,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
         .map(|((n, offset), api_port)| {
             let url = client_url(args, offset);
             let mut config = Config {
+                corrupt_check_time: std::time::Duration::from_secs(3_600),
                 name: format!("tripod{n}"),
                 data_dir: args.data_dir.join(format!("tripod{n}")),
                 // The same port also accepts TLS, for clients with a certificate.
@@ -241,6 +242,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
             };
             if !HAS_KUBERNETES {
                 config.orchestrator = Orchestrator::default();
+                config.auto_compaction_retention = Some("1h".to_owned());
             }
             config.complete();
             config.validate()?;

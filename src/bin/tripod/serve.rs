@@ -96,6 +96,12 @@ fn run_member(config: Config, notices: &[Notice], args: &[String]) -> ExitCode {
     for Notice(text) in notices {
         tracing::warn!("{text}");
     }
+    if config.auto_compaction_retention.is_none() && config.effective_auto_compaction().is_none() {
+        tracing::warn!(
+            "history is never compacted, and will fill the quota; set --auto-compaction-retention, \
+             to 0 if a client compacts it"
+        );
+    }
     raise_file_limit();
     let Err(error) = runtime().and_then(|runtime| runtime.block_on(serve(config, args))) else {
         return ExitCode::SUCCESS;

@@ -72,7 +72,7 @@ pub const JOIN_EXISTING_LINE: &str = "initial-cluster-state: existing\n";
 /// Returns the heartbeat interval in milliseconds, which is at least the longest round-trip time.
 #[must_use]
 pub fn heartbeat_ms(manifest: &Manifest) -> u64 {
-    let rtts = &manifest.round_trip_ms.value;
+    let rtts = manifest.round_trips();
     let is_single_site = manifest.sites().len() < 2;
     let longest = if is_single_site { rtts.within_site } else { rtts.between_sites };
     #[expect(
@@ -183,8 +183,7 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
          initial-cluster: {voters}\n\
          initial-cluster-token: \"{cluster}\"\n\
          heartbeat-interval: {heartbeat}\n\
-         election-timeout: {election}\n\
-         corrupt-check-time: 1h\n",
+         election-timeout: {election}\n",
         cluster = manifest.cluster.value,
         name = member.name,
         center = center.name,
@@ -246,7 +245,12 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
             );
         }
     }
-    text
+    manifest.add_settings(text)
+}
+
+/// Returns the keys and values of a configuration file.
+pub(crate) fn parse(config: &str) -> Result<serde_json::Map<String, serde_json::Value>, String> {
+    serde_saphyr::from_str(config).map_err(|error| error.to_string())
 }
 
 /// Renders the settings that are not empty as a section. JSON values are valid YAML.

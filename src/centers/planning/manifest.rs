@@ -3,10 +3,11 @@
 //! Invalid input is rejected with its line number and is never corrected silently. Valid but unwise
 //! layouts, such as an even number of voters, show up in the [`plan`](super::plan).
 
+mod settings;
 mod sites;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt, fs,
     io::{self, Read as _},
     net::IpAddr,
@@ -43,8 +44,6 @@ const MEMBERS_MAX: usize = 15;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of centers.
 const CENTERS_MAX: usize = 9;
-/// Maximum round-trip time, in milliseconds.
-const ROUND_TRIP_MS_MAX: f64 = 2_000.0;
 
 /// A cluster that spans several data centers.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
@@ -56,9 +55,19 @@ pub struct Manifest {
     /// The data centers.
     #[schemars(with = "Vec<Center>")]
     pub centers: Vec<Spanned<Center>>,
-    /// Network round-trip times.
-    #[schemars(with = "RoundTrips")]
-    pub round_trip_ms: Spanned<RoundTrips>,
+    /// Network round-trip times. Required with several centers.
+    #[serde(default)]
+    #[schemars(with = "Option<RoundTrips>")]
+    pub round_trip_ms: Option<Spanned<RoundTrips>>,
+    /// How much history is kept, such as `24h`, or `0` for all. The default is an hour, or five
+    /// minutes with `kubernetes`.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub auto_compaction_retention: Option<Spanned<String>>,
+    /// Further keys of every member's configuration file, such as `log-level`.
+    #[serde(default)]
+    #[schemars(with = "BTreeMap<String, serde_json::Value>")]
+    pub settings: BTreeMap<String, Spanned<serde_json::Value>>,
     /// Keeps the cluster version from rising above this, so that an upgrade can be rolled back.
     #[serde(default)]
     #[schemars(with = "Option<FormatVersion>")]
@@ -146,9 +155,12 @@ pub enum PodSecurity {
 pub struct Center {
     /// Name of the center, unique in the cluster.
     pub name: String,
-    /// The city that the center is in. Centers in one site can fail together.
+    /// The city that the center is in. Centers in one site can fail together. Required with several
+    /// centers; a single one is its own site.
+    #[serde(default)]
     pub site: String,
-    /// The center's role, which determines leader preference.
+    /// The center's role, which determines leader preference. The default is `production`.
+    #[serde(default)]
     pub role: Role,
     /// The members in this center.
     #[schemars(with = "Vec<Member>")]
@@ -193,11 +205,12 @@ impl Center {
 
 /// The role of a center, in order of leader preference.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize, JsonSchema,
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize, JsonSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// The primary center, which serves the applications.
+    #[default]
     Production,
     /// The same-city recovery center, which takes over if production fails.
     LocalRecovery,
@@ -272,12 +285,18 @@ impl Manifest {
     /// # Errors
     /// Returns the first [`ManifestError`] found.
     pub fn parse(text: &str) -> Result<Self, ManifestError> {
-        let manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
+        let mut manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
             let plain = error.without_snippet();
             let line = plain.location().map_or(0, |location| location.line());
             ManifestError { line, message: strip_location(&plain.to_string()) }
         })?;
+        if let [Spanned { value: center, .. }] = &mut manifest.centers[..]
+            && center.site.is_empty()
+        {
+            center.site.clone_from(&center.name);
+        }
         manifest.validate()?;
+        manifest.validate_settings()?;
         Ok(manifest)
     }
 
@@ -387,19 +406,6 @@ impl Manifest {
         remaining.checked_sub(majority(remote().count()))
     }
 
-    /// Returns the round-trip time between two centers, in milliseconds.
-    #[must_use]
-    pub fn round_trip_ms(&self, a: &Center, b: &Center) -> f64 {
-        let rtts = &self.round_trip_ms.value;
-        if a.name == b.name {
-            rtts.within_center
-        } else if a.site == b.site {
-            rtts.within_site
-        } else {
-            rtts.between_sites
-        }
-    }
-
     fn validate(&self) -> Result<(), ManifestError> {
         validate_name("the cluster", &self.cluster.value, self.cluster.referenced)?;
         self.validate_round_trips()?;
@@ -425,6 +431,12 @@ impl Manifest {
         let mut production: Option<&str> = None;
         for Spanned { value: center, referenced: location, .. } in &self.centers {
             validate_name("a center", &center.name, *location)?;
+            if center.site.is_empty() {
+                return invalid(
+                    *location,
+                    format!("center {} has no site: name its city", center.name),
+                );
+            }
             validate_name("a site", &center.site, *location)?;
             if !names.insert(("center", center.name.as_str())) {
                 return invalid(*location, format!("duplicate center name {}", center.name));
@@ -523,27 +535,6 @@ impl Manifest {
                 range.validate(&ranges, networks, &members).map_err(error)?;
                 ranges.push(range);
             }
-        }
-        Ok(())
-    }
-
-    fn validate_round_trips(&self) -> Result<(), ManifestError> {
-        let Spanned { value: rtts, referenced: location, .. } = &self.round_trip_ms;
-        let all = [
-            ("within-center", rtts.within_center),
-            ("within-site", rtts.within_site),
-            ("between-sites", rtts.between_sites),
-        ];
-        for (name, ms) in all {
-            if !(ms > 0.0 && ms <= ROUND_TRIP_MS_MAX) {
-                let reason = format!("{name}: {ms} is not a valid round-trip time in milliseconds");
-                return invalid(*location, format!("{reason}: measure it with ping"));
-            }
-        }
-        if rtts.within_center > rtts.within_site || rtts.within_site > rtts.between_sites {
-            let reason =
-                "round-trip times must satisfy within-center <= within-site <= between-sites";
-            return invalid(*location, reason);
         }
         Ok(())
     }

@@ -184,7 +184,7 @@ impl Plan {
 /// Describes site-durable writes. The rows describe quorum writes.
 fn site_writes(manifest: &Manifest, baseline: &Outcome) -> String {
     let quorum_ms = baseline.leader.as_ref().map_or(0.0, |leader| leader.write_ms);
-    let write_ms = quorum_ms.max(manifest.round_trip_ms.value.between_sites);
+    let write_ms = quorum_ms.max(manifest.round_trips().between_sites);
     let behavior = match manifest.when_site_lost {
         WhenSiteLost::Fail => "they fail",
         WhenSiteLost::Block => "they wait",

@@ -121,7 +121,9 @@ fn action_for_key(key: &str) -> Option<Action> {
         return Some(Action::Ignored(reason));
     }
     let key = if key == CATCH_UP_ALIASES[0] { CATCH_UP_ALIASES[1] } else { key };
-    let flag = all_flags().find(|flag| flag.names.contains(&key))?;
+    // A field of `Config` is a key too, even if its flag has another name.
+    let field = || all_flags().find(|flag| matches!(flag.action, Action::Set(it) if it == key));
+    let flag = all_flags().find(|flag| flag.names.contains(&key)).or_else(field)?;
     Some(flag.action)
 }
 

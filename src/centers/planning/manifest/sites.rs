@@ -1,6 +1,9 @@
-//! The sites of a manifest, and its layout after a switchover.
+//! The sites of a manifest, the distances between them, and its layout after a switchover.
 
-use super::{Manifest, Role};
+use super::{Center, Manifest, ManifestError, Role, RoundTrips, Spanned, invalid};
+
+/// Maximum round-trip time, in milliseconds.
+const ROUND_TRIP_MS_MAX: f64 = 2_000.0;
 
 impl Manifest {
     /// Returns the site of the production center.
@@ -15,6 +18,54 @@ impl Manifest {
         let center = self.centers().find(|center| center.site == name);
         let center = center.or_else(|| self.centers().find(|center| center.name == name));
         center.map(|center| center.site.as_str())
+    }
+
+    /// Returns the round-trip times, or those of a local network if the manifest has none.
+    #[must_use]
+    pub fn round_trips(&self) -> RoundTrips {
+        let local = RoundTrips { within_center: 0.2, within_site: 0.2, between_sites: 0.2 };
+        self.round_trip_ms.as_ref().map_or(local, |rtts| rtts.value)
+    }
+
+    /// Returns the round-trip time between two centers, in milliseconds.
+    #[must_use]
+    pub fn round_trip_ms(&self, a: &Center, b: &Center) -> f64 {
+        let rtts = self.round_trips();
+        if a.name == b.name {
+            rtts.within_center
+        } else if a.site == b.site {
+            rtts.within_site
+        } else {
+            rtts.between_sites
+        }
+    }
+
+    pub(super) fn validate_round_trips(&self) -> Result<(), ManifestError> {
+        let Some(Spanned { value: rtts, referenced: location, .. }) = &self.round_trip_ms else {
+            let reason = "several centers need round-trip-ms: measure it with ping";
+            return if self.centers.len() > 1 {
+                invalid(self.cluster.referenced, reason)
+            } else {
+                Ok(())
+            };
+        };
+        let all = [
+            ("within-center", rtts.within_center),
+            ("within-site", rtts.within_site),
+            ("between-sites", rtts.between_sites),
+        ];
+        for (name, ms) in all {
+            if !(ms > 0.0 && ms <= ROUND_TRIP_MS_MAX) {
+                let reason = format!("{name}: {ms} is not a valid round-trip time in milliseconds");
+                return invalid(*location, format!("{reason}: measure it with ping"));
+            }
+        }
+        if rtts.within_center > rtts.within_site || rtts.within_site > rtts.between_sites {
+            let reason =
+                "round-trip times must satisfy within-center <= within-site <= between-sites";
+            return invalid(*location, reason);
+        }
+        Ok(())
     }
 
     /// Returns the layout after a switchover to the other site, or `None` unless there are two sites.
