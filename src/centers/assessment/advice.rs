@@ -62,6 +62,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Unless the switchover is still running, finish it. You can name either site.",
                 center_command(view, &format!("switchover {}", view.observations.primary_site)),
             )),
+            ProblemKind::Quota => Some(step(
+                "Before writes are rejected, delete keys, shorten auto-compaction-retention or raise quota-backend-bytes.",
+                "tripod ctl endpoint status --cluster",
+            )),
             ProblemKind::Settings => Some(step(
                 "Install the rendered configuration where it is outdated, and restart one member at a time.",
                 "systemctl restart tripod",

@@ -9,6 +9,9 @@ use super::{
 };
 use crate::centers::recovery::{MemberReport, RaftReport};
 
+/// The same threshold as that of the alert `QuotaNear`.
+const QUOTA_PERCENT_MAX: u64 = 85;
+
 /// The kinds of problems, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -59,6 +62,8 @@ pub enum ProblemKind {
     PeerLink,
     /// A switchover has started, but has not finished.
     IncompleteSwitchover,
+    /// The store has filled 85 % of its quota.
+    Quota,
     /// The Kubernetes API of members refuses work, because they are short of memory.
     Memory,
     /// The Kubernetes controllers of members have failed or are stuck.
@@ -173,6 +178,12 @@ fn cluster_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
         let message =
             "A switchover has not finished, so a promotion needs all members of its site.";
         problems.push((ProblemKind::IncompleteSwitchover, message.to_owned()));
+    }
+    let percent =
+        view.raft().and_then(|it| it.store_bytes?.saturating_mul(100).checked_div(it.quota_bytes));
+    if let Some(percent) = percent.filter(|percent| *percent >= QUOTA_PERCENT_MAX) {
+        problems
+            .push((ProblemKind::Quota, format!("The store has filled {percent} % of its quota.")));
     }
     problems
 }

@@ -516,3 +516,12 @@ fn stuck_controllers_are_reported_with_their_member() {
     assert_eq!(stuck.problems, [Problem { kind: ProblemKind::Controllers, message }]);
     assert_eq!((stuck.health, stuck.next.is_some()), (Health::Degraded, true));
 }
+
+#[test]
+fn store_close_to_its_quota_is_reported() {
+    let filled = |bytes| {
+        assess(&healthy().raft("p1", |it| (it.store_bytes, it.quota_bytes) = (Some(bytes), 200)))
+    };
+    assert_eq!(filled(169).health, Health::Healthy);
+    assert_eq!(filled(186).problems[0].message, "The store has filled 93 % of its quota.");
+}

@@ -193,6 +193,8 @@ pub struct RaftReport {
     pub unreachable_peers: Vec<String>,
     /// The size of its keys and values, with their history.
     pub store_bytes: Option<u64>,
+    /// The size at which it rejects writes, or 0 if there is none or it is unknown.
+    pub quota_bytes: u64,
 }
 
 impl RaftReport {

@@ -496,6 +496,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         lagging,
         unreachable_peers: Vec::new(),
         store_bytes: Some(state.size_in_use_bytes()),
+        quota_bytes: node.config().state.quota_bytes.unsigned_abs(),
         slow_links: status
             .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
         unstable_links: status
