@@ -38,6 +38,10 @@ const CLIENTS: [(&str, ClientRole, &str); 3] = [
     (BROWSER_DIR, ClientRole::Viewer, ""),
 ];
 
+/// The variable that names each file of a client.
+const CLIENT_FILES: [(&str, &str); 3] =
+    [("ETCDCTL_CACERT", CA_FILE), ("ETCDCTL_CERT", CERT_FILE), ("ETCDCTL_KEY", KEY_FILE)];
+
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
 const BACKDATE_SECS: i64 = 300;
@@ -168,7 +172,13 @@ pub(super) fn read_client_env(dir: &Path) -> anyhow::Result<Vec<(String, String)
         )
     })?;
     let pairs = text.lines().filter_map(|line| line.split_once('='));
-    Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    // The file has absolute paths, and the directory may have been moved.
+    let resolve = |(name, value): (&str, &str)| {
+        let file = CLIENT_FILES.iter().find(|(variable, _)| *variable == name);
+        let path = file.map(|(_, file)| dir.join(CLIENT_DIR).join(file).display().to_string());
+        (name.to_owned(), path.unwrap_or_else(|| value.to_owned()))
+    };
+    Ok(pairs.map(resolve).collect())
 }
 
 /// Loads the manifest from which `dir` was rendered.
@@ -180,8 +190,8 @@ fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> 
     let client_dir = client_dir.canonicalize()?;
     let mut text = format!("ETCDCTL_ENDPOINTS={}\n", deploy::endpoints(manifest).join(","));
     if manifest.tls {
-        for (name, file) in [("CACERT", CA_FILE), ("CERT", CERT_FILE), ("KEY", KEY_FILE)] {
-            text += &format!("ETCDCTL_{name}={}\n", client_dir.join(file).display());
+        for (name, file) in CLIENT_FILES {
+            text += &format!("{name}={}\n", client_dir.join(file).display());
         }
     }
     Ok(text)
