@@ -8,6 +8,7 @@
 //! | [`manifest`] | the manifest format and its validation |
 //! | [`plan`] | RTO and RPO for each failure, as a table or an HTML page |
 //! | [`deploy`] | per-machine configuration and systemd units |
+//! | [`apply`] | the steps that bring machines in line with a manifest |
 //! | [`backup`] | what scheduled backups add to those files |
 //! | [`durability`] | the members that acknowledge site-durable writes |
 //! | [`preference`] | leader preference |
@@ -16,6 +17,8 @@
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
 
+#[cfg(feature = "centers")]
+pub mod apply;
 #[cfg(feature = "centers")]
 pub mod audit;
 #[cfg(feature = "centers")]

@@ -12,7 +12,8 @@ use tripod_test_support::wait::eventually_blocking;
 /// Timeout for members to start.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A new voter needs only its rendered directory. Also covers center names that YAML would parse as
+/// A new voter needs only the rendered files and the advice of `status`.
+/// Also covers center names that YAML would parse as
 /// non-strings.
 #[test]
 fn rendered_voter_joins_running_cluster() -> Result<()> {
@@ -22,8 +23,9 @@ fn rendered_voter_joins_running_cluster() -> Result<()> {
         command.args(args.split(' ')).current_dir(dir.path());
         let output = command.env("ETCDCTL_ENDPOINTS", "http://127.0.9.1:2379").output()?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.success(), "tripod {args}: {stderr}");
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        ensure!(output.status.success(), "tripod {args}: {stdout}{stderr}");
+        Ok(stdout)
     };
     let member = |name: &str, extra: &str| {
         let address = name.replace(['p', 'r'], "127.0.9.");
@@ -44,8 +46,7 @@ fn rendered_voter_joins_running_cluster() -> Result<()> {
         );
         fs::write(dir.path().join("small.yaml"), text)
     };
-    let mut running = Processes::default();
-    let mut start = |name: &str| -> Result<()> {
+    let start = |running: &mut Processes, name: &str| -> Result<()> {
         let mut serve = Command::new(env!("CARGO_BIN_EXE_tripod"));
         serve.args(["serve", "--config-file", "tripod.yaml"]).stderr(Stdio::null());
         running.0.push(serve.current_dir(dir.path().join("deploy").join(name)).spawn()?);
@@ -60,12 +61,20 @@ fn rendered_voter_joins_running_cluster() -> Result<()> {
     };
     manifest(&["p1", "p2"])?;
     tripod("center render small.yaml --out deploy")?;
-    ["p1", "p2", "r4"].into_iter().try_for_each(&mut start)?;
+    let mut running = Processes::default();
+    ["p1", "p2", "r4"].into_iter().try_for_each(|name| start(&mut running, name))?;
     wait_for_members(3)?;
-    tripod("ctl member add p3 --peer-urls=http://127.0.9.3:2380")?;
     manifest(&["p1", "p2", "p3"])?;
-    tripod("center render small.yaml --out deploy --joining p3")?;
-    start("p3")?;
+    tripod("center render small.yaml --out deploy")?;
+    running = Processes::default();
+    ["p3", "p1", "p2", "r4"].into_iter().try_for_each(|name| start(&mut running, name))?;
+    let advice = "center failback --dir deploy";
+    eventually_blocking("the advice", TIMEOUT, || {
+        let status = format!("{:?}", tripod("center status --dir deploy"));
+        ensure!(status.contains(advice), "{status}");
+        Ok(())
+    })?;
+    tripod(advice)?;
     wait_for_members(4)
 }
 

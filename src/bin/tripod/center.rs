@@ -3,6 +3,7 @@
 //! Parsing and planning are in the library. This module handles files, processes and requests to
 //! members.
 
+mod apply;
 mod backup_files;
 mod deployment;
 mod divergence;
@@ -35,7 +36,7 @@ use super::{EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;
 
-/// Default deployment directory for `up`, `status` and `drill`.
+/// Default deployment directory.
 pub(crate) const DEFAULT_DIR: &str = "tripod-centers";
 
 /// Subcommands of `center`.
@@ -55,17 +56,15 @@ pub(crate) enum CenterCommand {
         #[arg(long, value_name = "SITE")]
         primary: Option<String>,
     },
+    /// Install or change a cluster over SSH, so that it matches the manifest
+    Apply(apply::ApplyArgs),
     /// Generate the configuration, certificates and systemd unit for each machine
     Render {
         /// Path to the manifest
         file: PathBuf,
         /// Output directory; rerun with the same directory to update it
-        #[arg(long, value_name = "DIR")]
-        out: PathBuf,
-        /// Members that join an existing cluster (after 'tripod ctl member add'); all others
-        /// bootstrap a new one
-        #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-        joining: Vec<String>,
+        #[arg(long, visible_alias = "out", value_name = "DIR", default_value = DEFAULT_DIR)]
+        dir: PathBuf,
         /// Validity period of the certificates, such as 730d or 12h; overrides the manifest
         #[arg(long, value_name = "DURATION")]
         certificate_lifetime: Option<Lifetime>,
@@ -125,11 +124,14 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         CenterCommand::Plan { file, json, html, primary } => {
             plan(&file, json, html.as_deref(), primary.as_deref())
         }
-        CenterCommand::Render { file, out, joining, certificate_lifetime } => {
-            render(&file, &out, &joining, certificate_lifetime)
+        CenterCommand::Render { file, dir, certificate_lifetime } => {
+            render(&file, &dir, certificate_lifetime)
         }
         CenterCommand::Up { file, image_archives, dir } => runtime()
             .and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir, &image_archives))),
+        CenterCommand::Apply(args) => {
+            runtime().and_then(|runtime| runtime.block_on(apply::run(&args)))
+        }
         CenterCommand::Status(args) => {
             runtime().and_then(|runtime| runtime.block_on(health::show(&args)))
         }
@@ -206,18 +208,19 @@ fn plan(file: &Path, json: bool, html: Option<&Path>, primary: Option<&str>) -> 
     Ok(())
 }
 
-fn render(
-    file: &Path,
-    out: &Path,
-    joining: &[String],
-    lifetime: Option<Lifetime>,
-) -> anyhow::Result<()> {
+fn render(file: &Path, out: &Path, lifetime: Option<Lifetime>) -> anyhow::Result<()> {
     let (mut manifest, text) = Manifest::read_with_text(file)?;
     if manifest.kubernetes {
         crate::kubernetes::require("a manifest with 'kubernetes: true'")?;
     }
     manifest.certificate_lifetime = lifetime.unwrap_or(manifest.certificate_lifetime);
-    render::write(&manifest, &text, out, joining)?;
+    if render::write(&manifest, &text, out)? == tripod::config::ClusterState::Existing {
+        output::print_line(
+            "These files are for a cluster that has already started; for a new one, use another \
+             directory.\nOnce they are installed, 'tripod center status' says how to complete a \
+             change of members.\n",
+        );
+    }
     output::print_line(&render::instructions(&manifest, out));
     Ok(())
 }

@@ -23,8 +23,12 @@ fn location(name: &str) -> (String, String) {
 }
 
 fn healthy() -> Observations {
-    let entry =
-        |(id, name): (u64, &str)| MembershipEntry { id, name: name.into(), is_learner: id > 5 };
+    let entry = |(id, name): (u64, &str)| MembershipEntry {
+        id,
+        name: name.into(),
+        is_learner: id > 5,
+        peer_urls: Vec::new(),
+    };
     let raft = RaftReport {
         leader: Some(1),
         term: 2,

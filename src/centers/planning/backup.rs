@@ -55,7 +55,7 @@ mod tests {
     fn gives_the_service_access_to_its_target() {
         let parse = |backup: &str| Manifest::parse(&format!("{EXAMPLE}\nbackup: {{{backup}}}\n"));
         let manifest = parse("target: /srv/b").unwrap();
-        let files = &deploy::machines(&manifest, &[])[0].files;
+        let files = &deploy::machines(&manifest, Default::default())[0].files;
         assert!(files[1].1.contains("\nReadWritePaths=-/srv/b /var/lib/tripod\n"));
         assert!(files[2].1.contains("\nbackups='/srv/b'\n"));
         let s3 = "target: 's3://b', s3-endpoint: 'https://s3', s3-credentials-file: /keys";

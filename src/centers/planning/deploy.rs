@@ -18,7 +18,7 @@ use crate::{
         backup,
         manifest::{Center, Manifest, Member},
     },
-    config::CenterMember,
+    config::{CenterMember, ClusterState},
 };
 
 /// The client port, as in etcd.
@@ -119,13 +119,12 @@ pub fn center_members(manifest: &Manifest) -> Vec<CenterMember> {
     manifest.members().map(member).collect()
 }
 
-/// Renders the files of every machine. Members in `joining` join an existing cluster; the others
-/// bootstrap a new one.
+/// Renders the files of every machine. `state` says what a member does if it has no data.
 #[must_use]
-pub fn machines(manifest: &Manifest, joining: &[String]) -> Vec<Machine> {
+pub fn machines(manifest: &Manifest, state: ClusterState) -> Vec<Machine> {
     let machine = |(center, member): (&Center, &Member)| {
         let mut config = config(manifest, center, member);
-        if joining.contains(&member.name) {
+        if state == ClusterState::Existing {
             config += JOIN_EXISTING_LINE;
         }
         let mut files = vec![
@@ -141,7 +140,7 @@ pub fn machines(manifest: &Manifest, joining: &[String]) -> Vec<Machine> {
     manifest.members().map(machine).collect()
 }
 
-fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
+pub(crate) fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
     let scheme = if manifest.tls { "https" } else { "http" };
     format!("{scheme}://{}", SocketAddr::new(member.address, port))
 }
@@ -326,7 +325,7 @@ fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
 pub fn state_files(manifest: &Manifest) -> Vec<&'static str> {
     let tls = [CA_FILE, CERT_FILE, KEY_FILE].into_iter().filter(|_| manifest.tls);
     let backup = backup::files(manifest).into_iter().map(|(_, name)| name);
-    tls.chain(backup).chain([CONFIG_FILE]).collect()
+    tls.chain(backup).chain([MANIFEST_FILE, CONFIG_FILE]).collect()
 }
 
 fn install(manifest: &Manifest, member: &Member) -> String {
@@ -354,11 +353,10 @@ mod tests {
 
     #[test]
     fn renders_member_location_and_peers() {
-        let machines = machines(&Manifest::parse(EXAMPLE).unwrap(), &["d2".to_owned()]);
+        let machines = machines(&Manifest::parse(EXAMPLE).unwrap(), ClusterState::Existing);
         assert_eq!(machines.len(), 7);
         let state = "initial-cluster-state: existing\n";
         assert!(file(&machines[3], CONFIG_FILE).ends_with(state));
-        assert!(!file(&machines[2], CONFIG_FILE).contains(state));
         let config = file(&machines[2], CONFIG_FILE);
         for line in [
             "name: \"d1\"",
@@ -374,14 +372,17 @@ mod tests {
         }
         assert!(config.contains("default-durability: quorum\nwhen-site-lost: fail\n"), "{config}");
         let extra = "durability: site\nwhen-site-lost: fall-back\nkubernetes: true\n";
-        let machine =
-            &super::machines(&Manifest::parse(&format!("{EXAMPLE}{extra}")).unwrap(), &[])[2];
+        let machine = &super::machines(
+            &Manifest::parse(&format!("{EXAMPLE}{extra}")).unwrap(),
+            ClusterState::New,
+        )[2];
         let config = file(machine, CONFIG_FILE);
         assert!(
             config.contains("default-durability: site\nwhen-site-lost: fall-back\n"),
             "{config}"
         );
         assert!(config.contains("orchestrator:\n  listen: \"10.81.2.1:6443\"\n"), "{config}");
+        assert!(!config.contains(state), "{config}");
         assert!(config.contains("  pod-security-level: baseline\n"), "{config}");
         let zone = "--label topology.kubernetes.io/zone=recovery\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(zone));
@@ -390,7 +391,7 @@ mod tests {
         assert!(file(machine, NODE_UNIT_FILE).contains(order), "must not wait for the member");
         assert!(file(machine, INSTALL_FILE).contains("units='tripod tripod-node'\n"));
         let plain = Manifest::parse(&format!("{EXAMPLE}\ntls: false\n")).unwrap();
-        let machine = &super::machines(&plain, &[])[0];
+        let machine = &super::machines(&plain, ClusterState::New)[0];
         assert!(
             !file(machine, CONFIG_FILE).contains("https")
                 && !file(machine, INSTALL_FILE).contains("pem")
@@ -403,7 +404,7 @@ mod tests {
             let extra = format!("kubernetes: true\nkubernetes-certificate-lifetime: {lifetime}\n");
             Manifest::parse(&format!("{EXAMPLE}{extra}"))
         };
-        let machine = &super::machines(&parse("720h").unwrap(), &[])[0];
+        let machine = &super::machines(&parse("720h").unwrap(), ClusterState::New)[0];
         assert!(file(machine, CONFIG_FILE).contains("\n  certificate-lifetime: 720h\n"));
         assert!(parse("1s").is_err() && parse("soon").is_err());
     }
@@ -411,7 +412,8 @@ mod tests {
     #[test]
     fn renders_the_load_balancer_pools_of_all_centers() {
         let example = include_str!("../../../examples/three-center/city-kubernetes.yaml");
-        let config = file(&machines(&Manifest::parse(example).unwrap(), &[])[4], CONFIG_FILE);
+        let config =
+            file(&machines(&Manifest::parse(example).unwrap(), ClusterState::New)[4], CONFIG_FILE);
         let line = "  load-balancer-pools: [\"production=l2:10.81.1.200-10.81.1.219\", \
                     \"recovery=l2:10.81.2.200-10.81.2.219\", \"remote=l3:10.81.30.0-10.81.30.15\"]\n";
         assert!(config.contains(line), "{config}");
@@ -422,7 +424,7 @@ mod tests {
         let limits =
             "quota-backend-bytes: 8589934592\nmax-request-bytes: 4194304\nmax-delete-keys: 0\n";
         let manifest = Manifest::parse(&format!("{EXAMPLE}{limits}")).unwrap();
-        assert!(file(&machines(&manifest, &[])[0], CONFIG_FILE).contains(limits));
+        assert!(file(&machines(&manifest, ClusterState::New)[0], CONFIG_FILE).contains(limits));
         assert!(Manifest::parse(&format!("{EXAMPLE}max-request-bytes: 0\n")).is_err());
     }
 

@@ -44,7 +44,9 @@ if [ -n "$backups" ]; then
 fi
 # Tells 'tripod center apply' that the running member may not have the installed files.
 [ "$mode" = --reload ] || touch /run/tripod.restart-required
-if [ -f tripod ] && [ ! -x /usr/bin/tripod ]; then put tripod /usr/local/bin/tripod 755 root; fi
+if [ "$mode" != --reload ] && [ -f tripod ] && [ ! -x /usr/bin/tripod ]; then
+  put tripod /usr/local/bin/tripod 755 root
+fi
 install -d -m 700 -o tripod -g tripod $state
 if $encrypted; then
   # Apart from the volume that holds the data.

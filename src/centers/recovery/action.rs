@@ -102,6 +102,13 @@ pub enum Action {
         /// Its site.
         site: String,
     },
+    /// On the leader: change the address of a member.
+    Move {
+        /// The member's ID.
+        id: u64,
+        /// Its new peer URLs.
+        peer_urls: Vec<String>,
+    },
     /// On the leader: remove the member with this ID.
     Remove(u64),
     /// On the leader: promote the learner with this ID.

@@ -6,6 +6,7 @@
 //!
 //! It does not print or prompt, and reaches members only through [`Members`].
 
+mod apply;
 mod cluster;
 mod divergence;
 mod error;
@@ -24,6 +25,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 pub use self::{
+    apply::{ApplyPlan, Downtime, Machines},
     divergence::Values,
     error::{Cause, OpenError, Operation, RecoveryError},
     failback::FailbackPlan,

@@ -216,6 +216,8 @@ pub struct MembershipEntry {
     pub name: String,
     /// Whether it is a learner.
     pub is_learner: bool,
+    /// Its peer URLs. Earlier builds do not report them.
+    pub peer_urls: Vec<String>,
 }
 
 /// The result of polling another member.

@@ -19,10 +19,13 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
         Action::Remove(id) if is_learner(id).is_none() => {}
         Action::PromoteLearner(id) if is_learner(id) == Some(false) => {}
         Action::DemoteVoter(id) if is_learner(id) == Some(true) => {}
+        Action::AddLearner { peer_urls, .. } | Action::Move { peer_urls, .. }
+            if peer_urls.is_empty() || peer_urls.iter().any(|url| url.parse::<Url>().is_err()) =>
+        {
+            return Err(ApiError::invalid("the peer URLs are invalid"));
+        }
+        Action::Move { id, peer_urls } => node.update_urls(id, peer_urls).await?,
         Action::AddLearner { previous_id, peer_urls, center, site } => {
-            if peer_urls.is_empty() || peer_urls.iter().any(|url| url.parse::<Url>().is_err()) {
-                return Err(ApiError::invalid("the peer URLs are invalid"));
-            }
             let peer = Peer { peer_urls, center, site, promote: false };
             return Ok(ActionResult::MemberId(add_learner(&node, peer, previous_id).await?));
         }

@@ -478,6 +478,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         id: *id,
         name: state.member_attributes(*id).map(|member| member.name.clone()).unwrap_or_default(),
         is_learner: member.is_learner,
+        peer_urls: member.peer.peer_urls.clone(),
     };
     RaftReport {
         cluster_version: node.cluster_version(),

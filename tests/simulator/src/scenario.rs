@@ -213,7 +213,7 @@ impl Scenario {
     /// been added to a running cluster.
     pub(crate) fn config(&self, member: MachineId, peer_port: u16, joins: Option<&str>) -> Config {
         let Host { name, is_spare, .. } = &self.hosts[member];
-        let machines = deploy::machines(&self.manifest, &[]);
+        let machines = deploy::machines(&self.manifest, Default::default());
         let (_, text) = &machines[if *is_spare { 0 } else { member }].files[0];
         let mut file: serde_json::Value = serde_saphyr::from_str(text).expect("it is YAML");
         let (client, peer) = (self.url(member, deploy::CLIENT_PORT), self.url(member, peer_port));

@@ -14,6 +14,16 @@ use crate::output;
 pub(super) struct Stopwatch(Arc<Mutex<Instant>>);
 
 impl Stopwatch {
+    pub(super) fn start() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    /// Makes `coordinator` print its progress.
+    pub(super) fn follow(&self, coordinator: Coordinator) -> Coordinator {
+        let printer = self.clone();
+        coordinator.on_progress(move |step| printer.print(step))
+    }
+
     pub(super) fn restart(&self) {
         *self.0.lock() = Instant::now();
     }
@@ -27,9 +37,8 @@ impl Stopwatch {
 pub(super) fn open(dir: &Path) -> anyhow::Result<(Coordinator, Stopwatch)> {
     // Explains a wrong directory.
     render::read_client_env(dir)?;
-    let stopwatch = Stopwatch(Arc::new(Mutex::new(Instant::now())));
-    let printer = stopwatch.clone();
-    Ok((Coordinator::open(dir)?.on_progress(move |step| printer.print(step)), stopwatch))
+    let stopwatch = Stopwatch::start();
+    Ok((stopwatch.follow(Coordinator::open(dir)?), stopwatch))
 }
 
 /// The flags of a command that shows its plan and asks.

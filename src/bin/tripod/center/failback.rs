@@ -23,7 +23,7 @@ pub(crate) struct FailbackArgs {
     /// Show the lost writes and the steps, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Directory created by 'render' or 'up'
+    /// Directory created by 'apply', 'render' or 'up'
     #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
 }
@@ -62,7 +62,7 @@ pub(crate) struct StartArgs {
     /// writes until they reach each other, and those of the primary site are lost
     #[arg(long, required = true)]
     without_remote: bool,
-    /// Directory created by 'render' or 'up'
+    /// Directory created by 'apply', 'render' or 'up'
     #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
 }

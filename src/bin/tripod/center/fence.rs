@@ -35,7 +35,7 @@ pub(crate) struct FenceArgs {
     /// Return the center's nodes to service
     #[arg(long)]
     undo: bool,
-    /// Directory created by 'render' or 'up'
+    /// Directory created by 'apply', 'render' or 'up'
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
 }

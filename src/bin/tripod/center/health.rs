@@ -36,7 +36,7 @@ use crate::{
 /// Arguments of `center status`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Directory created by 'render' or 'up'
+    /// Directory created by 'apply', 'render' or 'up'
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Comma-separated client URLs of a cluster without a manifest; credentials are taken from the
@@ -195,7 +195,12 @@ async fn fetch_status(
 }
 
 fn report_from_status(status: StatusResponse, members: Vec<Member>) -> MemberReport {
-    let entry = |Member { id, name, is_learner, .. }| MembershipEntry { id, name, is_learner };
+    let entry = |Member { id, name, is_learner, peer_ur_ls: peer_urls, .. }| MembershipEntry {
+        id,
+        name,
+        is_learner,
+        peer_urls,
+    };
     let header = status.header.unwrap_or_default();
     let alarms = status.errors.iter().filter_map(|error| error.split_once("alarm:"));
     let raft = RaftReport {

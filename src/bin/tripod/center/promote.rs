@@ -22,7 +22,7 @@ pub(crate) struct PromoteArgs {
     /// Show what would happen and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Directory created by 'render' or 'up'
+    /// Directory created by 'apply', 'render' or 'up'
     #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
 }

@@ -5,6 +5,7 @@
 //! `tripod certs rotate-ca` replaces the CA.
 
 use std::{
+    collections::BTreeSet,
     fs,
     os::unix::fs::PermissionsExt as _,
     path::Path,
@@ -19,6 +20,7 @@ use tripod::{
         deploy::{CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
     },
+    config::ClusterState,
     fs::replace_file,
     net::tls::{CertKeyPair, CertificateAuthority, Subject},
 };
@@ -48,22 +50,30 @@ const BACKDATE_SECS: i64 = 300;
 /// CA lifetime.
 const CA_DAYS: i64 = 7_300;
 
-/// Creates or updates the output directory.
+/// Creates or updates the output directory. Returns what its members do if they have no data.
 ///
 /// # Errors
 /// Fails on I/O errors, or without changing anything if the directory belongs to another cluster.
-pub(super) fn write(
+pub(super) fn write(manifest: &Manifest, text: &str, dir: &Path) -> anyhow::Result<ClusterState> {
+    let state = cluster_state(manifest, dir);
+    write_files(manifest, text, dir, state)?;
+    // Written last, to mark the directory as complete.
+    write_manifest(text, dir)?;
+    Ok(state)
+}
+
+pub(super) fn write_manifest(text: &str, dir: &Path) -> anyhow::Result<()> {
+    Ok(replace_file(&dir.join(MANIFEST_FILE), text.as_bytes(), 0o644)?)
+}
+
+/// Writes everything but the directory's own manifest.
+pub(super) fn write_files(
     manifest: &Manifest,
     text: &str,
     dir: &Path,
-    joining: &[String],
+    state: ClusterState,
 ) -> anyhow::Result<()> {
-    let is_known = |name: &&String| manifest.members().any(|(_, member)| member.name == **name);
-    if let Some(unknown) = joining.iter().find(|name| !is_known(name)) {
-        bail!("member {unknown} is not in the manifest");
-    }
     check_output_dir(manifest, dir)?;
-    let joining = &joining_members(manifest, dir, joining)?[..];
     let backup_files = super::backup_files::BackupFiles::read(manifest)?;
     let keys = super::encryption_keys::load_or_generate(manifest, dir)?;
     create_private_dir(dir)?;
@@ -73,11 +83,12 @@ pub(super) fn write(
         keys.as_ref().map_or(Ok(()), |keys| keys.write(&dir.join(deploy::ENCRYPTION_KEY_FILE)))
     };
     write_keys(dir)?;
-    for machine in deploy::machines(manifest, joining) {
+    for machine in deploy::machines(manifest, state) {
         let member_dir = dir.join(&machine.member);
         create_private_dir(&member_dir)?;
         backup_files.write(&member_dir)?;
         write_keys(&member_dir)?;
+        write_manifest(text, &member_dir)?;
         for (name, text) in &machine.files {
             replace_file(&member_dir.join(name), text.as_bytes(), 0o644)?;
         }
@@ -106,9 +117,7 @@ pub(super) fn write(
         let env = client_env(manifest, &client_dir)?;
         replace_file(&client_dir.join(ENV_FILE), env.as_bytes(), 0o644)?;
     }
-    backup_files.write(&dir.join(CLIENT_DIR))?;
-    // Written last, to mark the directory as complete.
-    Ok(replace_file(&dir.join(MANIFEST_FILE), text.as_bytes(), 0o644)?)
+    backup_files.write(&dir.join(CLIENT_DIR))
 }
 
 /// Returns deployment instructions for the operator.
@@ -124,15 +133,20 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
         let scp_host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
         format!(
             "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {scp_host}:tripod-{name} && \
-             scp \"$(command -v tripod)\" {scp_host}:tripod-{name}/ && ssh {address} sh tripod-{name}/install.sh"
+             scp \"$(command -v tripod)\" {scp_host}:tripod-{name}/ && ssh {address} sh tripod-{name}/install.sh && \
+             ssh {address} rm -r tripod-{name}"
         )
     };
     // Least preferred first: the primary site needs the remote one in order to start.
     let (mut members, order) = (manifest.members().collect::<Vec<_>>(), manifest.preference());
     members.sort_by_key(|(center, _)| order.iter().rev().position(|name| *name == center.name));
     text += &members.into_iter().map(line).collect::<Vec<_>>().join(" && \\\n");
-    text += "\n";
-    text += &format!(
+    text + "\n" + &usage(manifest, dir)
+}
+
+/// Returns how to reach the cluster, and what to keep safe.
+pub(super) fn usage(manifest: &Manifest, dir: &Path) -> String {
+    let mut text = format!(
         "\nClient endpoints:\n  {}\n\nTo check the cluster:\n  set -a; . {}; set +a; tripod ctl member list; tripod center status --dir {}",
         deploy::endpoints(manifest).join(","),
         dir.join(CLIENT_DIR).join(ENV_FILE).display(),
@@ -148,7 +162,7 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
         );
         let ca_dir = dir.join(CA_DIR);
         text += &format!(
-            "\n\nStore {} offline and restore it before rendering again. Anyone with the \
+            "\n\nStore {} offline and restore it before the next change. Anyone with the \
              CA key can join the cluster.",
             ca_dir.display()
         );
@@ -168,7 +182,7 @@ pub(super) fn read_client_env(dir: &Path) -> anyhow::Result<Vec<(String, String)
     let text = fs::read_to_string(&path).with_context(|| {
         let path = path.display();
         format!(
-            "failed to read {path}; use --dir to specify the directory created by 'render' or 'up'"
+            "failed to read {path}; use --dir to specify the directory created by 'apply', 'render' or 'up'"
         )
     })?;
     let pairs = text.lines().filter_map(|line| line.split_once('='));
@@ -198,7 +212,7 @@ fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> 
 }
 
 /// Rejects a directory that holds unrelated files or an incompatible cluster.
-fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
+pub(super) fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     if dir.join(INCOMPLETE_FILE).exists() {
         bail!("a restore in {} was interrupted; run 'tripod backup restore' again", dir.display());
     }
@@ -231,34 +245,22 @@ fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the members in `requested` plus those previously rendered as joining. Rejects any other
-/// new voter, since it would bootstrap a second cluster.
-fn joining_members(
-    manifest: &Manifest,
-    dir: &Path,
-    requested: &[String],
-) -> anyhow::Result<Vec<String>> {
-    let mut joining = requested.to_vec();
-    if !dir.join(MANIFEST_FILE).exists() {
-        return Ok(joining);
+/// Once the voters have changed, a member without data would bootstrap a second cluster, with another
+/// ID. So from then on, it can only join.
+pub(super) fn cluster_state(manifest: &Manifest, dir: &Path) -> ClusterState {
+    let Ok(old) = load_manifest(dir) else { return ClusterState::New };
+    let voters = |manifest| {
+        deploy::peers(manifest, false).split(',').map(Into::into).collect::<BTreeSet<String>>()
+    };
+    let has_joined = old.members().any(|(_, member)| {
+        let config = fs::read_to_string(dir.join(&member.name).join(deploy::CONFIG_FILE));
+        config.is_ok_and(|text| text.contains(deploy::JOIN_EXISTING_LINE))
+    });
+    if has_joined || voters(&old) != voters(manifest) {
+        ClusterState::Existing
+    } else {
+        ClusterState::New
     }
-    let old = load_manifest(dir)?;
-    for (_, member) in manifest.members() {
-        let name = &member.name;
-        let config = fs::read_to_string(dir.join(name).join(deploy::CONFIG_FILE));
-        let has_joined = config.is_ok_and(|text| text.contains(deploy::JOIN_EXISTING_LINE));
-        if has_joined && !joining.contains(name) {
-            joining.push(name.clone());
-        }
-        let is_known = old.members().any(|(_, known)| known.name == *name && !known.learner);
-        if !is_known && !member.learner && !joining.contains(name) {
-            bail!(
-                "member {name} is new; pass --joining {name} if the cluster is running, or \
-                 choose a new directory if it was never started"
-            );
-        }
-    }
-    Ok(joining)
 }
 
 fn now() -> i64 {
@@ -344,7 +346,7 @@ mod tests {
     fn rerender_updates_config_and_reuses_certificates() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("deploy");
-        let write = |text: &str| super::write(&Manifest::parse(text).unwrap(), text, &out, &[]);
+        let write = |text: &str| super::write(&Manifest::parse(text).unwrap(), text, &out);
         let read = |file: &str| fs::read_to_string(out.join(file)).unwrap();
         write(CITY).unwrap();
         let (p1, p2) = (read("p1/member.pem"), read("p2/member.pem"));
@@ -373,7 +375,7 @@ mod tests {
     fn rerender_reissues_certificates_without_a_role() {
         let dir = tempfile::tempdir().unwrap();
         let manifest = Manifest::parse(CITY).unwrap();
-        write(&manifest, CITY, dir.path(), &[]).unwrap();
+        write(&manifest, CITY, dir.path()).unwrap();
         let ca = load_or_create_ca(&manifest, dir.path()).unwrap();
         let roles = [
             ("p1", ClientRole::Member),
@@ -386,7 +388,7 @@ mod tests {
             let dir = dir.path().join(name);
             old.replace(&dir.join(CERT_FILE), &dir.join(KEY_FILE)).unwrap();
         }
-        write(&manifest, CITY, dir.path(), &[]).unwrap();
+        write(&manifest, CITY, dir.path()).unwrap();
         for (name, role) in roles {
             let issued = read_cert_info(&dir.path().join(name).join(CERT_FILE)).unwrap();
             assert_eq!(issued[0].organizations, [role.organization()], "{name}");
@@ -397,22 +399,16 @@ mod tests {
     fn new_voters_must_join_existing_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("deploy");
-        let write = |text: &str, joining: &[&str]| {
-            let joining: Vec<String> = joining.iter().map(|name| (*name).to_owned()).collect();
-            super::write(&Manifest::parse(text).unwrap(), text, &out, &joining)
-        };
+        let write = |text: &str| super::write(&Manifest::parse(text).unwrap(), text, &out);
         let small = CITY.replace("      - { name: d2, address: 10.81.2.2 }\n", "");
-        write(&small, &[]).unwrap();
-        let error = write(CITY, &[]).unwrap_err().to_string();
-        assert!(error.contains("--joining d2"), "{error}");
-        write(CITY, &["d2"]).unwrap();
-        write(CITY, &[]).unwrap();
+        assert_eq!([&small, &small].map(|text| write(text).unwrap()), [ClusterState::New; 2]);
+        assert_eq!([CITY, CITY].map(|text| write(text).unwrap()), [ClusterState::Existing; 2]);
         let config = fs::read_to_string(out.join("d2/tripod.yaml")).unwrap();
         assert!(
             config.contains(deploy::JOIN_EXISTING_LINE),
             "a joined member never bootstraps a cluster"
         );
-        let error = write(&format!("{CITY}\ntls: false\n"), &[]).unwrap_err().to_string();
+        let error = write(&format!("{CITY}\ntls: false\n")).unwrap_err().to_string();
         assert!(error.contains("cannot change 'tls'"), "{error}");
     }
 
@@ -420,7 +416,7 @@ mod tests {
     fn rejects_directory_with_unrelated_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.txt"), "x").unwrap();
-        assert!(write(&Manifest::parse(CITY).unwrap(), CITY, dir.path(), &[]).is_err());
+        assert!(write(&Manifest::parse(CITY).unwrap(), CITY, dir.path()).is_err());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -32,6 +32,8 @@ pub enum Operation {
     Start,
     /// The planned move to the other site.
     Switchover,
+    /// The change of a cluster to match its manifest.
+    Apply,
 }
 
 impl fmt::Display for Operation {
@@ -41,6 +43,7 @@ impl fmt::Display for Operation {
             Self::Failback => "failback",
             Self::Start => "start",
             Self::Switchover => "switchover",
+            Self::Apply => "apply",
         })
     }
 }
@@ -153,6 +156,15 @@ pub enum Cause {
     /// The cluster is in no state for a planned change, for this reason.
     #[error("{0}; see 'tripod center status'")]
     NotReady(String),
+    /// The manifest cannot be applied to the machines, for these reasons.
+    #[error("{}", .0.join(".\n"))]
+    Unfit(Vec<String>),
+    /// Writes would fail during `step`, for `reason`.
+    #[error("writes would fail during the step '{step}', because {reason}; pass --accept-downtime")]
+    Downtime { step: String, reason: &'static str },
+    /// A `step` toward the manifest has failed or stayed blocked, for `reason`.
+    #[error("cannot {step}: {reason}")]
+    Step { step: String, reason: String },
     /// No remote member responds and has data.
     #[error(
         "no remote member is reachable with its data; check --dir and start the remote members"

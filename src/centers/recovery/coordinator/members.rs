@@ -65,7 +65,7 @@ pub trait Members: Send + Sync {
 #[derive(Debug)]
 pub struct HttpMembers {
     tls: Option<Arc<Connector>>,
-    /// One idle connection per member, which saves a handshake across the WAN for each poll.
+    /// One idle connection per URL, which saves a handshake across the WAN for each poll.
     idle: Mutex<BTreeMap<String, RecoveryClient>>,
 }
 
@@ -102,7 +102,7 @@ impl HttpMembers {
     }
 
     fn take(&self, member: &CenterMember) -> RecoveryClient {
-        let idle = self.idle.lock().remove(&member.name);
+        let idle = self.idle.lock().remove(&member.client_url.to_string());
         idle.unwrap_or_else(|| RecoveryClient::new(member.client_url.clone(), self.tls.clone()))
     }
 }
@@ -116,7 +116,7 @@ impl Members for HttpMembers {
         Box::pin(async move {
             let mut client = self.take(member);
             let report = client.report(timeout).await?;
-            self.idle.lock().insert(member.name.clone(), client);
+            self.idle.lock().insert(member.client_url.to_string(), client);
             Ok(report)
         })
     }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::Unusable;
+use crate::centers::planning::apply::Step;
 
 /// What the coordinator waits for a member to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +76,12 @@ pub enum Progress {
     PrimaryChanged { site: String },
     /// `members` confirm `site` writes from now on.
     Confirming { members: Vec<String> },
+    /// This step toward the manifest has been taken.
+    #[doc(hidden)]
+    Applied(Step),
+    /// The next one, `goal`, must wait for `reason`. Repeated every five seconds.
+    #[doc(hidden)]
+    Blocked { goal: String, reason: String },
 }
 
 impl fmt::Display for Progress {
@@ -121,6 +128,8 @@ impl fmt::Display for Progress {
             Self::LayoutRestored { voters, learners } => {
                 write!(f, "restored {voters} voters and {learners} learners")
             }
+            Self::Applied(step) => write!(f, "done: {step}"),
+            Self::Blocked { goal, reason } => write!(f, "waiting to {goal}: {reason}"),
             Self::SwitchoverAnnounced => f.write_str("announced the switchover to all members"),
             Self::PrimaryChanged { site } => write!(f, "site {site} is the primary site"),
             Self::Confirming { members } => write!(f, "{} confirm site writes", members.join(", ")),

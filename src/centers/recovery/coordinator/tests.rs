@@ -70,6 +70,7 @@ impl World {
         let remote = self.machines.iter().filter(|it| !PRIMARY.contains(&&*it.member.name));
         let ack_set: Vec<u64> = remote.map(|it| it.id).collect();
         let entry = |(id, votes): (&u64, &bool)| MembershipEntry {
+            peer_urls: Vec::new(),
             id: *id,
             name: String::new(),
             is_learner: !votes,

@@ -88,7 +88,13 @@ pub(in crate::center) async fn run(
         "'tripod center up' is already running on this machine; stop it first"
     );
     let wan = Wan::new(&manifest)?;
-    render::write(&manifest, &text, dir, &[])?;
+    ensure!(
+        render::cluster_state(&manifest, dir) == tripod::config::ClusterState::New
+            || manifest.members().any(|(_, member)| dir.join(&member.name).join("data").exists()),
+        "{} belongs to a cluster that has other voters, or runs elsewhere; use another --dir",
+        dir.display()
+    );
+    render::write(&manifest, &text, dir)?;
     let control = ControlSocket::bind(dir)?;
     let mut cluster = LocalCluster::new(&manifest, &absolute(dir)?, wan, &images)?;
     let result = tokio::select! {

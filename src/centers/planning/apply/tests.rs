@@ -1,0 +1,168 @@
+//! The order of steps, and the refusals. The simulator runs plans under faults.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::centers::planning::manifest::tests::EXAMPLE;
+
+const THREE: &str = include_str!("../../../../examples/three-center/one-center.yaml");
+const SETTING: &str = "settings: {log-level: warn}\n";
+
+fn without(text: &str, names: &[&str]) -> String {
+    let lines =
+        text.lines().filter(|line| names.iter().all(|it| !line.contains(&format!("{it},"))));
+    lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Returns the machines of a healthy cluster, whose first member leads.
+fn running(text: &str) -> Vec<Machine> {
+    let manifest = Manifest::parse(text).unwrap();
+    let entries = (1..).zip(manifest.members()).map(|(id, (_, member))| MembershipEntry {
+        id,
+        name: member.name.clone(),
+        is_learner: member.learner,
+        peer_urls: vec![deploy::url(&manifest, member, deploy::PEER_PORT)],
+    });
+    let raft = RaftReport { leader: Some(1), members: entries.collect(), ..RaftReport::default() };
+    let members = deploy::center_members(&manifest).into_iter().zip(manifest.members());
+    let machines = (1..).zip(members).map(|(member_id, (listed, (center, member)))| {
+        let config = Some(deploy::config(&manifest, center, member) + deploy::JOIN_EXISTING_LINE);
+        let state = MachineState { config, has_data: true, is_running: true, ..Default::default() };
+        let (phase, raft) = (Phase::Serving, Some(raft.clone()));
+        let report = MemberReport { phase, member_id, has_data: true, raft, ..Default::default() };
+        Machine { report: Some(report), ..Machine::new(listed, Ok(state)) }
+    });
+    machines.collect()
+}
+
+/// Returns the plan for `text` without its reloads, and what blocks it; or the refusals.
+fn plan(mut former: Vec<Machine>, text: &str) -> String {
+    let manifest = Manifest::parse(text).unwrap();
+    let machines = deploy::center_members(&manifest).into_iter().map(|member| {
+        match former.iter().position(|it| it.host() == member.client_url.host()) {
+            Some(index) => Machine { member, ..former.remove(index) },
+            None => Machine::new(member, Ok(MachineState::default())),
+        }
+    });
+    let observed =
+        Observed { manifest: &manifest, layout: &manifest, machines: machines.collect(), former };
+    let steps = match observed.plan() {
+        Ok(steps) => steps,
+        Err(refusals) => return refusals.join("; "),
+    };
+    let shown = steps.iter().filter(|step| step.kind != StepKind::Reload);
+    let shown =
+        shown.map(|it| format!("{:?} {}{}", it.kind, it.member, it.downtime.map_or("", |_| "!")));
+    shown
+        .chain(steps.first().and_then(|step| observed.blocker(step)))
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+#[test]
+fn takes_only_the_necessary_steps_in_a_safe_order() {
+    let one = without(THREE, &["m2", "m3"]);
+    assert_eq!(plan(Vec::new(), THREE), "Bootstrap m1, Bootstrap m2, Bootstrap m3, Elect ");
+    for (old, new, want) in [
+        (THREE, THREE.to_owned(), ""),
+        (&one, THREE.to_owned(), "Start m2, Start m3, Add m2, Promote m2, Add m3, Promote m3"),
+        (THREE, THREE.to_owned() + SETTING, "Restart m2, Restart m3, Restart m1"),
+        (&one, one.clone() + SETTING, "Restart m1!"),
+        (
+            THREE,
+            THREE.replace("1.3", "1.9"),
+            "Remove m3, Uninstall m3, Start m3, Add m3, Promote m3",
+        ),
+        (THREE, THREE.replace('3', "9"), "Start m9, Add m9, Promote m9, Remove m3, Uninstall m3"),
+        (
+            EXAMPLE,
+            EXAMPLE.replace("3.2, learner: true", "3.2").replace("3.1", "3.1, learner: true"),
+            "Promote r2, Demote r1",
+        ),
+    ] {
+        assert_eq!(plan(running(old), &new), want, "{new}");
+    }
+    let thin = without(EXAMPLE, &["r3"]) + "durability: site\n";
+    assert!(
+        plan(running(&thin), &(thin.clone() + SETTING))
+            .starts_with("Restart r2!, Restart r1!, Restart p2,")
+    );
+}
+
+#[test]
+fn no_member_is_taken_away_while_another_is_behind() {
+    let mut machines = running(THREE);
+    machines[2].report = None;
+    assert_eq!(plan(machines.clone(), &without(THREE, &["m3"])), "Remove m3, Uninstall m3");
+    machines[1].state.as_mut().unwrap().needs_restart = vec!["the binary".into()];
+    assert_eq!(plan(machines.clone(), THREE), "Restart m2, m3 () has not caught up");
+    // The leader has a quorum, so one of the two only looks down.
+    machines[1].report = None;
+    assert!(plan(machines, THREE).ends_with("which is no quorum"));
+}
+
+#[test]
+fn never_bootstraps_a_second_cluster() {
+    let (mut wiped, mut lost) = (running(THREE), running(THREE));
+    for machine in &mut wiped {
+        (machine.report, machine.state.as_mut().unwrap().has_data) = (None, false);
+    }
+    assert!(plan(wiped, THREE).contains("has run before"));
+    for machine in &mut lost {
+        *machine = Machine::new(machine.member.clone(), Err("no route".into()));
+    }
+    assert!(plan(lost, &THREE.replace("81.1", "81.7")).contains("has run before"));
+    let mut stopped = running(&without(THREE, &["m2", "m3"]));
+    stopped[0].report = None;
+    assert_eq!(plan(stopped, THREE), "Start m2, Start m3, Elect ");
+}
+
+#[test]
+fn refuses_what_would_harm_the_cluster() {
+    let one = without(THREE, &["m2", "m3"]);
+    let swapped = EXAMPLE
+        .replace("role: production", "role: local-recovery")
+        .replace("remote-recovery", "production");
+    for (old, new, want) in [
+        (THREE, THREE.replace("m2", "m7"), "it holds member \"m2\""),
+        (THREE, THREE.replace("shop", "bank"), "of cluster \"shop\""),
+        (THREE, THREE.to_owned() + "tls: false", "'tls' cannot be changed"),
+        (&one, one.replace("81.1", "81.7"), "m1 is the only voter"),
+        (EXAMPLE, swapped, "switchover"),
+    ] {
+        let refusal = plan(running(old), &new);
+        assert!(refusal.contains(want), "{refusal}");
+    }
+}
+
+#[test]
+fn finds_each_fault_of_a_machine() {
+    let manifest = Manifest::parse(&format!("{THREE}kubernetes: true")).unwrap();
+    let files = BTreeMap::from([(deploy::CA_FILE, b"-----B-----ours-----E-----".to_vec())]);
+    let expected = Expected {
+        manifest: &manifest,
+        address: "10.81.1.1",
+        files: &files,
+        binary_digest: "ab",
+        architecture: "x86_64",
+        time_s: 1_000,
+    };
+    let faults = |change: &str| {
+        let fit = "MainPID 0\ntime 990\narchitecture x86_64\naddresses 10.0.0.1 10.81.1.1 \n\
+                   free  2000000\nlistening 0016\nprograms containerd runc nft\n";
+        Facts::parse(&format!("{fit}{change}")).faults(&expected).unwrap()
+    };
+    assert_eq!(faults(""), [""; 0]);
+    for (change, want) in [
+        ("time 1061", "61 s off"),
+        ("architecture aarch64", "x86_64"),
+        ("addresses 10.81.1.11", "does not have this address"),
+        ("free 2048", "only 2 MiB"),
+        ("listening 0016 192B", "port 6443"),
+        ("programs runc nft", "containerd"),
+        ("packaged cd", "Debian package"),
+        ("ca LS0tLS1CLS0tLS1vdGhlci0tLS0tRS0tLS0t", "another CA"),
+    ] {
+        assert!(matches!(&faults(change)[..], [fault] if fault.contains(want)), "{change}");
+    }
+}
