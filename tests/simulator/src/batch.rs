@@ -50,7 +50,8 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
             let totals = run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops);
             let has_only_storms =
                 (first..first + count).all(|seed| director::STORMS.contains(&seed));
-            report(&totals, has_stats, has_only_storms)
+            let is_planned = (first..first + count).all(|seed| director::PLANNED.contains(&seed));
+            report(&totals, has_stats, faults::effects(has_only_storms, is_planned).collect())
         }
         _ => {
             eprintln!("{USAGE}");
@@ -115,12 +116,12 @@ fn run_one(seed: u64, logs: bool) -> (bool, String) {
     (output.status.success(), text)
 }
 
-fn report(totals: &Totals, has_stats: bool, has_only_storms: bool) -> ExitCode {
+fn report(totals: &Totals, has_stats: bool, effects: Vec<&str>) -> ExitCode {
     for (name, total) in totals.figures.iter().filter(|_| has_stats) {
         println!("{total:>12} {name}");
     }
     let is_missing = |effect: &&str| totals.figures.get(*effect).is_none_or(|total| *total == 0);
-    let missing: Vec<&str> = faults::effects(has_only_storms).filter(is_missing).collect();
+    let missing: Vec<&str> = effects.into_iter().filter(is_missing).collect();
     let is_covered = missing.is_empty() || totals.seeds < COVERAGE_SEEDS_MIN;
     if !is_covered {
         println!("these faults never took effect: {}", missing.join(", "));

@@ -175,7 +175,7 @@ impl Session {
 }
 
 fn any_member(random: &mut Random) -> MachineId {
-    let voters = each(member::wanted()).filter(|id| !scenario().hosts[*id].is_learner);
+    let voters = each(member::wanted()).filter(|id| scenario().is_voter(*id));
     // A learner serves clients only after a promotion.
     let promoted = each(member::select(|it| it.serving.is_some_and(|it| it.is_promoted)));
     *random.pick(&voters.chain(promoted).collect::<Vec<_>>())

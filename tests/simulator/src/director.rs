@@ -19,8 +19,8 @@ use crate::{
     health::{self, Write},
     latent, member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
-    safety,
-    scenario::{REMOTE_CENTER, Scenario, each},
+    planned, safety,
+    scenario::{Scenario, each},
     world::{self, note, scenario, violation},
 };
 
@@ -44,17 +44,23 @@ const LASTING: [(Kind, usize); 14] = [
 ];
 /// The seeds of [storms](Scenario::is_storm). A timestamp used as a seed must run every phase.
 pub(crate) const STORMS: std::ops::Range<u64> = 1_000_000_000..1_010_000_000;
+/// The seeds that start with [planned changes](planned), and go on as storms.
+pub(crate) const PLANNED: std::ops::Range<u64> = 1_005_000_000..STORMS.end;
 /// Faults that take members away for a while.
 const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
 /// The duration of a fault that lasts until [`Faults::end`].
-const UNTIL_END: Time = 1_000 * SECOND;
+pub(crate) const UNTIL_END: Time = 1_000 * SECOND;
 /// No phase waits this long, so the simulator itself is stuck.
 const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 
 /// Simulates `seed`, and exits the process with the result.
 pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
-    world::create(seed, logs, Scenario::new(STORMS.contains(&seed), &mut random));
+    world::create(
+        seed,
+        logs,
+        Scenario::new(STORMS.contains(&seed), PLANNED.contains(&seed), &mut random),
+    );
     world::catch_panics();
     let mut kernel = scenario().kernel(&mut random);
     kernel.spawn(scenario().operator(), move || {
@@ -76,6 +82,9 @@ async fn direct(mut random: Random) {
     let (mut operator, mut lasting) = (random.fork(), random.fork());
     tokio::task::spawn_local(member::supervise());
     clients::start(&mut random);
+    if scenario().has_planned_changes {
+        Box::pin(planned::run(&mut random.fork())).await;
+    }
     if random.chance(if scenario().is_storm { 65 } else { 85 }) {
         operator::repair(&mut operator).await;
     }
@@ -118,7 +127,7 @@ async fn direct(mut random: Random) {
 
 /// The faults in progress.
 #[derive(Default)]
-struct Faults {
+pub(crate) struct Faults {
     tasks: JoinSet<()>,
     count: usize,
     ended: watch::Sender<()>,
@@ -126,7 +135,7 @@ struct Faults {
 
 impl Faults {
     /// Injects a fault that lasts for `time`, or until [`Faults::end`].
-    fn start(&mut self, kind: Kind, targets: Machines, time: Time, random: Random) {
+    pub(crate) fn start(&mut self, kind: Kind, targets: Machines, time: Time, random: Random) {
         self.start_then(kind, targets, time, None, random);
     }
 
@@ -155,7 +164,7 @@ impl Faults {
         world::count("faults injected");
     }
 
-    async fn end(&mut self) {
+    pub(crate) async fn end(&mut self) {
         self.ended.send_replace(());
         while self.tasks.join_next().await.is_some() {}
         note("all faults have ended");
@@ -192,12 +201,12 @@ async fn inject_freely(faults: &mut Faults, random: &mut Random) {
     os::sleep(2 * SECOND).await;
 }
 
-fn any_lasting(random: &mut Random) -> Kind {
+pub(crate) fn any_lasting(random: &mut Random) -> Kind {
     LASTING[random.weighted(&LASTING.map(|(_, weight)| weight))].0
 }
 
 async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Random) {
-    let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
+    let is_voter = |id: &MachineId| scenario().is_voter(*id);
     let voters = |machines: Machines| each(machines & member::wanted()).filter(is_voter).count();
     let is_minority = |machines| 2 * voters(machines) < voters(Machines::MAX);
     let mut choices = (0..10).map(|_| faults::any_targets(random) & member::wanted());
@@ -231,7 +240,7 @@ async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Ran
     if can_promote && !world::with(|world| world.has_damage) && random.chance(70) {
         world::with(|world| world.needs_operator = true);
         let (kind, primary) = match random.chance(50) {
-            true => (Kind::Partition, scenario().in_centers(|center| center != REMOTE_CENTER)),
+            true => (Kind::Partition, scenario().primary_site()),
             false => (Kind::PowerCut, scenario().all_members() & !remote),
         };
         faults.start(kind, primary, UNTIL_END, random.fork());

@@ -67,7 +67,10 @@ kinds! {
 }
 
 /// Returns the figures that a batch must have. Storms leave out the phases that some belong to.
-pub(crate) fn effects(has_only_storms: bool) -> impl Iterator<Item = &'static str> {
+pub(crate) fn effects(
+    has_only_storms: bool,
+    is_planned: bool,
+) -> impl Iterator<Item = &'static str> {
     let others = [
         "lost or torn write",
         "killed command",
@@ -82,7 +85,10 @@ pub(crate) fn effects(has_only_storms: bool) -> impl Iterator<Item = &'static st
     let later = crate::latent::EFFECTS.into_iter().chain(["leaders added during a fault"]);
     Kind::ALL
         .iter()
+        // Planned changes need a manifest, in which a member has fixed ports.
+        .filter(move |kind| !is_planned || **kind != Kind::Address)
         .map(|kind| kind.effect())
+        .chain(crate::planned::EFFECTS.into_iter().filter(move |_| is_planned))
         .chain(others)
         .chain(later.filter(move |_| !has_only_storms))
 }
@@ -294,7 +300,7 @@ impl Fault {
     /// Destroys synced data of one member, which the others can replace. Older copies may be put back
     /// on any number of members, which Raft does not allow for.
     async fn damage(&mut self, end: impl Future<Output = ()>) {
-        let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
+        let is_voter = |id: &MachineId| scenario().is_voter(*id);
         let is_safe = each(member::wanted()).filter(is_voter).count() >= 3
             && member::select(|it| it.is_wanted && it.serving.is_none()) == 0
             && world::with(|world| !world.needs_operator);
@@ -367,7 +373,7 @@ impl Fault {
         }
         world::with(|world| world.needs_operator = true);
         let mut random = self.random.fork();
-        self.targets = scenario().in_centers(|center| center != REMOTE_CENTER);
+        self.targets = scenario().primary_site();
         self.kind = *random.pick(&[Kind::Partition, Kind::PowerCut]);
         // The remote site may lose power at the same moment, and return first.
         let remote = scenario().remote_site() & scenario().all_members();

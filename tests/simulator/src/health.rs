@@ -55,7 +55,7 @@ fn is_poor(faults: &[Kind]) -> bool {
 /// Returns whether `status` has promised that it would survive the loss of a center too.
 pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &mut Random) -> bool {
     let (started, before) = (os::now(), traffic());
-    let is_voter = |id: &MachineId| !scenario().hosts[*id].is_learner;
+    let is_voter = |id: &MachineId| scenario().is_voter(*id);
     // As in etcd, a member that is cut off from the leader alone cannot serve.
     let cut_off = os::with(|kernel| {
         let partial = kernel.net.faults.values().filter(|it| it.effect == Kind::Partial.effect());
@@ -298,7 +298,7 @@ pub(crate) async fn check_converged() -> u64 {
 
 async fn compare_members() -> Result<u64> {
     let connect = |id| clients::connect(id, Duration::from_secs(5));
-    let voter = each(member::wanted()).find(|id| !scenario().hosts[*id].is_learner);
+    let voter = each(member::wanted()).find(|id| scenario().is_voter(*id));
     let voter = connect(voter.context("there is no voter")?);
     let leases = voter.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases;
     ensure!(leases.is_empty(), "{} leases do not expire", leases.len());
@@ -322,8 +322,8 @@ async fn compare_members() -> Result<u64> {
     let listed = voter.cluster().member_list(pb::MemberListRequest { linearizable: true }).await?;
     let listed =
         listed.into_inner().members.into_iter().map(|member| (member.name, member.is_learner));
-    let wanted = each(member::wanted()).map(|id| &scenario().hosts[id]);
-    let wanted: BTreeSet<_> = wanted.map(|host| (host.name.clone(), host.is_learner)).collect();
+    let wanted = |id: MachineId| (scenario().hosts[id].name.clone(), !scenario().is_voter(id));
+    let wanted: BTreeSet<_> = each(member::wanted()).map(wanted).collect();
     let listed: BTreeSet<_> = listed.collect();
     ensure!(listed == wanted, "the members and learners are {listed:?}, not {wanted:?}");
     Ok(states.pop_first().context("there is no member")?.0)

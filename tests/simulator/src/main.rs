@@ -11,6 +11,7 @@
 //! | `world` | what the simulator knows, and how a run ends |
 //! | `director` | the phases of a run |
 //! | `member`, `clients`, `operator` | the simulated processes |
+//! | `planned` | `apply` and `switchover` |
 //! | `faults` | what goes wrong |
 //! | `safety`, `health`, `latent` | the checks |
 
@@ -35,6 +36,8 @@ mod member;
 mod operator;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod os;
+#[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
+mod planned;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod safety;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]

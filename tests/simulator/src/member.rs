@@ -2,9 +2,12 @@
 
 use std::{error::Error as _, fmt::Write as _, time::Duration};
 
-use tokio::{sync::oneshot, task::JoinHandle};
+use tokio::{
+    sync::{oneshot, watch},
+    task::JoinHandle,
+};
 use tripod::{
-    Durability,
+    Config, Durability,
     centers::planning::deploy::PEER_PORT,
     client::{
         Client,
@@ -34,6 +37,10 @@ pub(crate) struct Member {
     pub(crate) is_enabled: bool,
     /// The number of faults that keep its process from starting.
     pub(crate) holds: u32,
+    /// Its configuration file, unless it is uninstalled.
+    pub(crate) installed: Option<String>,
+    /// Reloads its process.
+    reload: watch::Sender<Option<Config>>,
     /// Its `initial-cluster`, if it was added to a running cluster.
     pub(crate) joins: Option<String>,
     /// Whether its configuration has another durability than the manifest.
@@ -68,9 +75,15 @@ pub(crate) struct Serving {
 }
 
 impl Member {
-    pub(crate) fn new(host: &Host) -> Self {
+    pub(crate) fn new(host: &Host, config: String) -> Self {
         let is_wanted = !host.is_spare;
-        Self { is_wanted, is_enabled: is_wanted, peer_port: PEER_PORT, ..Self::default() }
+        Self {
+            is_wanted,
+            is_enabled: is_wanted,
+            peer_port: PEER_PORT,
+            installed: Some(config),
+            ..Self::default()
+        }
     }
 }
 
@@ -110,7 +123,7 @@ pub(crate) async fn supervise() {
                 std::mem::forget(with(id, |member| {
                     (member.process, member.serving, member.is_leader) =
                         (Some(process), None, false);
-                    member.stop.replace(stop)
+                    (member.stop.replace(stop), std::mem::take(&mut member.reload))
                 }));
             }
         }
@@ -118,9 +131,23 @@ pub(crate) async fn supervise() {
     }
 }
 
+fn config(id: MachineId) -> Option<Config> {
+    let (text, peer_port, joins) =
+        with(id, |it| (it.installed.clone(), it.peer_port, it.joins.clone()));
+    Some(scenario().config(id, &text?, peer_port, joins.as_deref()))
+}
+
+/// Sends `SIGHUP`.
+pub(crate) fn reload(id: MachineId) {
+    if process(id).is_some() {
+        with(id, |member| member.reload.clone()).send_replace(config(id));
+    }
+}
+
 async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
-    let (peer_port, joins) = with(id, |member| (member.peer_port, member.joins.clone()));
-    let mut config = scenario().config(id, peer_port, joins.as_deref());
+    let Some(mut config) = config(id) else { return };
+    let dependencies =
+        Dependencies { reload: with(id, |it| it.reload.clone()), ..Default::default() };
     if with(id, |member| member.is_outdated) {
         config.default_durability = match config.default_durability {
             Durability::Site => Durability::Quorum,
@@ -129,7 +156,7 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
     }
     let mut observer = Observer { id, task: None };
     let stop = async { drop(stopped.await) };
-    let result = lifecycle::run(config, Dependencies::default(), &mut observer, stop).await;
+    let result = lifecycle::run(config, dependencies, &mut observer, stop).await;
     with(id, |member| member.is_leader = false);
     let Err(error) = result else { return };
     let mut message = error.to_string();

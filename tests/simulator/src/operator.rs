@@ -20,8 +20,9 @@ use crate::{
     faults::{self, Kind},
     member,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
+    planned::{self, Text},
     safety,
-    scenario::{REMOTE_CENTER, certificate_files, each},
+    scenario::{certificate_files, each},
     world::{self, World, note, scenario, violation},
 };
 
@@ -37,12 +38,25 @@ pub(crate) enum Command {
     Promote,
     Failback,
     StartWithoutRemote,
+    Switchover(&'static str),
+    /// With the text of the manifest.
+    Apply(Text),
 }
 
 impl Command {
     fn from_advice(advice: &str) -> Option<Self> {
-        match advice.strip_prefix("tripod center ")?.split(' ').next()? {
-            "promote" => Some(Self::Promote),
+        let mut words = advice.strip_prefix("tripod center ")?.split(' ');
+        match words.next()? {
+            "promote" => {
+                if words.next() == Some(scenario().sites()[0]) {
+                    scenario().reverse();
+                }
+                Some(Self::Promote)
+            }
+            // The advice allows either site.
+            "switchover" => {
+                Some(Self::Switchover(scenario().sites()[Random::new(os::now()).fork().below(2)]))
+            }
             "failback" => Some(Self::Failback),
             "start" => Some(Self::StartWithoutRemote),
             _ => None,
@@ -64,7 +78,11 @@ pub(crate) async fn status() -> Assessment {
 
 /// Counts the steps that it has completed in `steps`. It is killed after `steps_max`.
 async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize) -> Result<()> {
-    let coordinator = Coordinator::new(&scenario().manifest, members()).on_progress(move |step| {
+    let manifest = match command {
+        Command::Apply(Text(text)) => &tripod::deployment::Manifest::parse(text)?,
+        _ => &scenario().manifest,
+    };
+    let coordinator = Coordinator::new(manifest, members()).on_progress(move |step| {
         tracing::info!("{step}");
         if let Progress::Fenced { members, epoch } = step {
             let is_fenced = |id: &MachineId| members.contains(&scenario().hosts[*id].name);
@@ -72,18 +90,27 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
                 member::with(id, |member| member.promised_epoch = *epoch);
             }
         }
-        steps.send_modify(|steps| *steps += usize::from(!matches!(step, Progress::Waiting { .. })));
+        steps.send_modify(|steps| {
+            *steps +=
+                usize::from(!matches!(step, Progress::Waiting { .. } | Progress::Blocked { .. }))
+        });
         // Otherwise the requests of the next step leave before the kill.
         if *steps.borrow() >= steps_max && Random::new(os::now()).fork().chance(50) {
             std::thread::sleep(Duration::from_secs(1));
         }
     });
+    if let Command::Switchover(site) = command {
+        return Ok(coordinator.plan_switchover(site).await?.run().await?);
+    }
+    if let Command::Apply(_) = command {
+        return planned::apply(&coordinator).await;
+    }
     if command == Command::StartWithoutRemote {
         coordinator.start_without_remote().await?;
         return Ok(());
     }
     if command == Command::Promote {
-        coordinator.plan_promotion("remote", DataLoss::Refuse).await?.run().await?;
+        coordinator.plan_promotion(scenario().sites()[1], DataLoss::Refuse).await?.run().await?;
         os::with(|kernel| kernel.record_effect(Kind::SiteLoss.effect()));
         return Ok(());
     }
@@ -115,7 +142,12 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
 
 /// Runs `command` in a process of its own, and kills it after `limit` or after `steps_max` steps.
 /// Returns whether it succeeded.
-async fn run(command: Command, machine: MachineId, limit: Time, steps_max: usize) -> bool {
+pub(crate) async fn run(
+    command: Command,
+    machine: MachineId,
+    limit: Time,
+    steps_max: usize,
+) -> bool {
     note(format_args!("{command:?} starts on {}", scenario().hosts[machine].name));
     let (done, succeeded) = tokio::sync::oneshot::channel();
     let (step, mut steps) = watch::channel(0);
@@ -142,8 +174,11 @@ pub(crate) async fn run_killed(command: Command, attempts: usize, random: &mut R
     for _ in 0..attempts {
         // From the remote site, a partitioned primary site looks lost.
         let is_remote = command == Command::Promote && random.chance(70);
-        let machine =
-            if is_remote { scenario().members + REMOTE_CENTER } else { scenario().operator() };
+        let machine = if is_remote {
+            scenario().members + scenario().remote_center()
+        } else {
+            scenario().operator()
+        };
         let (limit, steps_max) = match random.weighted(&[45, 15, 40]) {
             0 => (COMMAND_TIME_MAX, usize::MAX),
             1 => (log_uniform(random, SECOND / 2, 8 * SECOND), usize::MAX),
@@ -191,7 +226,7 @@ async fn check_promises() {
 /// Promotes the remote site, a majority of which is healthy. The primary site must be down or cut
 /// off.
 pub(crate) async fn promote_or_fail() {
-    let machine = scenario().members + REMOTE_CENTER;
+    let machine = scenario().members + scenario().remote_center();
     for _ in 0..3 {
         os::sleep(2 * SECOND).await;
         if run(Command::Promote, machine, REPAIR_TIME_MAX, usize::MAX).await {
@@ -266,7 +301,7 @@ pub(crate) async fn maintain(kind: Kind, random: &mut Random) -> Result<()> {
         _ if scenario().is_managed => {
             ensure!(scenario().members >= 3 && !world::with(|world| world.needs_operator));
             world::with(|world| world.needs_operator = true);
-            let learner = scenario().hosts.iter().position(|host| host.is_learner);
+            let learner = each(scenario().all_members()).find(|id| !scenario().is_voter(*id));
             if let Some(learner) = learner.filter(|_| random.chance(60)) {
                 note(format_args!("promoting the learner {}", scenario().hosts[learner].name));
                 let id = member::with(learner, |it| it.serving).context("not serving")?.member_id;
@@ -361,7 +396,7 @@ async fn change_membership(client: &Client) -> Result<bool> {
 /// The IDs of members that do not start, and are to be removed and added again.
 static REPLACED: parking_lot::Mutex<Vec<u64>> = parking_lot::Mutex::new(Vec::new());
 
-fn move_data_aside(id: MachineId) {
+pub(crate) fn move_data_aside(id: MachineId) {
     member::kill(id);
     member::with(id, |member| (member.serving, member.is_leader) = (None, false));
     os::with(|kernel| kernel.machines[id].disk.wipe("/data"));
@@ -419,8 +454,7 @@ async fn replace_failed_members(
 
 /// Returns whether so many voters have stopped with a diverged history that it takes a restore.
 fn is_stopped_by_conflict() -> bool {
-    let voters =
-        |set| each(set & member::wanted()).filter(|id| !scenario().hosts[*id].is_learner).count();
+    let voters = |set| each(set & member::wanted()).filter(|id| scenario().is_voter(*id)).count();
     2 * voters(member::select(|it| it.has_diverged)) >= voters(member::wanted())
 }
 
@@ -491,7 +525,10 @@ async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
         let _ = disarm_corrupt_alarms().await;
     }
     if scenario().is_managed {
-        let Assessment { health, problems, next, epoch, .. } = status().await;
+        let Assessment { health, problems, next, epoch, primary_site, .. } = status().await;
+        if primary_site.is_some_and(|site| site != scenario().sites()[0]) {
+            scenario().reverse();
+        }
         if health == Health::Healthy {
             safety::check_epoch(epoch.unwrap_or(0));
         }

@@ -1,6 +1,11 @@
 //! What a seed chooses before the run: the manifest, the settings, the workload and the faults.
 
-use std::{fmt::Write as _, net::Ipv4Addr, time::Duration};
+use std::{
+    fmt::Write as _,
+    net::Ipv4Addr,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use tripod::{
     Config, Durability, WhenSiteLost,
@@ -49,7 +54,7 @@ pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) center: usize,
     pub(crate) address: Ipv4Addr,
-    pub(crate) is_learner: bool,
+    is_learner: bool,
     pub(crate) is_spare: bool,
 }
 
@@ -68,6 +73,10 @@ pub(crate) struct Workload {
 
 pub(crate) struct Scenario {
     pub(crate) manifest: Manifest,
+    /// Its text, with one line per member.
+    pub(crate) text: String,
+    /// Whether the run starts with [planned changes](crate::planned).
+    pub(crate) has_planned_changes: bool,
     /// Whether members know the manifest. Otherwise they are configured as etcd's are.
     pub(crate) is_managed: bool,
     /// Whether the run has dense faults and few requests, and leaves out the lasting faults.
@@ -80,12 +89,16 @@ pub(crate) struct Scenario {
     /// Holds the settings that a manifest does not have.
     pub(crate) tuning: Config,
     between_sites: Time,
+    /// Whether the third center is the primary site.
+    is_reversed: AtomicBool,
+    /// The voters in that case.
+    reversed_voters: Vec<bool>,
 }
 
 impl Scenario {
-    pub(crate) fn new(is_storm: bool, random: &mut Random) -> Self {
+    pub(crate) fn new(is_storm: bool, has_planned_changes: bool, random: &mut Random) -> Self {
         let layout = *random.pick(&LAYOUTS);
-        let is_managed = layout.len() > 1 || random.chance(35);
+        let is_managed = layout.len() > 1 || has_planned_changes || random.chance(35);
         let between_sites_ms = *random.pick(&[4, 30, 30, 80]);
         let mut text = format!(
             "cluster: sim\ntls: {}\nround-trip-ms: {{ within-center: 0.2, within-site: 1, \
@@ -149,7 +162,16 @@ impl Scenario {
             _ => percent,
         };
         Self {
+            is_reversed: AtomicBool::new(false),
+            reversed_voters: manifest
+                .reversed()
+                .iter()
+                .flat_map(Manifest::members)
+                .map(|(_, it)| !it.learner)
+                .collect(),
             manifest,
+            text,
+            has_planned_changes,
             is_managed,
             is_storm,
             hosts,
@@ -197,7 +219,35 @@ impl Scenario {
     }
 
     pub(crate) fn remote_site(&self) -> Machines {
-        self.in_centers(|center| center == REMOTE_CENTER)
+        self.in_centers(|center| (center == REMOTE_CENTER) != self.is_reversed.load(Relaxed))
+    }
+
+    pub(crate) fn primary_site(&self) -> Machines {
+        self.in_centers(|_| true) & !self.remote_site()
+    }
+
+    /// Returns the first center of the remote site.
+    pub(crate) fn remote_center(&self) -> usize {
+        if self.is_reversed.load(Relaxed) { 0 } else { REMOTE_CENTER }
+    }
+
+    /// Returns the names of the primary site and the remote one.
+    pub(crate) fn sites(&self) -> [&'static str; 2] {
+        [REMOTE_CENTER - self.remote_center(), self.remote_center()]
+            .map(|center| CENTERS[center][1])
+    }
+
+    /// Exchanges the roles of the sites, for the faults, the checks and the operator.
+    pub(crate) fn reverse(&self) {
+        assert!(self.has_planned_changes, "only a switchover changes the primary site");
+        self.is_reversed.fetch_not(Relaxed);
+    }
+
+    pub(crate) fn is_voter(&self, member: MachineId) -> bool {
+        match self.is_reversed.load(Relaxed) {
+            true => self.reversed_voters[member],
+            false => !self.hosts[member].is_learner,
+        }
     }
 
     pub(crate) fn names(&self, machines: Machines) -> String {
@@ -209,16 +259,33 @@ impl Scenario {
         format!("{scheme}://{}:{port}", self.hosts[member].address)
     }
 
-    /// Returns the rendered configuration of `member`. `joins` is its `initial-cluster`, if it has
-    /// been added to a running cluster.
-    pub(crate) fn config(&self, member: MachineId, peer_port: u16, joins: Option<&str>) -> Config {
+    /// Returns the configuration file that `member` starts the run with.
+    pub(crate) fn rendered(&self, member: MachineId) -> String {
         let Host { name, is_spare, .. } = &self.hosts[member];
-        let machines = deploy::machines(&self.manifest, Default::default());
-        let (_, text) = &machines[if *is_spare { 0 } else { member }].files[0];
+        let (machines, model) = (
+            deploy::machines(&self.manifest, Default::default()),
+            if *is_spare { 0 } else { member },
+        );
+        machines[model].files[0].1.replacen(
+            &format!("name: \"{}\"", self.hosts[model].name),
+            &format!("name: {name}"),
+            1,
+        )
+    }
+
+    /// Returns the configuration of `member` with the file `text`. `joins` is its `initial-cluster`, if
+    /// it has been added to a running cluster.
+    pub(crate) fn config(
+        &self,
+        member: MachineId,
+        text: &str,
+        peer_port: u16,
+        joins: Option<&str>,
+    ) -> Config {
+        let name = &self.hosts[member].name;
         let mut file: serde_json::Value = serde_saphyr::from_str(text).expect("it is YAML");
         let (client, peer) = (self.url(member, deploy::CLIENT_PORT), self.url(member, peer_port));
         for (key, value) in [
-            ("name", &**name),
             ("data-dir", "/data"),
             ("listen-client-urls", &client),
             ("advertise-client-urls", &client),

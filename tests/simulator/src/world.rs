@@ -53,7 +53,9 @@ impl World {
 }
 
 pub(crate) fn create(seed: u64, logs: bool, scenario: Scenario) {
-    let members = scenario.hosts[..scenario.members].iter().map(Member::new).collect();
+    let members = (0..scenario.members)
+        .map(|id| Member::new(&scenario.hosts[id], scenario.rendered(id)))
+        .collect();
     *WORLD.lock().expect("not poisoned") = Some(World { seed, logs, members, ..World::default() });
     assert!(SCENARIO.set(scenario).is_ok(), "a process runs one seed");
     tracing::subscriber::set_global_default(Log).expect("a process runs one seed");

@@ -181,6 +181,10 @@ impl Disk {
         existed
     }
 
+    pub(crate) fn exists(&self, path: &str) -> bool {
+        self.find(ROOT, path).is_ok()
+    }
+
     /// Flips a bit among the data of a log segment in `dir`. Returns the file and the offset.
     pub(crate) fn flip_bit(&mut self, dir: &str, random: &mut Random) -> Option<(String, u64)> {
         let files = self.entries(self.find(ROOT, dir).ok()?);

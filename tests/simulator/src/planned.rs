@@ -1,0 +1,406 @@
+//! `apply` and `switchover`: undisturbed, killed at any step, during faults, and with a site lost halfway.
+
+use std::{cell::Cell, fmt, time::Duration};
+
+use anyhow::Result;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tripod::{
+    centers::{
+        planning::{
+            apply::{MachineState, StepKind},
+            deploy,
+        },
+        recovery::coordinator::{self, Downtime},
+    },
+    config::CenterMember,
+    deployment::Coordinator,
+};
+use tripod_test_support::random::Random;
+
+use crate::{
+    clients,
+    director::{Faults, UNTIL_END, any_lasting},
+    faults::{self, Kind},
+    health::{self, Write},
+    member,
+    operator::{self, Command},
+    os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
+    scenario::each,
+    world::{self, note, scenario, violation},
+};
+
+/// The figures that a batch of these seeds must have.
+pub(crate) const EFFECTS: [&str; 6] = [
+    "undisturbed switchovers",
+    "undisturbed applies",
+    "promotions during a switchover",
+    "machines bootstrapped",
+    "machines replaced",
+    "applies beside a cut-off member",
+];
+/// The longest time without a successful write during an undisturbed command.
+const PAUSE_MAX: Time = 3 * SECOND;
+const COMMAND_TIME_MAX: Time = 150 * SECOND;
+
+/// The text of a manifest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Text(pub(crate) &'static str);
+
+impl fmt::Debug for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines = self.0.lines().filter(|it| it.contains("address") || it.contains("settings"));
+        lines.map(str::trim).try_for_each(|line| f.write_str(line))
+    }
+}
+
+/// What the simulator knows about the runs of `apply`.
+struct Applies {
+    /// The members of the last manifest that was applied completely.
+    previous: Vec<CenterMember>,
+    /// Whether the last plan had any step, and one with downtime.
+    last_plan: (bool, bool),
+    restarted: Machines,
+}
+
+static APPLIES: Mutex<Applies> =
+    Mutex::new(Applies { previous: Vec::new(), last_plan: (false, false), restarted: 0 });
+
+/// Leaves a healthy cluster with the scenario's members. Either site may be the primary one.
+pub(crate) async fn run(random: &mut Random) {
+    if random.chance(30) {
+        each(scenario().all_members()).for_each(uninstall);
+        converge(&scenario().text, false, random).await;
+    }
+    for _ in 0..=random.below(2) {
+        operator::repair(random).await;
+        world::with(|world| world.needs_operator = true);
+        if scenario().centers > 1 && random.chance(65) {
+            switch_over(random).await;
+        } else {
+            change_members(random).await;
+        }
+    }
+    operator::repair(random).await;
+}
+
+async fn switch_over(random: &mut Random) {
+    let ([old, new], mut faults) = (scenario().sites(), Faults::default());
+    match random.weighted(&[25, 35, 40]) {
+        0 => {
+            run_undisturbed(Command::Switchover(new), EFFECTS[0]).await;
+            let status = operator::status().await;
+            if status.primary_site.as_deref() != Some(new) {
+                violation("status", format_args!("{new} is not the primary site: {status:?}"));
+            }
+        }
+        1 => {
+            let (mut own, mut rival) = (random.fork(), random.fork());
+            let revert = async {
+                os::sleep(rival.bits() % (3 * SECOND)).await;
+                if rival.chance(40) {
+                    run_killed(Command::Switchover(old), 7, &mut rival).await;
+                }
+            };
+            tokio::join!(
+                run_killed(Command::Switchover(new), 7, &mut own),
+                revert,
+                disturb(&mut faults, random)
+            );
+        }
+        _ => {
+            run_killed(Command::Switchover(new), 5, random).await;
+            lose_site(&mut faults, random).await;
+        }
+    }
+    faults.end().await;
+}
+
+/// Loses either site, when only one member of the other has the latest writes.
+async fn lose_site(faults: &mut Faults, random: &mut Random) {
+    if random.chance(50) {
+        scenario().reverse();
+    }
+    let survivors = scenario().remote_site() & scenario().all_members();
+    let ahead = 1 << random.pick(&each(survivors).collect::<Vec<_>>());
+    let lead = log_uniform(random, 200 * MILLISECOND, 5 * SECOND);
+    if survivors != ahead && random.chance(70) {
+        faults.start(Kind::PowerCut, survivors & !ahead, lead + SECOND, random.fork());
+        os::sleep(lead).await;
+        faults.start(Kind::Pause, ahead, 12 * SECOND, random.fork());
+    }
+    faults.start(
+        *random.pick(&[Kind::Partition, Kind::PowerCut]),
+        scenario().primary_site(),
+        UNTIL_END,
+        random.fork(),
+    );
+    let (machine, end) = (scenario().members + scenario().remote_center(), os::now() + 25 * SECOND);
+    // It is refused while a member is missing, and if these members have a quorum.
+    while os::now() < end {
+        os::sleep(3 * SECOND).await;
+        if operator::run(Command::Promote, machine, COMMAND_TIME_MAX, usize::MAX).await {
+            world::count(EFFECTS[2]);
+            break;
+        }
+    }
+    operator::run(Command::StartWithoutRemote, machine, COMMAND_TIME_MAX, usize::MAX).await;
+    health::check_writes(survivors, Write::Quorum, "after the loss of a site in a switchover")
+        .await;
+}
+
+/// Applies a manifest with fewer members, other voters or another setting, may replace a machine, and
+/// returns to the scenario's manifest.
+async fn change_members(random: &mut Random) {
+    let (hosts, mut text, mut kept) = (&scenario().hosts, scenario().text.clone(), 0);
+    for center in 0..scenario().centers {
+        let members = scenario().in_centers(|it| it == center) & scenario().all_members();
+        let voter = *random.pick(&each(members).collect::<Vec<_>>());
+        for id in each(members) {
+            let entry =
+                format!("      - {{ name: {}, address: {},", hosts[id].name, hosts[id].address);
+            let old = format!(
+                "{}\n",
+                text.lines().find(|it| it.starts_with(&entry)).expect("it is listed")
+            );
+            let (is_kept, is_learner) =
+                (id == voter || random.chance(60), id != voter && random.chance(25));
+            let new = is_kept.then(|| format!("{entry} learner: {is_learner} }}\n"));
+            text = text.replace(&old, &new.unwrap_or_default());
+            kept |= Machines::from(is_kept) << id;
+        }
+    }
+    let setting = "settings: { max-txn-ops: 200 }\n";
+    if random.chance(25) && scenario().members >= 3 {
+        check_waits_for_cut_off_member(&(scenario().text.clone() + setting), random).await;
+        text += setting;
+    } else if random.chance(40) {
+        text += setting;
+    }
+    APPLIES.lock().restarted = 0;
+    let is_undisturbed = converge(&text, true, random).await;
+    let restarted = APPLIES.lock().restarted;
+    if is_undisturbed && !text.ends_with(setting) && restarted != 0 {
+        violation("waste", format_args!("apply has restarted {}", scenario().names(restarted)));
+    }
+    let old = *random.pick(&each(kept).collect::<Vec<_>>());
+    let free =
+        each(scenario().all_members() & !kept).find(|id| hosts[*id].center == hosts[old].center);
+    let voters = count_voters(&text);
+    if let Some(new) = free.filter(|_| voters >= 2) {
+        let (is_lost, mut faults) = (voters >= 3 && random.chance(50), Faults::default());
+        if is_lost {
+            faults.start(Kind::PowerCut, 1 << old, UNTIL_END, random.fork());
+            os::sleep(5 * SECOND).await;
+        }
+        let [from, to] = [old, new].map(|id| format!("{},", hosts[id].address));
+        converge(&text.replace(&from, &to), !is_lost, random).await;
+        faults.end().await;
+        converge(&text, true, random).await;
+        world::count(EFFECTS[4]);
+    }
+    converge(&scenario().text, true, random).await;
+}
+
+/// Returns the number of voters that the manifest `text` has with the current primary site.
+fn count_voters(text: &str) -> usize {
+    let manifest = tripod::deployment::Manifest::parse(text).expect("it is valid");
+    let reversed = manifest.reversed().filter(|it| it.primary_site() == scenario().sites()[0]);
+    reversed.unwrap_or(manifest).members().filter(|(_, member)| !member.learner).count()
+}
+
+async fn check_waits_for_cut_off_member(text: &str, random: &mut Random) {
+    let followers: Vec<_> = each(member::select(|member| !member.is_leader)).collect();
+    let (cut_off, mut faults) = (1 << random.pick(&followers), Faults::default());
+    faults.start(Kind::Partition, cut_off, UNTIL_END, random.fork());
+    os::sleep(3 * SECOND).await;
+    APPLIES.lock().restarted = 0;
+    operator::run(
+        Command::Apply(Text(text.to_owned().leak())),
+        scenario().operator(),
+        8 * SECOND,
+        usize::MAX,
+    )
+    .await;
+    let others = APPLIES.lock().restarted & !cut_off;
+    if others != 0 {
+        violation(
+            "apply",
+            format_args!("it has restarted {} while another is cut off", scenario().names(others)),
+        );
+    }
+    faults.end().await;
+    operator::repair(random).await;
+    world::count(EFFECTS[5]);
+}
+
+/// Applies `text` until that succeeds, and checks that nothing is left to do. Returns whether it ran
+/// undisturbed.
+async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
+    let (command, is_undisturbed) =
+        (Command::Apply(Text(text.to_owned().leak())), is_healthy && random.chance(40));
+    let run =
+        async || operator::run(command, scenario().operator(), COMMAND_TIME_MAX, usize::MAX).await;
+    if is_undisturbed {
+        run_undisturbed(command, EFFECTS[1]).await;
+    } else {
+        let (mut faults, mut own) = (Faults::default(), random.fork());
+        let attempts = async {
+            for _ in 0..=own.below(3) {
+                run_killed(command, 6, &mut own).await;
+            }
+        };
+        tokio::join!(attempts, disturb(&mut faults, random));
+        faults.end().await;
+        os::sleep(5 * SECOND).await;
+        // A plan that is made without a leader lacks the changes of the membership.
+        if !run().await && !run().await {
+            violation("apply", "it fails, although all faults have ended");
+        }
+    }
+    if !run().await || APPLIES.lock().last_plan.0 {
+        violation("apply", "a second run has steps to take");
+    }
+    // As the command advises for a machine that it could not reach.
+    let is_former = |id: &MachineId| !text.contains(&format!("{},", scenario().hosts[*id].address));
+    for id in each(member::select(|it| it.installed.is_some())).filter(is_former) {
+        if is_undisturbed {
+            violation("apply", format_args!("{} is still installed", scenario().hosts[id].name));
+        }
+        uninstall(id);
+    }
+    is_undisturbed
+}
+
+async fn disturb(faults: &mut Faults, random: &mut Random) {
+    for _ in 0..random.below(5) {
+        os::sleep(log_uniform(random, 20 * MILLISECOND, 3 * SECOND)).await;
+        let time = log_uniform(random, 100 * MILLISECOND, 8 * SECOND);
+        faults.start(any_lasting(random), faults::any_targets(random), time, random.fork());
+    }
+}
+
+/// Kills `command` at any time, or after up to `steps` steps.
+async fn run_killed(command: Command, steps: usize, random: &mut Random) {
+    let (limit, steps_max) = match random.chance(40) {
+        true => (log_uniform(random, 50 * MILLISECOND, 4 * SECOND), usize::MAX),
+        false => (15 * SECOND, 1 + random.below(steps)),
+    };
+    operator::run(command, scenario().operator(), limit, steps_max).await;
+}
+
+/// Checks that `command` succeeds, and that writes go on meanwhile.
+async fn run_undisturbed(command: Command, figure: &'static str) {
+    health::check_writes(member::wanted(), Write::Default, "before a planned change").await;
+    APPLIES.lock().last_plan = (false, false);
+    let (written_at, pause) = (Cell::new(os::now()), Cell::new(0));
+    let record = || pause.set(pause.get().max(os::now() - written_at.replace(os::now())));
+    let write = async |id| {
+        let client = clients::connect(id, Duration::from_secs(1));
+        loop {
+            if client.put("probe", "").await.is_ok() {
+                record();
+            }
+            os::sleep(200 * MILLISECOND).await;
+        }
+    };
+    let has_succeeded = tokio::select! {
+        has_succeeded = operator::run(command, scenario().operator(), COMMAND_TIME_MAX, usize::MAX) => has_succeeded,
+        _ = join_all(each(member::wanted()).map(write)) => unreachable!(),
+    };
+    record();
+    let pause = if APPLIES.lock().last_plan.1 { 0 } else { pause.get() };
+    note(format_args!("writes have paused for {} ms", pause / MILLISECOND));
+    if !has_succeeded || pause > PAUSE_MAX {
+        violation("liveness", "a planned change has failed or stopped the writes, without a fault");
+    }
+    world::count(figure);
+    world::with(|world| {
+        world.count("undisturbed changes that paused writes for 1 s", (pause > SECOND).into())
+    });
+}
+
+/// The command, in the operator's process.
+pub(crate) async fn apply(coordinator: &Coordinator) -> Result<()> {
+    let previous = APPLIES.lock().previous.clone();
+    let plan = coordinator.plan_apply(&Ssh, &previous, Downtime::Accept).await?;
+    note(format_args!(
+        "plan: {:?}",
+        plan.steps.iter().map(ToString::to_string).collect::<Vec<_>>()
+    ));
+    APPLIES.lock().last_plan =
+        (!plan.steps.is_empty(), plan.steps.iter().any(|it| it.downtime.is_some()));
+    coordinator.apply(&Ssh, &plan).await?;
+    APPLIES.lock().previous = deploy::center_members(coordinator.manifest());
+    Ok(())
+}
+
+fn uninstall(id: MachineId) {
+    member::with(id, |it| (it.is_enabled, it.installed, it.error) = (false, None, None));
+    operator::move_data_aside(id);
+}
+
+/// Takes the place of SSH and systemd.
+struct Ssh;
+
+async fn log_in(member: &CenterMember) -> Result<MachineId, String> {
+    os::sleep(30 * MILLISECOND).await;
+    let id =
+        scenario().hosts.iter().position(|it| it.address.to_string() == member.client_url.host());
+    id.filter(|id| os::with(|kernel| kernel.machines[*id].is_on))
+        .ok_or_else(|| "it is off".to_owned())
+}
+
+impl coordinator::Machines for Ssh {
+    fn inspect<'a>(
+        &'a self,
+        member: &'a CenterMember,
+    ) -> BoxFuture<'a, Result<MachineState, String>> {
+        Box::pin(async move {
+            let id = log_in(member).await?;
+            Ok(MachineState {
+                config: member::with(id, |member| member.installed.clone()),
+                has_data: os::with(|it| it.machines[id].disk.exists("/data/member/identity.json")),
+                is_running: member::process(id).is_some(),
+                status: member::with(id, |member| member.error.clone()).unwrap_or_default(),
+                ..MachineState::default()
+            })
+        })
+    }
+
+    fn prepare<'a>(&'a self, _: &'a CenterMember) -> BoxFuture<'a, Result<bool, String>> {
+        Box::pin(async { Ok(false) })
+    }
+
+    fn install<'a>(
+        &'a self,
+        member: &'a CenterMember,
+        config: String,
+        kind: StepKind,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let id = log_in(member).await?;
+            member::with(id, |it| {
+                (it.installed, it.is_enabled, it.failed_at) = (Some(config), true, 0)
+            });
+            world::with(|world| world.count(EFFECTS[3], (kind == StepKind::Bootstrap).into()));
+            if kind == StepKind::Reload {
+                member::reload(id);
+                return Ok(());
+            }
+            let (old, deadline) = (member::process(id), os::now() + 20 * SECOND);
+            if let Some(stop) = old.and_then(|_| member::with(id, |member| member.stop.take())) {
+                APPLIES.lock().restarted |= 1 << id;
+                let _ = stop.send(());
+            }
+            while [None, old].contains(&member::process(id)) && os::now() < deadline {
+                os::sleep(20 * MILLISECOND).await;
+            }
+            Ok(())
+        })
+    }
+
+    fn uninstall<'a>(&'a self, member: &'a CenterMember) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move { log_in(member).await.map(uninstall) })
+    }
+}
