@@ -9,3 +9,4 @@ mod failback;
 mod members;
 mod promotion;
 mod reports;
+mod switchover;
