@@ -49,6 +49,7 @@ pgrep procps
 protoc protobuf-compiler
 python3 python3
 runc runc
+ssh openssh-client
 strace strace
 systemd-analyze systemd
 unshare util-linux
@@ -82,6 +83,15 @@ if [ ! -x target/etcd-older/usr/bin/etcd ]; then
   fetch() { (cd "$older" && apt-get -qq -o APT::Sandbox::User=root download etcd-server); }
   fetch 2>/dev/null || { retry apt update; retry fetch; }
   dpkg-deb -x "$older"/etcd-server_*.deb "$older"
+fi
+
+log "sshd, for the machines that 'center apply' installs"
+if [ ! -x $tools/sshd/usr/sbin/sshd ]; then
+  mkdir -p $tools/sshd
+  # Likewise.
+  fetch() { (cd $tools/sshd && apt-get -qq -o APT::Sandbox::User=root download libwrap0 openssh-server); }
+  fetch 2>/dev/null || { retry apt update; retry fetch; }
+  for package in "$tools"/sshd/*.deb; do dpkg-deb -x "$package" $tools/sshd; done
 fi
 
 [ "${1:-}" != --system-only ] || exit 0

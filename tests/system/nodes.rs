@@ -60,6 +60,12 @@ fn agent_stays_within_bounds_and_keeps_serving() -> Result<()> {
 }
 
 #[test]
+fn apply_and_switchover_work_with_systemd_and_sshd() -> Result<()> {
+    tool_path("sshd/usr/sbin/sshd")?;
+    run_script("deploy.py")
+}
+
+#[test]
 fn lone_node_keeps_dns_and_rules() -> Result<()> {
     run_script("lone_node.py")
 }

@@ -1,0 +1,309 @@
+#!/usr/bin/env python3
+"""Follows docs/deploy.md on machines with real systemd and sshd, under write load. Requires root.
+
+The checks depend on each other. The script must be PID 1 of its own network and PID namespaces, and enters them itself.
+
+  tests/system/nodes/deploy.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+
+from lab import wait_for
+from tools import CHECKS, assert_contains, assert_equal, check
+
+HERE = pathlib.Path(__file__).resolve().parent
+REPOSITORY = HERE.parents[2]
+TIMEOUT_S = 300
+P1, P2, D1, R1, R2, R3, NEW_D1, NEW_R3 = (f"10.81.{end}" for end in ("1.1", "1.2", "2.1", "3.1", "3.2", "3.3", "2.9", "3.9"))
+# Writes numbered keys through any member for at most 20 minutes, and prints the time of each that was acknowledged.
+WRITER = """
+import http.client, itertools, ssl, sys, time
+tls = ssl.create_default_context(cafile="tripod-centers/application/ca.pem")
+tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+tls.load_cert_chain("tripod-centers/application/member.pem", "tripod-centers/application/member-key.pem")
+members = itertools.cycle([http.client.HTTPSConnection(address, 2379, context=tls, timeout=2) for address in sys.argv[1:]])
+member, deadline = next(members), time.monotonic() + 1200
+for number in itertools.takewhile(lambda _: time.monotonic() < deadline, range(100_000)):
+    try:
+        member.request("PUT", f"/kv/load/{number}", str(number))
+        response = member.getresponse()
+        if response.read() and response.status >= 300:
+            raise OSError
+        print(number, time.monotonic(), flush=True)
+    except (OSError, http.client.HTTPException):
+        member.close()
+        member = next(members)
+    time.sleep(0.05)
+"""
+
+
+def sh(script, fails=False):
+    """Runs a script on the operator's machine, and answers any question with yes."""
+    result = subprocess.run(["bash", "-ec", script], input="y\n", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_S)
+    if bool(result.returncode) != fails:
+        raise RuntimeError(f"{script}: exit status {result.returncode}: {result.stdout}")
+    return result.stdout
+
+
+class Lab:
+    """Machines on one bridge, by address."""
+
+    def __init__(self):
+        self.machines, self.cgroups, self.boots = {}, [], 0
+        text = "".join(re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/deploy.md").read_text(), re.DOTALL))
+        self.commands = [line.split(" #")[0].strip() for line in text.splitlines() if not line.startswith("$EDITOR")]
+        self.unused = set(self.commands)
+        sh("""ip link set lo up; ip link add sw address 02:00:00:00:01:00 type bridge; ip addr add 10.81.0.1/16 dev sw; ip link set sw up
+            ssh-keygen -qt ed25519 -N '' -f key; echo "* $(cat key.pub)" > known_hosts
+            printf 'User root\\nIdentityFile %s/key\\nUserKnownHostsFile %s/known_hosts\\n' $PWD $PWD > ssh_config
+            printf '#!/bin/sh\\nexec /usr/bin/ssh -F %s/ssh_config "$@"\\n' $PWD | install /dev/stdin bin/ssh""")
+
+    def guide(self, prefix):
+        """Returns the guide's first command that starts with `prefix`."""
+        command = next(line for line in self.commands if line.startswith(prefix))
+        self.unused.discard(command)
+        return command
+
+    def operate(self, prefix):
+        """Runs that command, and prints its output and the longest pause of the writes."""
+        started = time.monotonic()
+        output = sh(self.guide(prefix))
+        times = [started, *(at for at in acknowledged().values() if at > started), time.monotonic()]
+        print(f"$ {prefix}\n{output}longest pause: {max(b - a for a, b in zip(times, times[1:])):.2f} s", flush=True)
+        return output
+
+    def new_cgroups(self):
+        """Returns a new cgroup below this process's in each hierarchy."""
+        mounts = [line.split() for line in open("/proc/mounts") if line.split()[2] in ("cgroup", "cgroup2")]
+        for _, controllers, path in (line.strip().split(":", 2) for line in open("/proc/self/cgroup")):
+            for _, target, kind, options, *_ in mounts:
+                if controllers.split(",")[0] in options.split(",") if controllers else kind == "cgroup2":
+                    group = pathlib.Path(f"{target}{path}/{pathlib.Path.cwd().name}-{self.boots}")
+                    group.mkdir()
+                    self.cgroups.append(group)
+                    for name in ("cpuset.cpus", "cpuset.mems") if "cpuset" in controllers else ():
+                        (group / name).write_text((group.parent / name).read_text())
+                    yield group
+
+    def boot(self, *addresses):
+        for address in addresses:
+            self.boots += 1
+            os.makedirs(address, exist_ok=True)
+            join = "".join(f"echo $$ > {group}/cgroup.procs; " for group in self.new_cgroups())
+            mac = "02:00:" + ":".join(f"{int(part):02x}" for part in address.split("."))
+            self.machines[address] = subprocess.Popen(["unshare", "--net", "bash", "-ec", f"""{join}
+                ip link add eth0 address {mac} type veth peer name to{self.boots} netns 1
+                nsenter -t 1 -n ip link set to{self.boots} master sw up
+                ip addr add {address}/16 dev eth0; ip link set eth0 up; ip route add default via 10.81.0.1
+                exec unshare --mount --pid --fork --kill-child --uts --ipc --cgroup \\
+                    bash {HERE}/boot.sh $PWD/{address} {REPOSITORY}/target/tools/sshd $PWD/key"""], stdin=subprocess.DEVNULL)
+        for address in addresses:
+            wait_for(lambda: sh(f"ssh -oConnectTimeout=5 {address} echo up"), f"sshd on {address}")
+
+    def on(self, address, script):
+        init = sh(f"pgrep -P {self.machines[address].pid}").strip()
+        return sh(f"nsenter -t {init} -a env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin sh -ec {shlex.quote(script)}").strip()
+
+    def power_off(self, *addresses):
+        for address in addresses:
+            machine = self.machines.pop(address)
+            subprocess.run(["pkill", "-KILL", "-P", str(machine.pid)])
+            machine.wait()
+
+    def starts(self, *addresses):
+        """Returns what identifies each member's current process."""
+        return [self.on(address, "systemctl show -P InvocationID tripod") for address in addresses]
+
+    def down(self):
+        self.power_off(*self.machines)
+        for path, _, _ in (entry for group in self.cgroups for entry in os.walk(group, topdown=False)):
+            with contextlib.suppress(OSError):
+                os.rmdir(path)
+
+
+def acknowledged():
+    return {line.split()[0]: float(line.split()[1]) for line in pathlib.Path("acknowledged").read_text().split("\n")[:-1]}
+
+
+def edit(old, new):
+    path = pathlib.Path("city.yaml")
+    assert_contains(path.read_text(), old)
+    path.write_text(path.read_text().replace(old, new))
+
+
+def ctl(arguments, member=P1):
+    return f"env $(cat tripod-centers/client/env) ETCDCTL_ENDPOINTS=https://{member}:2379 tripod ctl {arguments}"
+
+
+def container(lab):
+    """Returns the process of the pod's container."""
+    return lab.on(P1, "pgrep -fx 'sleep 7777'")
+
+
+APPLY = "tripod center apply city.yaml"
+
+
+@check
+def installs_on_empty_machines(lab):
+    """A dry run and a refusal change nothing. Then one command installs a cluster, and a second one does nothing."""
+    example = (REPOSITORY / "examples/three-center/city.yaml").read_text()
+    pathlib.Path("city.yaml").write_text(re.sub(r".*name: [pd]2,.*\n", "", example) + "durability: site\nkubernetes: true\n")
+    lab.boot(P1, D1, R1, R2)
+    assert_contains(sh(APPLY, fails=True), f"r3 at {R3}: ssh:", "Nothing was changed")
+    lab.boot(R3)
+    assert_contains(lab.operate(f"{APPLY} --dry-run"), f"install p1 on {P1}, for a new cluster")
+    assert_contains(sh(f"{APPLY} </dev/null", fails=True), "not confirmed")
+    sh(f"test ! -e tripod-centers; test ! -e {P1}/root/var/lib/tripod")
+    assert_contains(lab.operate(APPLY), "is healthy")
+    assert_contains(sh(APPLY), "Nothing to do")
+    lab.writer = subprocess.Popen([sys.executable, "-c", WRITER, P1, R1, R2], stdout=open("acknowledged", "w"))
+    sh("\n".join(map(lab.guide, ["set -a", "tripod ctl put", "tripod center status"])))
+    wait_for(lambda: lab.on(P1, "find /run /tmp /root /var -name 'member-key*'") == "/var/lib/tripod/member-key.pem", "one copy of the key")
+    assert_contains(sh(f"{APPLY} --dir other", fails=True), "trusts another CA")
+
+
+@check
+def units_confine_the_member_and_run_a_pod(lab):
+    """The member runs as its own user, with a status line and a watchdog, and the agent runs a real container."""
+    assert_equal(lab.on(P1, "stat -c %U /proc/$(systemctl show -P MainPID tripod)"), "tripod")
+    assert_contains(lab.on(P1, lab.guide("systemctl status")), 'Status: "serving"')
+    lab.watchdog = lab.on(P1, "systemctl show -P WatchdogTimestampMonotonic tripod")
+    print(lab.on(P1, "systemd-analyze security --offline=true --threshold=29 /etc/systemd/system/tripod.service >/tmp/out; tail -n 1 /tmp/out"))
+    sh(f"{REPOSITORY}/examples/three-center/busybox-image.sh > {P1}/root/opt/busybox.tar")
+    # The lab has no registry, and shares the host's disk.
+    lab.on(P1, """cd /etc/systemd/system; mkdir tripod-node.service.d
+        sed -n 's|^ExecStart=.*|[Service]\\nExecStart=\\n& --image-archive /opt/busybox.tar --eviction-hard= --image-gc-high-threshold 100|p' \\
+            tripod-node.service > tripod-node.service.d/lab.conf
+        systemctl daemon-reload; systemctl restart tripod-node""")
+    sh(lab.guide("export KUBECONFIG") + """; kubectl run web --image busybox:stable --overrides '{"spec": {"nodeName": "p1"}}' -- sleep 7777""")
+    lab.container = wait_for(lambda: container(lab), "the container", 120)
+
+
+@check
+def changes_members_without_restarts(lab):
+    """A member is added, a machine replaced and an address changed, although the command is killed halfway."""
+    lab.boot(P2, NEW_D1)
+    lab.on(R3, f"ip addr add {NEW_R3}/16 dev eth0")
+    edit(f"{P1} }}\n", f"{P1} }}\n      - {{ name: p2, address: {P2} }}\n")
+    edit(D1, NEW_D1)
+    edit(R3, NEW_R3)
+    starts = lab.starts(P1, R1, R2)
+    first = subprocess.Popen(APPLY.split(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    next(line for line in first.stdout if "move r3" in line)
+    assert_contains(sh(APPLY, fails=True), "another apply has been running")
+    print("y", file=first.stdin, flush=True)
+    next(line for line in first.stdout if "done: remove d1" in line)
+    first.kill()
+    assert_contains(lab.operate(APPLY), "done: make d1 a voter", "done: move r3")
+    assert_equal(lab.starts(P1, R1, R2), starts)
+    assert_equal(lab.on(D1, "find /etc/tripod /var/lib/tripod -name '*key*' -o -name '*kubeconfig'; ! pgrep -x tripod"), "")
+    lab.on(D1, "ls /var/lib/tripod/data/removed-*/member")
+    lab.power_off(D1)
+    assert lab.on(P1, "systemctl show -P WatchdogTimestampMonotonic tripod") != lab.watchdog
+
+
+@check
+def changes_a_setting(lab):
+    """A setting with which members cannot start reaches only one. A valid one restarts all, but no container."""
+    starts = lab.starts(P1, P2, NEW_D1, R1, R3)
+    edit("kubernetes: true\n", "kubernetes: true\nsettings: { listen-metrics-urls: 'http://192.0.2.1:2381' }\n")
+    assert_contains(sh(APPLY, fails=True), "r2", "192.0.2.1")
+    assert_equal(lab.starts(P1, P2, NEW_D1, R1, R3), starts)
+    warnings = lab.on(R2, lab.guide("journalctl"))
+    assert "member stopped" in warnings and "starting member" not in warnings, warnings
+    edit("192.0.2.1", "0.0.0.0")
+    assert_contains(lab.operate(APPLY), "done: restart p1 (listen-metrics-urls)")
+    sh(f"curl -sf --noproxy '*' -m 30 http://{P1}:2381/health")
+
+
+@check
+def switches_over_and_back(lab):
+    """The quorum moves to the other site and back, in one epoch, while a watch and a lease continue."""
+    lease = sh(ctl("lease grant 600")).split()[1]
+    revision = json.loads(sh(ctl(f"put leased value --lease {lease} -w json")))["header"]["revision"]
+    watch = subprocess.Popen(f"exec {ctl(f'watch site --rev {revision}')} > watched", shell=True)
+    assert_contains(lab.operate("tripod center plan"), "beijing")
+    for site, leader in (("beijing", "r"), ("shanghai", "p")):
+        output = lab.operate(f"tripod center switchover {site}")
+        sh(f"{lab.guide('export KUBECONFIG')}; {output.splitlines()[-1]}; kubectl exec web -- true")
+        status = json.loads(wait_for(lambda: sh("tripod center status --json"), "a healthy cluster"))
+        assert_equal((status["primarySite"], status["leader"][0], status["epoch"]), (site, leader, 0))
+        assert status["revision"] < revision + 100_000, status
+        assert_contains(sh(APPLY), "Nothing to do")
+        sh(ctl(f"put site {site}", R1))
+        wait_for(lambda: site in pathlib.Path("watched").read_text(), "the watch event")
+    watch.kill()
+    assert_contains(sh(ctl(f"lease timetolive --keys {lease}")), "leased")
+    assert_equal(container(lab), lab.container)
+
+
+@check
+def repairs_from_a_moved_directory(lab):
+    """A moved directory renews the certificates without a restart, and brings back a member that has lost its disk."""
+    lab.on(P2, "systemctl stop tripod; rm -r /var/lib/tripod/data")
+    edit("kubernetes: true\n", "kubernetes: true\ncertificate-lifetime: 3000d\n")
+    starts = lab.starts(P1, R1)
+    sh("mv tripod-centers moved")
+    wait_for(lambda: "Unreachable: p2." in sh("tripod center status --dir moved", fails=True), "the status")
+    assert_contains(sh(f"{APPLY} --dir moved"), "done: make p2 a voter", "member.pem")
+    sh(f"ln -s moved tripod-centers; {lab.guide('ssh ')} | cmp - city.yaml")
+    wait_for(lambda: sh(f"openssl s_client -connect {P1}:2379 </dev/null | openssl x509 -noout -checkend {2900 * 86400}"), "the new certificate")
+    assert_equal(lab.starts(P1, R1), starts)
+
+
+@check
+def boots_without_a_quorum(lab):
+    """After all machines have stopped, one alone finishes booting and says what it waits for. No write is lost."""
+    lab.power_off(*lab.machines)
+    lab.writer.kill()
+    lab.boot(R1)
+    assert_equal(lab.on(R1, "systemctl is-system-running --wait"), "running")
+    wait_for(lambda: "waiting for a quorum" in lab.on(R1, "systemctl show -P StatusText tripod"), "the status line")
+    lab.boot(P1, P2, R2)
+    values = wait_for(lambda: sh(ctl("get --prefix load/ --print-value-only")), "a quorum", 120)
+    assert len(acknowledged()) > 100
+    assert_equal(set(acknowledged()) - set(values.split()), set())
+    assert_equal(lab.unused, set())
+    print(f"{len(acknowledged())} writes were acknowledged")
+
+
+def main():
+    if os.getpid() != 1:
+        os.execvp("unshare", ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", sys.executable, "-B", *sys.argv])
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tripod", required=True, type=os.path.abspath)
+    parser.add_argument("--kubectl", required=True, type=os.path.abspath)
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    with tempfile.TemporaryDirectory(prefix="tripod-deploy-") as directory:
+        os.chdir(directory)
+        os.environ.update(PATH=f"{directory}/bin:{os.environ['PATH']}", HOME=directory, KUBERC="off", NO_PROXY="*")
+        # Every machine receives and digests the binary, so it should be small.
+        sh(f"mkdir bin; touch acknowledged; strip -o bin/tripod {args.tripod}; ln -s {args.kubectl} bin/kubectl")
+        lab = Lab()
+        try:
+            for function in CHECKS:
+                started = time.monotonic()
+                function(lab)
+                print(f"ok - {function.__doc__} [{time.monotonic() - started:.1f} s]", flush=True)
+        except Exception:
+            for address in lab.machines:
+                print(f"--- {address}", lab.on(address, "journalctl -n 20 -o cat | cut -c -400"), sep="\n", flush=True)
+            raise
+        finally:
+            lab.down()
+
+
+if __name__ == "__main__":
+    main()
