@@ -3,7 +3,7 @@
 set -euo pipefail
 trap 'echo "package.sh: line $LINENO failed: $BASH_COMMAND" >&2' ERR
 [ "$(readlink /proc/self/ns/mnt)" != "$(readlink /proc/$PPID/ns/mnt)" ]
-built=$(tripod --version)
+built=$(tripod version)
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin
 
 # Changes to the system go to overlays, and systemctl only records its calls.

@@ -31,7 +31,7 @@ use anyhow::Context as _;
 use tripod::centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan};
 
 use self::lab::{control, drill, local_cluster};
-pub(crate) use self::render::INCOMPLETE_FILE;
+pub(crate) use self::{health::StatusArgs, render::INCOMPLETE_FILE};
 use super::{EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;

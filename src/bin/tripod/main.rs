@@ -70,7 +70,11 @@ enum Command {
     /// Plan, deploy and test clusters that span multiple data centers
     #[command(subcommand)]
     Center(center::CenterCommand),
-    /// List, create and verify backups in a directory or in S3
+    /// Show a cluster's health and what to do next, like 'center status'
+    Status(center::StatusArgs),
+    /// Print the version
+    Version,
+    /// List, create, verify and restore backups in a directory or in S3
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Manage the keys that encrypt Kubernetes Secrets at rest
@@ -166,6 +170,11 @@ fn run(args: &[OsString]) -> ExitCode {
         },
         Some(Command::Backup(command)) => backup::run(command),
         Some(Command::Center(command)) => center::run(command),
+        Some(Command::Status(args)) => center::run(center::CenterCommand::Status(args)),
+        Some(Command::Version) => {
+            output::print_line(&format!("tripod {}", version::tripod_text()));
+            ExitCode::SUCCESS
+        }
         Some(Command::Encryption(command)) => encryption::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
         Some(Command::Completion { shell }) => completion::run(Cli::command(), shell),

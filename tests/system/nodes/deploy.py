@@ -168,7 +168,7 @@ def installs_on_empty_machines(lab):
     assert_contains(lab.operate(APPLY), "is healthy")
     assert_contains(sh(APPLY), "Nothing to do")
     lab.writer = subprocess.Popen([sys.executable, "-c", WRITER, P1, R1, R2], stdout=open("acknowledged", "w"))
-    sh("\n".join(map(lab.guide, ["set -a", "tripod ctl put", "tripod center status"])))
+    sh("\n".join(map(lab.guide, ["set -a", "tripod ctl put", "tripod status"])))
     wait_for(lambda: lab.on(P1, "find /run /tmp /root /var -name 'member-key*'") == "/var/lib/tripod/member-key.pem", "one copy of the key")
     assert_contains(sh(f"{APPLY} --dir other", fails=True), "trusts another CA")
 
