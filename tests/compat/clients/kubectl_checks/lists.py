@@ -134,13 +134,14 @@ def expired_watch_returns_gone(kube):
 def watch_sends_initial_events(kube):
     """sendInitialEvents sends the existing objects, a bookmark, and then changes."""
     kube.create(config_map("one"))
-    query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
+    query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=5"
     events = kube.watch("/api/v1/$/configmaps", query)
     first = [next(events) for _ in range(3)]
     assert [event["type"] for event in first] == ["ADDED", "ADDED", "BOOKMARK"], first
     bookmark = first[-1]["object"]
     assert bookmark["kind"] == "ConfigMap" and bookmark["metadata"]["annotations"] == {"k8s.io/initial-events-end": "true"}
-    kube.create(config_map("two"))
+    # On a busy machine, kubectl can take longer to start than the watch lasts.
+    assert kube.http("POST", "/api/v1/$/configmaps", config_map("two"))[0] == 201
     event = next(events)
     assert (event["type"], event["object"]["metadata"]["name"]) == ("ADDED", "two"), event
     events.close()
