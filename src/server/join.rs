@@ -266,6 +266,13 @@ fn match_any_response(
         {
             result = match_member(&config.name, &config.initial_cluster, info, addresses);
         }
+        // A peer that is replaying the log lists members of the past, some of them not yet started.
+        result = result.and_then(|joined| {
+            let mut infos = responses.infos.iter();
+            infos
+                .try_for_each(|info| check_not_bootstrapped(joined.member_id, info))
+                .map(|()| joined)
+        });
         if result.is_ok() {
             break;
         }
@@ -435,6 +442,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn takes_no_id_that_any_peer_knows_to_be_used() {
+        let initial_cluster = "a=http://a:1,b=http://b:1".parse().unwrap();
+        let config = Config { name: "b".into(), initial_cluster, ..Config::default() };
+        let view = |id, name| info(&[(1, "a", "http://a:1"), (id, name, "http://b:1")]);
+        let join = |replayed_id, current| {
+            let replaying = ClusterInfo { removed: BTreeSet::new(), ..view(replayed_id, "") };
+            let responses = PeerResponses { infos: vec![replaying, current], failures: Vec::new() };
+            match_any_response(&config, &responses, &Addresses::default()).map(|it| it.member_id)
+        };
+        assert_eq!(join(9, view(2, "")), Ok(2));
+        assert_eq!(join(2, view(2, "b")), Err(JoinError::AlreadyBootstrapped { id: 2 }));
     }
 
     #[tokio::test]

@@ -75,6 +75,7 @@ regressions! {
     wiped_member_is_added_despite_a_corrupt_alarm = 670_207,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
+    new_member_takes_no_id_from_a_replaying_peer = 1_005_000_209,
 }
 
 #[test]
