@@ -29,10 +29,12 @@ P1, P2, D1, R1, R2, R3, NEW_D1, NEW_R3 = (f"10.81.{end}" for end in ("1.1", "1.2
 # Writes numbered keys through any member for at most 20 minutes, and prints the time of each that was acknowledged.
 WRITER = """
 import http.client, itertools, ssl, sys, time
-tls = ssl.create_default_context(cafile="tripod-centers/application/ca.pem")
-tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-tls.load_cert_chain("tripod-centers/application/member.pem", "tripod-centers/application/member-key.pem")
-members = itertools.cycle([http.client.HTTPSConnection(address, 2379, context=tls, timeout=2) for address in sys.argv[1:]])
+def connect(address):
+    tls = ssl.create_default_context(cafile="application.ca")
+    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    tls.load_cert_chain("application.pem")
+    return http.client.HTTPSConnection(address, 2379, context=tls, timeout=2)
+members = map(connect, itertools.cycle(sys.argv[1:]))
 member, deadline = next(members), time.monotonic() + 1200
 for number in itertools.takewhile(lambda _: time.monotonic() < deadline, range(100_000)):
     try:
@@ -151,6 +153,7 @@ def container(lab):
     return lab.on(P1, "pgrep -fx 'sleep 7777'")
 
 
+COPY_CERTIFICATE = "cat tripod-centers/application/member{,-key}.pem > part; mv part application.pem"
 APPLY = "tripod center apply city.yaml"
 
 
@@ -167,6 +170,7 @@ def installs_on_empty_machines(lab):
     sh(f"test ! -e tripod-centers; test ! -e {P1}/root/var/lib/tripod")
     assert_contains(lab.operate(APPLY), "is healthy")
     assert_contains(sh(APPLY), "Nothing to do")
+    sh(f"cp tripod-centers/application/ca.pem application.ca; {COPY_CERTIFICATE}")
     lab.writer = subprocess.Popen([sys.executable, "-c", WRITER, P1, R1, R2], stdout=open("acknowledged", "w"))
     sh("\n".join(map(lab.guide, ["set -a", "tripod ctl put", "tripod status"])))
     wait_for(lambda: lab.on(P1, "find /run /tmp /root /var -name 'member-key*'") == "/var/lib/tripod/member-key.pem", "one copy of the key")
@@ -257,9 +261,23 @@ def repairs_from_a_moved_directory(lab):
     sh("mv tripod-centers moved")
     wait_for(lambda: "Unreachable: p2." in sh("tripod center status --dir moved", fails=True), "the status")
     assert_contains(sh(f"{APPLY} --dir moved"), "done: make p2 a voter", "member.pem")
-    sh(f"ln -s moved tripod-centers; {lab.guide('ssh ')} | cmp - city.yaml")
     wait_for(lambda: sh(f"openssl s_client -connect {P1}:2379 </dev/null | openssl x509 -noout -checkend {2900 * 86400}"), "the new certificate")
     assert_equal(lab.starts(P1, R1), starts)
+
+
+@check
+def replaces_a_lost_directory(lab):
+    """The runbook gives the cluster a new CA without a restart, and a client writes after each of its steps."""
+    starts, setup = lab.starts(*lab.machines), f"host={P1} hosts='{P1} {P2} {NEW_D1} {R1} {R2} {NEW_R3}'"
+    sh("mv city.yaml lost.yaml")
+    steps = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/runbooks/lost-directory.md").read_text(), re.DOTALL)
+    for step, then in zip(steps, ["cmp city.yaml lost.yaml", "cat new-ca.pem >> application.ca", COPY_CERTIFICATE, ""], strict=True):
+        sh(f"{setup}\n{step}\n{then}")
+        count = len(acknowledged())
+        wait_for(lambda: len(acknowledged()) > count + 10, "writes")
+    sh("cp tripod-centers/client/ca.pem moved/client/")
+    wait_for(lambda: "No reachable member" in sh("tripod status --dir moved", fails=True), "the old certificate to be rejected")
+    assert_equal(lab.starts(*lab.machines), starts)
 
 
 @check
