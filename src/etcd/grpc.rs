@@ -284,9 +284,10 @@ impl Shared {
     /// Rejects methods that a learner does not serve, and calls that require a leader (`hasleader`
     /// metadata) while none is known.
     fn admit(&self, method: &Method, context: &CallContext) -> Result<(), Status> {
-        // In a multi-center cluster, learners are read replicas and also serve watches.
+        // In a multi-center cluster, learners are read replicas and also serve watches and renewals.
         let is_allowed = method.is_allowed_on_learners
-            || method.path == methods::WATCH && self.client.is_multi_center();
+            || [methods::WATCH, methods::KEEP_ALIVE].contains(&method.path)
+                && self.client.is_multi_center();
         if !is_allowed && self.client.node().is_learner() {
             return Err(crate::client::Error::Learner.into());
         }

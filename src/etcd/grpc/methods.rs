@@ -52,6 +52,8 @@ pub(crate) struct Method {
 
 /// The gRPC path of `Watch`.
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+/// The path of the lease renewal method.
+pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 impl Method {
     const fn allow_on_learners(self) -> Self {
@@ -139,7 +141,7 @@ pub(crate) static METHODS: &[Method] = &[
     unary("/etcdserverpb.Lease/LeaseRevoke", call!(lease::revoke), &["/v3/lease/revoke", "/v3/kv/lease/revoke"]),
     unary("/etcdserverpb.Lease/LeaseTimeToLive", call!(lease::time_to_live), &["/v3/lease/timetolive", "/v3/kv/lease/timetolive"]),
     unary("/etcdserverpb.Lease/LeaseLeases", call!(lease::leases), &["/v3/lease/leases", "/v3/kv/lease/leases"]),
-    streaming("/etcdserverpb.Lease/LeaseKeepAlive", stream!(lease::keep_alive), &["/v3/lease/keepalive"]),
+    streaming(KEEP_ALIVE, stream!(lease::keep_alive), &["/v3/lease/keepalive"]),
     unary("/etcdserverpb.Cluster/MemberAdd", call!(cluster::add), &["/v3/cluster/member/add"]),
     unary("/etcdserverpb.Cluster/MemberRemove", call!(cluster::remove), &["/v3/cluster/member/remove"]),
     unary("/etcdserverpb.Cluster/MemberUpdate", call!(cluster::update), &["/v3/cluster/member/update"]),

@@ -234,8 +234,10 @@ def changes_a_setting(lab):
 @check
 def switches_over_and_back(lab):
     """The quorum moves to the other site and back, in one epoch, while a watch and a lease continue."""
-    lease = sh(ctl("lease grant 600")).split()[1]
+    lease = sh(ctl("lease grant 15")).split()[1]
     revision = json.loads(sh(ctl(f"put leased value --lease {lease} -w json")))["header"]["revision"]
+    # Through p1, which loses its vote.
+    renewal = subprocess.Popen(f"exec {ctl(f'lease keep-alive {lease}')} > renewed", shell=True)
     watch = subprocess.Popen(f"exec {ctl(f'watch site --rev {revision}')} > watched", shell=True)
     assert_contains(lab.operate("tripod center plan"), "beijing")
     for site, leader in (("beijing", "r"), ("shanghai", "p")):
@@ -247,8 +249,11 @@ def switches_over_and_back(lab):
         assert_contains(sh(APPLY), "Nothing to do")
         sh(ctl(f"put site {site}", R1))
         wait_for(lambda: site in pathlib.Path("watched").read_text(), "the watch event")
+        size = os.path.getsize("renewed")
+        wait_for(lambda: os.path.getsize("renewed") > size, "a renewal")
     watch.kill()
     assert_contains(sh(ctl(f"lease timetolive --keys {lease}")), "leased")
+    renewal.kill()
     assert_equal(container(lab), lab.container)
 
 

@@ -32,7 +32,8 @@ pub(super) async fn run(args: &SwitchoverArgs) -> anyhow::Result<()> {
     let voters: Vec<_> = voters.map(|(_, member)| member.name.as_str()).collect();
     let (voters, failures) = (voters.join(", "), Plan::new(&manifest));
     output::print_line(&format!(
-        "After the switchover to site {site}, the voters are {voters}.\n\n{failures}"
+        "After the switchover to site {site}, the voters are {voters}. Clients need the \
+         endpoint of one of them for writes and linearizable reads.\n\n{failures}"
     ));
     if args.consent.ask()? {
         stopwatch.restart();
