@@ -17,7 +17,7 @@ put() {
 case $mode in '' | --no-wait | --reload) ;; *) fail "unknown option $mode; use --no-wait or --reload" ;; esac
 # The unit's PrivateTmp and ProtectHome hide these.
 case $backups/ in /tmp/* | /var/tmp/* | /home/* | /root/* | /run/user/*)
-  fail "the service cannot write backups to $backups; choose another target"
+  fail "the service cannot see $backups; put backups outside home and temporary directories"
 esac
 if [ -x /usr/bin/tripod ]; then
   [ ! -e /usr/local/bin/tripod ] || fail '/usr/local/bin/tripod hides the package; remove one of them'
@@ -55,6 +55,7 @@ if $encrypted; then
 fi
 for file in $files; do put "$file" "$state/$file" 600 tripod; done
 if [ "$mode" = --reload ]; then
+  systemctl is-enabled --quiet tripod || systemctl enable --quiet $units
   systemctl reload tripod || { touch /run/tripod.restart-required; exit 1; }
   exit
 fi

@@ -227,7 +227,7 @@ def changes_a_setting(lab):
     warnings = lab.on(R2, lab.guide("journalctl"))
     assert "member stopped" in warnings and "starting member" not in warnings, warnings
     edit("192.0.2.1", "0.0.0.0")
-    assert_contains(lab.operate(APPLY), "done: restart p1 (listen-metrics-urls)")
+    assert_contains(lab.operate(APPLY), "done: restart p1 (listen-metrics-urls)", f"Warning: {R2} has a manifest")
     sh(f"curl -sf --noproxy '*' -m 30 http://{P1}:2381/health")
 
 
@@ -260,6 +260,8 @@ def switches_over_and_back(lab):
 @check
 def repairs_from_a_moved_directory(lab):
     """A moved directory renews the certificates without a restart, and brings back a member that has lost its disk."""
+    # The last check needs it to start at boot.
+    lab.on(R1, "systemctl disable tripod")
     lab.on(P2, "systemctl stop tripod; rm -r /var/lib/tripod/data")
     edit("kubernetes: true\n", "kubernetes: true\ncertificate-lifetime: 3000d\n")
     starts = lab.starts(P1, R1)

@@ -79,6 +79,14 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
         dir.display()
     );
     output::print_line(&describe(&plan));
+    let last = fs::read(dir.join(deploy::MANIFEST_FILE)).unwrap_or_default();
+    if let Some(host) = machines.with_other_manifest([text.as_bytes(), &last]) {
+        output::print_line(&format!(
+            "Warning: {host} has a manifest that is neither this one nor the last one of {}. This plan \
+             may undo another operator's change; compare its /var/lib/tripod/manifest.yaml.\n",
+            dir.display()
+        ));
+    }
     if (args.consent.dry_run || !plan.steps.is_empty()) && !args.consent.ask()? {
         return Ok(());
     }

@@ -7,6 +7,7 @@ use crate::centers::{
     planning::{durability::majority, switchover::Primary},
     recovery::RaftReport,
 };
+use crate::config::DEFAULT_QUOTA_BYTES;
 
 impl Observed<'_> {
     pub(super) fn refusals(&self) -> Vec<String> {
@@ -29,8 +30,8 @@ impl Observed<'_> {
         let (name, cluster) = (installed.text("name"), installed.cluster());
         if (name, cluster) != (machine.name(), self.manifest.name()) {
             return Some(format!(
-                "it holds member {name:?} of cluster {cluster:?}; check the address, or first remove \
-                 that member"
+                "it holds member {name:?} of cluster {cluster:?}; check the address. If that member \
+                 no longer runs there, move /var/lib/tripod aside"
             ));
         }
         let running = machine.running_member();
@@ -75,6 +76,12 @@ impl Observed<'_> {
             return Some(reason.to_owned());
         }
         let raft = self.raft()?;
+        let quota = self.manifest.quota_backend_bytes.map_or(DEFAULT_QUOTA_BYTES, Into::into);
+        if let Some(bytes) = raft.store_bytes.filter(|bytes| quota < raft.quota_bytes.min(*bytes)) {
+            return Some(format!(
+                "the store holds {bytes} bytes, so a quota-backend-bytes of {quota} would stop all writes"
+            ));
+        }
         let (version, max) = (raft.cluster_version, self.manifest.cluster_version_max.as_ref());
         if version > max.map_or(FORMAT_VERSION_MAX, |max| max.value) {
             return Some(format!(

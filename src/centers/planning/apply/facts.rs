@@ -73,13 +73,18 @@ impl<'a> Facts<'a> {
         let differing = installed_files(expected.manifest).into_iter().filter(|(name, path)| {
             self.get(path) != expected.files.get(name).map(|bytes| digest(bytes)).as_deref()
         });
-        let (mut needs_restart, outdated): (Vec<_>, Vec<_>) =
+        let (mut needs_restart, mut outdated): (Vec<_>, Vec<_>) =
             differing.map(|(name, _)| name.to_owned()).partition(|name| name.ends_with(".service"));
-        if [self.binary(), self.get("running")] != [Some(expected.binary_digest); 2] {
+        if [self.binary(), self.get("running").or(self.binary())]
+            != [Some(expected.binary_digest); 2]
+        {
             needs_restart.push("the binary".to_owned());
         }
         needs_restart
             .extend(self.has("interrupted").then(|| "an interrupted installation".to_owned()));
+        if self.lists("UnitFileState", "disabled") {
+            outdated.push("the start at boot".to_owned());
+        }
         MachineState {
             config: self.file("config"),
             has_data: self.has("data"),

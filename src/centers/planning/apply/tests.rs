@@ -23,7 +23,13 @@ fn running(text: &str) -> Vec<Machine> {
         is_learner: member.learner,
         peer_urls: vec![deploy::url(&manifest, member, deploy::PEER_PORT)],
     });
-    let raft = RaftReport { leader: Some(1), members: entries.collect(), ..RaftReport::default() };
+    let raft = RaftReport {
+        store_bytes: Some(5_000),
+        quota_bytes: 2 << 30,
+        leader: Some(1),
+        members: entries.collect(),
+        ..RaftReport::default()
+    };
     let members = deploy::center_members(&manifest).into_iter().zip(manifest.members());
     let machines = (1..).zip(members).map(|(member_id, (listed, (center, member)))| {
         let config = Some(deploy::config(&manifest, center, member) + deploy::JOIN_EXISTING_LINE);
@@ -128,6 +134,7 @@ fn refuses_what_would_harm_the_cluster() {
         (THREE, THREE.replace("shop", "bank"), "of cluster \"shop\""),
         (THREE, THREE.to_owned() + "tls: false", "'tls' cannot be changed"),
         (&one, one.replace("81.1", "81.7"), "m1 is the only voter"),
+        (THREE, THREE.to_owned() + "quota-backend-bytes: 2048", "would stop all writes"),
         (EXAMPLE, swapped, "switchover"),
     ] {
         let refusal = plan(running(old), &new);

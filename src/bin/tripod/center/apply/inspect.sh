@@ -1,6 +1,6 @@
 # Prints one fact per line, as a key and a value. $files lists the files to digest.
 state=/var/lib/tripod
-systemctl show tripod --property MainPID,StatusText >service ||
+systemctl show tripod --property MainPID,StatusText,UnitFileState >service ||
   { echo "without systemd, install the output of 'render' by hand"; exit 1; }
 pid=0
 while IFS== read -r key value; do

@@ -42,6 +42,7 @@ struct Host {
     /// The result of the checks that run once.
     faults: Vec<String>,
     has_binary: bool,
+    manifest_digest: Option<String>,
     /// When the last connection took the lock, as the machine recorded it.
     locked: Option<String>,
 }
@@ -72,6 +73,15 @@ impl SshMachines {
             }
         }
         Ok(())
+    }
+
+    /// Returns the address of a machine whose manifest is none of `known`.
+    pub(super) fn with_other_manifest(&self, known: [&[u8]; 2]) -> Option<String> {
+        let known = known.map(digest);
+        self.hosts.lock().iter().find_map(|(address, host)| {
+            let is_known = known.contains(host.try_lock().ok()?.manifest_digest.as_ref()?);
+            (!is_known).then(|| address.clone())
+        })
     }
 
     /// Returns the admin kubeconfig of a member in the production center.
@@ -123,6 +133,7 @@ impl Machines for SshMachines {
                         .push("another apply has run while this one was disconnected".into());
                 }
             }
+            host.manifest_digest = facts.get("/var/lib/tripod/manifest.yaml").map(Into::into);
             host.has_binary = facts.has_binary(&expected);
             Ok(MachineState { faults: host.faults.clone(), ..facts.state(&expected) })
         })
