@@ -61,8 +61,12 @@ fn agent_stays_within_bounds_and_keeps_serving() -> Result<()> {
 
 #[test]
 fn apply_and_switchover_work_with_systemd_and_sshd() -> Result<()> {
+    require_root()?;
     tool_path("sshd/usr/sbin/sshd")?;
-    run_script("deploy.py")
+    let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
+    let arguments =
+        ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl, "--short".as_ref()];
+    run_checks("tests/system/nodes/deploy.py", &arguments, TIMEOUT)
 }
 
 #[test]

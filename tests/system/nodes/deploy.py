@@ -309,6 +309,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tripod", required=True, type=os.path.abspath)
     parser.add_argument("--kubectl", required=True, type=os.path.abspath)
+    parser.add_argument("--short", action="store_true", help="only install the cluster and switch over, as CI does")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="tripod-deploy-") as directory:
@@ -318,7 +319,7 @@ def main():
         sh(f"mkdir bin; touch acknowledged; strip -o bin/tripod {args.tripod}; ln -s {args.kubectl} bin/kubectl")
         lab = Lab()
         try:
-            for function in CHECKS:
+            for function in [*CHECKS[:2], switches_over_and_back] if args.short else CHECKS:
                 started = time.monotonic()
                 function(lab)
                 print(f"ok - {function.__doc__} [{time.monotonic() - started:.1f} s]", flush=True)
