@@ -79,6 +79,16 @@ regressions! {
 }
 
 #[test]
+fn apply_waits_for_a_member_that_is_cut_off() {
+    simulate(1_005_000_013);
+}
+
+#[test]
+fn site_is_promoted_during_a_switchover() {
+    simulate(1_005_000_032);
+}
+
+#[test]
 fn planted_bugs_still_apply() {
     let mut patch = Command::new("patch");
     patch.args(["--dry-run", "--strip=1", "--input=tests/simulator/planted.patch"]);
