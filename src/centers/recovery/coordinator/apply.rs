@@ -81,12 +81,15 @@ pub struct ApplyPlan {
 
 impl ApplyPlan {
     /// Returns whether the operator has agreed to `step`, or need not be asked.
-    fn covers(&self, step: &Step) -> bool {
+    fn covers(&self, step: &Step, has_leader: bool) -> bool {
         let needs_consent = step.kind.is_disruptive()
             || matches!(step.kind, StepKind::Bootstrap | StepKind::Uninstall);
+        // A member that was behind at the time of the plan may be needed by now.
+        let is_affordable =
+            step.downtime.is_none() || has_leader && self.downtime == Downtime::Accept;
         !needs_consent
             || self.steps.iter().any(|agreed| {
-                agreed.is_like(step) && (step.downtime.is_none() || agreed.downtime.is_some())
+                agreed.is_like(step) && (is_affordable || agreed.downtime.is_some())
                     // It has started by itself, with its old files.
                     || (agreed.kind, step.kind) == (StepKind::Start, StepKind::Restart)
                         && agreed.host == step.host
@@ -273,7 +276,7 @@ impl Coordinator {
         step: &Step,
         taken: &[Step],
     ) -> Result<(), Setback> {
-        if !plan.covers(step) {
+        if !plan.covers(step, observed.leader().is_some()) {
             return Err(match observed.leader() {
                 None => Setback::Blocked("the cluster has no leader".to_owned()),
                 Some(_) => Setback::Failed("the plan did not have this step".to_owned()),
