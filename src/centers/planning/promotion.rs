@@ -15,7 +15,10 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 use tripod_raft::{LogPosition, LogSummary};
 
-use super::{durability::majority, switchover};
+use super::{
+    durability::majority,
+    switchover::{self, Primary},
+};
 use crate::centers::recovery::{Decision, MemberReport, Voter};
 
 /// Upper bound for epochs, which leaves room for further promotions.
@@ -261,6 +264,14 @@ pub fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Sh
         remote.map(|member| MemberReport { log: expected_log(member), ..member.clone() }).collect();
     match choose_seed(sites, &frozen) {
         Some((_, log)) => check_fence(sites, members, log),
+        // Members that wait to start have no log to judge by, and must not be fenced in vain.
+        None if matches!(
+            Primary::newest(members),
+            Primary { is_switching: true, generation: 1.., .. }
+        ) =>
+        {
+            require(remote_ids(sites, members).len(), sites.remote_members)
+        }
         None => check_majority(sites, members),
     }
 }

@@ -62,11 +62,15 @@ impl Primary {
     }
 }
 
-/// Returns whether a switchover has not finished, or had not when the promotion of its site was decided.
+/// Returns whether a switchover has not finished, or had not when a promotion began or was decided.
 pub(super) fn is_open(members: &[MemberReport]) -> bool {
     let newest = Primary::newest(members);
     let mut decisions = members.iter().filter_map(|member| member.decision.as_ref());
-    newest.is_switching || decisions.any(|decision| newest.site.as_ref() == Some(&decision.site))
+    let fenced =
+        members.iter().filter(|member| member.is_fenced() && member.newest_epoch == member.epoch);
+    newest.is_switching
+        || fenced.flat_map(|member| &member.primary).any(|record| record.is_switching)
+        || decisions.any(|decision| newest.site.as_ref() == Some(&decision.site))
 }
 
 /// Returns whether `site` may be promoted although it is the primary one. During a switchover, the

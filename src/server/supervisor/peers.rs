@@ -118,6 +118,8 @@ fn observe(config: &Config, state: &mut State, peer: &MemberReport) {
     }
     if let Some(primary) = peer.primary.as_ref().filter(|it| **it > state.stored.primary)
         && restored_us == state.stored.restored_us
+        // The promotion that has fenced this member must remain possible.
+        && (primary.is_switching || !state.stored.promise.is_fenced())
     {
         state.stored.primary = primary.clone();
     }

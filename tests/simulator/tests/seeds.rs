@@ -77,6 +77,7 @@ regressions! {
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
     new_member_takes_no_id_from_a_replaying_peer = 1_005_000_209,
     accepted_downtime_covers_a_member_that_has_caught_up = 1_005_001_022,
+    end_of_a_switchover_does_not_strand_a_promotion = 1_005_001_037,
 }
 
 #[test]
