@@ -15,20 +15,22 @@ for dir in /usr/local/bin /var/lib /run /etc/systemd/system /etc/tripod; do moun
 cat > /usr/local/bin/systemctl <<'END'
 #!/bin/sh
 echo "$*" >> /var/lib/calls
+[ "$*" != "restart tripod" ] || exit ${FAILS:-0}
 [ "$1" != show ] || echo ${STATUS:-serving}
 END
 printf '#!/bin/sh\nlimit=${LIMIT:-$1}; shift; exec /usr/bin/timeout $limit "$@"\n' > /usr/local/bin/timeout
 chmod +x /usr/local/bin/*
 PATH=/usr/local/bin:/usr/sbin:/usr/bin
 install() { : > /var/lib/calls; sh deploy/p1/install.sh "$@"; }
-called() { grep -q "^$1" /var/lib/calls; }
+called() { grep -qx "$1" /var/lib/calls; }
 install && exit 1   # the binary is missing
 touch deploy/p1/tripod
-install && called 'restart tripod' && ! called show || exit 2
+install && called 'restart tripod' && ! called 'show .*' || exit 2
 mkdir -p /var/lib/tripod/data/member
-install && called 'restart tripod' && called show || exit 3
+install && called 'restart tripod' && called 'show .*' || exit 3
+FAILS=1 sh deploy/p1/install.sh && exit 14
 STATUS=waiting LIMIT=1 sh deploy/p1/install.sh && exit 4
-install --reload && called 'reload tripod' && ! called restart || exit 5
+install --reload && called 'reload tripod' && ! called 'restart .*' || exit 5
 with_backups() { sed -i "s|^backups=.*|backups=$1|" deploy/p1/install.sh; install; }
 with_backups /tmp/backups && exit 10
 with_backups /usr && exit 11
