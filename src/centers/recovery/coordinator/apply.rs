@@ -173,6 +173,7 @@ impl Coordinator {
         let (mut taken, mut progressed, mut reported) =
             (Vec::new(), Instant::now(), Instant::now());
         let mut loading_at = progressed;
+        let mut preparations_left = REPEATS_MAX * self.expected.len();
         loop {
             let observed = self.observe(machines, &plan.former, &plan.abandoned).await;
             let (goal, setback) = match observed.plan().map(|steps| steps.into_iter().next()) {
@@ -202,7 +203,13 @@ impl Coordinator {
                 loading_at = Instant::now();
             }
             let reason = match setback {
+                // A machine loses its copy of the binary with each connection.
+                Setback::Prepared if preparations_left == 0 => {
+                    let reason = "the binary had to be copied too often; check the SSH connection";
+                    return Err(failed(&goal, reason.to_owned()));
+                }
                 Setback::Prepared => {
+                    preparations_left -= 1;
                     progressed = Instant::now();
                     continue;
                 }
