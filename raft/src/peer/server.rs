@@ -337,9 +337,13 @@ impl PeerServer {
             };
             (*id, member)
         };
+        // A new member replays the memberships of the past until it reaches its own addition. It must
+        // not offer their unused IDs to a joining member.
+        let is_listed = membership.get_node(&self.node_id).is_some();
+        let members = membership.nodes().map(member);
         ClusterInfo {
             cluster_id: self.cluster_id,
-            members: membership.nodes().map(member).collect(),
+            members: members.filter(|(_, it)| is_listed || !it.name.is_empty()).collect(),
             removed: self.shared.removed(),
         }
     }

@@ -78,6 +78,7 @@ regressions! {
     new_member_takes_no_id_from_a_replaying_peer = 1_005_000_209,
     accepted_downtime_covers_a_member_that_has_caught_up = 1_005_001_022,
     end_of_a_switchover_does_not_strand_a_promotion = 1_005_001_037,
+    replaying_peer_offers_no_id_of_the_past = 1_005_001_085,
 }
 
 #[test]
