@@ -18,7 +18,7 @@ done
 rm -rf "$dir/tree"
 mkdir -p "$dir/tree"
 git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents --preserve=timestamps --target-directory="$dir/tree"
-patch --quiet --strip=1 --directory="$dir/tree" <"$patch"
+patch --quiet --fuzz=0 --strip=1 --directory="$dir/tree" <"$patch"
 # Cargo rebuilds by modification time, so a patched file is as old as the newer of its two sources.
 sed -n 's|^+++ b/||p' "$patch" | while read -r file; do
   [ "$file" -nt "$patch" ] && newer=$file || newer=$patch

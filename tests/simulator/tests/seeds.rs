@@ -94,7 +94,8 @@ fn site_is_promoted_during_a_switchover() {
 #[test]
 fn planted_bugs_still_apply() {
     let mut patch = Command::new("patch");
-    patch.args(["--dry-run", "--strip=1", "--input=tests/simulator/planted.patch"]);
+    // With fuzz, a hunk whose context has changed lands anywhere.
+    patch.args(["--dry-run", "--fuzz=0", "--strip=1", "--input=tests/simulator/planted.patch"]);
     let output = patch.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
