@@ -8,6 +8,7 @@ cd "$(dirname "$0")/.."
 patch=$PWD/tests/simulator/planted.patch
 dir=$PWD/target/planted
 seeds_max=${SEEDS:-1000}
+storms_max=300
 [ $# -gt 0 ] || mapfile -t bugs < <(sed -n 's/^bug \([^:]*\):.*/\1/p' "$patch")
 [ $# -eq 0 ] || bugs=("$@")
 for bug in "${bugs[@]}"; do
@@ -50,15 +51,22 @@ bisect_halves() {
 }
 
 # Most seeds reach none of the bugs that are left, so one search runs with all of them.
+# Usage: search FIRST COUNT
+search() {
+  local seed=$(($1 - 1)) last=$(($1 + $2 - 1))
+  while [ ${#bugs[@]} -gt 0 ]; do
+    output=$(simulate $((seed + 1)) $((last - seed)) "${bugs[@]}") || true
+    read -r _ seed _ < <(grep --max-count=1 '^seed [0-9]* violation:' <<<"$output") || break
+    simulate "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }
+    bisect_halves "$seed" "${bugs[@]}"
+    mapfile -t bugs < <(for bug in "${bugs[@]}"; do [ -e "$dir/$bug.log" ] || echo "$bug"; done)
+  done
+}
+
 total=${#bugs[@]}
-seed=0
-while [ ${#bugs[@]} -gt 0 ]; do
-  output=$(simulate $((seed + 1)) $((seeds_max - seed)) "${bugs[@]}") || true
-  read -r _ seed _ < <(grep --max-count=1 '^seed [0-9]* violation:' <<<"$output") || break
-  simulate "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }
-  bisect_halves "$seed" "${bugs[@]}"
-  mapfile -t bugs < <(for bug in "${bugs[@]}"; do [ -e "$dir/$bug.log" ] || echo "$bug"; done)
-done
-for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" "$seeds_max"; done
+search 1 "$seeds_max"
+# Storms reach the races of recovery more often.
+search 1000000001 "$storms_max"
+for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" $((seeds_max + storms_max)); done
 echo "$total planted bugs, ${#bugs[@]} not found"
 [ ${#bugs[@]} = 0 ]
