@@ -12,6 +12,7 @@ mod interrupted_startup;
 mod leader_faults;
 mod link_faults;
 mod lost_center;
+mod narrow_link;
 mod nodes;
 mod overlapping_faults;
 mod package;

@@ -7,6 +7,7 @@ use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Options},
     slow_disk::SlowDisk,
+    wait,
 };
 
 /// Delay added to every sync. Well below the election timeout, to avoid elections.
@@ -63,5 +64,21 @@ async fn three_members_acknowledge_after_majority_sync() -> Result<()> {
     eprintln!("slow disk: one of three members slow: {with_one:?}, two slow: {with_two:?}");
     ensure!(with_one < DELAY, "one slow disk delayed the write: {with_one:?}");
     ensure!(with_two >= DELAY, "acknowledged after only one of three syncs: {with_two:?}");
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_a_slow_disk_hands_over() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(3)?).await?;
+    let leader = cluster.leader().await?;
+    let client = cluster.members[leader].client();
+    let slow = SlowDisk::attach(&cluster.members[leader], DELAY)?;
+    wait::eventually("another member leads", Duration::from_secs(90), || async {
+        client.put("key", "1").await?;
+        ensure!(cluster.leader().await? != leader, "the leader is the same");
+        Ok(())
+    })
+    .await?;
+    drop(slow);
     cluster.close()
 }

@@ -38,6 +38,7 @@ regressions! {
     diverged_member_stops = 9,
     status_reports_an_outdated_setting = 23,
     status_reports_a_promoted_learner = 31,
+    promotion_tolerates_a_full_disk = 43,
     leader_with_a_slow_disk_hands_over = 105,
     leader_behind_a_slow_link_is_replaced = 108,
     promotion_avoids_a_member_with_a_slow_link = 522,

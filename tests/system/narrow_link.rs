@@ -1,0 +1,33 @@
+//! A link on which one append takes several election timeouts.
+
+use std::{process::Command, time::Duration};
+
+use anyhow::Result;
+use tripod_test_support::{
+    cluster::{Cluster, Options},
+    namespaces::{self, NetNs},
+    process::run,
+    wait,
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_catches_up() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let namespaces = (0..3).map(|index| Ok(NetNs::create(index)?.into())).collect::<Result<_>>()?;
+    let mut cluster = Cluster::start(Options { namespaces, ..Options::candidate(3)? }).await?;
+    let leader = cluster.leader().await?;
+    let (client, follower) = (cluster.members[leader].client(), (leader + 1) % 3);
+    cluster.members[follower].kill()?;
+    client.put("large", vec![1; 1 << 20]).await?;
+    let revision = client.revision().await?;
+    let limit = format!("qdisc add dev member{follower} root tbf rate 1mbit burst 32kb limit 64kb");
+    run(Command::new("tc").args(limit.split(' ')))?;
+    cluster.members[follower].start()?;
+    let client = cluster.members[follower].client();
+    let timeout = Duration::from_secs(90);
+    wait::eventually("the follower has the write", timeout, || client.hash_kv(revision)).await?;
+    cluster.wait_consistent(revision).await?;
+    cluster.close()
+}
