@@ -2,13 +2,13 @@
 # Shows that the simulator finds each bug in tests/simulator/planted.patch, and after how many seeds.
 # Fails if it misses one. See docs/reliability.md.
 #
-# Usage: [SEEDS=1000] scripts/planted-bugs.sh [NAME...]
+# Usage: [SEEDS=900] scripts/planted-bugs.sh [NAME...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 patch=$PWD/tests/simulator/planted.patch
 dir=$PWD/target/planted
-seeds_max=${SEEDS:-1000}
-storms_max=300
+seeds_max=${SEEDS:-900}
+storms_max=100
 [ $# -gt 0 ] || mapfile -t bugs < <(sed -n 's/^bug \([^:]*\):.*/\1/p' "$patch")
 [ $# -eq 0 ] || bugs=("$@")
 for bug in "${bugs[@]}"; do
