@@ -159,7 +159,7 @@ pub(crate) fn start(
         members.iter().for_each(|(id, peer)| dialer.addresses.insert_if_absent(*id, peer));
     }
     let append_timeout = (2 * config.election_timeout()).max(Duration::from_secs(2));
-    let network = Network::new(dialer, append_timeout, log.last_index_handle());
+    let network = Network::new(dialer, append_timeout, log.clone());
     let (jobs, job_queue) = mpsc::channel(JOBS_MAX);
     let (stop, stopped) = oneshot::channel();
     let inputs = ThreadInputs {

@@ -1,5 +1,6 @@
 //! The Raft log on disk, while the member runs and while it is stopped.
 
+pub(crate) mod landmarks;
 pub(crate) mod log_store;
 pub(crate) mod record;
 pub(crate) mod restored;

@@ -8,6 +8,8 @@ mod common;
 use common::{Cluster, eventually, get, put};
 use tripod_raft::{Bootstrap, Error, Failure, NodeId, RaftNode, testing::TestNetwork};
 
+const PURGED: u64 = 60;
+
 async fn write(cluster: &Cluster, through: NodeId, prefix: &str, count: u64) {
     for number in 0..count {
         let command = put(&format!("{prefix}{number}"), "x");
@@ -21,9 +23,13 @@ async fn write(cluster: &Cluster, through: NodeId, prefix: &str, count: u64) {
 
 /// Two of three members acknowledge `lost` writes. One of them is then restored from an older copy
 /// and elects a leader with the third, which accepts `kept` writes. With `reuses_term`, both
-/// histories are likely to be written in the same term.
+/// histories are likely to be written in the same term. With [`PURGED`] writes or more, the new leader
+/// has purged the entries at which they differ.
 async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_leads: bool) {
-    let mut cluster = Cluster::new(3, 1).await;
+    let mut cluster = Cluster::with_config(3, 1, |config| {
+        (config.snapshot_count, config.snapshot_catchup_entries) = (PURGED, 1);
+    })
+    .await;
     let leader = cluster.leader().await;
     let (reverted, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let (survivor, absent) = if reuses_term { (other, leader) } else { (leader, other) };
@@ -47,6 +53,9 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
     cluster.start(reverted);
     cluster.start(absent);
     write(&cluster, absent, "kept", kept).await;
+    let is_purged =
+        |id| (kept < PURGED || cluster.node(id).status().purged_index > 0).then_some(());
+    eventually("the logs are purged", || is_purged(reverted).and(is_purged(absent))).await;
     cluster.start(survivor);
     let failure = eventually("one history is given up", || {
         // If it wins an election first, the others are the ones that have diverged.
@@ -79,7 +88,7 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
 
 #[tokio::test]
 async fn member_stops_if_the_leader_lacks_its_committed_entries() {
-    for (lost, kept) in [(20, 4), (4, 20), (5, 5)] {
+    for (lost, kept) in [(20, 4), (4, 20), (5, 5), (4, PURGED)] {
         let cases = [(false, false), (false, true), (true, false), (true, true)];
         let run = |(reuses_term, leads)| check_divergence(lost, kept, reuses_term, leads);
         futures_util::future::join_all(cases.map(run)).await;

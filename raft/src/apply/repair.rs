@@ -287,7 +287,8 @@ impl Fetcher<'_> {
             self.log.map_or(Ok(()), |log| check_same_history(log, applied))?;
             Ok(applied)
         };
-        let (received, applied) = download_snapshot(&self.snapshots, &mut frames, accept).await?;
+        let (received, _, applied) =
+            download_snapshot(&self.snapshots, &mut frames, accept).await?;
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))
     }

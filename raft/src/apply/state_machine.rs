@@ -36,7 +36,7 @@ use crate::{
         transfers::{RETENTION_MAX, Transfers},
     },
     fatal::Failure,
-    log::log_store::LogStore,
+    log::{landmarks::Landmarks, log_store::LogStore},
     request::{responses::Delivery, shared_state::SharedState},
     slow_log::SlowLogLimiter,
     types::{Entry, LogId, MalformedBatch, Payload, SnapshotMeta, StoredMembership, TypeConfig},
@@ -55,7 +55,7 @@ pub(crate) enum SnapshotData {
     /// A consistent view of the live state, to be sent.
     Export(Box<Outgoing>),
     /// A complete, verified snapshot to be installed.
-    Received(Received),
+    Received(Received, Landmarks),
 }
 
 /// openraft's handle of the state machine.
@@ -65,6 +65,7 @@ pub(crate) struct StateStore {
     engine: Arc<dyn Engine>,
     snapshots: SnapshotDir,
     applied: AppliedState,
+    landmarks: Landmarks,
     log: LogStore,
     shared: Arc<SharedState>,
     flusher: Flusher,
@@ -99,7 +100,18 @@ impl StateStore {
             shared.set_applied(log_id.index, &mut Delivery::default());
         }
         let slow = SlowLogLimiter::new(Duration::MAX);
-        Ok(Self { state, engine, snapshots, applied, log, shared, flusher, flush_bytes_max, slow })
+        Ok(Self {
+            state,
+            engine,
+            snapshots,
+            applied,
+            landmarks: log.landmarks(),
+            log,
+            shared,
+            flusher,
+            flush_bytes_max,
+            slow,
+        })
     }
 
     /// Logs entries that take longer than `limit` to apply.
@@ -145,6 +157,9 @@ impl StateStore {
     /// Applies one entry and delivers its responses to local callers.
     fn apply_entry(&mut self, entry: &Entry, delivery: &mut Delivery) -> Result<u64, ApplyError> {
         let log_id = entry.log_id;
+        if self.landmarks.observe(self.applied.log_id, entry) {
+            self.log.set_landmarks(&self.landmarks)?;
+        }
         let (id, commands) = match &entry.payload {
             Payload::Blank => (None, Vec::new()),
             Payload::Normal(batch) => {
@@ -239,10 +254,11 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         snapshot: SnapshotData,
     ) -> io::Result<()> {
         let dir = self.snapshots.clone();
-        let received = match snapshot {
-            SnapshotData::Received(received) => received,
+        let (received, landmarks) = match snapshot {
+            SnapshotData::Received(received, landmarks) => (received, landmarks),
             SnapshotData::Export(outgoing) => {
-                stage_export(&dir, *outgoing).map_err(|error| self.log.fatal().report(&error))?
+                let staged = stage_export(&dir, *outgoing);
+                (staged.map_err(|error| self.log.fatal().report(&error))?, Landmarks::default())
             }
             SnapshotData::Durable => {
                 return Err(io::Error::other("snapshot contains no data"));
@@ -270,7 +286,9 @@ impl RaftStateMachine<TypeConfig> for StateStore {
                 .report_message("installed snapshot does not match the announced log ID");
             return Err(io::Error::other("wrong snapshot"));
         }
+        self.landmarks = landmarks.up_to(self.applied.log_id);
         let saved = self.log.save_membership(self.applied.membership.membership());
+        let saved = saved.and_then(|()| self.log.set_landmarks(&self.landmarks));
         saved.map_err(|error| self.log.fatal().report(&error))?;
         self.shared.set_removed(self.applied.removed.clone());
         self.shared.counters.snapshots_received.fetch_add(1, Ordering::Relaxed);

@@ -74,6 +74,8 @@ const META_EPOCH_TERM: u8 = 8;
 const META_ABANDONED: u8 = 9;
 /// Meta record: the evidence that the committed entries differ from the cluster's, if there is any.
 const META_DIVERGENCE: u8 = 10;
+/// Meta record: the landmarks of the applied history.
+const META_LANDMARKS: u8 = 11;
 
 /// Maximum bytes of entries that `limited_get_log_entries` returns, and so per AppendEntries
 /// request.
@@ -313,12 +315,6 @@ impl LogStore {
                 Ok(())
             }
         }
-    }
-
-    /// Returns the cluster and member that own the log.
-    pub(crate) fn owner(&self) -> Option<(u64, NodeId)> {
-        let bytes = self.shared.inner.lock().wal().ok()?.meta(META_OWNER)?;
-        codec::decode(&bytes).ok()
     }
 
     /// Returns whether the log has never been written.

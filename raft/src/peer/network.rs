@@ -3,10 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -31,6 +28,7 @@ use crate::{
         snapshot::{ExportError, Outgoing, Reply, SnapshotBegin},
         state_machine::SnapshotData,
     },
+    log::log_store::LogStore,
     peer::{
         addresses::Addresses,
         append_stream::{AppendResponses, AppendStream, Span},
@@ -49,8 +47,7 @@ pub(crate) struct Network {
     shared: Arc<Mutex<BTreeMap<(NodeId, Lane), SharedLink>>>,
     /// Timeout for a non-empty AppendEntries request, which includes the follower's fsync.
     append_timeout: Duration,
-    /// Index of the last entry in the local log.
-    last_log_index: Arc<AtomicU64>,
+    log: LogStore,
 }
 
 /// Timeouts for sending one snapshot chunk and for installing the snapshot.
@@ -58,12 +55,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Network {
-    pub(crate) fn new(
-        dialer: Dialer,
-        append_timeout: Duration,
-        last_log_index: Arc<AtomicU64>,
-    ) -> Self {
-        Self { dialer, shared: Arc::default(), append_timeout, last_log_index }
+    pub(crate) fn new(dialer: Dialer, append_timeout: Duration, log: LogStore) -> Self {
+        Self { dialer, shared: Arc::default(), append_timeout, log }
     }
 
     pub(crate) fn dialer(&self) -> &Dialer {
@@ -192,7 +185,9 @@ impl Client {
             }
         }
         drop(outgoing);
-        let end = self.send_snapshot_message(kind::SNAPSHOT_END, &[], INSTALL_TIMEOUT).await?;
+        let landmarks = codec::encode(&self.network.log.landmarks());
+        let end =
+            self.send_snapshot_message(kind::SNAPSHOT_END, &landmarks, INSTALL_TIMEOUT).await?;
         let done = end.ok_or_else(|| network_error("unexpected response to end of snapshot"))?;
         transfer.complete(Instant::now());
         let counters = &self.network.dialer.counters;
@@ -292,7 +287,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
         let metrics = self.network.dialer.counters.peers.get(self.target);
         let (pipeline, timeout) = (self.exclusive.pipeline(), self.network.append_timeout);
-        let last_log_index = self.network.last_log_index.clone();
+        let last_log_index = self.network.log.last_index_handle();
         let responses =
             AppendStream::new(pipeline, metrics, input, timeout, last_log_index).into_responses();
         Box::pin(std::future::ready(Ok(responses)))

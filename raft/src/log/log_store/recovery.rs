@@ -5,10 +5,14 @@ use std::collections::BTreeSet;
 use serde::de::DeserializeOwned;
 use tripod_storage::codec;
 
-use super::{LogStore, META_ABANDONED, META_DIVERGENCE, META_EPOCH_TERM, META_OWNER, META_VOTE};
+use super::{
+    LogStore, META_ABANDONED, META_DIVERGENCE, META_EPOCH_TERM, META_LANDMARKS, META_OWNER,
+    META_VOTE,
+};
 use crate::{
     Error,
     fatal::Divergence,
+    log::landmarks::Landmarks,
     types::{Entry, LogId, NodeId, Vote},
 };
 
@@ -98,6 +102,21 @@ impl LogStore {
         let mut inner = self.shared.inner.lock();
         inner.wal()?.set_meta(META_DIVERGENCE, &codec::encode(&divergence))?;
         Ok(inner.wal()?.sync()?)
+    }
+
+    /// Returns the cluster and member that own the log.
+    pub(crate) fn owner(&self) -> Option<(u64, NodeId)> {
+        let bytes = self.shared.inner.lock().wal().ok()?.meta(META_OWNER)?;
+        codec::decode(&bytes).ok()
+    }
+
+    pub(crate) fn landmarks(&self) -> Landmarks {
+        self.meta(META_LANDMARKS)
+    }
+
+    /// They become durable with the next sync.
+    pub(crate) fn set_landmarks(&self, landmarks: &Landmarks) -> Result<(), tripod_storage::Error> {
+        self.shared.inner.lock().wal()?.set_meta(META_LANDMARKS, &codec::encode(landmarks))
     }
 
     fn meta<T: DeserializeOwned + Default>(&self, kind: u8) -> T {

@@ -14,9 +14,10 @@
 //! A linearizable read also waits for the second check. This member may have learned of the leader
 //! from a response, and would otherwise take its read index for one of its own history.
 //!
-//! Not detected: a leader that has purged that index. Its snapshot replaces this member's history,
-//! so the members still converge. Nor is a reused term, if the leader cannot be dialed. A leader of
-//! the previous release cannot be asked, so only the first check applies to it.
+//! A leader that has purged that index sends a snapshot, whose [`Landmarks`] are compared instead.
+//!
+//! Not detected: a reused term, if the leader sends entries but cannot be dialed. A leader of the
+//! previous release cannot be asked, so only the first check applies to it.
 
 use std::{
     cmp::Ordering,
@@ -35,13 +36,16 @@ use tripod_storage::codec;
 use super::{CallHandler, ClusterInfo, PeerServer};
 use crate::{
     fatal::{Divergence, Failure},
-    log::log_store::LogStore,
+    log::{
+        landmarks::{BatchKey, Landmarks, are_incompatible, batch_key},
+        log_store::LogStore,
+    },
     peer::{
         transport::Lane,
         wire::{self, CallReply, kind},
     },
     request::route::Route,
-    types::{Entry, LogId, NodeId, Payload, Vote},
+    types::{Entry, LogId, NodeId, Vote},
 };
 
 /// The kind of the leader call that returns an [`EntryAt`]. Applications use lower numbers.
@@ -62,7 +66,7 @@ enum EntryAt {
     /// The log ends earlier.
     Missing,
     /// The entry's term, and the ID of its batch if it has one.
-    Found { term: u64, batch: Option<(NodeId, u64, u64)> },
+    Found { term: u64, batch: Option<BatchKey> },
 }
 
 fn entry_at(log: &LogStore, index: u64) -> EntryAt {
@@ -70,11 +74,7 @@ fn entry_at(log: &LogStore, index: u64) -> EntryAt {
         return EntryAt::Missing;
     }
     let Ok(Some(entry)) = log.entry(index) else { return EntryAt::Unknown };
-    let batch = match &entry.payload {
-        Payload::Normal(batch) => batch.id().map(|id| (id.node, id.incarnation, id.sequence)),
-        _ => None,
-    };
-    EntryAt::Found { term: entry.log_id.leader_id.term, batch }
+    EntryAt::Found { term: entry.log_id.leader_id.term, batch: batch_key(&entry) }
 }
 
 /// Returns the leader's side of the comparison.
@@ -83,12 +83,6 @@ pub(super) fn handler(log: LogStore) -> CallHandler {
         let entry = codec::decode(&request).map_or(EntryAt::Unknown, |index| entry_at(&log, index));
         Box::pin(std::future::ready(Bytes::from(codec::encode(&entry))))
     })
-}
-
-/// Returns whether no log can contain both entries. Terms never decrease along a log.
-fn are_incompatible(a: LogId, b: LogId) -> bool {
-    let terms = a.leader_id.term.cmp(&b.leader_id.term);
-    terms.is_ne() && terms != a.index.cmp(&b.index)
 }
 
 /// Returns whether the leader's entry at the index of `committed` differs from it. `local` is the
@@ -202,6 +196,26 @@ impl PeerServer {
         if compared.replace(vote) != Some(vote) {
             let comparison = tokio::spawn(Arc::clone(self).compare_or_warn(vote, committed));
             let _ = timeout(HOLD_MAX, comparison).await;
+        }
+        !self.fatal.has_failed()
+    }
+
+    /// Returns whether a snapshot with `landmarks` may go to openraft under the leader's `vote`. Stops
+    /// the member if it would replace committed entries with others.
+    pub(super) fn check_snapshot(&self, vote: Vote, landmarks: &Landmarks) -> bool {
+        let (local_vote, committed) = self.vote_and_committed();
+        // openraft rejects the snapshot of a deposed leader.
+        let Some(committed) = committed.filter(|it| it.index > 0 && vote >= local_vote) else {
+            return true;
+        };
+        match landmarks.lack(committed, &self.log.landmarks()) {
+            Some(true) => self.stop_diverged(vote, committed),
+            Some(false) => {}
+            None => tracing::warn!(
+                %committed,
+                "cannot check that the snapshot has this member's committed entries; they are lost \
+                 if other members were restored from older disks (docs/runbooks/diverged-member.md)"
+            ),
         }
         !self.fatal.has_failed()
     }

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 
 use openraft::{async_runtime::WatchReceiver, raft::AppendEntriesRequest};
 use tokio::{io::AsyncRead, time::Instant};
-use tripod_storage::snapshot::Header;
+use tripod_storage::{codec, snapshot::Header};
 
 use super::{
     FRAME_TIMEOUT, PeerServer, Reader, Writer, decode, next_frame, reply_frame, send, unexpected,
@@ -16,6 +16,7 @@ use crate::{
         snapshot::{self, Incoming, Outgoing, Received, Reply, SnapshotBegin, SnapshotDir},
         state_machine::SnapshotData,
     },
+    log::landmarks::Landmarks,
     peer::{
         transport::Lane,
         wire::{self, Frame, FrameReader, kind},
@@ -39,17 +40,22 @@ async fn write_chunk(
     written.await?.map_err(io::Error::other)
 }
 
+/// Decodes the last frame of a snapshot. The previous release sends no body, and ignores it.
+fn landmarks(end: &Frame) -> Landmarks {
+    codec::decode(&end.body).unwrap_or_default()
+}
+
 /// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection, unless `accept` rejects its
 /// header, which comes first.
 pub(crate) async fn download_snapshot<T>(
     snapshots: &SnapshotDir,
     frames: &mut FrameReader<impl AsyncRead + Unpin>,
     accept: impl Fn(&Header) -> io::Result<T>,
-) -> io::Result<(Received, T)> {
+) -> io::Result<(Received, Landmarks, T)> {
     let dir = snapshots.clone();
     let incoming = snapshots.run_blocking(move || dir.receive()).await?;
     let mut incoming = incoming.map_err(io::Error::other)?;
-    loop {
+    let landmarks = loop {
         let frame = frames.next_within(FRAME_TIMEOUT).await?;
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
         match frame.kind {
@@ -58,13 +64,13 @@ pub(crate) async fn download_snapshot<T>(
                 incoming = write_chunk(snapshots, incoming, frame).await?;
                 incoming.header().filter(|_| is_first).map(&accept).transpose()?;
             }
-            kind::SNAPSHOT_END => break,
+            kind::SNAPSHOT_END => break landmarks(&frame),
             other => return Err(unexpected(other)),
         }
-    }
+    };
     let completed = snapshots.run_blocking(move || incoming.complete()).await?;
     let (received, header) = completed.map_err(io::Error::other)?;
-    Ok((received, accept(&header)?))
+    Ok((received, landmarks, accept(&header)?))
 }
 
 impl PeerServer {
@@ -93,7 +99,8 @@ impl PeerServer {
                 send(&mut writer, &wire::encode_frame(kind, id, &[body])?).await?;
             }
         }
-        send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_END, 0, &[])?).await?;
+        let landmarks = codec::encode(&self.log.landmarks());
+        send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_END, 0, &[&landmarks])?).await?;
         transfer.complete(Instant::now());
         Ok(())
     }
@@ -127,7 +134,10 @@ impl PeerServer {
 
     /// If the leader is in another center, fetches the snapshot from a member in this center
     /// instead. Returns `None` if none of them is as recent as the leader's snapshot.
-    async fn fetch_nearby(&self, begin: &SnapshotBegin) -> Option<(Received, SnapshotMeta)> {
+    async fn fetch_nearby(
+        &self,
+        begin: &SnapshotBegin,
+    ) -> Option<(Received, Landmarks, SnapshotMeta)> {
         let members = begin.meta.last_membership.membership();
         let center = &members.get_node(&self.node_id)?.center;
         let leader = members.get_node(&begin.vote.leader_id.voted_for)?;
@@ -183,8 +193,10 @@ impl PeerServer {
         if begin.vote < local_vote {
             return send(writer, &reply_frame(first_id, &Reply::HigherVote(local_vote))?).await;
         }
-        if let Some((received, meta)) = self.fetch_nearby(&begin).await {
-            let Some(vote) = self.install(begin.vote, meta, received).await else { return Ok(()) };
+        if let Some((received, landmarks, meta)) = self.fetch_nearby(&begin).await {
+            let Some(vote) = self.install(begin.vote, meta, received, landmarks).await else {
+                return Ok(());
+            };
             return send(writer, &reply_frame(first_id, &Reply::Done(vote))?).await;
         }
         tracing::info!(log_id = ?begin.meta.last_log_id, "receiving snapshot");
@@ -210,7 +222,9 @@ impl PeerServer {
                             "snapshot does not match the announced log position",
                         ));
                     }
-                    let Some(vote) = self.install(begin.vote, begin.meta, received).await else {
+                    let installed =
+                        self.install(begin.vote, begin.meta, received, landmarks(&frame));
+                    let Some(vote) = installed.await else {
                         return Ok(());
                     };
                     return send(writer, &reply_frame(frame.id, &Reply::Done(vote))?).await;
@@ -222,7 +236,16 @@ impl PeerServer {
 
     /// Installs a snapshot under the leader's `vote`. Returns this member's vote, or `None` if Raft
     /// has stopped.
-    async fn install(&self, vote: Vote, meta: SnapshotMeta, received: Received) -> Option<Vote> {
+    async fn install(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        received: Received,
+        landmarks: Landmarks,
+    ) -> Option<Vote> {
+        if !self.check_snapshot(vote, &landmarks) {
+            return None;
+        }
         // A shorter log may end with uncommitted entries of a later term than the snapshot's (Raft,
         // figure 8). openraft and the log expect a purge to raise the last log ID, so those entries
         // go first, as they would with a conflicting append.
@@ -242,7 +265,8 @@ impl PeerServer {
             };
             self.raft.append_entries(conflict).await.ok()?;
         }
-        let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(received) };
+        let snapshot =
+            openraft::Snapshot { meta, snapshot: SnapshotData::Received(received, landmarks) };
         Some(self.raft.install_full_snapshot(vote, snapshot).await.ok()?.vote)
     }
 }
