@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    metrics::{Histogram, Latencies, LogMetrics, Peers, RecentTimes},
+    metrics::{Histogram, Latencies, LogMetrics, Peers, RecentFlags, RecentTimes},
+    request::proposer::TICK,
     types::TypeConfig,
 };
 
-/// How long a member that has stepped aside says so. Its links may break only while it leads.
+/// How long a member that has stepped aside says so. Its links may look good unless it leads.
 const STEPPED_ASIDE_TIME: Duration = Duration::from_secs(300);
 
 /// Counters and histograms shared by a member's tasks.
@@ -43,11 +44,27 @@ pub(crate) struct Counters {
     pub(crate) quorum_round_trips: RecentTimes,
     /// While set, this member sends no heartbeats, entries, snapshots or vote requests.
     pub(crate) is_silent: AtomicBool,
-    /// When it last fell silent.
+    /// When it last gave up leadership because of its links.
     pub(crate) stepped_aside_at: Mutex<Option<Instant>>,
+    /// The term in which it is asked to fall silent, or 0.
+    pub(crate) abandoned_term: AtomicU64,
+    /// The longest commit since the leader last sampled it.
+    pub(crate) longest_commit: Mutex<Duration>,
+    /// In which of those samples writes were held up.
+    pub(crate) held_up: RecentFlags,
+    /// The last call of [`Counters::blocked_time`], and its result.
+    blocked: Mutex<(Instant, Duration)>,
 }
 
 impl Counters {
+    /// Returns for how long the consensus thread has been blocked since the start. The proposer calls
+    /// it on every tick, and the excess of any longer gap counts.
+    pub(crate) fn blocked_time(&self) -> Duration {
+        let (now, (called_at, total)) = (Instant::now(), &mut *self.blocked.lock());
+        *total += (now - std::mem::replace(called_at, now)).saturating_sub(TICK + TICK / 4);
+        *total
+    }
+
     /// Returns the time since this member, as the leader, last heard from a quorum.
     pub(crate) fn since_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> Duration {
         match metrics.last_quorum_acked {
@@ -95,6 +112,10 @@ impl Default for Counters {
             quorum_round_trips: RecentTimes::default(),
             is_silent: false.into(),
             stepped_aside_at: Mutex::default(),
+            abandoned_term: ZERO,
+            longest_commit: Mutex::default(),
+            held_up: RecentFlags::default(),
+            blocked: Mutex::new((Instant::now(), Duration::ZERO)),
         }
     }
 }

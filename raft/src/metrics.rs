@@ -134,6 +134,24 @@ impl RecentTimes {
     }
 }
 
+/// Whether something held in each of the last 16 samples. Only one task may record them.
+#[derive(Debug, Default)]
+pub(crate) struct RecentFlags(AtomicU16);
+
+impl RecentFlags {
+    pub(crate) fn record(&self, is_set: bool) {
+        self.0.store(self.0.load(Ordering::Relaxed) << 1 | u16::from(is_set), Ordering::Relaxed);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count(&self) -> u32 {
+        self.0.load(Ordering::Relaxed).count_ones()
+    }
+}
+
 /// What a write would wait for if a member were the leader. The response to a probe.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Latencies {

@@ -4,6 +4,7 @@
 //! all peer connections. `tripod-flush` writes applied changes to the engine.
 
 mod calls;
+mod links;
 mod monitoring;
 mod topology;
 mod versions;

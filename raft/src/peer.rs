@@ -6,6 +6,7 @@ pub(crate) mod breaks;
 pub(crate) mod identity;
 pub(crate) mod info;
 pub(crate) mod link;
+pub(crate) mod link_test;
 pub(crate) mod network;
 pub(crate) mod probe;
 pub(crate) mod server;

@@ -130,10 +130,14 @@ impl StabilityTracker {
         self.remote_lost_since =
             links.is_leader_partitioned.then(|| self.remote_lost_since.unwrap_or(now));
         self.connected_since.retain(|id, _| links.connected.contains(id));
+        // The members of a center share its links.
+        let is_avoided = |center: &String| {
+            status.members.values().any(|it| it.has_stepped_aside && it.peer.center == *center)
+        };
         // A slow disk delays probes too.
         let slow = status.members.keys().filter(|id| {
             status.members[id].has_unstable_link
-                || status.members[id].has_stepped_aside
+                || is_avoided(&status.members[id].peer.center)
                 || status.has_slow_link(**id) && !status.has_slow_disk(**id)
         });
         self.slow_link_at.extend(slow.map(|id| (*id, now)));

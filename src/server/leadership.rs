@@ -17,13 +17,27 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 /// How long round trips to the former quorum may be reported after the voters have changed.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
+/// Links that pass their test in less than this are good enough.
+const POOR_LINK_TIME_MIN: Duration = Duration::from_millis(150);
+/// The delay between link tests grows to this while writes stay held up.
+const LINK_TEST_DELAY_MAX: Duration = Duration::from_secs(60);
+/// How often a member may step aside after a link test, and in which time. If all links are saturated,
+/// those of any leader look the worst.
+const STEPS_ASIDE_MAX: (usize, Duration) = (3, Duration::from_secs(3_600));
 
 /// Hands leadership over whenever this member's disk or link is much slower than another voter's. Runs
 /// until the member stops.
 pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
     let (mut voters, mut changed_at) = (0, Instant::now());
+    let mut schedule = LinkTestSchedule::default();
     while !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        if schedule.is_due(node.is_held_up(), Instant::now())
+            && step_aside_if_poorly_linked(&node, &layout).await.is_some()
+        {
+            schedule.steps_aside.push(Instant::now());
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
         let status = node.status();
         let count = status.members.values().filter(|member| !member.is_learner).count();
         if std::mem::replace(&mut voters, count) != count {
@@ -71,6 +85,74 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
     }
 }
 
+/// Bounds the traffic of link tests, and the handovers that they cause.
+#[derive(Default)]
+struct LinkTestSchedule {
+    /// The first and the last test since writes have been held up.
+    tests: Option<(Instant, Instant)>,
+    steps_aside: Vec<Instant>,
+}
+
+impl LinkTestSchedule {
+    /// Returns whether to start a test `now`, and records it.
+    fn is_due(&mut self, is_held_up: bool, now: Instant) -> bool {
+        self.steps_aside.retain(|at| now - *at < STEPS_ASIDE_MAX.1);
+        if !is_held_up || self.steps_aside.len() >= STEPS_ASIDE_MAX.0 {
+            self.tests = None;
+            return false;
+        }
+        let Some((first, last)) = &mut self.tests else {
+            return self.tests.replace((now, now)).is_none();
+        };
+        let is_due =
+            now - *last >= ((*last - *first) / 2).clamp(RETRY_BACKOFF, LINK_TEST_DELAY_MAX);
+        if is_due {
+            *last = now;
+        }
+        is_due
+    }
+}
+
+/// Returns whether this leader's links are poor, and much slower than those of a `voter`, given the
+/// results of their tests.
+fn is_much_slower(own: Duration, time: Duration, voter: &MemberStatus) -> bool {
+    // One that has stepped aside may be fast only as long as it does not lead.
+    let factor = if voter.has_stepped_aside { 10 } else { 2 };
+    own >= POOR_LINK_TIME_MIN.max(time.saturating_mul(factor))
+}
+
+/// Returns the voter for which this leader has stepped aside, if any has much better links.
+async fn step_aside_if_poorly_linked(node: &RaftNode, layout: &SharedLayout) -> Option<u64> {
+    let status = node.status();
+    // The voters may have acknowledged nothing in time. Their tests show whether they respond.
+    let mut voters = successors(&status, SETTLING_TIME, &layout.get().preference);
+    voters.retain(|id| !status.has_slow_disk(*id));
+    voters.first()?;
+    let first = node.test_links(status.node_id).await.filter(|it| *it >= POOR_LINK_TIME_MIN)?;
+    // One lost packet must not cause a handover.
+    let (second, voters) =
+        tokio::join!(node.test_links(status.node_id), keeping_remote_site(node, voters));
+    let own = first.min(second.filter(|it| *it >= POOR_LINK_TIME_MIN)?);
+    for id in voters {
+        let time = node.test_links(id).await;
+        if !node.is_leader() || node.term() != status.term {
+            break;
+        }
+        if let Some(time) = time.filter(|it| is_much_slower(own, *it, &status.members[&id])) {
+            let result = node.step_aside(id).await;
+            tracing::warn!(
+                test_time = ?own,
+                successor = format!("{id:x}"),
+                successor_test_time = ?time,
+                ?result,
+                "links to a quorum hold up writes; transferring leadership"
+            );
+            return Some(id);
+        }
+    }
+    None
+}
+
 impl Member {
     /// If this member is the leader, transfers leadership to another voter, so that writes pause
     /// only for milliseconds. Gives up after one election timeout, since the other members may be
@@ -111,11 +193,50 @@ fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> 
     });
     let mut others: Vec<_> = others
         .map(|(id, member)| {
-            let is_slow =
-                status.has_slow_disk(*id) || status.has_slow_link(*id) || member.has_unstable_link;
+            let is_slow = status.has_slow_disk(*id)
+                || status.has_slow_link(*id)
+                || member.has_unstable_link
+                || member.has_stepped_aside;
             (is_slow, rank(order, &member.peer.center), Reverse(member.match_index), *id)
         })
         .collect();
     others.sort_unstable();
     others.into_iter().map(|(.., id)| id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_tests_and_their_handovers_are_bounded() {
+        let count = |steps_aside: bool, seconds| {
+            let (mut schedule, start) = (LinkTestSchedule::default(), Instant::now());
+            let times = (0..seconds).map(|second| start + Duration::from_secs(second));
+            let is_due = |now: &Instant| {
+                let is_due = schedule.is_due(true, *now);
+                schedule.steps_aside.extend((is_due && steps_aside).then_some(*now));
+                is_due
+            };
+            times.filter(is_due).count()
+        };
+        assert_eq!(count(false, 10), 4);
+        assert_eq!(count(false, 7_200) - count(false, 3_600), 60);
+        assert_eq!([count(true, 3_600), count(true, 7_200)], [3, 6]);
+    }
+
+    #[test]
+    fn leader_makes_way_only_for_much_better_links() {
+        for (own_ms, other_ms, has_stepped_aside, want) in [
+            (149, 1, false, false),
+            (150, 75, false, true),
+            (150, 76, false, false),
+            (420, 105, true, false),
+            (420, 42, true, true),
+        ] {
+            let [own, other] = [own_ms, other_ms].map(Duration::from_millis);
+            let voter = MemberStatus { has_stepped_aside, ..MemberStatus::default() };
+            assert_eq!(is_much_slower(own, other, &voter), want, "{own:?} {other:?}");
+        }
+    }
 }

@@ -175,6 +175,7 @@ impl PeerServer {
         state: Arc<RwLock<StateMachine>>,
     ) -> Self {
         let handlers = [(history::CALL_ENTRY_AT, history::handler(log.clone()))];
+        let member_handlers = super::link_test::handlers(raft.clone(), network.clone());
         Self {
             cluster_id: config.cluster_id,
             node_id: config.node_id,
@@ -182,7 +183,7 @@ impl PeerServer {
             shared,
             routes,
             handlers: RwLock::new(handlers.into()),
-            member_handlers: RwLock::default(),
+            member_handlers: RwLock::new(member_handlers),
             members,
             paused,
             network,

@@ -1,4 +1,5 @@
-//! Makes a leader step aside if the connections on its links keep breaking.
+//! Makes a leader step aside if the connections on its links keep breaking, or if they are too slow
+//! for a transfer.
 //!
 //! Such a link carries enough heartbeats to prevent an election, but no large entry. A leadership
 //! transfer cannot help, because its target must have the whole log. The leader falls silent instead,
@@ -17,15 +18,23 @@ use crate::{
 
 /// How long a leader stays silent at most: enough for its lease to end, and for a split vote.
 const SILENT_ELECTION_TIMEOUTS: u32 = 5;
+/// A commit is slow if it takes this long, and twice as long as a probe of a quorum.
+const SLOW_COMMIT_MIN: Duration = Duration::from_millis(100);
 
 /// Silences this member whenever it leads, has unstable links to enough voters to elect another, and
-/// they hold up its entries or heartbeats. Runs until dropped.
+/// they hold up its entries or heartbeats, and whenever it has abandoned its term. Also samples whether
+/// its writes are held up. Runs until dropped.
 pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: Duration) {
     let (counters, node_id) = (&network.dialer().counters, network.dialer().node_id);
     let (interval, silence) = (election_timeout / 2, SILENT_ELECTION_TIMEOUTS * election_timeout);
     let mut last_index = None;
     let mut must_step_aside = |metrics: &RaftMetrics<TypeConfig>| {
         let previous_index = std::mem::replace(&mut last_index, metrics.last_log_index);
+        let longest_commit = std::mem::take(&mut *counters.longest_commit.lock());
+        if metrics.current_leader != Some(node_id) {
+            counters.held_up.clear();
+            return false;
+        }
         // A proxy that ends every connection after a few seconds must not cause elections.
         let is_held_up = metrics.local_committed.index() < previous_index
             || counters.since_quorum(metrics) > interval;
@@ -35,7 +44,13 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
             **id != node_id
                 && counters.peers.get(**id).breaks.unstable_since(Instant::now()) > Some(elected_at)
         });
-        metrics.current_leader == Some(node_id) && is_held_up && 2 * unstable.count() > voters.len()
+        let unstable = unstable.count();
+        let round_trip = counters.quorum_round_trips.shortest().unwrap_or_default();
+        let is_slow = longest_commit > SLOW_COMMIT_MIN.max(2 * round_trip);
+        // A break loses the writes that are being forwarded, which the leader does not see.
+        counters.held_up.record(is_held_up || is_slow || 2 * unstable >= voters.len());
+        counters.abandoned_term.swap(0, Ordering::Relaxed) == metrics.current_term
+            || is_held_up && 2 * unstable > voters.len()
     };
     loop {
         sleep(interval).await;
@@ -44,8 +59,8 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
         }
         tracing::warn!(
             ?silence,
-            "connections to a majority of the voters keep breaking; pausing heartbeats so that they \
-             elect another leader; check this member's network"
+            "connections to a majority of the voters keep breaking or are too slow; pausing heartbeats \
+             so that they elect another leader; check this member's network"
         );
         *counters.stepped_aside_at.lock() = Some(Instant::now());
         counters.is_silent.store(true, Ordering::Relaxed);

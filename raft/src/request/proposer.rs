@@ -54,7 +54,7 @@ use crate::{
 };
 
 /// How often deadlines are checked and rejected batches are retried.
-const TICK: Duration = Duration::from_millis(20);
+pub(crate) const TICK: Duration = Duration::from_millis(20);
 
 /// Number of ticks after a stall during which incoming requests may be a stale backlog. Unlike a
 /// fixed time, they stretch while this thread is busy with that backlog.
@@ -194,6 +194,7 @@ impl Proposer {
                 () = tokio::task::yield_now(), if spin.should_spin(Instant::now()) => {}
                 _ = tick.tick() => {
                     stale_ticks = stale_ticks.saturating_sub(1);
+                    self.shared.counters.blocked_time();
                     self.shared.expire(Instant::now());
                     self.expire_queued();
                     if paused || route != Route::Local {
@@ -332,7 +333,10 @@ impl Proposer {
         match outcome {
             AttemptOutcome::Done => {}
             AttemptOutcome::Committed(proposed_at) => {
-                self.shared.counters.commit.observe_time(proposed_at.elapsed());
+                let (counters, time) = (&self.shared.counters, proposed_at.elapsed());
+                counters.commit.observe_time(time);
+                let mut longest = counters.longest_commit.lock();
+                *longest = time.max(*longest);
             }
             AttemptOutcome::NotAppended(attempt) if is_stale => {
                 self.fail(attempt.sequence, &ProposeError::NoLeader);

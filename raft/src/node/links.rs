@@ -1,0 +1,55 @@
+//! What a leader needs to make way for a voter with better links.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use tokio::{sync::oneshot, time::Instant};
+use tripod_storage::codec;
+
+use super::RaftNode;
+use crate::{error::MemberError, peer::link_test, types::NodeId};
+
+/// In how many of the last 16 samples, half an election timeout apart, writes must have been held up.
+const HELD_UP_MIN: u32 = 3;
+
+impl RaftNode {
+    /// Returns whether this member leads, and its writes were held up repeatedly in the last eight
+    /// election timeouts. The cause may be its links, any disk, or the load.
+    pub fn is_held_up(&self) -> bool {
+        self.is_leader() && self.inner.shared.counters.held_up.count() >= HELD_UP_MIN
+    }
+
+    /// Returns how long the links of voter `id` take to carry 128 KiB to a quorum, up to one second.
+    /// Another member's quorum does not include this one. Returns `None` if too few respond within
+    /// four seconds.
+    pub async fn test_links(&self, id: NodeId) -> Option<Duration> {
+        if id != self.inner.config.node_id {
+            let request = codec::encode(&self.inner.config.node_id);
+            let reply = self.call_member(id, link_test::CALL_TEST, &request, link_test::TIMEOUT);
+            return codec::decode(&reply.await.ok()?).ok()?;
+        }
+        let (sender, receiver) = oneshot::channel();
+        let test = link_test::run(self.inner.raft.clone(), self.inner.network.clone(), None);
+        let task = async {
+            // The receiver may have been dropped.
+            let _ = sender.send(test.await);
+        };
+        self.spawn_on_consensus(move || Box::pin(task)).ok()?;
+        receiver.await.ok()?
+    }
+
+    /// Transfers leadership to `to`, and sets [`has_stepped_aside`](crate::MemberStatus::has_stepped_aside).
+    /// If `to` does not catch up in time, this member pauses its heartbeats, so that the others hold an
+    /// election. They must have a quorum without it.
+    ///
+    /// # Errors
+    /// Returns the error of [`RaftNode::transfer_leader`], also if an election follows.
+    pub async fn step_aside(&self, to: NodeId) -> Result<(), MemberError> {
+        let (counters, term) = (&self.inner.shared.counters, self.term());
+        *counters.stepped_aside_at.lock() = Some(Instant::now());
+        let result = self.transfer_leader(to).await;
+        if let Err(MemberError::TransfereeNotReady(_)) = result {
+            counters.abandoned_term.store(term, Ordering::Relaxed);
+        }
+        result
+    }
+}
