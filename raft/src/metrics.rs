@@ -188,6 +188,8 @@ pub(crate) struct PeerMetrics {
     received_bytes: AtomicU64,
     pub(crate) send_failures: AtomicU64,
     pub(crate) breaks: Breaks,
+    /// Which of the heartbeats that it has answered took longer than a vote may.
+    pub(crate) late_heartbeats: RecentFlags,
     round_trip: Histogram,
     last_probe: AtomicU8,
     /// Round-trip time of the last successful probe.
@@ -217,6 +219,7 @@ impl Default for PeerMetrics {
             received_bytes: 0.into(),
             send_failures: 0.into(),
             breaks: Breaks::default(),
+            late_heartbeats: RecentFlags::default(),
             // Same buckets as etcd.
             round_trip: Histogram::for_durations(Duration::from_micros(100), 14),
             last_probe: AtomicU8::new(NOT_PROBED),

@@ -246,6 +246,11 @@ impl RaftNode {
                 since_last_ack: acked.map(|acked| acked.elapsed()),
                 sync_time: latencies.sync_time,
                 quorum_round_trip: latencies.quorum_round_trip,
+                late_heartbeats: acked
+                    .filter(|_| *id != self.inner.config.node_id)
+                    .map(|_| counters.peers.get(*id))
+                    .filter(|peer| !peer.fails_probes())
+                    .map_or(0, |peer| peer.late_heartbeats.count()),
                 has_stepped_aside: latencies.has_stepped_aside,
                 has_unstable_link: *id != self.inner.config.node_id
                     && counters

@@ -48,6 +48,9 @@ pub struct MemberStatus {
     pub sync_time: Option<Duration>,
     /// How long it recently took a quorum to answer it, if it has said so.
     pub quorum_round_trip: Option<Duration>,
+    /// How many of its last 16 responses to heartbeats took longer than a vote may. Set only on the
+    /// leader.
+    pub late_heartbeats: u32,
     /// Whether this member's connections to it have broken five times in the last 15 seconds.
     pub has_unstable_link: bool,
     /// Whether it has said that its links made it give up leadership in the last five minutes.
@@ -60,6 +63,8 @@ const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
 const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(200);
 /// How many times longer than another member a slow one takes.
 const SLOW_FACTOR: u32 = 5;
+/// With this many late heartbeats of 16, most elections fail, since each takes two round trips.
+const LATE_HEARTBEATS_MIN: u32 = 5;
 
 impl Status {
     /// Returns whether the log syncs of member `id` are much slower than those of some voter. Such a
@@ -75,17 +80,26 @@ impl Status {
         self.is_slow(id, SLOW_ROUND_TRIP_MIN, |member| member.quorum_round_trip)
     }
 
-    /// Returns the voters whose links take longer than `vote_timeout` to reach a quorum. They cannot
-    /// win an election, or help to win one.
+    /// Returns the voters whose links take longer than `vote_timeout` to reach a quorum, always or
+    /// often. They cannot be relied on to win an election, or to help to win one.
     #[must_use]
     pub fn unelectable_voters(&self, vote_timeout: Duration) -> Vec<NodeId> {
         // Syncs delay probes on both sides, and that is not the link's fault.
         let sync_time = self.members.values().filter_map(|member| member.sync_time).max();
         let limit = vote_timeout.max(sync_time.unwrap_or_default().saturating_mul(SLOW_FACTOR));
-        let slow = self
-            .members
-            .iter()
-            .filter(|(_, it)| !it.is_learner && it.quorum_round_trip > Some(limit));
+        let voters = || self.members.iter().filter(|(_, it)| !it.is_learner);
+        let is_late =
+            |it: &MemberStatus| limit == vote_timeout && it.late_heartbeats >= LATE_HEARTBEATS_MIN;
+        // If no quorum answers reliably, it is the leader's own link that is at fault.
+        let is_own =
+            2 * voters().filter(|(_, it)| it.late_heartbeats > 0).count() > voters().count();
+        let slow = voters().filter(|(id, it)| {
+            it.quorum_round_trip > Some(limit)
+                || match is_own {
+                    true => **id == self.node_id && voters().any(|(_, it)| is_late(it)),
+                    false => is_late(it),
+                }
+        });
         slow.map(|(id, _)| *id).collect()
     }
 
@@ -132,4 +146,27 @@ pub struct Metrics {
     pub peer_bytes_received: u64,
     /// Peer connections that were rejected or closed with an error.
     pub peers_rejected: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_heartbeats_are_blamed_on_the_side_that_has_them_in_common() {
+        let cases: [(_, _, &[NodeId]); 4] = [
+            ([0, 4, 0], 1, &[]),
+            ([0, 5, 0], 1, &[2]),
+            ([0, 5, 2], 1, &[1]),
+            ([0, 9, 0], 800, &[]),
+        ];
+        for (late, sync_ms, want) in cases {
+            let sync_time = Some(Duration::from_millis(sync_ms));
+            let member =
+                |late_heartbeats| MemberStatus { late_heartbeats, sync_time, ..Default::default() };
+            let members = (1..).zip(late.map(member)).collect();
+            let status = Status { node_id: 1, members, ..Status::default() };
+            assert_eq!(status.unelectable_voters(Duration::from_millis(350)), want, "{late:?}");
+        }
+    }
 }

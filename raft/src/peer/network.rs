@@ -259,16 +259,22 @@ impl RaftNetworkV2<TypeConfig> for Client {
             let reason = "previous heartbeat is still in flight";
             return Err(RPCError::Network(NetworkError::from_string(reason)));
         }
-        let sent = Instant::now();
+        let (sent, peer) = (Instant::now(), self.network.dialer.counters.peers.get(self.target));
+        if self
+            .pending_heartbeat
+            .is_some_and(|it| control.response_count() > Some(it.response_count))
+        {
+            peer.late_heartbeats.record(true);
+        }
         // Set before awaiting, because the caller may drop this future before the deadline.
         self.pending_heartbeat = control
             .response_count()
             .map(|response_count| PendingHeartbeat { sent, response_count });
-        let peer = self.network.dialer.counters.peers.get(self.target);
         let span = Span::new(&request, &peer);
         let encode = |id| wire::encode_append(id, &request);
         let reply = control.request(encode, sent + option.hard_ttl()).await?;
         self.pending_heartbeat = None;
+        peer.late_heartbeats.record(false);
         let response = codec::decode(&reply).map_err(|error| malformed(&error))?;
         span.check_reversion(&response, self.target, &peer);
         Ok(response)
