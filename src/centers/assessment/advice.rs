@@ -70,6 +70,9 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Install the rendered configuration where it is outdated, and restart one member at a time.",
                 "systemctl restart tripod",
             )),
+            ProblemKind::DiskSpace => {
+                Some(step("Free space on these members' disks before they stop.", "df -h"))
+            }
             ProblemKind::SlowDisk => {
                 Some(step("Look for other users of the slow members' disks.", "iostat -x 1"))
             }

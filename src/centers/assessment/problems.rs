@@ -11,6 +11,8 @@ use crate::centers::recovery::{MemberReport, RaftReport};
 
 /// The same threshold as that of the alert `QuotaNear`.
 const QUOTA_PERCENT_MAX: u64 = 85;
+/// Four log segments. A member writes to preallocated files, so it runs on for a while on a full disk.
+const FREE_DISK_BYTES_MIN: u64 = 256 << 20;
 
 /// The kinds of problems, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -62,6 +64,8 @@ pub enum ProblemKind {
     PeerLink,
     /// A switchover has started, but has not finished.
     IncompleteSwitchover,
+    /// Members have less than 256 MiB of free disk space, and stop once it runs out.
+    DiskSpace,
     /// The store has filled 85 % of its quota.
     Quota,
     /// The Kubernetes API of members refuses work, because they are short of memory.
@@ -242,6 +246,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
             view.replicas(raft.map_or(&[], |raft| &raft.lagging)),
         ),
         (ProblemKind::PeerLink, "Requests to the peer port fail", failed_peer_links(view)),
+        (ProblemKind::DiskSpace, "The disk is nearly full", full_disks(view)),
     ];
     let found = found.into_iter().filter(|(.., details)| !details.is_empty());
     found.map(|(kind, description, details)| {
@@ -306,6 +311,14 @@ fn other_settings(view: &View<'_>) -> Vec<String> {
         differing.map(|(line, _)| format!("{} has '{line}'", member.name))
     });
     differences.collect()
+}
+
+fn full_disks(view: &View<'_>) -> Vec<String> {
+    let full = view.reachable().filter_map(|(member, report)| {
+        let bytes = report.raft.as_ref()?.free_disk_bytes.filter(|it| *it < FREE_DISK_BYTES_MIN)?;
+        Some(format!("{} ({} MiB free)", member.name, bytes >> 20))
+    });
+    full.collect()
 }
 
 fn lost_data(view: &View<'_>) -> Vec<String> {

@@ -410,6 +410,11 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
             "election: p2.",
         ),
         (healthy().raft("p1", |raft| raft.lagging = vec![5]), "tripod center status", ": r1."),
+        (
+            healthy().raft("p2", |it| it.free_disk_bytes = Some(255 << 20)),
+            "df -h",
+            "p2 (255 MiB free).",
+        ),
         (healthy().raft("p2", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
         (
             healthy().raft("r2", |raft| raft.unreachable_peers = vec!["r3".into()]),

@@ -195,6 +195,8 @@ pub struct RaftReport {
     pub store_bytes: Option<u64>,
     /// The size at which it rejects writes, or 0 if there is none or it is unknown.
     pub quota_bytes: u64,
+    /// The space that is left for its store or its log, whichever has less, if it is known.
+    pub free_disk_bytes: Option<u64>,
 }
 
 impl RaftReport {

@@ -473,6 +473,9 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     // A member that is cut off writes nothing, and so does not notice that its disk has recovered.
     let is_measured = leader.is_some() || node.has_synced_within(SYNC_AGE_MAX);
     let is_slow = |id: &u64| status.has_slow_disk(*id) && (is_measured || *id != status.node_id);
+    let disks = [node.config().data_dir.clone(), node.config().wal_dir()].map(rustix::fs::statvfs);
+    // Some file systems report no size at all.
+    let disks = disks.into_iter().flatten().filter(|disk| disk.f_blocks > 0);
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
         id: *id,
@@ -498,6 +501,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         unreachable_peers: Vec::new(),
         store_bytes: Some(state.size_in_use_bytes()),
         quota_bytes: node.config().state.quota_bytes.unsigned_abs(),
+        free_disk_bytes: disks.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)).min(),
         slow_links: status
             .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
         unstable_links: status

@@ -174,6 +174,13 @@ unsafe fn descriptor_call(number: c_long, [a, b, c, d, ..]: Arguments) -> Option
             libc::SYS_socketpair => {
                 store(d, [(); 2].map(|()| with(|kernel| kernel.open_object(Object::Inert))))
             }
+            libc::SYS_statfs => {
+                let mut disk = mem::zeroed::<libc::statfs>();
+                (disk.f_frsize, disk.f_blocks) = (4096, 1 << 20);
+                let is_full = with(|kernel| kernel.has_disk_fault(DiskFault::Full));
+                disk.f_bavail = if is_full { 0 } else { disk.f_blocks };
+                store(b, disk)
+            }
             libc::SYS_close => with(|kernel| kernel.close(fd)).map(|()| 0),
             libc::SYS_fcntl => with(|kernel| match (b as i32, kernel.object(fd)?) {
                 (libc::F_DUPFD_CLOEXEC, object) => Ok(kernel.open_object(object) as usize),
