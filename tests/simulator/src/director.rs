@@ -224,6 +224,7 @@ async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Ran
         let lost = scenario().in_centers(|center| center == scenario().hosts[leader].center);
         faults.start(Kind::PowerCut, lost, UNTIL_END, random.fork());
         os::sleep(MILLISECOND).await;
+        world::count("centers lost while healthy");
         let when = "after the loss of a center, although `status` was healthy";
         return health::check_writes(member::wanted() & !lost, Write::Quorum, when).await;
     }

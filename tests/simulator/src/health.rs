@@ -12,7 +12,7 @@ use tripod_test_support::random::Random;
 
 use crate::{
     clients,
-    faults::{Kind, NARROW_RATES, STEADY_DELAY},
+    faults::{Kind, NARROW_RATES},
     member, operator,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time},
     scenario::{WAL_SEGMENT_BYTES_MIN, each},
@@ -35,26 +35,18 @@ const BURST_BYTES: usize = 3_000_000;
 const IDLE_BYTES_PER_S: u64 = 60_000;
 /// How often a member may receive the data: forwarded, appended, in a snapshot, and once more.
 const COPIES_MAX: u64 = 4;
+const APPEND_BYTES_MAX: u64 = 2 << 20;
 /// Connection attempts per second and member, including those of clients.
 const CONNECTS_PER_S_MAX: u64 = 40;
 /// Polls per second and member that find nothing and do not wait. Each log sync makes one, and a
 /// busy loop makes this many in 10 ms.
 const BUSY_POLLS_PER_S_MAX: u64 = 10_000;
 
-/// Returns whether a link is poor at times. A leader behind it may keep its role.
-fn is_poor(faults: &[Kind]) -> bool {
-    let is_steady = faults == [Kind::Delay]
-        && os::with(|kernel| kernel.net.faults.values().all(|it| it.kind == STEADY_DELAY));
-    !is_steady
-        && faults
-            .iter()
-            .any(|it| matches!(it, Kind::Delay | Kind::Loss | Kind::Resets | Kind::Narrow))
-}
-
 /// Checks a cluster in which `faults` remain on the members `faulty`, and a quorum is healthy.
 /// Returns whether `status` has promised that it would survive the loss of a center too.
 pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &mut Random) -> bool {
     let (started, before) = (os::now(), traffic());
+    let leaders = member::select(|member| member.is_leader);
     let is_voter = |id: &MachineId| scenario().is_voter(*id);
     // As in etcd, a member that is cut off from the leader alone cannot serve.
     let cut_off = os::with(|kernel| {
@@ -62,13 +54,9 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
         partial.fold(0, |machines, fault| machines | fault.to)
     });
     let healthy: Vec<_> = each(member::wanted() & !faulty & !cut_off).filter(is_voter).collect();
-    let (stable_time, limit) =
-        if is_poor(faults) { (0, 10 * WRITE_TIME_MAX) } else { (STABLE_TIME, WRITE_TIME_MAX) };
-    let clients: Vec<_> = healthy.iter().map(|id| clients::connect(*id, limit)).collect();
+    let clients: Vec<_> = healthy.iter().map(|id| clients::connect(*id, WRITE_TIME_MAX)).collect();
     // Heartbeats get through between two resets, but a large entry does not.
-    if let (Some(leader), [Kind::Resets]) =
-        (each(member::select(|member| member.is_leader) & faulty).next(), faults)
-    {
+    if let (Some(leader), [Kind::Resets]) = (each(leaders & faulty).next(), faults) {
         let client = clients::connect(leader, WRITE_TIME_MAX);
         let _ = clients::put_at_quorum(&client, "bulk/0".to_owned(), vec![1; 1_000_000]).await;
     }
@@ -77,7 +65,7 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     world::with(|world| world.keeps_permissions = true);
     for (id, client) in healthy.iter().zip(&clients).cycle() {
         match clients::put_at_quorum(client, "probe".to_owned(), Vec::new()).await {
-            Ok(written) if os::now() - stable_since >= stable_time => {
+            Ok(written) if os::now() - stable_since >= STABLE_TIME => {
                 revision = written;
                 break;
             }
@@ -93,7 +81,6 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     world::with(|world| world.keeps_permissions = false);
     note("the healthy quorum accepts writes");
     let is_slow = faults.iter().all(|kind| matches!(kind, Kind::Narrow | Kind::SlowDisk));
-    let leaders = member::select(|member| member.is_leader);
     if is_slow {
         let value = vec![1; *random.pick(&[100_000, 1_000_000])];
         let put = |number| {
@@ -104,17 +91,23 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     }
     let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
     os::sleep(DETECTION_TIME).await;
-    let is_healthy = scenario().is_managed && check_status(faulty, faults, revision, leaders).await;
-    // Repeated resets and timeouts make it necessary to send data again.
-    if !faults.iter().any(|kind| matches!(kind, Kind::Resets | Kind::DiskErrors | Kind::FullDisk)) {
-        check_waste(&before);
-    }
+    let is_healthy = scenario().is_managed && check_status(faulty, faults, revision).await;
+    // Repeated resets and restarts make it necessary to send data again, also to a leader's followers.
+    let retried = match faults
+        .iter()
+        .any(|it| matches!(it, Kind::Resets | Kind::DiskErrors | Kind::FullDisk))
+    {
+        true if faults.contains(&Kind::Resets) && leaders & faulty != 0 => Machines::MAX,
+        true => faulty,
+        false => 0,
+    };
+    check_waste(&before, retried);
     check_connections(&before);
     // A slow member may take as long as the data needs on the narrowest link.
     while let behind @ 1.. =
         member::select(|it| is_slow && it.is_wanted && Some(it.revision) < newest)
     {
-        check_waste(&before);
+        check_waste(&before, 0);
         // Each new segment takes several syncs, so such a log can be slower than the clients.
         let is_outpaced = faults.contains(&Kind::SlowDisk)
             && scenario().tuning.wal_segment_bytes == WAL_SEGMENT_BYTES_MIN
@@ -130,12 +123,14 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
         world::count("workloads paused for a slow disk");
     }
     let remote = scenario().remote_site() & scenario().all_members();
-    if 2 * (faulty & remote).count_ones() < remote.count_ones() && !is_poor(faults) {
+    if 2 * (faulty & remote).count_ones() < remote.count_ones() {
         check_writes(member::wanted(), Write::Default, "with a majority of the remote site").await;
     }
-    // No member can know that its next write will fail.
-    let is_latent = faults.iter().any(|kind| matches!(kind, Kind::DiskErrors | Kind::FullDisk));
-    is_healthy && !is_latent && !is_poor(faults)
+    if is_healthy && scenario().centers > 1 {
+        // `status` answers for the effects of past I/O errors. The next one is another failure.
+        os::with(|it| it.disk_faults.retain(|_, fault| !matches!(fault, os::DiskFault::Errors(_))));
+    }
+    is_healthy
 }
 
 /// The durability of a write.
@@ -168,8 +163,8 @@ pub(crate) async fn check_writes(members: Machines, write: Write, when: &str) {
     futures::future::select_all(each(members).map(|id| Box::pin(write_through(id)))).await;
 }
 
-/// Returns whether it is healthy. `revision` was committed [`DETECTION_TIME`] ago, while `leaders` led.
-async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders: Machines) -> bool {
+/// Returns whether it is healthy. `revision` was committed [`DETECTION_TIME`] ago.
+async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) -> bool {
     let lacks = |member: &member::Member| member.revision < revision;
     let status = operator::status().await;
     let (behind, summary) = (member::select(lacks), format!("{:?}", status.problems));
@@ -181,13 +176,7 @@ async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders:
             format_args!("it is healthy, but {names} have lacked a write for 15 s"),
         );
     }
-    // A burst of writes stalls a leader behind a narrow link, and then the cluster is unavailable.
-    let is_stalled = faults.contains(&Kind::Narrow)
-        && (leaders | member::select(|member| member.is_leader)) & faulty != 0;
-    if matches!(status.health, Health::Unavailable | Health::SplitBrain)
-        && !is_stalled
-        && !faults.iter().any(|it| matches!(it, Kind::Resets | Kind::Delay | Kind::Loss))
-    {
+    if matches!(status.health, Health::Unavailable | Health::SplitBrain) {
         violation(
             "status",
             format_args!("it is {:?}, but writes succeed: {summary}", status.health),
@@ -211,7 +200,8 @@ async fn check_status(faulty: Machines, faults: &[Kind], revision: i64, leaders:
         let guilty = match problem.kind {
             ProblemKind::SlowDisk if faults.contains(&Kind::SlowDisk) => faulty,
             ProblemKind::SlowLink if faults.iter().any(is_link) => faulty,
-            ProblemKind::SlowDisk | ProblemKind::SlowLink => 0,
+            ProblemKind::DiskSpace if faults.contains(&Kind::FullDisk) => faulty,
+            ProblemKind::SlowDisk | ProblemKind::SlowLink | ProblemKind::DiskSpace => 0,
             // A member behind a poor link may be the leader, for which the others wait.
             ProblemKind::Lagging if !faults.iter().any(is_link) => faulty,
             _ => continue,
@@ -246,13 +236,16 @@ fn traffic() -> Traffic {
     })
 }
 
-fn check_waste(before: &Traffic) {
+/// The members `retried` may also receive one append again in every second.
+fn check_waste(before: &Traffic, retried: Machines) {
     let now = traffic();
     let (written, seconds) = (now.written - before.written, (now.at - before.at) / SECOND);
     for id in each(member::wanted()) {
         let bytes = now.received[id] - before.received[id];
+        let again = if retried >> id & 1 == 1 { now.written.min(APPEND_BYTES_MAX) } else { 0 };
         // Earlier data may be in a snapshot, which a new leader sends again.
-        if bytes > COPIES_MAX * written + 2 * before.written + IDLE_BYTES_PER_S * seconds {
+        if bytes > COPIES_MAX * written + 2 * before.written + (IDLE_BYTES_PER_S + again) * seconds
+        {
             let (name, earlier) = (&scenario().hosts[id].name, before.written);
             violation(
                 "waste",
