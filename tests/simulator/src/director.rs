@@ -114,13 +114,14 @@ async fn direct(mut random: Random) {
     operator::repair(&mut operator).await;
     health::check_writes(member::wanted(), Write::Default, "in a healthy cluster").await;
     health::check_converged().await;
+    safety::check_no_silent_loss();
     note("all machines lose power");
     os::with(|kernel| {
         kernel.cut_power(scenario().all_members());
         kernel.machines.iter_mut().for_each(|machine| machine.is_on = true);
     });
     operator::repair(&mut operator).await;
-    safety::check(health::check_converged().await);
+    safety::check(Some(health::check_converged().await));
     health::check_busy_loops();
     world::pass();
 }

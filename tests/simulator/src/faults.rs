@@ -325,7 +325,9 @@ impl Fault {
             copies.push((id, source, copy));
         }
         end.await;
-        world::with(|it| it.has_amnesia = self.kind == Kind::Rollback);
+        if self.kind == Kind::Rollback {
+            crate::safety::observe_amnesia(self.targets);
+        }
         for (id, source, copy) in copies {
             let was_serving = member::kill(id) && member::with(id, |it| it.serving.is_some());
             let detail = os::with(|kernel| {

@@ -1,6 +1,6 @@
 //! The process of a member, as `tripod serve` runs it and systemd restarts it.
 
-use std::{error::Error as _, fmt::Write as _, time::Duration};
+use std::{collections::BTreeMap, error::Error as _, fmt::Write as _, time::Duration};
 
 use tokio::{
     sync::{oneshot, watch},
@@ -58,6 +58,8 @@ pub(crate) struct Member {
     pub(crate) serving: Option<Serving>,
     /// The last revision that it has applied.
     pub(crate) revision: i64,
+    /// The revisions that it has shown since it started, and whether others had applied different ones.
+    pub(crate) applied: BTreeMap<i64, bool>,
     pub(crate) is_leader: bool,
     /// When its process last ended with an error, or 0.
     pub(crate) failed_at: Time,
@@ -191,6 +193,7 @@ impl lifecycle::Host for Observer {
         with(self.id, |member| {
             (member.serving, member.error, member.revision) = (serving, None, 1);
             member.has_diverged = false;
+            member.applied.clear();
         });
         self.task = Some(tokio::spawn(observe(self.id, client)));
         Ok(())

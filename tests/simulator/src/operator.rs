@@ -484,6 +484,7 @@ pub(crate) async fn repair(random: &mut Random) {
         }
         if is_stopped_by_conflict() {
             world::count("runs ended by a reported conflict");
+            safety::check(None);
             world::pass();
         }
         let _ = replace_failed_members(&last, &advice, acted, random).await;

@@ -12,14 +12,14 @@ use tripod_test_support::{
 };
 
 use crate::{
-    member::Serving,
-    os::{self, MachineId, SECOND, Time},
-    scenario::DRIFT_PPM_MAX,
+    member::{self, Serving},
+    os::{self, MachineId, Machines, SECOND, Time},
+    scenario::{DRIFT_PPM_MAX, each},
     world::{self, scenario, violation},
 };
 
 /// Everything that the checks need.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Record {
     pub(crate) requests: Vec<Request>,
     pub(crate) watched: Vec<Watched>,
@@ -36,14 +36,20 @@ pub(crate) struct Record {
     pub(crate) is_report_incomplete: bool,
     /// In the order in which they were first seen.
     clusters: Vec<Cluster>,
+    /// The record until older disks were put in place on voters.
+    before_amnesia: Option<Box<Record>>,
+    /// Whether that has hit half of the voters, or has been seen to cause a second history.
+    pub(crate) is_forked: bool,
 }
 
+#[derive(Clone)]
 pub(crate) struct Request {
     pub(crate) operation: Operation,
     pub(crate) served_by: Option<Serving>,
 }
 
 /// A watch response, which claims to hold every event of the revisions `from..=to`.
+#[derive(Clone)]
 pub(crate) struct Watched {
     pub(crate) cluster_id: u64,
     pub(crate) from: i64,
@@ -63,6 +69,7 @@ pub(crate) struct Held {
     pub(crate) until: Time,
 }
 
+#[derive(Clone)]
 struct Cluster {
     id: u64,
     /// When a member first served in it.
@@ -128,7 +135,10 @@ pub(crate) fn observe(member: MachineId, cluster_id: u64, changes: Vec<Change>) 
         let cluster = world.record.clusters.iter_mut().find(|cluster| cluster.id == cluster_id)?;
         let entry = cluster.revisions.entry(changes[0].revision);
         let (known, _) = entry.or_insert_with(|| (changes.clone(), os::now()));
-        (*known != changes && !world.has_amnesia).then(|| known.clone())
+        let differs = *known != changes;
+        world.members[member].applied.insert(changes[0].revision, differs);
+        world.record.is_forked |= differs;
+        (differs && world.record.before_amnesia.is_none()).then(|| known.clone())
     });
     if let Some(known) = conflict {
         let name = &scenario().hosts[member].name;
@@ -136,6 +146,35 @@ pub(crate) fn observe(member: MachineId, cluster_id: u64, changes: Vec<Change>) 
             "agreement",
             format_args!("{name} applied {changes:?}, another member {known:?}"),
         );
+    }
+}
+
+/// Records that `members` are about to get older disks. Even one voter that forgets what it has
+/// acknowledged can help to elect a leader that lacks it.
+pub(crate) fn observe_amnesia(members: Machines) {
+    let voters = |set| each(set).filter(|id| scenario().is_voter(*id)).count();
+    let (hit, all) = (voters(members), voters(member::wanted()));
+    world::with(|world| {
+        world.has_amnesia = true;
+        world.record.before_amnesia = (hit > 0).then(|| Box::new(world.record.clone()));
+        world.record.is_forked = 2 * hit >= all;
+    });
+}
+
+/// Checks that no member of a converged cluster has changed its history without stopping.
+pub(crate) fn check_no_silent_loss() {
+    let mut first = BTreeMap::new();
+    for id in each(member::wanted()) {
+        for (revision, differs) in member::with(id, |member| member.applied.clone()) {
+            let (other, other_differs) = *first.entry(revision).or_insert((id, differs));
+            if differs != other_differs {
+                let names = scenario().names(1 << id | 1 << other);
+                violation(
+                    "agreement",
+                    format_args!("{names} differed at revision {revision}, and neither stopped"),
+                );
+            }
+        }
     }
 }
 
@@ -174,13 +213,20 @@ pub(crate) fn check_compacted(from: i64, compact_revision: i64) {
     }
 }
 
-/// Checks the whole run. `cluster_id` is that of the cluster which remains.
-pub(crate) fn check(cluster_id: u64) {
-    let (mut record, has_amnesia) =
-        world::with(|it| (std::mem::take(&mut it.record), it.has_amnesia));
-    if has_amnesia {
-        // Acknowledged writes may be gone. The members must still have converged.
-        return;
+/// Checks the whole run. `cluster_id` is that of the cluster which remains, if one does.
+pub(crate) fn check(mut cluster_id: Option<u64>) {
+    let mut record = world::with(|world| std::mem::take(&mut world.record));
+    match record.before_amnesia.take() {
+        // Acknowledged writes may be gone since then. The members must still have converged.
+        Some(before) if record.is_forked => {
+            world::count("histories checked only up to an older disk");
+            (record, cluster_id) = (*before, None);
+        }
+        Some(_) => world::count("histories checked across an older disk"),
+        None if record.is_forked => {
+            violation("agreement", "no voter went back, but a member diverged")
+        }
+        None => {}
     }
     // A promotion compacts the history that it takes over.
     for index in 0..record.clusters.len() {
@@ -200,7 +246,7 @@ pub(crate) fn check(cluster_id: u64) {
     }
     for cluster in &record.clusters {
         if cluster.is_complete() {
-            check_linearizable(&record, cluster, cluster.id == cluster_id);
+            check_linearizable(&record, cluster, Some(cluster.id) == cluster_id);
             check_watches(&record, cluster);
         } else {
             world::count("histories not checked");
@@ -208,7 +254,7 @@ pub(crate) fn check(cluster_id: u64) {
         check_leases(&record, cluster);
     }
     check_locks(&record);
-    if let Some(last) = record.clusters.iter().find(|cluster| cluster.id == cluster_id) {
+    if let Some(last) = record.clusters.iter().find(|cluster| Some(cluster.id) == cluster_id) {
         check_lost_writes(&record, last);
     }
 }

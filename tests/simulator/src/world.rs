@@ -186,6 +186,9 @@ impl tracing::Subscriber for Log {
         if text.starts_with(" applied snapshot") && is_primary {
             with(|world| world.record.may_lack_history |= world.record.compacted > 1);
         }
+        if text.contains("has diverged") {
+            with(|world| world.record.is_forked = true);
+        }
         let has_amnesia = with(|world| world.has_amnesia);
         if !has_amnesia && SYMPTOMS.iter().any(|symptom| text.contains(symptom)) {
             violation("durability", format_args!("{}:{text}", host_name()));
