@@ -48,10 +48,15 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
         Some(&[first, count]) if flags.is_empty() && first.checked_add(count).is_some() => {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let totals = run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops);
-            let has_only_storms =
-                (first..first + count).all(|seed| director::STORMS.contains(&seed));
-            let is_planned = (first..first + count).all(|seed| director::PLANNED.contains(&seed));
-            report(&totals, has_stats, faults::effects(has_only_storms, is_planned).collect())
+            let are_in =
+                |seeds: std::ops::Range<u64>| seeds.start <= first && first + count <= seeds.end;
+            let effects = match are_in(director::LINK_SEEDS) {
+                true => director::POOR_LINKS.map(faults::Kind::effect).into(),
+                false => {
+                    faults::effects(are_in(director::STORMS), are_in(director::PLANNED)).collect()
+                }
+            };
+            report(&totals, has_stats, effects)
         }
         _ => {
             eprintln!("{USAGE}");

@@ -46,6 +46,9 @@ const LASTING: [(Kind, usize); 14] = [
 pub(crate) const STORMS: std::ops::Range<u64> = 1_000_000_000..1_010_000_000;
 /// The seeds that start with [planned changes](planned), and go on as storms.
 pub(crate) const PLANNED: std::ops::Range<u64> = 1_005_000_000..STORMS.end;
+/// The seeds that go straight to phase 3, with one of [`POOR_LINKS`], and mostly on the leader.
+pub(crate) const LINK_SEEDS: std::ops::Range<u64> = STORMS.end..1_011_000_000;
+pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
 const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
 /// The duration of a fault that lasts until [`Faults::end`].
@@ -65,7 +68,7 @@ pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     let mut kernel = scenario().kernel(&mut random);
     kernel.spawn(scenario().operator(), move || {
         os::block_on(async {
-            let _ = tokio::time::timeout(RUN_TIME_MAX, Box::pin(direct(random))).await;
+            let _ = tokio::time::timeout(RUN_TIME_MAX, Box::pin(direct(seed, random))).await;
         });
         violation("progress", "the run does not end");
     });
@@ -73,7 +76,7 @@ pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     violation("progress", "all threads wait forever")
 }
 
-async fn direct(mut random: Random) {
+async fn direct(seed: u64, mut random: Random) {
     note(scenario().describe());
     if scenario().manifest.tls {
         scenario().install_certificates();
@@ -89,6 +92,13 @@ async fn direct(mut random: Random) {
         operator::repair(&mut operator).await;
     }
     let mut faults = Faults::default();
+    if LINK_SEEDS.contains(&seed) {
+        operator::repair(&mut operator).await;
+        let link = *random.pick(&POOR_LINKS);
+        inject_on_minority(&mut faults, Some(link), false, &mut lasting).await;
+        safety::check(None);
+        world::pass();
+    }
     inject_freely(&mut faults, &mut random).await;
     faults.end().await;
     let rounds = if scenario().is_storm { 0 } else { lasting.weighted(&[20, 60, 20]) };
@@ -98,7 +108,7 @@ async fn direct(mut random: Random) {
         {
             operator::repair(&mut operator).await;
         }
-        inject_on_minority(&mut faults, remaining == 0, &mut lasting).await;
+        inject_on_minority(&mut faults, None, remaining == 0, &mut lasting).await;
         faults.end().await;
     }
     // A mistake that no other problem draws attention to.
@@ -206,15 +216,24 @@ pub(crate) fn any_lasting(random: &mut Random) -> Kind {
     LASTING[random.weighted(&LASTING.map(|(_, weight)| weight))].0
 }
 
-async fn inject_on_minority(faults: &mut Faults, is_last: bool, random: &mut Random) {
+async fn inject_on_minority(
+    faults: &mut Faults,
+    link: Option<Kind>,
+    is_last: bool,
+    random: &mut Random,
+) {
     let is_voter = |id: &MachineId| scenario().is_voter(*id);
     let voters = |machines: Machines| each(machines & member::wanted()).filter(is_voter).count();
     let is_minority = |machines| 2 * voters(machines) < voters(Machines::MAX);
-    let mut choices = (0..10).map(|_| faults::any_targets(random) & member::wanted());
+    let aims_at_leader = link.is_some() && random.chance(60);
+    let leader = member::select(|member| member.is_leader && aims_at_leader);
+    let mut choices = (0..10).map(|_| (faults::any_targets(random) | leader) & member::wanted());
     let Some(faulty) = choices.find(|targets| *targets != 0 && is_minority(*targets)) else {
         return;
     };
-    let kinds: Vec<Kind> = (0..=random.weighted(&[70, 30])).map(|_| any_lasting(random)).collect();
+    let mut kinds: Vec<Kind> =
+        (0..=random.weighted(&[70, 30])).map(|_| any_lasting(random)).collect();
+    kinds[0] = link.unwrap_or(kinds[0]);
     for kind in &kinds {
         faults.start(*kind, faulty, UNTIL_END, random.fork());
     }
