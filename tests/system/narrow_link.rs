@@ -11,7 +11,7 @@ use tripod_test_support::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_catches_up_and_leader_hands_over() -> Result<()> {
+async fn follower_catches_up() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
     }
@@ -29,10 +29,5 @@ async fn follower_catches_up_and_leader_hands_over() -> Result<()> {
     let timeout = Duration::from_secs(90);
     wait::eventually("the follower has the write", timeout, || client.hash_kv(revision)).await?;
     cluster.wait_consistent(revision).await?;
-
-    // Heartbeats and probes still pass in time, so only large writes show this link.
-    run(Command::new("tc").args(["qdisc", "del", "dev", &format!("member{follower}"), "root"]))?;
-    let leader = cluster.leader().await?;
-    // NARROW
     cluster.close()
 }
