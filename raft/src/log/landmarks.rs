@@ -88,7 +88,7 @@ mod tests {
             let term =
                 log.last().map_or(0, |it| it.log_id.leader_id.term) + u64::from(*starts_term);
             let (index, mut writer) = (log.len() as u64, BatchWriter::default());
-            writer.push(&Command::Noop);
+            writer.push(&codec::encode(&Command::Noop));
             let bytes = writer.finish(BatchId { node, incarnation: u64::MAX, sequence: index });
             let batch = Payload::Normal(crate::types::Batch::from_bytes(bytes));
             let payload = if *is_batch { batch } else { Payload::Blank };
