@@ -287,8 +287,18 @@ impl Fetcher<'_> {
             self.log.map_or(Ok(()), |log| check_same_history(log, applied))?;
             Ok(applied)
         };
-        let (received, _, applied) =
+        let (received, landmarks, applied) =
             download_snapshot(&self.snapshots, &mut frames, accept).await?;
+        if let Some(log) = self.log {
+            let is_lost = |it: &LogId| landmarks.lack(*it, &log.landmarks()) == Some(true);
+            if let Some(committed) = log.term_and_committed().1.filter(is_lost) {
+                return Err(io::Error::other(format!(
+                    "peer lacks the committed entry {committed}"
+                )));
+            }
+            // If a conflict went unseen, those of the lost store would stop healthy members.
+            log.set_landmarks(&Default::default()).map_err(io::Error::other)?;
+        }
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))
     }

@@ -55,13 +55,15 @@ impl Landmarks {
     pub(crate) fn up_to(mut self, last: Option<LogId>) -> Self {
         self.0.retain(|(id, _)| Some(*id) <= last);
         // The end of a term must not look like an entry before its first batch.
-        self.0.pop_if(|(id, key)| Some(*id) == last && key.is_none());
+        let starts_term = matches!(self.0[..], [.., (a, _), (b, _)]
+            if a.index.checked_add(1) == Some(b.index) && a.leader_id != b.leader_id);
+        self.0.pop_if(|(id, key)| Some(*id) == last && key.is_none() && !starts_term);
         self.0.drain(..self.0.len().saturating_sub(LANDMARKS_MAX));
         self
     }
 
     /// Returns whether this history lacks the entry `committed` of the `other` one, or `None` if the
-    /// landmarks do not go back that far.
+    /// landmarks do not cover it.
     pub(crate) fn lack(&self, committed: LogId, other: &Self) -> Option<bool> {
         let first_batch = |landmarks: &Self| {
             let mut batches = landmarks.0.iter().copied().filter(|(_, key)| key.is_some());
@@ -69,7 +71,10 @@ impl Landmarks {
         };
         let conflicts = self.0.iter().any(|(id, _)| are_incompatible(*id, committed))
             || first_batch(self).zip(first_batch(other)).is_some_and(|(a, b)| a != b);
-        let is_covered = self.0.first().is_some_and(|(first, _)| first.index <= committed.index);
+        let before = self.0.iter().rfind(|(id, _)| id.index <= committed.index);
+        let after = self.0.iter().find(|(id, _)| id.index >= committed.index);
+        let has_term = |(id, _): &(LogId, _)| id.leader_id == committed.leader_id;
+        let is_covered = before.is_some_and(has_term) && after.is_none_or(has_term);
         (conflicts || is_covered).then_some(conflicts)
     }
 }
@@ -147,5 +152,9 @@ mod tests {
         assert!(codec::encode(&landmarks).len() < 14 << 10);
         assert_eq!(landmarks.lack(log[400].log_id, &none), Some(false));
         assert_eq!(landmarks.lack(log[390].log_id, &none), None);
+        let with_gap = applied(of(&log[..3]), &log[..16], 10);
+        assert_eq!(with_gap.lack(log[5].log_id, &none), None);
+        let installed = of(&log[..8]).up_to(Some(log[4].log_id));
+        assert_eq!(installed.lack(log_id(1, 5), &none), Some(true));
     }
 }
