@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long a member that has stepped aside says so. Its links may look good unless it leads.
-const STEPPED_ASIDE_TIME: Duration = Duration::from_secs(300);
+const STEPPED_ASIDE_TIME: Duration = Duration::from_secs(1_200);
 
 /// Counters and histograms shared by a member's tasks.
 #[derive(Debug)]

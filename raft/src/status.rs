@@ -53,7 +53,7 @@ pub struct MemberStatus {
     pub late_heartbeats: u32,
     /// Whether this member's connections to it have broken five times in the last 15 seconds.
     pub has_unstable_link: bool,
-    /// Whether it has said that its links made it give up leadership in the last five minutes.
+    /// Whether it has said that its links made it give up leadership in the last 20 minutes.
     pub has_stepped_aside: bool,
 }
 

@@ -22,7 +22,7 @@ const POOR_LINK_TIME_MIN: Duration = Duration::from_millis(150);
 /// The delay between link tests grows to this while writes stay held up.
 const LINK_TEST_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How often a member may step aside after a link test, and in which time. If all links are saturated,
-/// those of any leader look the worst.
+/// those of any leader look the worst. The leader preference returns less often than this.
 const STEPS_ASIDE_MAX: (usize, Duration) = (3, Duration::from_secs(3_600));
 
 /// Hands leadership over whenever this member's disk or link is much slower than another voter's. Runs
@@ -60,7 +60,11 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
                 && !member.has_unstable_link
                 && match has_slow_disk {
                     true => member.sync_time.is_some(),
-                    false => member.quorum_round_trip.is_some() && !status.has_slow_link(*id),
+                    false => {
+                        member.quorum_round_trip.is_some()
+                            && !status.has_slow_link(*id)
+                            && !member.has_stepped_aside
+                    }
                 }
         };
         let faster = successors(&status, silence_max, &layout.get().preference)

@@ -35,7 +35,7 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
             counters.held_up.clear();
             return false;
         }
-        // A proxy that ends every connection after a few seconds must not cause elections.
+        // A proxy that ends every connection after a few seconds must not silence the leader.
         let is_held_up = metrics.local_committed.index() < previous_index
             || counters.since_quorum(metrics) > interval;
         let voters = voters(metrics.membership_config.membership());
@@ -48,7 +48,8 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
         let round_trip = counters.quorum_round_trips.shortest().unwrap_or_default();
         let is_slow = longest_commit > SLOW_COMMIT_MIN.max(2 * round_trip);
         // A break loses the writes that are being forwarded, which the leader does not see.
-        counters.held_up.record(is_held_up || is_slow || 2 * unstable >= voters.len());
+        let loses_writes = !longest_commit.is_zero() && 2 * unstable >= voters.len();
+        counters.held_up.record(is_held_up || is_slow || loses_writes);
         counters.abandoned_term.swap(0, Ordering::Relaxed) == metrics.current_term
             || is_held_up && 2 * unstable > voters.len()
     };
