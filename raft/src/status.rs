@@ -91,8 +91,9 @@ impl Status {
         let is_late =
             |it: &MemberStatus| limit == vote_timeout && it.late_heartbeats >= LATE_HEARTBEATS_MIN;
         // If no quorum answers reliably, it is the leader's own link that is at fault.
-        let is_own =
-            2 * voters().filter(|(_, it)| it.late_heartbeats > 0).count() > voters().count();
+        let worst = voters().map(|(_, it)| it.late_heartbeats).max().unwrap_or(0);
+        let is_own = 2 * voters().filter(|(_, it)| 3 * it.late_heartbeats > worst).count()
+            > voters().count();
         let slow = voters().filter(|(id, it)| {
             it.quorum_round_trip > Some(limit)
                 || match is_own {
@@ -154,10 +155,11 @@ mod tests {
 
     #[test]
     fn late_heartbeats_are_blamed_on_the_side_that_has_them_in_common() {
-        let cases: [(_, _, &[NodeId]); 4] = [
+        let cases: [(_, _, &[NodeId]); 5] = [
             ([0, 4, 0], 1, &[]),
             ([0, 5, 0], 1, &[2]),
             ([0, 5, 2], 1, &[1]),
+            ([0, 16, 1], 1, &[2]),
             ([0, 9, 0], 800, &[]),
         ];
         for (late, sync_ms, want) in cases {
