@@ -11,10 +11,11 @@ use tokio::time::Instant;
 
 use crate::{
     metrics::{Histogram, Latencies, LogMetrics, Peers, RecentFlags, RecentTimes},
-    request::proposer::TICK,
     types::TypeConfig,
 };
 
+/// How often the proposer checks deadlines and retries rejected batches.
+pub(crate) const TICK: Duration = Duration::from_millis(20);
 /// How long a member that has stepped aside says so. Its links may look good unless it leads.
 const STEPPED_ASIDE_TIME: Duration = Duration::from_secs(1_200);
 

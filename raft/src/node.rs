@@ -35,8 +35,8 @@ use crate::{
     log::log_store::LogStore,
     members::{Change, Members},
     peer::{
-        network::Network,
-        server::{CallHandler, PeerServer},
+        network::{CallHandler, Network},
+        server::PeerServer,
         transport::{PeerIdentity, PeerStream, PeerTransport},
     },
     request::{

@@ -14,8 +14,7 @@ use tripod_storage::codec;
 use crate::{
     lifecycle::Raft,
     peer::{
-        network::Network,
-        server::CallHandler,
+        network::{CallHandler, Network},
         transport::Lane,
         wire::{self, CallReply, kind},
     },

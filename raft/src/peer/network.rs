@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use openraft::{
     RaftNetworkFactory, RaftNetworkV2, StorageError,
@@ -39,6 +40,9 @@ use crate::{
     },
     types::{NodeId, Peer, TypeConfig, Vote},
 };
+
+/// Handles calls of one kind.
+pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// Creates peer clients. Clones share the multiplexed connections.
 #[derive(Clone)]

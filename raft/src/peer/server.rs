@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use openraft::{async_runtime::WatchReceiver, raft::AppendEntriesResponse};
 use parking_lot::{Mutex, RwLock};
 use serde::{Serialize, de::DeserializeOwned};
@@ -40,7 +40,7 @@ use crate::{
     metrics::MeteredStream,
     peer::{
         info::{ClusterInfo, ClusterMember},
-        network::Network,
+        network::{CallHandler, Network},
         transport::{Lane, PeerIdentity, PeerStream},
         wire::{
             self, CallReply, ForwardReply, Frame, FrameBudget, FrameReader, HELLO_BYTES, Hello,
@@ -86,9 +86,6 @@ pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
 
 /// Minimum interval between log messages about rejected peers.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Handles calls of one kind.
-pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// Serves inbound peer connections.
 pub(crate) struct PeerServer {

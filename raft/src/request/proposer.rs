@@ -34,6 +34,7 @@ use tripod_storage::{
 };
 
 use crate::{
+    counters::TICK,
     error::ProposeError,
     fatal::Fatal,
     lifecycle::Raft,
@@ -52,9 +53,6 @@ use crate::{
     },
     types::{Batch, BatchId},
 };
-
-/// How often deadlines are checked and rejected batches are retried.
-pub(crate) const TICK: Duration = Duration::from_millis(20);
 
 /// Number of ticks after a stall during which incoming requests may be a stale backlog. Unlike a
 /// fixed time, they stretch while this thread is busy with that backlog.
