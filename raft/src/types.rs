@@ -91,7 +91,7 @@ pub(crate) fn voters(membership: &Membership) -> BTreeSet<NodeId> {
 /// Identifies a batch, so that the proposing member can find its callers at apply time.
 ///
 /// `incarnation` is random for each start, so entries replayed after a restart match no caller.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct BatchId {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u64,

@@ -6,17 +6,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Entry, LogId, NodeId, Payload};
+use crate::types::{BatchId, Entry, LogId, Payload};
 
 /// Enough for the last 100 terms that had a leader, in at most 14 KiB.
 const LANDMARKS_MAX: usize = 301;
 
-/// The proposer, incarnation and sequence number of a batch.
-pub(crate) type BatchKey = (NodeId, u64, u64);
-
-pub(crate) fn batch_key(entry: &Entry) -> Option<BatchKey> {
+pub(crate) fn batch_id(entry: &Entry) -> Option<BatchId> {
     let Payload::Normal(batch) = &entry.payload else { return None };
-    batch.id().map(|id| (id.node, id.incarnation, id.sequence))
+    batch.id()
 }
 
 /// Returns whether no log can contain both entries. Terms never decrease along a log.
@@ -25,9 +22,9 @@ pub(crate) fn are_incompatible(a: LogId, b: LogId) -> bool {
     terms.is_ne() && terms != a.index.cmp(&b.index)
 }
 
-/// Entries in ascending order. Only the first batch of a term has its key.
+/// Entries in ascending order. Only the first batch of a term has its ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Landmarks(Vec<(LogId, Option<BatchKey>)>);
+pub(crate) struct Landmarks(Vec<(LogId, Option<BatchId>)>);
 
 impl Landmarks {
     /// Notes that `entry` is applied after `previous`. Returns whether that has added a landmark.
@@ -46,7 +43,7 @@ impl Landmarks {
             self.0.pop();
         }
         self.0.extend(previous.filter(is_new).map(|id| (id, None)));
-        self.0.push((entry.log_id, batch_key(entry)));
+        self.0.push((entry.log_id, batch_id(entry)));
         self.0.drain(..self.0.len().saturating_sub(LANDMARKS_MAX));
         true
     }
@@ -85,7 +82,7 @@ mod tests {
     use tripod_storage::{codec, command::Command};
 
     use super::*;
-    use crate::types::{BatchId, BatchWriter, log_id};
+    use crate::types::{BatchWriter, NodeId, log_id};
 
     /// Appends one entry for each step: whether it starts a term, and whether it is a batch.
     fn extended(mut log: Vec<Entry>, node: NodeId, steps: &[(bool, bool)]) -> Vec<Entry> {

@@ -37,7 +37,7 @@ use super::{CallHandler, ClusterInfo, PeerServer};
 use crate::{
     fatal::{Divergence, Failure},
     log::{
-        landmarks::{BatchKey, Landmarks, are_incompatible, batch_key},
+        landmarks::{Landmarks, are_incompatible, batch_id},
         log_store::LogStore,
     },
     peer::{
@@ -45,7 +45,7 @@ use crate::{
         wire::{self, CallReply, kind},
     },
     request::route::Route,
-    types::{Entry, LogId, NodeId, Vote},
+    types::{BatchId, Entry, LogId, NodeId, Vote},
 };
 
 /// The kind of the leader call that returns an [`EntryAt`]. Applications use lower numbers.
@@ -66,7 +66,7 @@ enum EntryAt {
     /// The log ends earlier.
     Missing,
     /// The entry's term, and the ID of its batch if it has one.
-    Found { term: u64, batch: Option<BatchKey> },
+    Found { term: u64, batch: Option<BatchId> },
 }
 
 fn entry_at(log: &LogStore, index: u64) -> EntryAt {
@@ -74,7 +74,7 @@ fn entry_at(log: &LogStore, index: u64) -> EntryAt {
         return EntryAt::Missing;
     }
     let Ok(Some(entry)) = log.entry(index) else { return EntryAt::Unknown };
-    EntryAt::Found { term: entry.log_id.leader_id.term, batch: batch_key(&entry) }
+    EntryAt::Found { term: entry.log_id.leader_id.term, batch: batch_id(&entry) }
 }
 
 /// Returns the leader's side of the comparison.
@@ -336,7 +336,10 @@ mod tests {
 
     #[test]
     fn only_a_known_difference_counts() {
-        let entry = |term, sequence| EntryAt::Found { term, batch: Some((1, 1, sequence)) };
+        let entry = |term, sequence| EntryAt::Found {
+            term,
+            batch: Some(BatchId { node: 1, incarnation: 1, sequence }),
+        };
         for (name, local, leader, expected) in [
             ("the same entry", entry(2, 1), entry(2, 1), false),
             ("another batch", entry(2, 1), entry(2, 2), true),
