@@ -59,6 +59,7 @@ pub use log::stopped::{LogSummary, NewEpoch, StoppedLog};
 pub use metrics::{Distribution, Histogram, MetricsSnapshot, PeerStats};
 pub use node::{RaftNode, SiteLoss, WeakRaftNode};
 pub use peer::info::{ClusterInfo, ClusterMember};
+pub use peer::link_test::LinkTest;
 pub use peer::network::CallHandler;
 pub use peer::transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};
 pub use platform::{Platform, SystemPlatform};

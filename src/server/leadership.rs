@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use tokio::time::Instant;
-use tripod_raft::{MemberStatus, RaftNode, Status};
+use tripod_raft::{LinkTest, MemberStatus, RaftNode, Status};
 
 use super::Member;
 use crate::centers::{
@@ -21,21 +21,32 @@ const SETTLING_TIME: Duration = Duration::from_secs(10);
 const POOR_LINK_TIME_MIN: Duration = Duration::from_millis(150);
 /// The delay between link tests grows to this while writes stay held up.
 const LINK_TEST_DELAY_MAX: Duration = Duration::from_secs(60);
-/// How often a member may step aside after a link test, and in which time. If all links are saturated,
-/// those of any leader look the worst. The leader preference returns less often than this.
+/// How many tests in a row a successor must pass, since a lossy link passes some.
+const SUCCESSOR_TESTS: usize = 3;
+/// For how long the leader's traffic is remembered. Send buffers take seconds of it at once.
+const TRAFFIC_AGE_MAX: Duration = Duration::from_secs(9);
+/// How often a member may step aside after a link test, and in which time. If all links are erratic,
+/// a successor may look better by chance. The leader preference returns less often than this.
 const STEPS_ASIDE_MAX: (usize, Duration) = (3, Duration::from_secs(3_600));
 
 /// Hands leadership over whenever this member's disk or link is much slower than another voter's. Runs
 /// until the member stops.
 pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
     let (mut voters, mut changed_at) = (0, Instant::now());
-    let mut schedule = LinkTestSchedule::default();
+    let (mut schedule, mut traffic) = (LinkTestSchedule::default(), Traffic::default());
     while !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        traffic.record(node.sent_bytes(), Instant::now());
         if schedule.is_due(node.is_held_up(), Instant::now())
-            && step_aside_if_poorly_linked(&node, &layout).await.is_some()
+            && step_aside_if_poorly_linked(&node, &layout, &traffic).await.is_some()
         {
             schedule.steps_aside.push(Instant::now());
+            if schedule.steps_aside.len() == STEPS_ASIDE_MAX.0 {
+                tracing::warn!(
+                    "link tests have caused three handovers in an hour, and pause for the rest of \
+                     it; repair this member's network, and use `etcdctl move-leader` meanwhile"
+                );
+            }
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
         let status = node.status();
@@ -117,42 +128,75 @@ impl LinkTestSchedule {
     }
 }
 
-/// Returns whether this leader's links are poor, and much slower than those of a `voter`, given the
-/// results of their tests.
-fn is_much_slower(own: Duration, time: Duration, voter: &MemberStatus) -> bool {
+/// Recent totals of the bytes that this member has sent to its peers.
+#[derive(Default)]
+struct Traffic(Vec<(u64, Instant)>);
+
+impl Traffic {
+    fn record(&mut self, total: u64, now: Instant) {
+        self.0.push((total, now));
+        self.0.retain(|(_, at)| now - *at < TRAFFIC_AGE_MAX);
+    }
+
+    /// Returns the highest average rate between a sample and `now`.
+    fn bytes_per_s(&self, total: u64, now: Instant) -> u64 {
+        let rate = |(then, at): &(u64, Instant)| {
+            total.saturating_sub(*then) / (now - *at).as_secs().max(1)
+        };
+        self.0.iter().map(rate).max().unwrap_or(0)
+    }
+}
+
+/// Returns whether this leader's links are poor, and much slower than those of a `voter`. The leader's
+/// `own` rate is that of all its traffic, with which its test has competed and the `other` has not.
+fn is_much_slower(own: LinkTest, other: LinkTest, voter: &MemberStatus) -> bool {
     // One that has stepped aside may be fast only as long as it does not lead.
     let factor = if voter.has_stepped_aside { 10 } else { 2 };
-    own >= POOR_LINK_TIME_MIN.max(time.saturating_mul(factor))
+    own.time >= POOR_LINK_TIME_MIN.max(other.time.saturating_mul(factor))
+        && own.bytes_per_s <= other.bytes_per_s / 3
 }
 
 /// Returns the voter for which this leader has stepped aside, if any has much better links.
-async fn step_aside_if_poorly_linked(node: &RaftNode, layout: &SharedLayout) -> Option<u64> {
+async fn step_aside_if_poorly_linked(
+    node: &RaftNode,
+    layout: &SharedLayout,
+    traffic: &Traffic,
+) -> Option<u64> {
     let status = node.status();
     // The voters may have acknowledged nothing in time. Their tests show whether they respond.
     let mut voters = successors(&status, SETTLING_TIME, &layout.get().preference);
     voters.retain(|id| !status.has_slow_disk(*id));
     voters.first()?;
-    let first = node.test_links(status.node_id).await.filter(|it| *it >= POOR_LINK_TIME_MIN)?;
+    let test = || async {
+        Some(node.test_links(status.node_id, &status).await?.time)
+            .filter(|it| *it >= POOR_LINK_TIME_MIN)
+    };
+    let first = test().await?;
     // One lost packet must not cause a handover.
-    let (second, voters) =
-        tokio::join!(node.test_links(status.node_id), keeping_remote_site(node, voters));
-    let own = first.min(second.filter(|it| *it >= POOR_LINK_TIME_MIN)?);
-    for id in voters {
-        let time = node.test_links(id).await;
-        if !node.is_leader() || node.term() != status.term {
-            break;
+    let (second, voters) = tokio::join!(test(), keeping_remote_site(node, voters));
+    let bytes_per_s = traffic.bytes_per_s(node.sent_bytes(), Instant::now());
+    let own = LinkTest { time: first.min(second?), bytes_per_s };
+    'voters: for id in voters {
+        let mut other = None;
+        for _ in 0..SUCCESSOR_TESTS {
+            other = node.test_links(id, &status).await;
+            if !node.is_leader() || node.term() != status.term {
+                return None;
+            }
+            if !other.is_some_and(|it| is_much_slower(own, it, &status.members[&id])) {
+                continue 'voters;
+            }
         }
-        if let Some(time) = time.filter(|it| is_much_slower(own, *it, &status.members[&id])) {
-            let result = node.step_aside(id).await;
-            tracing::warn!(
-                test_time = ?own,
-                successor = format!("{id:x}"),
-                successor_test_time = ?time,
-                ?result,
-                "links to a quorum hold up writes; transferring leadership"
-            );
-            return Some(id);
-        }
+        let result = node.step_aside(id).await;
+        tracing::warn!(
+            test = ?own,
+            successor = format!("{id:x}"),
+            successor_test = ?other,
+            ?result,
+            "links to a quorum hold up writes; transferring leadership, and suspending any leader \
+             preference for this center for 20 minutes"
+        );
+        return Some(id);
     }
     None
 }
@@ -231,14 +275,17 @@ mod tests {
 
     #[test]
     fn leader_makes_way_only_for_much_better_links() {
-        for (own_ms, other_ms, has_stepped_aside, want) in [
-            (149, 1, false, false),
-            (150, 75, false, true),
-            (150, 76, false, false),
-            (420, 105, true, false),
-            (420, 42, true, true),
+        for (own, other, has_stepped_aside, want) in [
+            ((149, 1), (1, 9), false, false),
+            ((150, 1), (75, 9), false, true),
+            ((150, 1), (76, 9), false, false),
+            ((420, 1), (105, 9), true, false),
+            ((420, 1), (42, 9), true, true),
+            ((900, 3), (10, 9), false, true),
+            ((900, 4), (10, 9), false, false),
         ] {
-            let [own, other] = [own_ms, other_ms].map(Duration::from_millis);
+            let [own, other] = [own, other]
+                .map(|(ms, bytes_per_s)| LinkTest { time: Duration::from_millis(ms), bytes_per_s });
             let voter = MemberStatus { has_stepped_aside, ..MemberStatus::default() };
             assert_eq!(is_much_slower(own, other, &voter), want, "{own:?} {other:?}");
         }

@@ -1,12 +1,17 @@
 //! What a leader needs to make way for a voter with better links.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::sync::atomic::Ordering;
 
 use tokio::{sync::oneshot, time::Instant};
 use tripod_storage::codec;
 
 use super::RaftNode;
-use crate::{error::MemberError, peer::link_test, types::NodeId};
+use crate::{
+    error::MemberError,
+    peer::link_test::{self, Leader, LinkTest},
+    status::Status,
+    types::NodeId,
+};
 
 /// In how many of the last 16 samples, half an election timeout apart, writes must have been held up.
 const HELD_UP_MIN: u32 = 3;
@@ -18,12 +23,20 @@ impl RaftNode {
         self.is_leader() && self.inner.shared.counters.held_up.count() >= HELD_UP_MIN
     }
 
-    /// Returns how long the links of voter `id` take to carry 128 KiB to a quorum, up to one second.
-    /// Another member's quorum does not include this one. Returns `None` if too few respond within
-    /// four seconds.
-    pub async fn test_links(&self, id: NodeId) -> Option<Duration> {
+    /// Returns how many bytes this member has written to peer connections since it started.
+    pub fn sent_bytes(&self) -> u64 {
+        self.inner.shared.counters.peers.read(|_| true).iter().map(|peer| peer.sent_bytes).sum()
+    }
+
+    /// Has voter `id` send 128 KiB to a quorum. Another member's quorum does not include this one.
+    /// Tests that are to be compared must get the same `status`, taken before the first one.
+    /// Returns `None` if too few respond within four seconds.
+    pub async fn test_links(&self, id: NodeId, status: &Status) -> Option<LinkTest> {
         if id != self.inner.config.node_id {
-            let request = codec::encode(&self.inner.config.node_id);
+            let has_unstable_link =
+                status.members.values().any(|it| it.has_unstable_link && !it.is_learner);
+            let request =
+                codec::encode(&Leader { id: self.inner.config.node_id, has_unstable_link });
             let reply = self.call_member(id, link_test::CALL_TEST, &request, link_test::TIMEOUT);
             return codec::decode(&reply.await.ok()?).ok()?;
         }

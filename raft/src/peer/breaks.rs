@@ -25,6 +25,11 @@ impl Breaks {
         }
     }
 
+    /// Returns whether any break is recent enough to count.
+    pub(crate) fn has_any(&self, now: Instant) -> bool {
+        self.0.lock()[BREAKS_MIN - 1].is_some_and(|last| now - last < WINDOW)
+    }
+
     /// Returns when the breaks that make the link unstable began, or `None` if it is stable.
     pub(crate) fn unstable_since(&self, now: Instant) -> Option<Instant> {
         self.0.lock()[0].filter(|first| now - *first < WINDOW)

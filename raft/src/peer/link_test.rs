@@ -6,8 +6,10 @@
 
 use std::{collections::HashMap, future::ready, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::async_runtime::WatchReceiver as _;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tripod_storage::codec;
 
@@ -21,7 +23,7 @@ use crate::{
     types::{NodeId, voters},
 };
 
-/// The kind of the member call that runs the test without the voter that it names.
+/// The kind of the member call that runs the test for a [`Leader`].
 pub(crate) const CALL_TEST: u8 = u8::MAX;
 /// The kind of the member call that ignores its body, and returns the member's blocked time.
 const CALL_BLOCKED_TIME: u8 = u8::MAX - 1;
@@ -32,35 +34,59 @@ const TIME_MAX: Duration = Duration::from_secs(1);
 /// The longest that a test takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The result of [`RaftNode::test_links`](crate::RaftNode::test_links).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkTest {
+    /// How long it took to carry 128 KiB to a quorum, up to one second.
+    pub time: Duration,
+    /// The rate of the slowest of those transfers, without its round trip.
+    pub bytes_per_s: u64,
+}
+
+/// The leader for which a possible successor runs the test.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Leader {
+    /// It does not count toward the quorum.
+    pub(crate) id: NodeId,
+    /// If so, one break makes the successor's link as poor. A follower has fewer connections, so it
+    /// sees fewer breaks behind the same proxy.
+    pub(crate) has_unstable_link: bool,
+}
+
 /// Returns the handlers of both calls.
 pub(super) fn handlers(raft: Raft, network: Network) -> HashMap<u8, CallHandler> {
     let counters = network.dialer().counters.clone();
     let blocked: CallHandler =
         Arc::new(move |_| Box::pin(ready(codec::encode(&counters.blocked_time()).into())));
     let test: CallHandler = Arc::new(move |request| {
-        let test = run(raft.clone(), network.clone(), codec::decode(&request).ok());
+        let Ok(leader) = codec::decode(&request) else { return Box::pin(ready(Bytes::new())) };
+        let test = run(raft.clone(), network.clone(), Some(leader));
         Box::pin(async { codec::encode(&test.await).into() })
     });
     [(CALL_BLOCKED_TIME, blocked), (CALL_TEST, test)].into()
 }
 
-/// Returns `None` if too few voters other than `without` respond. Runs on the consensus thread.
-pub(crate) async fn run(raft: Raft, network: Network, without: Option<NodeId>) -> Option<Duration> {
-    let voters = voters(raft.metrics().borrow_watched().membership_config.membership());
-    let needed = voters.len() / 2;
-    let peers =
-        voters.into_iter().filter(|id| *id != network.dialer().node_id && Some(*id) != without);
-    let tests: FuturesUnordered<_> = peers.map(|id| test_link(&network, id)).collect();
-    let times: Vec<_> = tests.filter_map(ready).take(needed).collect().await;
-    times.iter().copied().max().filter(|_| times.len() == needed)
+/// Returns `None` if too few voters respond. Runs on the consensus thread.
+pub(crate) async fn run(raft: Raft, network: Network, leader: Option<Leader>) -> Option<LinkTest> {
+    let mut peers = voters(raft.metrics().borrow_watched().membership_config.membership());
+    let needed = peers.len() / 2;
+    peers.retain(|id| *id != network.dialer().node_id && leader.is_none_or(|it| it.id != *id));
+    let tests: FuturesUnordered<_> =
+        peers.into_iter().map(|id| test_link(&network, id, leader)).collect();
+    let tests: Vec<_> = tests.filter_map(ready).take(needed).collect().await;
+    let time = tests.iter().map(|it| it.time).max().filter(|_| tests.len() == needed)?;
+    Some(LinkTest { time, bytes_per_s: tests.iter().map(|it| it.bytes_per_s).min()? })
 }
 
-async fn test_link(network: &Network, id: NodeId) -> Option<Duration> {
-    let (counters, deadline) = (&network.dialer().counters, Instant::now() + TIMEOUT);
-    if counters.peers.get(id).breaks.unstable_since(Instant::now()).is_some() {
+async fn test_link(network: &Network, id: NodeId, leader: Option<Leader>) -> Option<LinkTest> {
+    let (counters, now) = (&network.dialer().counters, Instant::now());
+    let (peer, deadline) = (counters.peers.get(id), now + TIMEOUT);
+    if peer.breaks.unstable_since(now).is_some()
+        || leader.is_some_and(|it| it.has_unstable_link) && peer.breaks.has_any(now)
+    {
         // Good links must finish first.
         tokio::time::sleep(TIME_MAX).await;
-        return Some(TIME_MAX);
+        return Some(LinkTest { time: TIME_MAX, bytes_per_s: 0 });
     }
     let blocked_time = |lane, body: &'static [u8], deadline| async move {
         let encode = |it| wire::encode_frame(kind::CALL_MEMBER, it, &[&[CALL_BLOCKED_TIME], body]);
@@ -70,6 +96,7 @@ async fn test_link(network: &Network, id: NodeId) -> Option<Duration> {
     };
     // The payload must not delay heartbeats. This lane is idle unless the peer leads.
     let _ = network.shared(id, Lane::Forward).open().await;
+    let opened = Instant::now();
     let before = blocked_time(Lane::Control, &[], deadline - TIME_MAX).await?;
     let sent = Instant::now();
     let (time, after) = match blocked_time(Lane::Forward, &PAYLOAD, sent + TIME_MAX).await {
@@ -79,5 +106,7 @@ async fn test_link(network: &Network, id: NodeId) -> Option<Duration> {
             (TIME_MAX, blocked_time(Lane::Control, &[], deadline).await?)
         }
     };
-    Some(time.saturating_sub(after.checked_sub(before)?))
+    let time = time.saturating_sub(after.checked_sub(before)?);
+    let transfer_us = u64::try_from(time.saturating_sub(sent - opened).as_micros()).ok()?;
+    Some(LinkTest { time, bytes_per_s: PAYLOAD.len() as u64 * 1_000_000 / transfer_us.max(1) })
 }

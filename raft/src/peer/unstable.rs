@@ -35,7 +35,7 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
             counters.held_up.clear();
             return false;
         }
-        // A proxy that ends every connection after a few seconds must not silence the leader.
+        // A proxy that ends every connection after a few seconds must cause no elections.
         let is_held_up = metrics.local_committed.index() < previous_index
             || counters.since_quorum(metrics) > interval;
         let voters = voters(metrics.membership_config.membership());
