@@ -77,7 +77,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 Some(step("Look for other users of the slow members' disks.", "iostat -x 1"))
             }
             ProblemKind::SlowLink => Some(step(
-                "Repair the slow links, or raise round-trip-ms in the manifest and deploy it. Then check again.",
+                "Repair the slow links, or raise round-trip-ms in the manifest and deploy it. A disk that stalls now and then looks the same. Then check again.",
                 center_command(view, "status"),
             )),
             ProblemKind::Lagging => Some(step(
