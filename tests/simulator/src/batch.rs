@@ -51,7 +51,11 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
             let are_in =
                 |seeds: std::ops::Range<u64>| seeds.start <= first && first + count <= seeds.end;
             let effects = match are_in(director::LINK_SEEDS) {
-                true => director::POOR_LINKS.map(faults::Kind::effect).into(),
+                true => [
+                    &director::POOR_LINKS.map(faults::Kind::effect)[..],
+                    &crate::equal_links::EFFECTS,
+                ]
+                .concat(),
                 false => {
                     faults::effects(are_in(director::STORMS), are_in(director::PLANNED)).collect()
                 }

@@ -14,7 +14,7 @@ use tokio::{sync::watch, task::JoinSet};
 use tripod_test_support::random::Random;
 
 use crate::{
-    clients,
+    clients, equal_links,
     faults::{self, Fault, Kind},
     health::{self, Write},
     latent, member, operator,
@@ -46,7 +46,8 @@ const LASTING: [(Kind, usize); 14] = [
 pub(crate) const STORMS: std::ops::Range<u64> = 1_000_000_000..1_010_000_000;
 /// The seeds that start with [planned changes](planned), and go on as storms.
 pub(crate) const PLANNED: std::ops::Range<u64> = 1_005_000_000..STORMS.end;
-/// The seeds that go straight to phase 3, with one of [`POOR_LINKS`], and mostly on the leader.
+/// The seeds that go straight to phase 3, with one of [`POOR_LINKS`], and mostly on the leader. Some
+/// have [equal links](equal_links) instead.
 pub(crate) const LINK_SEEDS: std::ops::Range<u64> = STORMS.end..1_011_000_000;
 pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
@@ -95,7 +96,10 @@ async fn direct(seed: u64, mut random: Random) {
     if LINK_SEEDS.contains(&seed) {
         operator::repair(&mut operator).await;
         let link = *random.pick(&POOR_LINKS);
-        inject_on_minority(&mut faults, Some(link), false, &mut lasting).await;
+        match random.chance(30) {
+            true => equal_links::check(&mut lasting).await,
+            false => inject_on_minority(&mut faults, Some(link), false, &mut lasting).await,
+        }
         safety::check(None);
         world::pass();
     }

@@ -45,6 +45,8 @@ pub(crate) enum LinkFaultKind {
     Loss(usize),
     /// This percentage of segments resets its connection.
     Resets(usize),
+    /// A proxy resets each connection once it is this old.
+    Lifetime(Time),
     /// All the links together carry this many bytes per second.
     Narrow(u64),
 }
@@ -92,6 +94,7 @@ pub(super) struct Socket {
     is_transmitting: bool,
     in_flight: usize,
     unacknowledged: usize,
+    connected_at: Time,
     last_arrival: Time,
     retransmission: Time,
     /// Since when sent data has not been acknowledged.
@@ -190,6 +193,7 @@ impl Kernel {
             retransmission: 0,
             stalled_since: None,
             silent_since: None,
+            connected_at: 0,
         });
         self.net.sockets.len() - 1
     }
@@ -357,6 +361,7 @@ impl Kernel {
     fn establish(&mut self, id: SocketId, peer: SocketId) {
         let socket = &mut self.net.sockets[id];
         (socket.state, socket.retransmission) = (State::Connected(peer), 0);
+        socket.connected_at = self.now;
         self.net.connected.insert(id);
         self.notify(Object::Socket(id));
         if !std::mem::replace(&mut self.net.is_sweeping, true) {
@@ -500,6 +505,16 @@ impl Kernel {
                 continue;
             };
             let (from, to) = (self.net.sockets[id].machine, self.net.sockets[peer].machine);
+            let age = self.now - self.net.sockets[id].connected_at;
+            let ends = |it: &&LinkFault| {
+                matches!(it.kind, LinkFaultKind::Lifetime(max) if age >= max)
+                    && it.affects(from, to)
+            };
+            if let Some(effect) = self.net.faults.values().find(ends).map(|it| it.effect) {
+                self.record_effect(effect);
+                self.reset(id);
+                continue;
+            }
             let is_silent = self.is_down(from, to) || self.is_down(to, from);
             let is_forgotten = self.net.sockets[peer].state == State::Broken;
             let socket = &mut self.net.sockets[id];
