@@ -13,7 +13,7 @@ use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
         history::{History, Sample},
-        recovery::{Build, ClusterReport, MemberReport, PeerContact, Phase},
+        recovery::{Build, ClusterReport, MemberReport, PeerContact, Phase, RaftReport},
     },
     client::{
         Client,
@@ -145,7 +145,10 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             member_id: id,
             build: (id == status.node_id).then(Build::current),
             format_version_max: node.member_version(id).unwrap_or(0),
-            raft: Some(raft.clone()),
+            raft: Some(RaftReport {
+                free_disk_bytes: raft.free_disk_bytes.filter(|_| id == status.node_id),
+                ..raft.clone()
+            }),
             peers: contacts.clone().collect(),
             memory_shortage: client.kubernetes().memory_shortage().filter(|_| id == status.node_id),
             controller_failure: client

@@ -67,6 +67,19 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn console_blames_only_the_member_whose_disk_is_nearly_full() -> Result<()> {
+    let disk = SmallDisk::mount()?;
+    let mut cluster = Cluster::prepare(Options::candidate(2)?)?;
+    cluster.members[0].add_flag(format!("--wal-dir={}/wal", disk.root.path().display()));
+    cluster.start_stopped().await?;
+    let data = cluster.members[0].http().get("/ui/data")?.json()?;
+    let problems = data["assessment"]["problems"].to_string();
+    ensure!(problems.contains("nearly full: m0 ("), "{problems}");
+    ensure!(problems.matches("MiB free").count() == 1, "{problems}");
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_fails_clearly_and_keeps_acknowledged_writes() -> Result<()> {
     let disk = SmallDisk::mount()?;
     let mut options = Options::candidate(1)?;
