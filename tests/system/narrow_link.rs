@@ -1,8 +1,8 @@
-//! A link on which one append takes several election timeouts.
+//! Links that carry heartbeats in time, but not large appends.
 
 use std::{process::Command, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tripod_test_support::{
     cluster::{Cluster, Options},
     namespaces::{self, NetNs},
@@ -29,5 +29,30 @@ async fn follower_catches_up() -> Result<()> {
     let timeout = Duration::from_secs(90);
     wait::eventually("the follower has the write", timeout, || client.hash_kv(revision)).await?;
     cluster.wait_consistent(revision).await?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_hands_over() -> Result<()> {
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let namespaces = (0..3).map(|index| Ok(NetNs::create(index)?.into())).collect::<Result<_>>()?;
+    let cluster = Cluster::start(Options { namespaces, ..Options::candidate(3)? }).await?;
+    let leader = cluster.leader().await?;
+    let (member, client) = (&cluster.members[leader], cluster.members[leader].client());
+    // With a short queue, neither probes nor heartbeats reveal the link.
+    let limit = "qdisc add dev eth0 root tbf rate 4mbit burst 4kb limit 48kb";
+    run(&mut member.netns()?.wrap(Command::new("tc").args(limit.split(' '))))?;
+    wait::eventually("another member leads", Duration::from_secs(90), || async {
+        client.put("large", vec![1; 100_000]).await?;
+        ensure!(
+            member.log().contains("links to a quorum hold up writes"),
+            "no link test has failed"
+        );
+        ensure!(cluster.leader().await? != leader, "the leader is the same");
+        Ok(())
+    })
+    .await?;
     cluster.close()
 }
