@@ -46,6 +46,7 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
         transfer(&cluster.node(survivor + reverted - leader), leader).await;
     }
     write(&cluster, survivor, "lost", lost).await;
+    let config = cluster.node(survivor).config().clone();
     cluster.kill(reverted).await;
     cluster.remove(survivor).await;
 
@@ -56,6 +57,15 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
     let is_purged =
         |id| (kept < PURGED || cluster.node(id).status().purged_index > 0).then_some(());
     eventually("the logs are purged", || is_purged(reverted).and(is_purged(absent))).await;
+    if kept >= PURGED {
+        let transport = cluster.network.transport(survivor);
+        let repair = move || tripod_raft::fetch_snapshot(&config, &[].into(), transport);
+        let repaired = tokio::task::spawn_blocking(repair).await.unwrap();
+        assert!(
+            matches!(repaired, Err(Error::NoSnapshot)),
+            "a store repair takes the other history"
+        );
+    }
     cluster.start(survivor);
     let failure = eventually("one history is given up", || {
         // If it wins an election first, the others are the ones that have diverged.

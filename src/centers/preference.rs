@@ -216,6 +216,22 @@ mod tests {
     }
 
     #[test]
+    fn whole_center_of_a_member_that_has_stepped_aside_counts_as_slow() {
+        let member = |(center, has_stepped_aside): (&str, bool)| MemberStatus {
+            peer: Peer { center: center.to_owned(), ..Peer::default() },
+            match_index: Some(0),
+            since_last_ack: Some(Duration::ZERO),
+            has_stepped_aside,
+            ..MemberStatus::default()
+        };
+        let members = (2..).zip([("a", true), ("a", false), ("b", false)].map(member)).collect();
+        let status = Status { node_id: 1, members, ..Status::default() };
+        let (mut tracker, links) = (StabilityTracker::default(), RemoteLinks::default());
+        let candidates = tracker.observe(&status, &links, CHECK_INTERVAL, Instant::now());
+        assert_eq!(candidates.iter().map(|it| it.is_slow).collect::<Vec<_>>(), [true, true, false]);
+    }
+
+    #[test]
     fn lag_resets_stability() {
         let member = |match_index, ago_ms| MemberStatus {
             peer: Peer { center: "home".to_owned(), ..Peer::default() },
