@@ -167,9 +167,13 @@ async fn step_aside_if_poorly_linked(
     let mut voters = successors(&status, SETTLING_TIME, &layout.get().preference);
     voters.retain(|id| !status.has_slow_disk(*id));
     voters.first()?;
+    let test_links = async |id| {
+        let result = node.test_links(id, &status).await;
+        tracing::info!(member_id = format!("{id:x}"), ?result, "writes are held up; tested links");
+        result
+    };
     let test = || async {
-        Some(node.test_links(status.node_id, &status).await?.time)
-            .filter(|it| *it >= POOR_LINK_TIME_MIN)
+        Some(test_links(status.node_id).await?.time).filter(|it| *it >= POOR_LINK_TIME_MIN)
     };
     let first = test().await?;
     // One lost packet must not cause a handover.
@@ -179,7 +183,7 @@ async fn step_aside_if_poorly_linked(
     'voters: for id in voters {
         let mut other = None;
         for _ in 0..SUCCESSOR_TESTS {
-            other = node.test_links(id, &status).await;
+            other = test_links(id).await;
             if !node.is_leader() || node.term() != status.term {
                 return None;
             }
