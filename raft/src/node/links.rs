@@ -30,7 +30,7 @@ impl RaftNode {
 
     /// Has voter `id` send 128 KiB to a quorum. Another member's quorum does not include this one.
     /// Tests that are to be compared must get the same `status`, taken before the first one.
-    /// Returns `None` if too few respond within four seconds.
+    /// Returns `None` if too few respond within five seconds.
     pub async fn test_links(&self, id: NodeId, status: &Status) -> Option<LinkTest> {
         if id != self.inner.config.node_id {
             let has_unstable_link =

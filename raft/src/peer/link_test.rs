@@ -32,7 +32,7 @@ static PAYLOAD: [u8; 128 << 10] = [0; _];
 /// The result for a link that takes longer, or whose connections break.
 const TIME_MAX: Duration = Duration::from_secs(1);
 /// The longest that a test takes.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of [`RaftNode::test_links`](crate::RaftNode::test_links).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,16 +97,29 @@ async fn test_link(network: &Network, id: NodeId, leader: Option<Leader>) -> Opt
     // The payload must not delay heartbeats. This lane is idle unless the peer leads.
     let _ = network.shared(id, Lane::Forward).open().await;
     let opened = Instant::now();
-    let before = blocked_time(Lane::Control, &[], deadline - TIME_MAX).await?;
-    let sent = Instant::now();
-    let (time, after) = match blocked_time(Lane::Forward, &PAYLOAD, sent + TIME_MAX).await {
-        Some(after) => (sent.elapsed(), after),
-        None => {
-            tokio::time::sleep_until(sent + TIME_MAX).await;
-            (TIME_MAX, blocked_time(Lane::Control, &[], deadline).await?)
+    let mut before = blocked_time(Lane::Control, &[], deadline - 2 * TIME_MAX).await?;
+    let (round_trip, mut result) = (opened.elapsed(), None);
+    // The whole payload would block a narrow link for seconds, so a quarter of it goes first.
+    for share in [4, 1] {
+        let (sent, body) = (Instant::now(), &PAYLOAD[..PAYLOAD.len() / share as usize]);
+        let (time, after) = match blocked_time(Lane::Forward, body, sent + TIME_MAX).await {
+            Some(after) => (sent.elapsed(), after),
+            None => {
+                tokio::time::sleep_until(sent + TIME_MAX).await;
+                (TIME_MAX, blocked_time(Lane::Control, &[], deadline).await?)
+            }
+        };
+        let time = time.saturating_sub(after.checked_sub(std::mem::replace(&mut before, after))?);
+        let transfer = time.saturating_sub(round_trip) * share;
+        let time = (time.min(round_trip) + transfer).min(TIME_MAX);
+        let transfer_us = u64::try_from(transfer.as_micros()).ok()?.max(1);
+        result =
+            Some(LinkTest { time, bytes_per_s: PAYLOAD.len() as u64 * 1_000_000 / transfer_us });
+        if time == TIME_MAX {
+            // A good link needs two transfers, and must finish first.
+            tokio::time::sleep_until(opened + TIME_MAX).await;
+            break;
         }
-    };
-    let time = time.saturating_sub(after.checked_sub(before)?);
-    let transfer_us = u64::try_from(time.saturating_sub(sent - opened).as_micros()).ok()?;
-    Some(LinkTest { time, bytes_per_s: PAYLOAD.len() as u64 * 1_000_000 / transfer_us.max(1) })
+    }
+    result
 }
