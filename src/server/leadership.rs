@@ -147,12 +147,10 @@ impl Traffic {
     }
 }
 
-/// Returns whether this leader's links are poor, and much slower than those of a `voter`. The leader's
+/// Returns whether this leader's links are poor, and much slower than those of a voter. The leader's
 /// `own` rate is that of all its traffic, with which its test has competed and the `other` has not.
-fn is_much_slower(own: LinkTest, other: LinkTest, voter: &MemberStatus) -> bool {
-    // One that has stepped aside may be fast only as long as it does not lead.
-    let factor = if voter.has_stepped_aside { 10 } else { 2 };
-    own.time >= POOR_LINK_TIME_MIN.max(other.time.saturating_mul(factor))
+fn is_much_slower(own: LinkTest, other: LinkTest) -> bool {
+    own.time >= POOR_LINK_TIME_MIN.max(other.time.saturating_mul(2))
         && own.bytes_per_s <= other.bytes_per_s / 3
 }
 
@@ -187,7 +185,7 @@ async fn step_aside_if_poorly_linked(
             if !node.is_leader() || node.term() != status.term {
                 return None;
             }
-            if !other.is_some_and(|it| is_much_slower(own, it, &status.members[&id])) {
+            if !other.is_some_and(|it| is_much_slower(own, it)) {
                 continue 'voters;
             }
         }
@@ -279,19 +277,16 @@ mod tests {
 
     #[test]
     fn leader_makes_way_only_for_much_better_links() {
-        for (own, other, has_stepped_aside, want) in [
-            ((149, 1), (1, 9), false, false),
-            ((150, 1), (75, 9), false, true),
-            ((150, 1), (76, 9), false, false),
-            ((420, 1), (105, 9), true, false),
-            ((420, 1), (42, 9), true, true),
-            ((900, 3), (10, 9), false, true),
-            ((900, 4), (10, 9), false, false),
+        for (own, other, want) in [
+            ((149, 1), (1, 9), false),
+            ((150, 1), (75, 9), true),
+            ((150, 1), (76, 9), false),
+            ((900, 3), (10, 9), true),
+            ((900, 4), (10, 9), false),
         ] {
             let [own, other] = [own, other]
                 .map(|(ms, bytes_per_s)| LinkTest { time: Duration::from_millis(ms), bytes_per_s });
-            let voter = MemberStatus { has_stepped_aside, ..MemberStatus::default() };
-            assert_eq!(is_much_slower(own, other, &voter), want, "{own:?} {other:?}");
+            assert_eq!(is_much_slower(own, other), want, "{own:?} {other:?}");
         }
     }
 }

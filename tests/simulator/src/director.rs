@@ -96,9 +96,17 @@ async fn direct(seed: u64, mut random: Random) {
     if LINK_SEEDS.contains(&seed) {
         operator::repair(&mut operator).await;
         let link = *random.pick(&POOR_LINKS);
-        match random.chance(30) {
-            true => equal_links::check(&mut lasting).await,
-            false => inject_on_minority(&mut faults, Some(link), false, &mut lasting).await,
+        if random.chance(30) {
+            equal_links::check(&mut lasting).await;
+        } else {
+            inject_on_minority(&mut faults, Some(link), false, &mut lasting).await;
+            // The best successor may now be a member that has stepped aside.
+            if random.chance(40) {
+                faults.end().await;
+                operator::repair(&mut operator).await;
+                let link = *random.pick(&POOR_LINKS);
+                inject_on_minority(&mut faults, Some(link), false, &mut lasting).await;
+            }
         }
         safety::check(None);
         world::pass();
