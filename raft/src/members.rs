@@ -232,6 +232,10 @@ impl Worker {
 
     /// Returns whether the follower is active and close to the end of the leader's log.
     fn in_sync(&self, id: NodeId) -> bool {
+        self.is_near_end(id) && self.is_active(id)
+    }
+
+    fn is_near_end(&self, id: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = metrics
@@ -240,7 +244,7 @@ impl Worker {
             .and_then(|by_member| by_member.get(&id).copied().flatten());
         let Some(matched) = matched else { return false };
         let last = metrics.last_log_index.unwrap_or(0);
-        matched.index + LEARNER_LAG_MAX >= last && self.is_active(id)
+        matched.index + LEARNER_LAG_MAX >= last
     }
 
     /// Returns whether the follower acknowledged a heartbeat within an election timeout.
@@ -475,15 +479,16 @@ impl Worker {
         if !voters(membership).contains(&to) {
             return Err(MemberError::TransfereeNotReady("it is a learner".into()));
         }
-        if !self.in_sync(to) {
+        // Acknowledgments and the writes in flight may each wait for a slow disk and a slow link.
+        let own = self.shared.counters.latencies(self.log.metrics());
+        let write_time =
+            own.sync_time.unwrap_or_default() + own.quorum_round_trip.unwrap_or_default();
+        let silence_max = self.limits.election_timeout + 2 * write_time;
+        if !self.is_near_end(to) || self.time_since_ack(to).is_none_or(|it| it >= silence_max) {
             return Err(MemberError::TransfereeNotReady("it is unresponsive or lagging".into()));
         }
         self.paused.store(true, Ordering::SeqCst);
         let _paused = PauseGuard(&self.paused);
-        // The writes in flight may each wait for a slow disk and a slow link.
-        let own = self.shared.counters.latencies(self.log.metrics());
-        let write_time =
-            own.sync_time.unwrap_or_default() + own.quorum_round_trip.unwrap_or_default();
         let deadline = Instant::now() + self.limits.election_timeout + 4 * write_time;
         let mut confirmations = 0;
         // Require two consecutive checks, because the metrics may lag the Raft core by one
@@ -493,7 +498,8 @@ impl Worker {
                 return Err(MemberError::TransfereeNotReady("it did not catch up in time".into()));
             }
             tokio::time::sleep(self.limits.heartbeat_interval / 20).await;
-            confirmations = if self.is_caught_up(to) { confirmations + 1 } else { 0 };
+            let is_ready = self.is_caught_up(to) && self.is_active(to);
+            confirmations = if is_ready { confirmations + 1 } else { 0 };
         }
         let guard = self.sole_voter.begin_change();
         let result = self.raft.trigger().transfer_leader(to).await;

@@ -76,6 +76,7 @@ regressions! {
     wiped_member_is_added_despite_a_corrupt_alarm = 670_207,
     link_test_does_not_block_a_narrow_link = 940_266,
     leader_hands_over_to_a_member_that_has_recovered = 940_840,
+    leader_with_a_slow_disk_and_a_slow_link_hands_over = 941_136,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
     new_member_takes_no_id_from_a_replaying_peer = 1_005_000_209,
