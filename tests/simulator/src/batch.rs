@@ -38,13 +38,14 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
     let (flags, numbers): (Vec<&str>, Vec<&str>) =
         arguments.iter().map(String::as_str).partition(|argument| argument.starts_with("--"));
     let mut flags = BTreeSet::from_iter(flags);
-    let numbers: Option<Vec<u64>> = numbers.iter().map(|number| number.parse().ok()).collect();
+    let numbers: Option<Vec<u64>> =
+        numbers.iter().map(|number| number.replace('_', "").parse().ok()).collect();
     let jobs = flags.iter().copied().find(|flag| flag.starts_with("--jobs="));
     let jobs = jobs.and_then(|flag| flag[7..].parse().ok().filter(|_| flags.remove(flag)));
     let [is_child, logs, stops, has_stats] =
         ["--run", "--log", "--stop", "--stats"].map(|flag| flags.remove(flag));
     match numbers.as_deref() {
-        Some(&[seed]) if is_child => director::run(seed, logs),
+        Some(&[seed]) if is_child && flags.is_empty() => director::run(seed, logs),
         Some(&[first, count]) if flags.is_empty() && first.checked_add(count).is_some() => {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let totals = run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops);
@@ -137,4 +138,21 @@ fn report(totals: &Totals, has_stats: bool, effects: Vec<&str>) -> ExitCode {
     }
     println!("{} seeds, {} violations", totals.seeds, totals.violations);
     if totals.violations == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_fails_on_a_violation_or_a_fault_without_effect() {
+        for (violations, effect, passes) in
+            [(0, "kill", true), (1, "kill", false), (0, "pause", false)]
+        {
+            let figures = [("kill".to_owned(), 1)].into();
+            let totals =
+                Totals { seeds: COVERAGE_SEEDS_MIN, violations, figures, ..Totals::default() };
+            assert_eq!(report(&totals, false, vec![effect]) == ExitCode::SUCCESS, passes);
+        }
+    }
 }
