@@ -170,14 +170,17 @@ async fn step_aside_if_poorly_linked(
         tracing::info!(member_id = format!("{id:x}"), ?result, "writes are held up; tested links");
         result
     };
-    let test = || async {
-        Some(test_links(status.node_id).await?.time).filter(|it| *it >= POOR_LINK_TIME_MIN)
-    };
+    let test =
+        || async { test_links(status.node_id).await.filter(|it| it.time >= POOR_LINK_TIME_MIN) };
     let first = test().await?;
     // One lost packet must not cause a handover.
     let (second, voters) = tokio::join!(test(), keeping_remote_site(node, voters));
-    let bytes_per_s = traffic.bytes_per_s(node.sent_bytes(), Instant::now());
-    let own = LinkTest { time: first.min(second?), bytes_per_s };
+    let bytes_per_s = match first.bytes_per_s {
+        // What is sent again after breaks says nothing about the load.
+        0 => 0,
+        _ => traffic.bytes_per_s(node.sent_bytes(), Instant::now()),
+    };
+    let own = LinkTest { time: first.time.min(second?.time), bytes_per_s };
     'voters: for id in voters {
         let mut other = None;
         for _ in 0..SUCCESSOR_TESTS {

@@ -39,7 +39,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 pub struct LinkTest {
     /// How long it took to carry 128 KiB to a quorum, up to one second.
     pub time: Duration,
-    /// The rate of the slowest of those transfers, without its round trip.
+    /// The rate of the slowest of those transfers, without its round trip, or 0 if its connections
+    /// keep breaking.
     pub bytes_per_s: u64,
 }
 
