@@ -73,6 +73,21 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
         // If no other member could be elected, a poor leader is better than none.
         if replaced.is_err() {
             sleep(3 * silence).await;
+            continue;
         }
+        // The new leader may share this member's links. The two have the longest logs, and would take
+        // turns. This member campaigns again as soon as the others fail to elect anyone.
+        raft.runtime_config().elect(false);
+        let is_led = || {
+            let leader = raft.metrics().borrow_watched().current_leader.filter(|id| *id != node_id);
+            leader.is_some_and(|id| counters.peers.get(id).leader_silence() < 3 * election_timeout)
+        };
+        let (until, mut was_led) = (Instant::now() + 3 * silence, true);
+        // One sample may fall into an election.
+        while Instant::now() < until && (std::mem::replace(&mut was_led, is_led()) || was_led) {
+            sleep(interval).await;
+        }
+        raft.runtime_config().elect(true);
+        counters.held_up.clear();
     }
 }
