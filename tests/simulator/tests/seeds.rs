@@ -83,6 +83,8 @@ regressions! {
     accepted_downtime_covers_a_member_that_has_caught_up = 1_005_001_022,
     end_of_a_switchover_does_not_strand_a_promotion = 1_005_001_037,
     replaying_peer_offers_no_id_of_the_past = 1_005_001_085,
+    leader_stays_if_a_proxy_ends_all_connections = 1_010_002_018,
+    leader_stays_if_all_links_are_saturated = 1_010_002_028,
     voters_of_a_center_with_resets_do_not_take_turns = 1_010_020_245,
 }
 
