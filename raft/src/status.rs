@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::types::{NodeId, Peer};
+use crate::{
+    config::LEARNER_LAG_MAX,
+    types::{NodeId, Peer},
+};
 
 /// A member's view of itself and the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,6 +81,13 @@ impl Status {
     #[must_use]
     pub fn has_slow_link(&self, id: NodeId) -> bool {
         self.is_slow(id, SLOW_ROUND_TRIP_MIN, |member| member.quorum_round_trip)
+    }
+
+    /// Returns whether member `id` is too far behind this leader for a leadership transfer.
+    #[must_use]
+    pub fn is_lagging(&self, id: NodeId) -> bool {
+        let matched = self.members.get(&id).and_then(|member| member.match_index);
+        matched.is_none_or(|matched| self.last_log_index.saturating_sub(matched) > LEARNER_LAG_MAX)
     }
 
     /// Returns the voters whose links take longer than `vote_timeout` to reach a quorum, always or

@@ -238,7 +238,7 @@ impl Member {
     }
 }
 
-/// Returns the responsive voters, slow ones last, and then by leader preference and progress.
+/// Returns the responsive voters, slow and lagging ones last, and then by leader preference and progress.
 fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> Vec<u64> {
     let others = status.members.iter().filter(|(id, member)| {
         let is_responsive = member.since_last_ack.is_some_and(|ago| ago < election_timeout);
@@ -248,6 +248,7 @@ fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> 
         .map(|(id, member)| {
             let is_slow = status.has_slow_disk(*id)
                 || status.has_slow_link(*id)
+                || status.is_lagging(*id)
                 || member.has_unstable_link
                 || member.has_stepped_aside;
             (is_slow, rank(order, &member.peer.center), Reverse(member.match_index), *id)
@@ -276,6 +277,20 @@ mod tests {
         assert_eq!(count(false, 10), 4);
         assert_eq!(count(false, 7_200) - count(false, 3_600), 60);
         assert_eq!([count(true, 3_600), count(true, 7_200)], [3, 6]);
+    }
+
+    #[test]
+    fn preferred_voter_comes_first_unless_it_lags() {
+        let order = ["near".to_owned(), "far".to_owned()];
+        for (match_index, want) in [(4_000, [2, 3]), (3_999, [3, 2])] {
+            let mut status = Status { node_id: 1, last_log_index: 5_000, ..Status::default() };
+            for (id, center, index) in [(2, &order[0], match_index), (3, &order[1], 5_000)] {
+                let member = status.members.entry(id).or_default();
+                member.peer.center.clone_from(center);
+                (member.match_index, member.since_last_ack) = (Some(index), Some(Duration::ZERO));
+            }
+            assert_eq!(successors(&status, CHECK_INTERVAL, &order), want);
+        }
     }
 
     #[test]
