@@ -24,7 +24,10 @@ use crate::{
     },
     config::Config,
     fatal::Fatal,
-    log::log_store::{DurableIndex, LogStore},
+    log::{
+        landmarks::Landmarks,
+        log_store::{DurableIndex, LogStore},
+    },
     request::{queue::Queues, shared_state::SharedState},
     types::{Entry, Membership, Payload, Peer, TypeConfig, Vote, log_id},
 };
@@ -224,4 +227,22 @@ async fn conflicting_log_restarts_after_applied_entry() {
     log.append([Entry { log_id: log_id(3, 8), payload: Payload::Blank }], IOFlushed::noop())
         .await
         .unwrap();
+}
+
+/// The wrong log ID ends the installation where a crash could: after the store has been replaced.
+#[tokio::test]
+async fn landmarks_do_not_outlive_their_store() {
+    let with_term = async |term| {
+        let (guard, log, mut store) = Builder { cache_bytes: 1 }.build().await.unwrap();
+        let entry = Entry { log_id: log_id(term, 0), payload: Payload::Blank };
+        store.apply(stream::iter([Ok((entry, None))])).await.unwrap();
+        (guard, log, store)
+    };
+    let ((_own, log, mut store), (_other, _, mut sender)) =
+        (with_term(1).await, with_term(2).await);
+    let mut snapshot = sender.get_current_snapshot().await.unwrap().unwrap();
+    assert_eq!(log.landmarks().lack(log_id(2, 0), &Landmarks::default()), Some(true));
+    snapshot.meta.last_log_id = Some(log_id(2, 1));
+    store.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap_err();
+    assert_eq!(log.landmarks(), Landmarks::default());
 }

@@ -290,14 +290,8 @@ impl Fetcher<'_> {
         let (received, landmarks, applied) =
             download_snapshot(&self.snapshots, &mut frames, accept).await?;
         if let Some(log) = self.log {
-            let is_lost = |it: &LogId| landmarks.lack(*it, &log.landmarks()) == Some(true);
-            if let Some(committed) = log.term_and_committed().1.filter(is_lost) {
-                return Err(io::Error::other(format!(
-                    "peer lacks the committed entry {committed}"
-                )));
-            }
-            // If a conflict went unseen, those of the lost store would stop healthy members.
-            log.set_landmarks(&Default::default()).map_err(io::Error::other)?;
+            log.check_contained_in(&landmarks)?;
+            log.forget_landmarks().map_err(io::Error::other)?;
         }
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))

@@ -264,6 +264,8 @@ impl RaftStateMachine<TypeConfig> for StateStore {
                 return Err(io::Error::other("snapshot contains no data"));
             }
         };
+        // After a crash, the installation is completed without the new landmarks.
+        self.log.forget_landmarks().map_err(|error| self.log.fatal().report(&error))?;
         let (state, engine, flusher) =
             (self.state.clone(), self.engine.clone(), self.flusher.clone());
         self.shared.set_installing(true);

@@ -114,9 +114,24 @@ impl LogStore {
         self.meta(META_LANDMARKS)
     }
 
+    /// Fails if a peer's `landmarks` show that it lacks the last committed entry.
+    pub(crate) fn check_contained_in(&self, landmarks: &Landmarks) -> std::io::Result<()> {
+        let is_lost = |it: &LogId| landmarks.lack(*it, &self.landmarks()) == Some(true);
+        self.term_and_committed().1.filter(is_lost).map_or(Ok(()), |committed| {
+            Err(std::io::Error::other(format!("peer lacks the committed entry {committed}")))
+        })
+    }
+
     /// They become durable with the next sync.
     pub(crate) fn set_landmarks(&self, landmarks: &Landmarks) -> Result<(), tripod_storage::Error> {
         self.shared.inner.lock().wal()?.set_meta(META_LANDMARKS, &codec::encode(landmarks))
+    }
+
+    /// Durably drops the landmarks, before a snapshot replaces the store that they describe. If it has
+    /// another history, they would stop the healthy members that later get a snapshot from this one.
+    pub(crate) fn forget_landmarks(&self) -> Result<(), tripod_storage::Error> {
+        self.set_landmarks(&Landmarks::default())?;
+        self.shared.inner.lock().wal()?.sync()
     }
 
     fn meta<T: DeserializeOwned + Default>(&self, kind: u8) -> T {

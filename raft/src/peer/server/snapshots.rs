@@ -164,7 +164,9 @@ impl PeerServer {
         for id in nearby {
             let download = async {
                 let mut frames = self.network.dialer().open_stream(id, Lane::FetchSnapshot).await?;
-                download_snapshot(&self.snapshots, &mut frames, accept).await
+                let fetched = download_snapshot(&self.snapshots, &mut frames, accept).await?;
+                // The peer may be the one that has diverged, so only the leader's snapshot decides.
+                self.log.check_contained_in(&fetched.1).map(|()| fetched)
             };
             match download.await {
                 Ok(fetched) => {
