@@ -6,7 +6,7 @@
 use serde::Serialize;
 
 use super::{
-    MemberState, Problem, ProblemKind,
+    MemberState, Problem, ProblemKind, links,
     problems::{diverging, unexpected_members},
     view::View,
 };
@@ -35,8 +35,8 @@ fn step(reason: impl Into<String>, command: impl Into<String>) -> NextStep {
 /// Returns the step for the first of `problems` that has one.
 pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
     let names = |state| view.names(state).join(", ");
-    let read_log = |state| {
-        step(format!("If this persists, read the log on {}.", names(state)), "journalctl -u tripod")
+    let read_log = |names: String| {
+        step(format!("If this persists, read the log on {names}."), "journalctl -u tripod")
     };
     problems
         .iter()
@@ -90,11 +90,14 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             )),
             ProblemKind::Memory | ProblemKind::Controllers | ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
-            ProblemKind::Waiting => Some(read_log(MemberState::Waiting)),
+            ProblemKind::Waiting => Some(read_log(names(MemberState::Waiting))),
             // A learner that was removed waits until it is added again.
             ProblemKind::Starting if problems.iter().any(|it| it.kind == ProblemKind::Layout) => None,
-            ProblemKind::Starting => Some(read_log(MemberState::Starting)),
-            ProblemKind::Leaderless => Some(read_log(MemberState::Leaderless)),
+            ProblemKind::Starting if names(MemberState::Starting).is_empty() => {
+                Some(read_log(links::just_started(view).join(", ")))
+            }
+            ProblemKind::Starting => Some(read_log(names(MemberState::Starting))),
+            ProblemKind::Leaderless => Some(read_log(names(MemberState::Leaderless))),
         })
         .or_else(|| check_backups(view, problems))
         .or_else(|| (!problems.is_empty()).then(|| check_network(view)))

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{MemberState, view::View};
+use super::{MemberAssessment, MemberState, view::View};
 use crate::centers::recovery::PeerContact;
 
 /// The state of the link between two centers.
@@ -52,26 +52,45 @@ pub(super) fn all(view: &View<'_>) -> Vec<Link> {
     pairs.flat_map(|(index, a)| centers[index..].iter().map(|b| link(view, a, b))).collect()
 }
 
-fn link(view: &View<'_>, a: &str, b: &str) -> Link {
+/// Returns the members at an end of a failed poll that have only just started, which explains it.
+pub(super) fn just_started<'a>(view: &'a View<'_>) -> Vec<&'a str> {
+    let failed = polls(view).filter(|(_, peer)| has_failed(view, peer));
+    let ends: Vec<&String> = failed.flat_map(|(from, peer)| [&from.name, &peer.name]).collect();
+    let names = view.members.iter().map(|member| &member.name);
+    names.filter(|name| ends.contains(name) && is_new(view, name)).map(String::as_str).collect()
+}
+
+fn is_new(view: &View<'_>, name: &str) -> bool {
+    view.reachable().any(|(member, report)| member.name == name && report.has_just_started)
+}
+
+/// Returns the last poll of each member by each other one.
+fn polls<'a>(view: &'a View<'_>) -> impl Iterator<Item = (&'a MemberAssessment, &'a PeerContact)> {
     let own = view.reachable().filter(|(member, _)| member.state != MemberState::Foreign);
-    let polls = own.flat_map(|(member, report)| {
-        report.peers.iter().filter(|peer| {
-            let ends = (member.center.as_str(), peer.center.as_str());
-            ends == (a, b) || ends == (b, a)
-        })
-    });
-    let polls: Vec<&PeerContact> = polls.collect();
-    // A poll also fails if its target is stopped, is foreign or has no recovery API.
-    let can_answer = |peer: &PeerContact| {
-        let mut members = view.members.iter().zip(&view.observations.members);
-        members.any(|(member, observed)| {
+    own.flat_map(|(member, report)| report.peers.iter().map(move |peer| (member, peer)))
+}
+
+/// Leaves out a poll whose target is stopped, is foreign or has no recovery API.
+fn has_failed(view: &View<'_>, peer: &PeerContact) -> bool {
+    let mut members = view.members.iter().zip(&view.observations.members);
+    !peer.is_reachable
+        && members.any(|(member, observed)| {
             member.name == peer.name
                 && !matches!(member.state, MemberState::Unreachable | MemberState::Foreign)
                 && observed.report.iter().all(|report| report.cluster == view.observations.cluster)
         })
-    };
-    let is_at_fault = polls.iter().any(|peer| !peer.is_reachable && can_answer(peer));
-    let succeeded = || polls.iter().filter(|peer| peer.is_reachable);
+}
+
+fn link(view: &View<'_>, a: &str, b: &str) -> Link {
+    let polls = polls(view).filter(|(member, peer)| {
+        let ends = (member.center.as_str(), peer.center.as_str());
+        ends == (a, b) || ends == (b, a)
+    });
+    let polls: Vec<_> = polls.collect();
+    let is_at_fault = polls.iter().any(|(member, peer)| {
+        has_failed(view, peer) && !is_new(view, &member.name) && !is_new(view, &peer.name)
+    });
+    let succeeded = || polls.iter().map(|(_, peer)| peer).filter(|peer| peer.is_reachable);
     let state = match succeeded().next() {
         None if polls.is_empty() => LinkState::Unknown,
         None => LinkState::Down,

@@ -44,7 +44,8 @@ pub enum ProblemKind {
     Link,
     /// Members have no data, and the cluster has seen them run.
     LostData,
-    /// Members are in this state: [`MemberState::Starting`].
+    /// Members are in the state [`MemberState::Starting`], or have not yet reached the others since they
+    /// started.
     Starting,
     /// The log syncs of members are much slower than those of others.
     SlowDisk,
@@ -224,6 +225,11 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (ProblemKind::Diverged, "The data differs from that of other members", diverged(view)),
         (ProblemKind::Fenced, "Fenced, and unable to read the data", unreadable(view)),
         (ProblemKind::LostData, "Without data, and unable to join", lost_data(view)),
+        (
+            ProblemKind::Starting,
+            "Just started, and not yet in contact with all members",
+            links::just_started(view).into_iter().map(str::to_owned).collect(),
+        ),
         (ProblemKind::Layout, "The membership differs from the manifest", layout_differences(view)),
         (
             ProblemKind::Settings,

@@ -177,6 +177,17 @@ fn stopped_member_is_not_a_failed_link() {
 }
 
 #[test]
+fn restarted_member_is_not_a_failed_link() {
+    let restarted = healthy().edit("d1", |report| report.has_just_started = true);
+    check(&restarted, Health::Healthy, ALL_UP, "");
+    let restarted = restarted.cut("p1 r1", "d1").cut("d1", "d2");
+    let assessment = check(&restarted, Health::Degraded, ALL_UP, "journalctl -u tripod");
+    let messages: Vec<_> = assessment.problems.iter().map(|it| it.message.as_str()).collect();
+    assert_eq!(messages, ["Just started, and not yet in contact with all members: d1."]);
+    assert_eq!(link_states(&assessment), [LinkState::Up; 3]);
+}
+
+#[test]
 fn failed_link_is_not_a_stopped_member() {
     let cut = healthy().cut("p1 p2", "d1 d2").cut("d1 d2", "p1 p2").cut("p2", "r3");
     let assessment = check(&cut, Health::Degraded, ALL_UP, "tripod center status");

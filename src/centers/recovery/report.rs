@@ -83,6 +83,8 @@ pub struct MemberReport {
     pub durability_settings: Vec<String>,
     /// Its phase.
     pub phase: Phase,
+    /// Whether its process is so new that the last polls by it and of it may not have seen it run.
+    pub has_just_started: bool,
     /// The cluster ID, or 0 before the first start.
     pub cluster_id: u64,
     /// The member ID, or 0 before the first start.

@@ -2,22 +2,19 @@
 //!
 //! Polls use the client port, because a fenced or waiting member has no peer port.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use tokio::{sync::watch, task::JoinSet};
 
-use super::{Recovery, state::State};
+use super::{
+    Recovery,
+    state::{POLL_INTERVAL, State},
+};
 use crate::{
     centers::recovery::{MemberReport, RecoveryClient},
     config::{ClusterState, Config},
     server::{StartError, security},
 };
-
-/// Interval between polls of a peer.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs one task per peer, and follows `reloads`, until the set is dropped.
 pub(super) fn poll(
@@ -52,10 +49,9 @@ fn leads_without(peer: &MemberReport, local: &tripod_raft::Config) -> bool {
 }
 
 async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryClient) {
-    let timeout = Duration::from_millis(2 * recovery.config.election_timeout_ms);
     loop {
         let started = Instant::now();
-        let report = client.report(timeout).await;
+        let report = client.report(recovery.poll_timeout()).await;
         let round_trip = started.elapsed();
         if let Err(error) = &report {
             tracing::debug!(name, %error, "failed to fetch the report of a member");

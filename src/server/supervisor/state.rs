@@ -38,6 +38,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// regains its quorum in that time, its followers report none until this expires or a poll succeeds.
 const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
+/// Interval between polls of a peer.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member may lack a committed entry. A `site` write times out sooner.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// For this long after a peer has returned, its last failed probe may be from before.
@@ -138,6 +140,7 @@ pub(in crate::server) struct Recovery {
     /// See [`MemberReport::join_error`].
     pub(super) join_error: Mutex<Option<String>>,
     peers: Mutex<BTreeMap<String, Polled>>,
+    started_at: Instant,
     /// Held while the files of a stopped member are open.
     pub(super) files: Mutex<()>,
 }
@@ -169,6 +172,7 @@ impl Recovery {
             running: Mutex::default(),
             join_error: Mutex::default(),
             peers: Mutex::default(),
+            started_at: Instant::now(),
             files: Mutex::default(),
         })
     }
@@ -319,6 +323,10 @@ impl Recovery {
         }
     }
 
+    pub(super) fn poll_timeout(&self) -> Duration {
+        Duration::from_millis(2 * self.config.election_timeout_ms)
+    }
+
     pub(super) fn has_polled_all(&self) -> bool {
         self.peers.lock().len() == self.other_members().count()
     }
@@ -379,6 +387,7 @@ impl Recovery {
                 Some(_) => Phase::Starting,
                 None => phase,
             },
+            has_just_started: self.started_at.elapsed() < self.poll_timeout() + 2 * POLL_INTERVAL,
             cluster_id,
             member_id,
             has_data: ids.is_some() && !is_catching_up && !matches!(summary, Some(Err(_))),
