@@ -190,6 +190,8 @@ pub(crate) struct PeerMetrics {
     pub(crate) breaks: Breaks,
     /// Which of the heartbeats that it has answered took longer than a vote may.
     pub(crate) late_heartbeats: RecentFlags,
+    /// When the last of those was noticed.
+    pub(crate) late_heartbeat_at: Mutex<Option<Instant>>,
     round_trip: Histogram,
     last_probe: AtomicU8,
     /// Round-trip time of the last successful probe.
@@ -207,6 +209,9 @@ pub(crate) struct PeerMetrics {
     pub(crate) acknowledged: Mutex<Option<(u64, u64)>>,
 }
 
+/// A peer that answers neither probes nor heartbeats for this long is absent, not slow.
+const SILENCE_MIN: Duration = Duration::from_secs(6);
+
 /// Values of `last_probe`.
 const NOT_PROBED: u8 = 0;
 const PROBE_OK: u8 = 1;
@@ -220,6 +225,7 @@ impl Default for PeerMetrics {
             send_failures: 0.into(),
             breaks: Breaks::default(),
             late_heartbeats: RecentFlags::default(),
+            late_heartbeat_at: Mutex::default(),
             // Same buckets as etcd.
             round_trip: Histogram::for_durations(Duration::from_micros(100), 14),
             last_probe: AtomicU8::new(NOT_PROBED),
@@ -284,6 +290,13 @@ impl PeerMetrics {
     /// Returns whether the last two probes failed. One stall on either side can fail one.
     pub(crate) fn fails_probes(&self) -> bool {
         self.has_failed_twice.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many of its last 16 responses to heartbeats were late, or 0 once it has fallen silent.
+    pub(crate) fn late_heartbeat_count(&self) -> u32 {
+        // A very slow link also fails probes.
+        let responds = self.late_heartbeat_at.lock().is_some_and(|at| at.elapsed() < SILENCE_MIN);
+        if responds || !self.fails_probes() { self.late_heartbeats.count() } else { 0 }
     }
 
     /// Records a probe's round-trip time, or `None` for a failure. Returns whether reachability
@@ -492,5 +505,18 @@ mod tests {
         }
         assert_eq!(peers.read(|_| true).len(), PEERS_MAX);
         assert_eq!(peers.read(|id| id == 7)[0].send_failures, 1);
+    }
+
+    #[test]
+    fn late_heartbeats_count_until_the_peer_falls_silent() {
+        let peer = PeerMetrics::default();
+        peer.late_heartbeats.record(true);
+        assert_eq!(peer.late_heartbeat_count(), 1);
+        peer.record_probe(None);
+        peer.record_probe(None);
+        for (age, want) in [(Duration::ZERO, 1), (SILENCE_MIN, 0)] {
+            *peer.late_heartbeat_at.lock() = Instant::now().checked_sub(age);
+            assert_eq!(peer.late_heartbeat_count(), want);
+        }
     }
 }

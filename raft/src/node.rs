@@ -248,9 +248,7 @@ impl RaftNode {
                 quorum_round_trip: latencies.quorum_round_trip,
                 late_heartbeats: acked
                     .filter(|_| *id != self.inner.config.node_id)
-                    .map(|_| counters.peers.get(*id))
-                    .filter(|peer| !peer.fails_probes())
-                    .map_or(0, |peer| peer.late_heartbeats.count()),
+                    .map_or(0, |_| counters.peers.get(*id).late_heartbeat_count()),
                 has_stepped_aside: latencies.has_stepped_aside,
                 has_unstable_link: *id != self.inner.config.node_id
                     && counters

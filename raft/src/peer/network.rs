@@ -269,6 +269,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .is_some_and(|it| control.response_count() > Some(it.response_count))
         {
             peer.late_heartbeats.record(true);
+            *peer.late_heartbeat_at.lock() = Some(sent);
         }
         // Set before awaiting, because the caller may drop this future before the deadline.
         self.pending_heartbeat = control
