@@ -44,6 +44,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// How fast requests are sent again on a link whose connections keep breaking. The pause after one
+/// break is at most [`BACKOFF_MAX`].
+const RESEND_BYTES_PER_S: u64 = 2 << 20;
+
 /// Idle time after which an exclusive connection is reopened, because the peer closes idle
 /// connections.
 const IDLE_MAX: Duration = Duration::from_secs(120);
@@ -278,8 +282,8 @@ pub(crate) struct Pipeline<'a> {
     link: &'a mut ExclusiveLink,
     /// Set while requests are in flight.
     halves: Option<Halves>,
-    /// IDs of the requests in flight.
-    in_flight: VecDeque<u64>,
+    /// IDs and sizes of the requests in flight.
+    in_flight: VecDeque<(u64, u64)>,
 }
 
 impl Pipeline<'_> {
@@ -308,13 +312,13 @@ impl Pipeline<'_> {
             writer.write_all(&frame).await?;
             writer.flush().await
         };
+        self.in_flight.push_back((id, frame.len() as u64));
         match timeout_at(deadline, sending).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Err(self.broken(&error.to_string())),
             Err(_) => return Err(self.abort("deadline exceeded")),
         }
         self.halves = Some((reader, writer));
-        self.in_flight.push_back(id);
         let sent = &self.link.dialer.counters.peer_bytes_sent;
         sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
         Ok(())
@@ -330,7 +334,8 @@ impl Pipeline<'_> {
             Ok(None) => return Err(self.broken("the peer closed the connection")),
             Err(error) => return Err(self.broken(&error.to_string())),
         };
-        if reply.kind != wire::kind::REPLY || self.in_flight.pop_front() != Some(reply.id) {
+        let expected = self.in_flight.pop_front().map(|(id, _)| id);
+        if reply.kind != wire::kind::REPLY || expected != Some(reply.id) {
             return Err(self.abort("unexpected response"));
         }
         let received = &self.link.dialer.counters.peer_bytes_received;
@@ -343,7 +348,15 @@ impl Pipeline<'_> {
 
     /// Aborts because the network or the peer has ended the connection.
     fn broken(&mut self, reason: &str) -> LinkError {
-        self.link.dialer.counters.peers.get(self.link.target).breaks.record(Instant::now());
+        let (peer, now) = (self.link.dialer.counters.peers.get(self.link.target), Instant::now());
+        peer.breaks.record(now);
+        // Connecting succeeds every time, so nothing else limits how often a large entry is sent.
+        if peer.breaks.unstable_since(now).is_some() {
+            let lost: u64 = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+            let pause = Duration::from_millis(lost * 1_000 / RESEND_BYTES_PER_S);
+            self.link.backoff.retry_at = Some(now + pause.min(BACKOFF_MAX));
+            "connections keep breaking".clone_into(&mut self.link.backoff.reason);
+        }
         self.abort(reason)
     }
 
