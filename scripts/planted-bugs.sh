@@ -2,13 +2,13 @@
 # Shows that the simulator finds each bug in tests/simulator/planted.patch, and after how many seeds.
 # Fails if it misses one. See docs/reliability.md.
 #
-# Usage: [SEEDS=900] scripts/planted-bugs.sh [NAME...]
+# Usage: [SEEDS=800] scripts/planted-bugs.sh [NAME...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 patch=$PWD/tests/simulator/planted.patch
 dir=$PWD/target/planted
-seeds_max=${SEEDS:-900}
-storms_max=100
+seeds_max=${SEEDS:-800}
+first_seeds=$((seeds_max < 150 ? seeds_max : 150))
 [ $# -gt 0 ] || mapfile -t bugs < <(sed -n 's/^bug \([^:]*\):.*/\1/p' "$patch")
 [ $# -eq 0 ] || bugs=("$@")
 for bug in "${bugs[@]}"; do
@@ -64,9 +64,11 @@ search() {
 }
 
 total=${#bugs[@]}
-search 1 "$seeds_max"
-# Storms reach the races of recovery more often.
-search 1000000001 "$storms_max"
-for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" $((seeds_max + storms_max)); done
+search 1 "$first_seeds"
+# Storms and poor links are quicker, and reach most of the rare bugs sooner.
+search 1000000001 100
+search 1010000001 100
+search $((first_seeds + 1)) $((seeds_max - first_seeds))
+for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" $((seeds_max + 200)); done
 echo "$total planted bugs, ${#bugs[@]} not found"
 [ ${#bugs[@]} = 0 ]
