@@ -18,7 +18,7 @@ use crate::{
     faults::{self, Fault, Kind},
     health::{self, Write},
     latent, member, operator,
-    os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
+    os::{self, MILLISECOND, Machines, SECOND, Time, log_uniform},
     planned, safety,
     scenario::{Scenario, each},
     world::{self, note, scenario, violation},
@@ -228,15 +228,30 @@ pub(crate) fn any_lasting(random: &mut Random) -> Kind {
     LASTING[random.weighted(&LASTING.map(|(_, weight)| weight))].0
 }
 
+/// Returns whether a quorum remains without `machines`.
+fn is_minority(machines: Machines) -> bool {
+    let voters = |set| each(set & member::wanted()).filter(|id| scenario().is_voter(*id)).count();
+    2 * voters(machines) < voters(Machines::MAX)
+}
+
+/// Returns a member or a center without which `plan` promises writes. It often has the leader.
+fn survivable_loss(random: &mut Random) -> Option<Machines> {
+    let centers = (0..scenario().centers).map(|center| scenario().in_centers(|it| it == center));
+    let members = each(member::wanted()).map(|id| 1 << id);
+    let mut losses: Vec<Machines> = centers.chain(members).filter(|it| is_minority(*it)).collect();
+    let leaders = member::select(|member| member.is_leader && member.is_wanted);
+    if random.chance(60) && losses.iter().any(|lost| lost & leaders != 0) {
+        losses.retain(|lost| lost & leaders != 0);
+    }
+    (!losses.is_empty()).then(|| *random.pick(&losses))
+}
+
 async fn inject_on_minority(
     faults: &mut Faults,
     link: Option<Kind>,
     is_last: bool,
     random: &mut Random,
 ) {
-    let is_voter = |id: &MachineId| scenario().is_voter(*id);
-    let voters = |machines: Machines| each(machines & member::wanted()).filter(is_voter).count();
-    let is_minority = |machines| 2 * voters(machines) < voters(Machines::MAX);
     let aims_at_leader = link.is_some() && random.chance(60);
     let leader = member::select(|member| member.is_leader && aims_at_leader);
     let mut choices = (0..10).map(|_| (faults::any_targets(random) | leader) & member::wanted());
@@ -250,15 +265,18 @@ async fn inject_on_minority(
         faults.start(*kind, faulty, UNTIL_END, random.fork());
     }
     os::sleep(MILLISECOND).await;
-    if health::check_degraded(faulty, &kinds, random).await && scenario().centers > 1 {
-        // `plan` promises this of every layout here.
-        let leader = each(member::select(|member| member.is_leader)).next().unwrap_or(0);
-        let lost = scenario().in_centers(|center| center == scenario().hosts[leader].center);
+    if health::check_degraded(faulty, &kinds, random).await
+        && let Some(lost) = survivable_loss(&mut random.fork())
+    {
         faults.start(Kind::PowerCut, lost, UNTIL_END, random.fork());
         os::sleep(MILLISECOND).await;
-        world::count("centers lost while healthy");
-        let when = "after the loss of a center, although `status` was healthy";
-        return health::check_writes(member::wanted() & !lost, Write::Quorum, when).await;
+        world::count("losses while healthy");
+        let when =
+            format!("after the loss of {}, although `status` was healthy", scenario().names(lost));
+        let remote = scenario().remote_site() & scenario().all_members();
+        let keeps_remote_site = 2 * (lost & remote).count_ones() < remote.count_ones();
+        let write = if keeps_remote_site { Write::Default } else { Write::Quorum };
+        return health::check_writes(member::wanted() & !lost, write, &when).await;
     }
     if !is_last {
         return;

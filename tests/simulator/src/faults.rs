@@ -73,6 +73,7 @@ pub(crate) fn effects(
 ) -> impl Iterator<Item = &'static str> {
     let others = [
         "lost or torn write",
+        "clock drift",
         "killed command",
         "failback",
         "snapshots installed",
@@ -134,6 +135,9 @@ pub(crate) fn any_targets(random: &mut Random) -> Machines {
 impl Fault {
     /// Injects the fault, and removes it once `end` has resolved. Returns the machines that it hit.
     pub(crate) async fn run(mut self, end: impl Future<Output = ()>) -> Machines {
+        // The failback after a site loss runs once that fault is over.
+        let count = u64::from(self.kind != Kind::SiteLoss);
+        world::with(|world| world.faults_started += count);
         let random = &mut self.random;
         match self.kind {
             Kind::Partition | Kind::OneWay | Kind::Partial => {
@@ -192,6 +196,7 @@ impl Fault {
             }
             Kind::SiteLoss => self.lose_site(end).await,
         }
+        world::with(|world| world.faults_ended += count);
         self.targets
     }
 
@@ -298,7 +303,7 @@ impl Fault {
     }
 
     /// Destroys synced data of one member, which the others can replace. Older copies may be put back
-    /// on any number of members, which Raft does not allow for.
+    /// on any number of members, which Raft does not allow for. They may be from before the first start.
     async fn damage(&mut self, end: impl Future<Output = ()>) {
         let is_voter = |id: &MachineId| scenario().is_voter(*id);
         let is_safe = each(member::wanted()).filter(is_voter).count() >= 3
@@ -327,6 +332,14 @@ impl Fault {
         end.await;
         if self.kind == Kind::Rollback {
             crate::safety::observe_amnesia(self.targets);
+            if world::with(|world| world.record.is_forked) && self.random.chance(20) {
+                note("the older disks are empty");
+                world::with(|world| world.has_lost_quorum = true);
+                world::count("wiped majorities");
+                for (.., copy) in &mut copies {
+                    copy.wipe("/data");
+                }
+            }
         }
         for (id, source, copy) in copies {
             let was_serving = member::kill(id) && member::with(id, |it| it.serving.is_some());

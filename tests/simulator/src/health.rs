@@ -5,12 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use tripod::{
     centers::planning::deploy::PEER_PORT,
-    deployment::{Health, MemberState, ProblemKind},
+    deployment::{Health, MemberState},
     etcd::proto::etcdserverpb as pb,
 };
 use tripod_test_support::random::Random;
 
 use crate::{
+    blame::{self, Truth},
     clients,
     faults::{Kind, NARROW_RATES},
     member, operator,
@@ -43,7 +44,7 @@ const CONNECTS_PER_S_MAX: u64 = 40;
 const BUSY_POLLS_PER_S_MAX: u64 = 10_000;
 
 /// Checks a cluster in which `faults` remain on the members `faulty`, and a quorum is healthy.
-/// Returns whether `status` has promised that it would survive the loss of a center too.
+/// Returns whether `status` has promised that it would survive another failure too.
 pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &mut Random) -> bool {
     let (started, before) = (os::now(), traffic());
     let leaders = member::select(|member| member.is_leader);
@@ -91,7 +92,8 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     }
     let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
     os::sleep(DETECTION_TIME).await;
-    let is_healthy = scenario().is_managed && check_status(faulty, faults, revision).await;
+    let truth = Truth { faulty, faults, first_leaders: leaders };
+    let is_healthy = scenario().is_managed && check_status(&truth, revision).await;
     // Repeated resets and restarts make it necessary to send data again, also to a leader's followers.
     let retried = match faults
         .iter()
@@ -126,7 +128,7 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     if 2 * (faulty & remote).count_ones() < remote.count_ones() {
         check_writes(member::wanted(), Write::Default, "with a majority of the remote site").await;
     }
-    if is_healthy && scenario().centers > 1 {
+    if is_healthy {
         // `status` answers for the effects of past I/O errors. The next one is another failure.
         os::with(|it| it.disk_faults.retain(|_, fault| !matches!(fault, os::DiskFault::Errors(_))));
     }
@@ -164,7 +166,7 @@ pub(crate) async fn check_writes(members: Machines, write: Write, when: &str) {
 }
 
 /// Returns whether it is healthy. `revision` was committed [`DETECTION_TIME`] ago.
-async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) -> bool {
+async fn check_status(truth: &Truth<'_>, revision: i64) -> bool {
     let lacks = |member: &member::Member| member.revision < revision;
     let status = operator::status().await;
     let (behind, summary) = (member::select(lacks), format!("{:?}", status.problems));
@@ -184,40 +186,20 @@ async fn check_status(faulty: Machines, faults: &[Kind], revision: i64) -> bool 
     }
     for (id, member) in status.members.iter().enumerate() {
         let is_blamed = matches!(member.state, MemberState::Unreachable | MemberState::Unknown);
-        if is_blamed && faulty >> id & 1 == 0 {
+        if is_blamed && truth.faulty >> id & 1 == 0 {
             violation(
                 "status",
                 format_args!("it blames the healthy member {}: {summary}", member.name),
             );
         }
     }
-    let is_link = |kind: &Kind| Kind::ALL[..=Kind::Narrow as usize].contains(kind);
-    let is_remote_well = faulty & scenario().remote_site() == 0 && !faults.iter().any(is_link);
-    if is_remote_well && status.alarms.iter().any(|alarm| alarm == "REMOTE") {
-        violation("status", format_args!("it blames the healthy remote site: {summary}"));
-    }
-    for problem in &status.problems {
-        let guilty = match problem.kind {
-            ProblemKind::SlowDisk if faults.contains(&Kind::SlowDisk) => faulty,
-            ProblemKind::SlowLink if faults.iter().any(is_link) => faulty,
-            ProblemKind::DiskSpace if faults.contains(&Kind::FullDisk) => faulty,
-            ProblemKind::SlowDisk | ProblemKind::SlowLink | ProblemKind::DiskSpace => 0,
-            // A member behind a poor link may be the leader, for which the others wait.
-            ProblemKind::Lagging if !faults.iter().any(is_link) => faulty,
-            _ => continue,
-        };
-        let mut others =
-            each(scenario().all_members() & !guilty).map(|id| &scenario().hosts[id].name);
-        if let Some(name) = others.find(|name| problem.message.contains(*name)) {
-            violation("status", format_args!("it blames {name} wrongly: {summary}"));
-        }
-    }
+    blame::check(&status, truth);
     world::count("status checks under faults");
     status.health == Health::Healthy
 }
 
 /// The totals at one time.
-struct Traffic {
+pub(crate) struct Traffic {
     at: Time,
     /// The bytes that each member has received from peers.
     received: Vec<u64>,
@@ -226,7 +208,7 @@ struct Traffic {
     connects: u64,
 }
 
-fn traffic() -> Traffic {
+pub(crate) fn traffic() -> Traffic {
     let written = world::with(|world| world.record.bytes_written);
     os::with(|kernel| {
         let received =
@@ -237,9 +219,11 @@ fn traffic() -> Traffic {
 }
 
 /// The members `retried` may also receive one append again in every second.
-fn check_waste(before: &Traffic, retried: Machines) {
+pub(crate) fn check_waste(before: &Traffic, retried: Machines) {
     let now = traffic();
-    let (written, seconds) = (now.written - before.written, (now.at - before.at) / SECOND);
+    // A member that was paused first receives what its sockets have buffered.
+    let seconds = (now.at - before.at).max(DETECTION_TIME) / SECOND;
+    let written = now.written - before.written;
     for id in each(member::wanted()) {
         let bytes = now.received[id] - before.received[id];
         let again = if retried >> id & 1 == 1 { now.written.min(APPEND_BYTES_MAX) } else { 0 };
@@ -255,10 +239,10 @@ fn check_waste(before: &Traffic, retried: Machines) {
     }
 }
 
-fn check_connections(before: &Traffic) {
+pub(crate) fn check_connections(before: &Traffic) {
     let now = traffic();
     let (connects, seconds) = (now.connects - before.connects, (now.at - before.at) / SECOND);
-    if connects > CONNECTS_PER_S_MAX * seconds * (scenario().members as u64 + 2) {
+    if connects > CONNECTS_PER_S_MAX * seconds.max(1) * (scenario().members as u64 + 2) {
         violation("waste", format_args!("{connects} connection attempts in {seconds} s"));
     }
 }

@@ -13,13 +13,15 @@
 //! | `member`, `clients`, `operator` | the simulated processes |
 //! | `planned` | `apply` and `switchover` |
 //! | `faults` | what goes wrong |
-//! | `safety`, `health`, `latent` | the checks |
+//! | `safety`, `health`, `blame`, `latent` | the checks |
 
 use std::process::ExitCode;
 
 // A macro would hide these modules from rustfmt.
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod batch;
+#[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
+mod blame;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod clients;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]

@@ -18,7 +18,7 @@ use tripod_test_support::{client::Client, random::Random};
 use crate::{
     clients,
     faults::{self, Kind},
-    member,
+    health, member,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
     planned::{self, Text},
     safety,
@@ -116,6 +116,7 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
     }
     // It may abandon an undecided promotion.
     each(scenario().all_members()).for_each(|id| member::with(id, |it| it.promised_epoch = 0));
+    let faults_ended_before = world::with(|world| world.faults_ended);
     let plan = coordinator.plan_failback(&[]).await?;
     let keep = |write: LostWrite| {
         world::with(|world| {
@@ -126,12 +127,14 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
     for reason in plan.lost_writes(Values::Omit, keep).await?.incomplete {
         note(format_args!("the divergence report is incomplete: {reason}"));
         world::count("incomplete divergence reports");
-        world::with(|World { record, .. }| {
-            let is_compacted = reason.contains("compacted");
-            record.is_report_incomplete |= if is_compacted {
+        world::with(|World { record, faults_started, has_damage, .. }| {
+            // The report's own word does not excuse a missing write.
+            record.is_report_incomplete |= if reason.contains("compacted") {
                 record.may_lack_history
+            } else if reason.starts_with("failed to read") {
+                *faults_started > faults_ended_before
             } else {
-                !reason.contains("users or roles")
+                *has_damage && !reason.contains("users or roles")
             };
         });
     }
@@ -452,18 +455,27 @@ async fn replace_failed_members(
     Ok(())
 }
 
-/// Returns whether so many voters have stopped with a diverged history that it takes a restore.
+/// Returns whether so many voters have stopped with a diverged history, or refuse to start without
+/// their data, that it takes a restore.
 fn is_stopped_by_conflict() -> bool {
     let voters = |set| each(set & member::wanted()).filter(|id| scenario().is_voter(*id)).count();
-    2 * voters(member::select(|it| it.has_diverged)) >= voters(member::wanted())
+    let has_lost_quorum = world::with(|world| world.has_lost_quorum);
+    let refuses = |it: &member::Member| it.error.is_some() || it.serving.is_none();
+    let stopped = member::select(|it| it.has_diverged || has_lost_quorum && refuses(it));
+    2 * voters(stopped) >= voters(member::wanted())
 }
 
 /// Returns once the cluster is healthy. All faults must have ended.
 pub(crate) async fn repair(random: &mut Random) {
     let (started, mut acted, mut last) = (os::now(), os::now(), String::new());
+    let before = health::traffic();
     loop {
         let (problem, advice) = match diagnose(random).await {
-            Ok(None) => return world::with(|world| world.needs_operator = false),
+            Ok(None) => {
+                health::check_waste(&before, 0);
+                health::check_connections(&before);
+                return world::with(|world| world.needs_operator = false);
+            }
             Ok(Some((problem, advice))) => (problem, advice),
             Err(error) => (format!("{error:#}"), String::new()),
         };

@@ -35,7 +35,7 @@ const LAYOUTS: [&[(usize, usize)]; 9] = [
     &[(2, 0), (2, 0), (1, 2)],
 ];
 /// The name, site, role and member prefix of each center.
-const CENTERS: [[&str; 4]; 3] = [
+pub(crate) const CENTERS: [[&str; 4]; 3] = [
     ["production", "east", "production", "p"],
     ["recovery", "east", "local-recovery", "d"],
     ["remote", "west", "remote-recovery", "r"],
@@ -332,6 +332,7 @@ impl Scenario {
             (machine.sync_time, machine.cores) = (sync_time, 1 + usize::from(random.chance(30)));
             if id < self.members && self.faults.contains(&Kind::ClockJump) {
                 machine.drift_ppm = random.between(-DRIFT_PPM_MAX, DRIFT_PPM_MAX);
+                kernel.record_effect("clock drift");
             }
             kernel.machines.push(machine);
             let round_trip = |other: &Host| match (host.center, other.center) {

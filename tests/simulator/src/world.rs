@@ -39,6 +39,11 @@ pub(crate) struct World {
     pub(crate) has_amnesia: bool,
     /// Whether the cluster may need an operator even after all faults have ended.
     pub(crate) needs_operator: bool,
+    /// Whether half of the voters have come back with empty disks.
+    pub(crate) has_lost_quorum: bool,
+    /// While these two counts differ, a fault is in progress.
+    pub(crate) faults_started: u64,
+    pub(crate) faults_ended: u64,
     seed: u64,
     logs: bool,
     figures: BTreeMap<&'static str, u64>,
