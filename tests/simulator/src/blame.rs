@@ -57,7 +57,6 @@ pub(crate) fn check(status: &Assessment, Truth { faulty, faults, first_leaders }
             ProblemKind::DiskSpace => if_any(Kind::FullDisk),
             ProblemKind::SlowLink if links.is_empty() => 0,
             ProblemKind::SlowLink | ProblemKind::Unreachable => *faulty,
-            ProblemKind::Lagging | ProblemKind::Leaderless | ProblemKind::Starting => waiting,
             ProblemKind::Link if !is_poor(ends(problem)) => {
                 fail("it blames a good link".to_owned())
             }
@@ -70,7 +69,8 @@ pub(crate) fn check(status: &Assessment, Truth { faulty, faults, first_leaders }
                 }
                 continue;
             }
-            _ => continue,
+            ProblemKind::Link => continue,
+            _ => waiting,
         };
         if let wrong @ 1.. = set(named(&problem.message)) & !guilty {
             fail(format!("it blames {} wrongly", scenario().names(wrong)));

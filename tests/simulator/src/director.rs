@@ -238,10 +238,12 @@ fn is_minority(machines: Machines) -> bool {
 fn survivable_loss(random: &mut Random) -> Option<Machines> {
     let centers = (0..scenario().centers).map(|center| scenario().in_centers(|it| it == center));
     let members = each(member::wanted()).map(|id| 1 << id);
-    let mut losses: Vec<Machines> = centers.chain(members).filter(|it| is_minority(*it)).collect();
+    let losses: Vec<Machines> = centers.chain(members).filter(|it| is_minority(*it)).collect();
     let leaders = member::select(|member| member.is_leader && member.is_wanted);
-    if random.chance(60) && losses.iter().any(|lost| lost & leaders != 0) {
-        losses.retain(|lost| lost & leaders != 0);
+    // The centers come first.
+    let worst = losses.iter().find(|lost| *lost & leaders != 0);
+    if worst.is_some() && random.chance(60) {
+        return worst.copied();
     }
     (!losses.is_empty()).then(|| *random.pick(&losses))
 }

@@ -73,7 +73,6 @@ pub(crate) fn effects(
 ) -> impl Iterator<Item = &'static str> {
     let others = [
         "lost or torn write",
-        "clock drift",
         "killed command",
         "failback",
         "snapshots installed",
@@ -135,8 +134,7 @@ pub(crate) fn any_targets(random: &mut Random) -> Machines {
 impl Fault {
     /// Injects the fault, and removes it once `end` has resolved. Returns the machines that it hit.
     pub(crate) async fn run(mut self, end: impl Future<Output = ()>) -> Machines {
-        // The failback after a site loss runs once that fault is over.
-        let count = u64::from(self.kind != Kind::SiteLoss);
+        let count = u64::from(Kind::ALL[..=Kind::ForeignDisk as usize].contains(&self.kind));
         world::with(|world| world.faults_started += count);
         let random = &mut self.random;
         match self.kind {
@@ -406,10 +404,12 @@ impl Fault {
             }
             end.await;
         };
+        world::with(|world| world.faults_started += 1);
         match self.kind {
             Kind::Partition => self.link(LinkFaultKind::Down, promote).await,
             _ => self.stop(promote).await,
         }
+        world::with(|world| world.faults_ended += 1);
         if random.chance(60) {
             os::sleep(log_uniform(&mut random, 500 * MILLISECOND, 6 * SECOND)).await;
             operator::run_killed(operator::Command::Failback, 1 + random.below(3), &mut random)

@@ -460,7 +460,11 @@ async fn replace_failed_members(
 fn is_stopped_by_conflict() -> bool {
     let voters = |set| each(set & member::wanted()).filter(|id| scenario().is_voter(*id)).count();
     let has_lost_quorum = world::with(|world| world.has_lost_quorum);
-    let refuses = |it: &member::Member| it.error.is_some() || it.serving.is_none();
+    // An empty member of a manifest waits to join instead.
+    let refuses = |it: &member::Member| match &it.error {
+        Some(error) => REPLACEMENT_ADVICE.iter().any(|how| error.contains(how)),
+        None => scenario().is_managed && it.serving.is_none(),
+    };
     let stopped = member::select(|it| it.has_diverged || has_lost_quorum && refuses(it));
     2 * voters(stopped) >= voters(member::wanted())
 }

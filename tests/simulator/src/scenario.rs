@@ -332,7 +332,6 @@ impl Scenario {
             (machine.sync_time, machine.cores) = (sync_time, 1 + usize::from(random.chance(30)));
             if id < self.members && self.faults.contains(&Kind::ClockJump) {
                 machine.drift_ppm = random.between(-DRIFT_PPM_MAX, DRIFT_PPM_MAX);
-                kernel.record_effect("clock drift");
             }
             kernel.machines.push(machine);
             let round_trip = |other: &Host| match (host.center, other.center) {

@@ -41,7 +41,7 @@ pub(crate) struct World {
     pub(crate) needs_operator: bool,
     /// Whether half of the voters have come back with empty disks.
     pub(crate) has_lost_quorum: bool,
-    /// While these two counts differ, a fault is in progress.
+    /// While these two counts differ, a fault of a link, a process or a disk is in progress.
     pub(crate) faults_started: u64,
     pub(crate) faults_ended: u64,
     seed: u64,
