@@ -65,7 +65,7 @@ search() {
 
 total=${#bugs[@]}
 search 1 "$first_seeds"
-# Storms and poor links are quicker, and reach most of the rare bugs sooner.
+# Storms and poor links are quicker, and search recovery and handovers more densely.
 search 1000000001 100
 search 1010000001 100
 search $((first_seeds + 1)) $((seeds_max - first_seeds))
