@@ -10,14 +10,13 @@ import json
 import os
 import pathlib
 import re
-import signal
 import subprocess
 import time
 import urllib.parse
 
 import runner
 from ingress import curl, put_certificate, wait_for_response
-from lab import LAN_IP, NODES, wait_for
+from lab import LAN_IP, NODES, paused, wait_for
 from tools import assert_contains, assert_equal
 from workloads import Namespace, PlainLab, main_status, pod, poll
 
@@ -255,14 +254,8 @@ def admission_order(lab):
         assert_equal(rejected(), [f"new-{port}" for port in ports])
 
     # A paused agent receives all of them at once.
-    pid = agent_pid(lab)
-    machine.run("kill", "-STOP", pid)
-    try:
+    with paused(lab.agents["a"]):
         space.create(*(contender(name, port) for port in range(19000, 19010) for name in ("old", "new")))
-    finally:
-        machine.run("kill", "-CONT", pid)
-        # nsenter has stopped with its child.
-        lab.agents["a"].send_signal(signal.SIGCONT)
     assert_rejected(range(19000, 19010))
     lab.stop_agent("a")
     space.create(contender("old", 19010))

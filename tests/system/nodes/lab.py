@@ -99,6 +99,19 @@ class Machine:
                         directory.parent.rmdir()
 
 
+@contextlib.contextmanager
+def paused(process):
+    """Pauses a process from `Machine.start` for the duration of the block."""
+    # nsenter stops itself when its child stops, and resumes the child when it is resumed. If both were signaled, it
+    # could stop itself only afterward. It would then never reap the child, and the machine could not stop.
+    os.kill(int(subprocess.check_output(["pgrep", "-P", str(process.pid)])), signal.SIGSTOP)
+    wait_for(lambda: os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOHANG), "the process to pause")
+    try:
+        yield
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
 def wait_for(ready, description, seconds=60):
     """Polls `ready` until it returns a truthy value, and returns that value."""
     started, last = time.monotonic(), None
@@ -255,8 +268,10 @@ class Lab:
         return result.stdout if check else result
 
     def down(self):
-        for machine in self.machines.values():
-            machine.kill()
+        # If one machine fails to stop, the others must not run on beside all later tests.
+        with contextlib.ExitStack() as stack:
+            for machine in reversed(self.machines.values()):
+                stack.callback(machine.kill)
         shutil.rmtree(self.dir, ignore_errors=True)
 
     def _push(self):

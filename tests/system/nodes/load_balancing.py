@@ -6,12 +6,11 @@ Both nodes are in the center `north`, whose pool is in mode L2, until the last c
 import contextlib
 import json
 import os
-import signal
 import subprocess
 import time
 
 import runner
-from lab import LAN_IP, NODES, wait_for
+from lab import LAN_IP, NODES, paused, wait_for
 from tools import assert_contains, assert_equal, http_get
 
 CLIENT_IP = "192.168.79.5"
@@ -239,8 +238,8 @@ def network_faults(lab):
     pod_ip = lab.kubectl("get", "pod", f"on-{other(holder)}", "-o", "jsonpath={.status.podIP}")
     for node in NODES:
         wait_for(lambda: f"{pod_ip}:80" in lab.machines[node].sh("nft list table ip tripod"), f"the endpoint on {node}")
-    os.killpg(lab.members["m1"].pid, signal.SIGSTOP)
-    try:
+    with paused(lab.members["m1"]), contextlib.ExitStack() as cleanup:
+        cleanup.callback(lan.sh, f"ip link set to-{holder} master sw up")
         with failover(lab, "link loss", holder):
             lan.sh(f"ip link set to-{holder} down")
         wait_for(lambda: not has_address(holder), "the node without a link to release the address")
@@ -249,9 +248,6 @@ def network_faults(lab):
         lan.sh(f"ip link set to-{holder} master sw")
         wait_for(lambda: has_address("a") != has_address("b"), "one node to give up the address")
         wait_for_response(lab, FIRST, f"pod=on-{other(holder)}")
-    finally:
-        lan.sh(f"ip link set to-{holder} master sw up")
-        os.killpg(lab.members["m1"].pid, signal.SIGCONT)
     wait_for(lambda: lab.wait_for_nodes() or True, "the control plane")
 
 
