@@ -29,6 +29,10 @@ pub(crate) const CALL_SITE: u8 = 3;
 pub(crate) const CALL_NOT_PROMOTED: u8 = 5;
 /// How long the leader waits for the remote site. Shorter than the leader RPC timeout.
 pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
+/// With a longer lag of the remote site, the leader looks for a voter with a better link to it.
+const LAG_MAX: Duration = Duration::from_secs(1);
+/// How many of a member's last 16 heartbeats a congested link delays. One stall delays fewer.
+const LATE_HEARTBEATS_MIN: u32 = 3;
 /// Polling interval while the leader has not yet applied the requested index.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The leader's response when enough remote members have the write.
@@ -146,6 +150,33 @@ pub(super) fn is_available(ack_set: &[u64], status: &Status, silence_max: Durati
         ago.is_some_and(|ago| ago < silence_max)
     };
     can_confirm(status.node_id, ack_set, &member_locations(status), is_responsive)
+}
+
+/// Returns whether a majority of the ack set answers heartbeats late. Such a link may look partitioned
+/// while it is in use, and good as soon as another center leads.
+pub(super) fn is_congested(ack_set: &[u64], status: &Status) -> bool {
+    let members = ack_set.iter().filter_map(|id| status.members.get(id));
+    members.filter(|it| it.late_heartbeats >= LATE_HEARTBEATS_MIN).count()
+        >= majority(ack_set.len())
+}
+
+/// On a leader at the primary site, returns the ack set if it responds, but a majority of it lacks a
+/// write that is over [`LAG_MAX`] old. Otherwise returns no members.
+pub(crate) fn lagging_ack_set(node: &RaftNode) -> Vec<u64> {
+    let ack_set = node.state().read().remote_members().to_vec();
+    if ack_set.is_empty() || !node.is_leader() {
+        return Vec::new();
+    }
+    let status = node.status();
+    let is_current = |id: u64| {
+        let matched = status.members.get(&id).and_then(|member| member.match_index);
+        matched.is_none_or(|matched| node.lag(matched, status.committed_index).age <= LAG_MAX)
+    };
+    let is_lagging = !ack_set.contains(&status.node_id)
+        && (is_available(&ack_set, &status, 2 * node.config().election_timeout())
+            || is_congested(&ack_set, &status))
+        && ack_set.iter().filter(|id| is_current(**id)).count() < majority(ack_set.len());
+    if is_lagging { ack_set } else { Vec::new() }
 }
 
 /// Returns the members outside the primary site.

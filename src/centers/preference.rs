@@ -36,12 +36,12 @@ pub(super) async fn run(node: RaftNode, local_center: String, layout: SharedLayo
             tracker = StabilityTracker::default();
             continue;
         }
-        let now = Instant::now();
-        let candidates =
-            tracker.observe(&node.status(), &links, node.config().election_timeout(), now);
+        let (now, status) = (Instant::now(), node.status());
+        let candidates = tracker.observe(&status, &links, node.config().election_timeout(), now);
         let leader = Incumbent {
             center: &local_center,
             remote_lost_for: tracker.remote_lost_since.map_or(Duration::ZERO, |since| now - since),
+            is_congested: durability::is_congested(&links.ack_set, &status),
             since_transfer: last_transfer.map(|time| time.elapsed()),
         };
         let Some(successor) = successor(&layout.get().preference, leader, &candidates) else {
@@ -49,8 +49,20 @@ pub(super) async fn run(node: RaftNode, local_center: String, layout: SharedLayo
         };
         last_transfer = Some(Instant::now());
         let successor_id = format!("{successor:x}");
-        match node.transfer_leader(successor).await {
-            Ok(()) if links.is_leader_partitioned && links.connected.contains(&successor) => {
+        let is_rescue = links.is_leader_partitioned && links.connected.contains(&successor);
+        // Otherwise the preference would return to the narrow link within seconds.
+        let steps_aside = is_rescue && leader.is_congested;
+        let result = match steps_aside {
+            true => node.try_step_aside(successor).await,
+            false => node.transfer_leader(successor).await,
+        };
+        match result {
+            Ok(()) if steps_aside => tracing::warn!(
+                successor_id,
+                "links to the remote site hold up writes; transferred leadership, and suspended the \
+                 leader preference for this center for 20 minutes"
+            ),
+            Ok(()) if is_rescue => {
                 tracing::warn!(
                     successor_id,
                     "cannot reach the remote site; transferred leadership to a voter that can"

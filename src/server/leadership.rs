@@ -8,7 +8,8 @@ use tripod_raft::{LinkTest, MemberStatus, RaftNode, Status};
 
 use super::Member;
 use crate::centers::{
-    layout::SharedLayout, planning::preference::rank, reachability::keeping_remote_site,
+    durability::lagging_ack_set, layout::SharedLayout, planning::preference::rank,
+    reachability::keeping_remote_site,
 };
 
 /// Interval between the leader's comparisons with the other voters.
@@ -34,11 +35,21 @@ const STEPS_ASIDE_MAX: (usize, Duration) = (3, Duration::from_secs(3_600));
 pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
     let (mut voters, mut changed_at) = (0, Instant::now());
     let (mut schedule, mut traffic) = (LinkTestSchedule::default(), Traffic::default());
+    // A lag that comes and goes must not reset the delay between tests.
+    let mut lagged_at = None;
     while !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         traffic.record(node.sent_bytes(), Instant::now());
-        if schedule.is_due(node.is_held_up(), Instant::now())
-            && step_aside_if_poorly_linked(&node, &layout, &traffic).await.is_some()
+        let (is_held_up, ack_set) = (node.is_held_up(), lagging_ack_set(&node));
+        // The quorum has a test of its own, since every voter may be slow to reach the remote site.
+        let step_aside = async |also| {
+            step_aside_if_poorly_linked(&node, &layout, &traffic, also).await.is_some()
+        };
+        lagged_at = (!ack_set.is_empty()).then(Instant::now).or(lagged_at);
+        let has_lagged = lagged_at.is_some_and(|at| at.elapsed() < SETTLING_TIME);
+        if schedule.is_due(is_held_up || has_lagged, Instant::now())
+            && (is_held_up && step_aside(&[]).await
+                || !ack_set.is_empty() && step_aside(&ack_set).await)
         {
             schedule.steps_aside.push(Instant::now());
             if schedule.steps_aside.len() == STEPS_ASIDE_MAX.0 {
@@ -154,19 +165,21 @@ fn is_much_slower(own: LinkTest, other: LinkTest) -> bool {
         && own.bytes_per_s <= other.bytes_per_s / 3
 }
 
-/// Returns the voter for which this leader has stepped aside, if any has much better links.
+/// Returns the voter for which this leader has stepped aside, if any has much better links to a quorum,
+/// and to a majority of `ack_set`, which may be empty.
 async fn step_aside_if_poorly_linked(
     node: &RaftNode,
     layout: &SharedLayout,
     traffic: &Traffic,
+    ack_set: &[u64],
 ) -> Option<u64> {
     let status = node.status();
     // The voters may have acknowledged nothing in time. Their tests show whether they respond.
     let mut voters = successors(&status, SETTLING_TIME, &layout.get().preference);
-    voters.retain(|id| !status.has_slow_disk(*id));
+    voters.retain(|id| !status.has_slow_disk(*id) && !ack_set.contains(id));
     voters.first()?;
     let test_links = async |id| {
-        let result = node.test_links(id, &status).await;
+        let result = node.test_links(id, ack_set, &status).await;
         tracing::info!(member_id = format!("{id:x}"), ?result, "writes are held up; tested links");
         result
     };
@@ -192,14 +205,18 @@ async fn step_aside_if_poorly_linked(
                 continue 'voters;
             }
         }
-        let result = node.step_aside(id).await;
+        let result = match ack_set {
+            [] => node.step_aside(id).await,
+            _ => node.try_step_aside(id).await,
+        };
         tracing::warn!(
             test = ?own,
             successor = format!("{id:x}"),
             successor_test = ?other,
             ?result,
-            "links to a quorum hold up writes; transferring leadership, and suspending any leader \
-             preference for this center for 20 minutes"
+            "links to {} hold up writes; transferring leadership, and suspending any leader \
+             preference for this center for 20 minutes",
+            if ack_set.is_empty() { "a quorum" } else { "the remote site" }
         );
         return Some(id);
     }
@@ -238,7 +255,7 @@ impl Member {
     }
 }
 
-/// Returns the responsive voters, slow and lagging ones last, and then by leader preference and progress.
+/// Returns the responsive voters, slow and then lagging ones last, and then by leader preference and progress.
 fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> Vec<u64> {
     let others = status.members.iter().filter(|(id, member)| {
         let is_responsive = member.since_last_ack.is_some_and(|ago| ago < election_timeout);
@@ -248,10 +265,11 @@ fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> 
         .map(|(id, member)| {
             let is_slow = status.has_slow_disk(*id)
                 || status.has_slow_link(*id)
-                || status.is_lagging(*id)
                 || member.has_unstable_link
                 || member.has_stepped_aside;
-            (is_slow, rank(order, &member.peer.center), Reverse(member.match_index), *id)
+            // A transfer to a lagging member fails.
+            let penalty = (status.is_lagging(*id), is_slow);
+            (penalty, rank(order, &member.peer.center), Reverse(member.match_index), *id)
         })
         .collect();
     others.sort_unstable();
@@ -287,6 +305,7 @@ mod tests {
             for (id, center, index) in [(2, &order[0], match_index), (3, &order[1], 5_000)] {
                 let member = status.members.entry(id).or_default();
                 member.peer.center.clone_from(center);
+                member.has_stepped_aside = id == 3;
                 (member.match_index, member.since_last_ack) = (Some(index), Some(Duration::ZERO));
             }
             assert_eq!(successors(&status, CHECK_INTERVAL, &order), want);

@@ -28,26 +28,46 @@ impl RaftNode {
         self.inner.shared.counters.peers.read(|_| true).iter().map(|peer| peer.sent_bytes).sum()
     }
 
-    /// Has voter `id` send 128 KiB to a quorum. Another member's quorum does not include this one.
+    /// Has voter `id` send 128 KiB to a quorum, and to a majority of the members `also` if there are
+    /// any. Another member's quorum does not include this one.
     /// Tests that are to be compared must get the same `status`, taken before the first one.
     /// Returns `None` if too few respond within five seconds.
-    pub async fn test_links(&self, id: NodeId, status: &Status) -> Option<LinkTest> {
+    pub async fn test_links(
+        &self,
+        id: NodeId,
+        also: &[NodeId],
+        status: &Status,
+    ) -> Option<LinkTest> {
         if id != self.inner.config.node_id {
-            let has_unstable_link =
-                status.members.values().any(|it| it.has_unstable_link && !it.is_learner);
-            let request =
-                codec::encode(&Leader { id: self.inner.config.node_id, has_unstable_link });
+            let has_unstable_link = status
+                .members
+                .iter()
+                .any(|(id, it)| it.has_unstable_link && (!it.is_learner || also.contains(id)));
+            let leader = Leader { id: self.inner.config.node_id, has_unstable_link };
+            let request = codec::encode(&(leader, also));
             let reply = self.call_member(id, link_test::CALL_TEST, &request, link_test::TIMEOUT);
             return codec::decode(&reply.await.ok()?).ok()?;
         }
         let (sender, receiver) = oneshot::channel();
-        let test = link_test::run(self.inner.raft.clone(), self.inner.network.clone(), None);
+        let (raft, network) = (self.inner.raft.clone(), self.inner.network.clone());
+        let test = link_test::run(raft, network, None, also.to_vec());
         let task = async {
             // The receiver may have been dropped.
             let _ = sender.send(test.await);
         };
         self.spawn_on_consensus(move || Box::pin(task)).ok()?;
         receiver.await.ok()?
+    }
+
+    /// Like [`RaftNode::step_aside`], for a leader that serves a quorum well: it stays if `to` does not
+    /// catch up in time.
+    ///
+    /// # Errors
+    /// See [`RaftNode::transfer_leader`].
+    pub async fn try_step_aside(&self, to: NodeId) -> Result<(), MemberError> {
+        self.transfer_leader(to).await?;
+        *self.inner.shared.counters.stepped_aside_at.lock() = Some(Instant::now());
+        Ok(())
     }
 
     /// Transfers leadership to `to`, and sets [`has_stepped_aside`](crate::MemberStatus::has_stepped_aside).

@@ -6,7 +6,7 @@
 
 use std::{collections::HashMap, future::ready, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use crate::{
     peer::{
         network::{CallHandler, Network},
         transport::Lane,
-        wire::{self, CallReply, kind},
+        wire::{self, CallReply, Malformed, kind},
     },
     types::{NodeId, voters},
 };
@@ -54,29 +54,61 @@ pub(crate) struct Leader {
     pub(crate) has_unstable_link: bool,
 }
 
+/// Encodes a request that has no effect but to carry `body`.
+pub(super) fn encode_payload(request: u64, body: &[u8]) -> Result<BytesMut, Malformed> {
+    wire::encode_frame(kind::CALL_MEMBER, request, &[&[CALL_BLOCKED_TIME], body])
+}
+
 /// Returns the handlers of both calls.
 pub(super) fn handlers(raft: Raft, network: Network) -> HashMap<u8, CallHandler> {
     let counters = network.dialer().counters.clone();
     let blocked: CallHandler =
         Arc::new(move |_| Box::pin(ready(codec::encode(&counters.blocked_time()).into())));
     let test: CallHandler = Arc::new(move |request| {
-        let Ok(leader) = codec::decode(&request) else { return Box::pin(ready(Bytes::new())) };
-        let test = run(raft.clone(), network.clone(), Some(leader));
+        let Ok((leader, also)) = codec::decode(&request) else {
+            return Box::pin(ready(Bytes::new()));
+        };
+        let test = run(raft.clone(), network.clone(), Some(leader), also);
         Box::pin(async { codec::encode(&test.await).into() })
     });
     [(CALL_BLOCKED_TIME, blocked), (CALL_TEST, test)].into()
 }
 
-/// Returns `None` if too few voters respond. Runs on the consensus thread.
-pub(crate) async fn run(raft: Raft, network: Network, leader: Option<Leader>) -> Option<LinkTest> {
-    let mut peers = voters(raft.metrics().borrow_watched().membership_config.membership());
-    let needed = peers.len() / 2;
-    peers.retain(|id| *id != network.dialer().node_id && leader.is_none_or(|it| it.id != *id));
-    let tests: FuturesUnordered<_> =
-        peers.into_iter().map(|id| test_link(&network, id, leader)).collect();
-    let tests: Vec<_> = tests.filter_map(ready).take(needed).collect().await;
-    let time = tests.iter().map(|it| it.time).max().filter(|_| tests.len() == needed)?;
-    Some(LinkTest { time, bytes_per_s: tests.iter().map(|it| it.bytes_per_s).min()? })
+/// Tests the links to a quorum, and to a majority of the members `also`. Returns `None` if too few
+/// respond. Runs on the consensus thread.
+pub(crate) async fn run(
+    raft: Raft,
+    network: Network,
+    leader: Option<Leader>,
+    also: Vec<NodeId>,
+) -> Option<LinkTest> {
+    let (own, membership) =
+        (network.dialer().node_id, raft.metrics().borrow_watched().membership_config.clone());
+    let voters: Vec<_> = voters(membership.membership()).into_iter().collect();
+    let peers = membership.membership().nodes().map(|(id, _)| *id).filter(|id| {
+        (voters.contains(id) || also.contains(id))
+            && *id != own
+            && leader.is_none_or(|it| it.id != *id)
+    });
+    let network = &network;
+    let mut tests: FuturesUnordered<_> =
+        peers.map(|id| async move { (id, test_link(network, id, leader).await) }).collect();
+    let (mut reached, mut results) = (vec![own], Vec::new());
+    let lacks = |group: &[NodeId], reached: &[NodeId]| {
+        !group.is_empty()
+            && 2 * group.iter().filter(|id| reached.contains(id)).count() <= group.len()
+    };
+    while lacks(&voters, &reached) || lacks(&also, &reached) {
+        let (id, result) = tests.next().await?;
+        // A member beyond a majority must not count, however slow it is.
+        let counts = [&voters, &also].iter().any(|it| it.contains(&id) && lacks(it, &reached));
+        if let Some(result) = result.filter(|_| counts) {
+            reached.push(id);
+            results.push(result);
+        }
+    }
+    let time = results.iter().map(|it| it.time).max()?;
+    Some(LinkTest { time, bytes_per_s: results.iter().map(|it| it.bytes_per_s).min()? })
 }
 
 async fn test_link(network: &Network, id: NodeId, leader: Option<Leader>) -> Option<LinkTest> {
@@ -90,7 +122,7 @@ async fn test_link(network: &Network, id: NodeId, leader: Option<Leader>) -> Opt
         return Some(LinkTest { time: TIME_MAX, bytes_per_s: 0 });
     }
     let blocked_time = |lane, body: &'static [u8], deadline| async move {
-        let encode = |it| wire::encode_frame(kind::CALL_MEMBER, it, &[&[CALL_BLOCKED_TIME], body]);
+        let encode = |request| encode_payload(request, body);
         let reply = network.shared(id, lane).request(encode, deadline).await.ok()?;
         let CallReply::Response(time) = codec::decode(&reply).ok()? else { return None };
         Some(counters.blocked_time().saturating_add(codec::decode(&time).ok()?))

@@ -43,6 +43,8 @@ pub struct Incumbent<'a> {
     pub center: &'a str,
     /// How long the leader has been unable to reach the remote site; zero if it reaches it.
     pub remote_lost_for: Duration,
+    /// Whether the remote site's responses arrive, but late.
+    pub is_congested: bool,
     /// Time since this member last transferred leadership, if it has.
     pub since_transfer: Option<Duration>,
 }
@@ -63,7 +65,13 @@ pub fn successor(order: &[String], leader: Incumbent<'_>, candidates: &[Candidat
     let is_remote_lost = leader.remote_lost_for >= REMOTE_LOST_MIN;
     // This transfer ends an outage, so it ignores the cooldown. The transfer back observes it.
     let connected = stable().filter(|candidate| {
-        is_remote_lost && !candidate.is_remote && candidate.reaches_remote_for.is_some()
+        // A narrow link passes pings until it has to carry the writes.
+        let is_doubtful =
+            leader.is_congested && (candidate.is_slow || candidate.center == leader.center);
+        is_remote_lost
+            && !candidate.is_remote
+            && candidate.reaches_remote_for.is_some()
+            && !is_doubtful
     });
     if let Some(best) = connected.min_by_key(priority) {
         return Some(best.id);
@@ -98,6 +106,20 @@ mod tests {
             is_remote: center == "remote",
             is_slow: false,
             reaches_remote_for: Some(Duration::MAX),
+        }
+    }
+
+    #[test]
+    fn congested_leader_makes_way_only_for_another_center_without_known_faults() {
+        let leader = Incumbent {
+            center: "production",
+            remote_lost_for: REMOTE_LOST_MIN,
+            is_congested: true,
+            since_transfer: None,
+        };
+        for (is_slow, want) in [(false, Some(3)), (true, None)] {
+            let other = Candidate { is_slow, ..candidate(3, "recovery", 9) };
+            assert_eq!(successor(&order(), leader, &[candidate(2, "production", 9), other]), want);
         }
     }
 
@@ -153,12 +175,13 @@ mod tests {
                 candidate.reaches_remote_for = seconds.map(Duration::from_secs);
             }
             let leader =
-                Incumbent { center, remote_lost_for: lost_s * SECOND, since_transfer: None };
+                Incumbent { center, remote_lost_for: lost_s * SECOND, ..Incumbent::default() };
             assert_eq!(successor(&order(), leader, &candidates), want, "{name}");
         }
         let leader = Incumbent {
             center: "production",
             remote_lost_for: REMOTE_LOST_MIN,
+            is_congested: false,
             since_transfer: Some(SECOND),
         };
         assert_eq!(
