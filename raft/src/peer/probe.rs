@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -17,6 +17,7 @@ use crate::{
     lifecycle::Raft,
     metrics::Latencies,
     peer::{
+        link_test,
         network::Network,
         transport::Lane,
         wire::{self, kind},
@@ -29,6 +30,9 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Probe timeout. Shorter than the interval so that probes do not pile up.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// More than an Ethernet packet holds. A path with a wrong MTU would carry probes and heartbeats, but
+/// no large entry. The padding is a separate frame, because the previous release rejects a longer probe.
+const PADDING_BYTES: usize = 1_500;
 
 /// Probes until dropped.
 pub(crate) async fn run(
@@ -44,12 +48,17 @@ pub(crate) async fn run(
         tick.tick().await;
         let membership = raft.metrics().borrow_watched().membership_config.clone();
         let voters = voters(membership.membership());
+        // Where large packets are lost, the padding stalls the connection. It must not cost the
+        // cluster its leader, whose links are tested by use.
+        let leader = raft.metrics().borrow_watched().current_leader;
+        let is_standby = |id| leader.is_some_and(|it| it != id && it != shared.node_id);
         let probes = membership.membership().nodes().map(|(&id, peer)| {
             let (shared, network, urls, voters) = (&shared, &network, &advertised_urls, &voters);
+            let is_padded = is_standby(id);
             async move {
                 let round_trip = match id == shared.node_id {
                     true => Some(Duration::ZERO),
-                    false => probe(shared, network, id, peer, urls).await,
+                    false => probe(shared, network, id, peer, urls, is_padded).await,
                 };
                 round_trip.filter(|_| voters.contains(&id))
             }
@@ -69,10 +78,19 @@ async fn probe(
     id: u64,
     peer: &Peer,
     advertised_urls: &Bytes,
+    is_padded: bool,
 ) -> Option<Duration> {
     let sent = Instant::now();
     let link = network.shared(id, Lane::Control);
-    let encode = |request| wire::encode_frame(kind::PROBE, request, &[advertised_urls]);
+    let encode = |request| {
+        let mut frames = match is_padded {
+            // No request has the ID 0, so the response is dropped.
+            true => link_test::encode_payload(0, &[0; PADDING_BYTES])?,
+            false => BytesMut::new(),
+        };
+        frames.extend_from_slice(&wire::encode_frame(kind::PROBE, request, &[advertised_urls])?);
+        Ok(frames)
+    };
     let response = link.request(encode, sent + TIMEOUT).await;
     let metrics = shared.counters.peers.get(id);
     // The previous release responds with an empty body.
