@@ -286,6 +286,9 @@ fn summary(view: &View<'_>, health: Health) -> String {
     let has_alarm = |name: &str| view.alarms().iter().any(|alarm| alarm == name);
     match (health, view.promoted_site()) {
         (Health::Healthy, _) => "All members are up and the cluster accepts writes.".into(),
+        (Health::Degraded, _) if view.is_stalled() => {
+            "The cluster has a leader, but its writes do not reach a quorum.".into()
+        }
         (Health::Degraded, Some(site)) => {
             format!("Site {site} is promoted. It accepts quorum writes, but no site writes.")
         }

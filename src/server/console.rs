@@ -8,12 +8,12 @@ use std::time::Duration;
 use serde::Serialize;
 use tripod_raft::MemberStatus;
 
-use super::supervisor::{Recovery, local_raft_report};
+use super::supervisor::{Recovery, disk, local_raft_report};
 use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
         history::{History, Sample},
-        recovery::{Build, ClusterReport, MemberReport, PeerContact, Phase, RaftReport},
+        recovery::{Build, ClusterReport, MemberReport, PeerContact, Phase},
     },
     client::{
         Client,
@@ -133,6 +133,8 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
     });
     let contact_age_max = UNREACHABLE_ELECTION_TIMEOUTS * node.config().election_timeout();
     let tls = client.certificates().report();
+    let free_disk_bytes =
+        disk::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);
         let responds = known.any(|member| {
@@ -145,10 +147,8 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             member_id: id,
             build: (id == status.node_id).then(Build::current),
             format_version_max: node.member_version(id).unwrap_or(0),
-            raft: Some(RaftReport {
-                free_disk_bytes: raft.free_disk_bytes.filter(|_| id == status.node_id),
-                ..raft.clone()
-            }),
+            raft: Some(raft.clone()),
+            free_disk_bytes: free_disk_bytes.filter(|_| id == status.node_id),
             peers: contacts.clone().collect(),
             memory_shortage: client.kubernetes().memory_shortage().filter(|_| id == status.node_id),
             controller_failure: client

@@ -19,6 +19,7 @@
 mod actions;
 mod api;
 mod data;
+pub(super) mod disk;
 mod divergence;
 mod leader;
 mod peers;
@@ -76,7 +77,8 @@ impl Supervisor {
         super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
         let recovery = Arc::new(Recovery::load(config, dependencies.state.subscribe())?);
-        let polling = peers::poll(&recovery, dependencies.reload.subscribe())?;
+        let mut polling = peers::poll(&recovery, dependencies.reload.subscribe())?;
+        polling.spawn(disk::monitor(Arc::clone(&recovery)));
         Ok(Self { dependencies, recovery, standby: None, force_new_cluster, _polling: polling })
     }
 

@@ -48,6 +48,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             )),
             ProblemKind::NoLeader => promote_primary(view).or_else(|| Some(restore_quorum(view))),
             ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(unfence(view)),
+            ProblemKind::DiskFailure => Some(step(
+                "Free space on these members' disks, or repair or replace them. Then check again.",
+                "df -h; journalctl -k",
+            )),
             ProblemKind::Promoted => Some(fail_back(view, problems)),
             ProblemKind::Alarm => clear_alarm(view, problems),
             ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
@@ -88,6 +92,8 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Open the peer port in both directions, or find what resets its connections; the members' logs give the errors. Then check again.",
                 center_command(view, "status"),
             )),
+            // Another problem gives the cause, or else it is the network.
+            ProblemKind::Stalled => None,
             ProblemKind::Memory | ProblemKind::Controllers | ProblemKind::Certificate => None,
             ProblemKind::Link => Some(check_network(view)),
             ProblemKind::Waiting => Some(read_log(names(MemberState::Waiting))),
@@ -202,6 +208,11 @@ fn fail_back(view: &View<'_>, problems: &[Problem]) -> NextStep {
     let site = &view.observations.primary_site;
     let missing = view.at_primary_site().filter(|member| member.state == MemberState::Unreachable);
     let missing: Vec<&str> = missing.map(|member| member.name.as_str()).collect();
+    let skipped = view.at_remote_site().find(|member| member.state == MemberState::Fenced);
+    if let Some(member) = skipped.filter(|_| view.is_primary_site_lost()) {
+        let reason = format!("Add {}, which the promotion has skipped.", member.name);
+        return step(reason, center_command(view, &format!("promote {}", member.center)));
+    }
     let has_failed_link = problems.iter().any(|problem| problem.kind == ProblemKind::Link);
     let reason = if missing.is_empty() && has_failed_link {
         format!("Once the links to site {site} are repaired, restore the original layout.")

@@ -24,8 +24,12 @@ pub enum ProblemKind {
     Diverged,
     /// The current cluster has no leader.
     NoLeader,
+    /// The leader is in contact with a quorum, but cannot commit.
+    Stalled,
     /// A promotion has fenced members, but has not finished.
     IncompletePromotion,
+    /// The disks of members are full, return errors or have stalled.
+    DiskFailure,
     /// The remote site is promoted and has not failed back.
     Promoted,
     /// An alarm other than PROMOTED is active.
@@ -172,6 +176,10 @@ fn cluster_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
         };
         problems.push((ProblemKind::NoLeader, message));
     }
+    if view.is_stalled() {
+        let message = "A write has waited for a quorum for over five seconds.";
+        problems.push((ProblemKind::Stalled, message.to_owned()));
+    }
     if let Some(epoch) = view.pending_epoch() {
         let message = format!("The promotion to epoch {epoch} has not finished.");
         problems.push((ProblemKind::IncompletePromotion, message));
@@ -223,6 +231,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
     let raft = view.raft().filter(|_| view.leader.is_some());
     let found = [
         (ProblemKind::Diverged, "The data differs from that of other members", diverged(view)),
+        (ProblemKind::DiskFailure, "The disk cannot be written", failed_disks(view)),
         (ProblemKind::Fenced, "Fenced, and unable to read the data", unreadable(view)),
         (ProblemKind::LostData, "Without data, and unable to join", lost_data(view)),
         (
@@ -244,7 +253,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (
             ProblemKind::SlowLink,
             "Round trips to the other voters are too long for an election",
-            slow_links(view, raft.map_or(&[], |raft| &raft.slow_links)),
+            raft.map(|raft| slow_links(view, raft)).unwrap_or_default(),
         ),
         (
             ProblemKind::Lagging,
@@ -279,10 +288,22 @@ fn diverged(view: &View<'_>) -> Vec<String> {
     view.replicas(&ids)
 }
 
-/// A member does not answer while it syncs, so a slow disk also lengthens its round trips.
-fn slow_links(view: &View<'_>, ids: &[u64]) -> Vec<String> {
-    let slow_disks = slow_disks(view);
-    view.replicas(ids).into_iter().filter(|name| !slow_disks.contains(name)).collect()
+/// A member does not answer while it syncs, so a slow disk also lengthens its round trips. A lagging one
+/// answers no heartbeat while it installs a snapshot.
+fn slow_links(view: &View<'_>, raft: &RaftReport) -> Vec<String> {
+    let delayed = [delayed_by_disks(view), view.replicas(&raft.lagging)].concat();
+    view.replicas(&raft.slow_links).into_iter().filter(|name| !delayed.contains(name)).collect()
+}
+
+fn delayed_by_disks(view: &View<'_>) -> Vec<String> {
+    let failed = view.reachable().filter(|(_, report)| report.disk_error.is_some());
+    failed.map(|(member, _)| member.name.clone()).chain(slow_disks(view)).collect()
+}
+
+fn failed_disks(view: &View<'_>) -> Vec<String> {
+    view.reachable()
+        .filter_map(|(member, it)| Some(format!("{} ({})", member.name, it.disk_error.as_ref()?)))
+        .collect()
 }
 
 /// Asks the members themselves too, because a very slow one does not answer the leader's probes.
@@ -297,7 +318,7 @@ fn slow_disks(view: &View<'_>) -> Vec<String> {
 /// Only the leader's links are in use, but the next leader depends on the others.
 fn failed_peer_links(view: &View<'_>) -> Vec<String> {
     // Syncs delay probes on both sides, and that is not the link's fault.
-    let slow = slow_disks(view);
+    let slow = delayed_by_disks(view);
     let links = view.reachable().filter_map(|(member, report)| {
         let raft = report.raft.as_ref()?;
         let mut targets = raft.unreachable_peers.clone();
@@ -320,8 +341,9 @@ fn other_settings(view: &View<'_>) -> Vec<String> {
 }
 
 fn full_disks(view: &View<'_>) -> Vec<String> {
-    let full = view.reachable().filter_map(|(member, report)| {
-        let bytes = report.raft.as_ref()?.free_disk_bytes.filter(|it| *it < FREE_DISK_BYTES_MIN)?;
+    let working = view.reachable().filter(|(_, report)| report.disk_error.is_none());
+    let full = working.filter_map(|(member, report)| {
+        let bytes = report.free_disk_bytes.filter(|it| *it < FREE_DISK_BYTES_MIN)?;
         Some(format!("{} ({} MiB free)", member.name, bytes >> 20))
     });
     full.collect()

@@ -295,6 +295,9 @@ fn follows_promotion_and_failback() {
     let assessment = check(&healthy().down(PRIMARY).promote(), Health::Degraded, &states, failback);
     assert_eq!((assessment.epoch, assessment.promoted_site.as_deref()), (Some(1), Some("west")));
 
+    let skipped = healthy().down(PRIMARY).promote().fence("r3", 1).edit("r3", |it| it.epoch = 0);
+    check(&skipped, Health::Degraded, &format!("{PRIMARY_DOWN} leader follower fenced"), promote);
+
     let returned = healthy().promote().fence(PRIMARY, 1);
     check(
         &returned,
@@ -420,9 +423,13 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
             "tripod center status",
             "election: p2.",
         ),
-        (healthy().raft("p1", |raft| raft.lagging = vec![5]), "tripod center status", ": r1."),
         (
-            healthy().raft("p2", |it| it.free_disk_bytes = Some(255 << 20)),
+            healthy().raft("p1", |raft| (raft.lagging, raft.slow_links) = (vec![5], vec![5])),
+            "tripod center status",
+            "behind the leader: r1.",
+        ),
+        (
+            healthy().edit("p2", |it| it.free_disk_bytes = Some(255 << 20)),
             "df -h",
             "p2 (255 MiB free).",
         ),
@@ -441,6 +448,26 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
 }
 
 const ALL: &str = "p1 p2 d1 d2 r1 r2 r3";
+
+#[test]
+fn failed_disk_comes_before_a_failback_and_explains_failed_probes() {
+    let fail = |it: &mut MemberReport| {
+        (it.disk_error, it.free_disk_bytes) = (Some("no space left".into()), Some(0));
+    };
+    let probed = healthy().raft("p1", |raft| raft.unreachable_peers = vec!["p2".into()]);
+    let problems = assess(&probed.edit("p2", fail)).problems;
+    let message = "The disk cannot be written: p2 (no space left).".to_owned();
+    assert_eq!(problems, [Problem { kind: ProblemKind::DiskFailure, message }]);
+    let returned = healthy().promote().fence(PRIMARY, 1).edit("p2", fail);
+    assert_eq!(assess(&returned).next.unwrap().command, "df -h; journalctl -k");
+}
+
+#[test]
+fn leader_that_cannot_commit_is_not_said_to_accept_writes() {
+    let stalled = healthy().raft("p1", |raft| raft.is_stalled = true);
+    let assessment = check(&stalled, Health::Degraded, ALL_UP, "tripod center status");
+    assert!(assessment.summary.ends_with("writes do not reach a quorum."));
+}
 
 #[test]
 fn remote_members_outside_the_ack_set_are_a_problem() {

@@ -216,6 +216,11 @@ impl<'a> View<'a> {
         self.at_primary_site().all(is_unreachable) && !self.at_remote_site().all(is_unreachable)
     }
 
+    /// Returns whether there is a leader, and it cannot commit.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.leader.is_some() && self.raft().is_some_and(|raft| raft.is_stalled)
+    }
+
     /// Returns the epoch that members have promised but not started serving, if any.
     pub(super) fn pending_epoch(&self) -> Option<u64> {
         let own = self.reachable().filter(|(member, _)| member.state != MemberState::Foreign);

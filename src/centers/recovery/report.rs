@@ -112,6 +112,10 @@ pub struct MemberReport {
     pub error: Option<String>,
     /// Why it cannot join its cluster, if it has no data.
     pub join_error: Option<String>,
+    /// The space that is left for its store or its log, whichever has less, if it is known.
+    pub free_disk_bytes: Option<u64>,
+    /// Why the last test of its disks failed, or that it has stalled.
+    pub disk_error: Option<String>,
     /// What its Kubernetes API refuses for lack of memory, if anything.
     pub memory_shortage: Option<String>,
     /// Which of its Kubernetes controllers have failed or are stuck, if any.
@@ -185,6 +189,8 @@ pub struct RaftReport {
     pub members: Vec<MembershipEntry>,
     /// On the leader, the members that have lacked a committed entry for over five seconds.
     pub lagging: Vec<u64>,
+    /// Whether it leads, and an entry has waited for a quorum for over five seconds.
+    pub is_stalled: bool,
     /// The members whose log syncs are much slower than another voter's.
     pub slow_disks: Vec<u64>,
     /// The voters whose round trips to a quorum are too long for an election.
@@ -197,8 +203,6 @@ pub struct RaftReport {
     pub store_bytes: Option<u64>,
     /// The size at which it rejects writes, or 0 if there is none or it is unknown.
     pub quota_bytes: u64,
-    /// The space that is left for its store or its log, whichever has less, if it is known.
-    pub free_disk_bytes: Option<u64>,
 }
 
 impl RaftReport {

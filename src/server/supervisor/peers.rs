@@ -8,6 +8,7 @@ use tokio::{sync::watch, task::JoinSet};
 
 use super::{
     Recovery,
+    api::describe,
     state::{POLL_INTERVAL, State},
 };
 use crate::{
@@ -88,7 +89,10 @@ async fn record_epoch(recovery: &Arc<Recovery>, peer: &MemberReport) {
         })
     };
     if let Err(error) = recovery.blocking(update).await {
-        tracing::error!(%error, "failed to persist a newer epoch or primary site");
+        tracing::error!(
+            error = describe(&error),
+            "failed to persist a newer epoch or primary site"
+        );
         // The member must stop serving even if its disk is failing.
         if let Some(node) = recovery.node() {
             let source = std::io::Error::other(error);

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tripod_raft::RaftNode;
 use tripod_storage::{disk::DirDisk, engine::Engine};
 
-use super::{Summary, data};
+use super::{Summary, data, disk::DiskState};
 use crate::{
     centers::{
         layout::{Layout, SharedLayout},
@@ -139,6 +139,7 @@ pub(in crate::server) struct Recovery {
     running: Mutex<Option<Running>>,
     /// See [`MemberReport::join_error`].
     pub(super) join_error: Mutex<Option<String>>,
+    pub(super) disk: Mutex<DiskState>,
     peers: Mutex<BTreeMap<String, Polled>>,
     started_at: Instant,
     /// Held while the files of a stopped member are open.
@@ -171,6 +172,7 @@ impl Recovery {
             writer: Mutex::default(),
             running: Mutex::default(),
             join_error: Mutex::default(),
+            disk: Mutex::default(),
             peers: Mutex::default(),
             started_at: Instant::now(),
             files: Mutex::default(),
@@ -370,6 +372,7 @@ impl Recovery {
         let is_damaged =
             node.is_none() && *self.lifecycle.borrow() == lifecycle::State::WaitingForRepair;
         let damage = is_damaged.then(|| lifecycle::State::WaitingForRepair.to_string());
+        let disk = self.disk.lock().clone();
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
@@ -401,6 +404,8 @@ impl Recovery {
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err).or(key_error).or(damage),
             join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
+            free_disk_bytes: disk.free_bytes,
+            disk_error: disk.error,
             memory_shortage: node.as_ref().and_then(|_| self.kubernetes.lock().memory_shortage()),
             controller_failure: node.and_then(|_| self.kubernetes.lock().controller_failure()),
             archives,
@@ -482,9 +487,6 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     // A member that is cut off writes nothing, and so does not notice that its disk has recovered.
     let is_measured = leader.is_some() || node.has_synced_within(SYNC_AGE_MAX);
     let is_slow = |id: &u64| status.has_slow_disk(*id) && (is_measured || *id != status.node_id);
-    let disks = [node.config().data_dir.clone(), node.config().wal_dir()].map(rustix::fs::statvfs);
-    // Some file systems report no size at all.
-    let disks = disks.into_iter().flatten().filter(|disk| disk.f_blocks > 0);
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
         id: *id,
@@ -507,10 +509,11 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
         promotions: state.promotions().to_vec(),
         members: status.members.iter().map(member).collect(),
         lagging,
+        is_stalled: leader == Some(status.node_id)
+            && node.lag(status.committed_index, status.last_log_index).age > LAG_MAX,
         unreachable_peers: Vec::new(),
         store_bytes: Some(state.size_in_use_bytes()),
         quota_bytes: node.config().state.quota_bytes.unsigned_abs(),
-        free_disk_bytes: disks.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)).min(),
         slow_links: status
             .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
         unstable_links: status

@@ -236,7 +236,10 @@ pub enum Cause {
     )]
     Foreign { member: String, cluster_id: u64, leader: String },
     /// This member still runs in an earlier epoch.
-    #[error("{0} has not learned of the promotion; check that it reaches the remote site")]
+    #[error(
+        "{0} has not learned of the promotion; check that it reaches the remote site and can write \
+         to its disk"
+    )]
     NotFenced(String),
     /// See [`RecoveryError::unreachable`].
     #[error("some members are unreachable; start them, or leave them out with --without")]
