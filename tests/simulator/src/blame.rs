@@ -55,6 +55,10 @@ pub(crate) fn check(status: &Assessment, Truth { faulty, faults, first_leaders }
         let guilty = match problem.kind {
             ProblemKind::SlowDisk => if_any(Kind::SlowDisk),
             ProblemKind::DiskSpace => if_any(Kind::FullDisk),
+            ProblemKind::DiskFailure => {
+                if_any(Kind::FullDisk) | if_any(Kind::HungDisk) | if_any(Kind::DiskErrors)
+            }
+            ProblemKind::PeerLink if *faults == [Kind::HungDisk] => 0,
             ProblemKind::SlowLink if links.is_empty() => 0,
             ProblemKind::SlowLink | ProblemKind::Unreachable => *faulty,
             ProblemKind::Link if !is_poor(ends(problem)) => {
@@ -70,6 +74,9 @@ pub(crate) fn check(status: &Assessment, Truth { faulty, faults, first_leaders }
                 continue;
             }
             ProblemKind::Link => continue,
+            ProblemKind::Stalled if leaders & faulty == 0 => {
+                fail("it denies that writes commit".to_owned())
+            }
             _ => waiting,
         };
         if let wrong @ 1.. = set(named(&problem.message)) & !guilty {

@@ -98,6 +98,8 @@ async fn direct(seed: u64, mut random: Random) {
         let link = *random.pick(&POOR_LINKS);
         if random.chance(30) {
             equal_links::check(&mut lasting).await;
+        } else if scenario().remote_site() != 0 && operator.chance(20) {
+            equal_links::check_site_link(&mut lasting).await;
         } else {
             inject_on_minority(&mut faults, Some(link), false, &mut lasting).await;
             // The best successor may now be a member that has stepped aside.
@@ -278,7 +280,9 @@ async fn inject_on_minority(
         let remote = scenario().remote_site() & scenario().all_members();
         let keeps_remote_site = 2 * (lost & remote).count_ones() < remote.count_ones();
         let write = if keeps_remote_site { Write::Default } else { Write::Quorum };
-        return health::check_writes(member::wanted() & !lost, write, &when).await;
+        let narrow = if kinds.contains(&Kind::Narrow) { faulty & !lost } else { 0 };
+        return health::check_writes_after_copy(narrow, member::wanted() & !lost, write, &when)
+            .await;
     }
     if !is_last {
         return;

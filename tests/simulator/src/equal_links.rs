@@ -1,12 +1,16 @@
-//! Links that are equally poor for all members, so that no other leader would do better.
+//! Links that are equally poor for all members, so that no other leader would do better, and one that
+//! is poor only between two centers.
 
 use std::time::Duration;
 
 use tripod_test_support::random::Random;
 
 use crate::{
-    clients, member,
-    os::{self, LinkFault, LinkFaultKind, MILLISECOND, SECOND, Time},
+    clients,
+    faults::Kind,
+    health::{self, Write},
+    member,
+    os::{self, LinkFault, LinkFaultKind, MILLISECOND, MachineId, SECOND, Time},
     scenario::each,
     world::{self, note, scenario, violation},
 };
@@ -16,10 +20,9 @@ const DURATION: Time = 25 * SECOND;
 /// How long the leader preference may take to move the first leader.
 const PREFERENCE_TIME_MAX: Time = 60 * SECOND;
 
-/// Checks that the leader of a healthy cluster keeps its role.
-pub(crate) async fn check(random: &mut Random) {
+async fn preferred_leader() -> MachineId {
     let started = os::now();
-    let leader = loop {
+    loop {
         let preferred = member::select(|it| it.is_leader)
             & scenario().in_centers(|it| it == 0 || !scenario().is_managed);
         os::sleep(SECOND).await;
@@ -28,7 +31,38 @@ pub(crate) async fn check(random: &mut Random) {
             None if os::now() - started < PREFERENCE_TIME_MAX => {}
             None => violation("liveness", "the preferred center does not lead"),
         }
-    };
+    }
+}
+
+/// Checks that leadership leaves a center whose link to the remote site is narrower than the writes.
+pub(crate) async fn check_site_link(random: &mut Random) {
+    let leader = preferred_leader().await;
+    let (from, to) = (scenario().in_centers(|it| it == 0), scenario().remote_site());
+    let kind = LinkFaultKind::Narrow(*random.pick(&[64_000, 128_000]));
+    note(format_args!("the leader's center sends to the remote site through {kind:?}"));
+    let fault = LinkFault { from, to, kind, effect: Kind::Narrow.effect(), free_at: 0 };
+    os::with(|kernel| kernel.net.faults.insert((0, 0), fault));
+    let (client, end) =
+        (clients::connect(leader, Duration::from_secs(2)), os::now() + 2 * DURATION);
+    let successors = scenario().primary_site() & !from;
+    let mut leads_since = os::now();
+    while os::now() - leads_since < DURATION / 2 {
+        let _ = clients::put_at_quorum(&client, "bulk/0".to_owned(), vec![1; 100_000]).await;
+        os::sleep(SECOND / 2).await;
+        if member::select(|it| it.is_leader) & successors == 0 {
+            leads_since = os::now();
+        }
+        if leads_since > end {
+            violation("liveness", "the leader keeps a narrow link to the remote site");
+        }
+    }
+    health::check_writes(successors, Write::Default, "although one center has a good link").await;
+    world::count("narrow site links avoided");
+}
+
+/// Checks that the leader of a healthy cluster keeps its role.
+pub(crate) async fn check(random: &mut Random) {
+    let leader = preferred_leader().await;
     let (kind, effect, value_bytes) = match random.chance(50) {
         true => (LinkFaultKind::Lifetime(*random.pick(&[2, 3, 5]) * SECOND), EFFECTS[0], 10),
         false => {

@@ -145,7 +145,21 @@ pub(crate) enum Write {
 
 /// Checks that one of `members` accepts a write in time. `when` completes the violation's message.
 pub(crate) async fn check_writes(members: Machines, write: Write, when: &str) {
-    let started = os::now();
+    check_writes_from(os::now(), members, write, when).await;
+}
+
+/// Like [`check_writes`], but `needed` may first have to get a snapshot through a narrow link.
+pub(crate) async fn check_writes_after_copy(
+    needed: Machines,
+    members: Machines,
+    write: Write,
+    when: &str,
+) {
+    let bytes = world::with(|world| world.record.bytes_written) * u64::from(needed.count_ones());
+    check_writes_from(os::now() + bytes / NARROW_RATES[0] * SECOND, members, write, when).await;
+}
+
+async fn check_writes_from(started: Time, members: Machines, write: Write, when: &str) {
     let write_through = async |id| loop {
         let client = clients::connect(id, 10 * WRITE_TIME_MAX);
         let is_written = match write {
@@ -157,7 +171,7 @@ pub(crate) async fn check_writes(members: Machines, write: Write, when: &str) {
         if is_written {
             return;
         }
-        if os::now() - started > RECOVERY_TIME_MAX {
+        if os::now() > started + RECOVERY_TIME_MAX {
             violation("liveness", format_args!("no write succeeds {when}"));
         }
         os::sleep(SECOND).await;

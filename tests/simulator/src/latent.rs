@@ -14,8 +14,13 @@ use crate::{
 /// The ID of these faults. Those of the director start at 1.
 const ID: usize = 0;
 /// The figures that count the checks of each fault. The last one needs several centers.
-pub(crate) const EFFECTS: [&str; 3] =
-    ["blocked ports reported", "long syncs reported", "outdated settings reported"];
+pub(crate) const EFFECTS: [&str; 5] = [
+    "blocked ports reported",
+    "black holes reported",
+    "long syncs reported",
+    "idle hung disks reported",
+    "outdated settings reported",
+];
 
 /// Checks each fault in turn, in a healthy cluster of several members.
 pub(crate) async fn check(random: &mut Random) {
@@ -36,21 +41,28 @@ async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: 
     match fault {
         0 => {
             let source = *random.pick(others);
-            let link = format!("from {} to {name}", scenario().hosts[source].name);
-            note(format_args!("a firewall blocks the peer port {link}"));
-            let (from, to, kind) = (1 << source, 1 << id, LinkFaultKind::Blocked(PEER_PORT));
-            let fault = LinkFault { from, to, kind, effect: "blocked port", free_at: 0 };
-            os::with(|kernel| kernel.net.faults.insert((ID, 0), fault));
+            let link = break_peer_port(source, id, LinkFaultKind::Blocked(PEER_PORT));
             // The rule applies to new connections.
             member::kill(source);
             expect_problem(&link).await;
             os::with(|kernel| kernel.net.faults.clear());
         }
-        1 => {
+        1 => check_black_hole(random).await,
+        2 => {
             note(format_args!("the syncs of {name} take longer than a status request may"));
             os::with(|kernel| kernel.disk_faults.insert((ID, id), DiskFault::Slow(3 * SECOND)));
             expect_problem(name).await;
             os::with(|kernel| kernel.disk_faults.clear());
+        }
+        3 => {
+            note(format_args!("the clients stop, and the disk of {name} hangs"));
+            world::with(|world| world.is_quiet = true);
+            os::sleep(random.bits() % DETECTION_TIME).await;
+            os::with(|kernel| kernel.disk_faults.insert((ID, id), DiskFault::Hung));
+            os::sleep(DETECTION_TIME).await;
+            check_status(&format!("disk cannot be written: {name}")).await;
+            os::with(|kernel| kernel.disk_faults.clear());
+            world::with(|world| world.is_quiet = false);
         }
         _ => {
             note(format_args!("{name} restarts with an outdated configuration"));
@@ -61,18 +73,47 @@ async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: 
     }
 }
 
+/// Returns how `status` names the link.
+fn break_peer_port(source: MachineId, target: MachineId, kind: LinkFaultKind) -> String {
+    let [from, to] = [source, target].map(|id| &scenario().hosts[id].name);
+    let link = format!("from {from} to {to}");
+    note(format_args!("the peer port has the fault {kind:?} {link}"));
+    let (from, to) = (1 << source, 1 << target);
+    let fault = LinkFault { from, to, kind, effect: "blocked port", free_at: 0 };
+    os::with(|kernel| kernel.net.faults.insert((ID, 0), fault));
+    link
+}
+
+/// Checks a link between followers. The leader's links are tested by use.
+async fn check_black_hole(random: &mut Random) {
+    // The leader preference only moves leadership to the first center.
+    let preferred = scenario().in_centers(|it| it == 0 && scenario().centers > 1);
+    let leaders = member::select(|it| it.is_leader) | preferred;
+    let mut followers: Vec<_> = each(member::wanted() & !leaders).collect();
+    if followers.len() >= 2 {
+        let [source, target] = [(); 2].map(|()| followers.remove(random.below(followers.len())));
+        expect_problem(&break_peer_port(source, target, LinkFaultKind::BlackHole(PEER_PORT))).await;
+        os::with(|kernel| kernel.net.faults.clear());
+    }
+}
+
 fn restart(id: MachineId, is_outdated: bool) {
     member::with(id, |member| member.is_outdated = is_outdated);
     member::kill(id);
 }
 
-/// Checks that `status` says `text` in time, and blames neither a whole machine nor its network.
+/// Checks that writes continue, and that `status` says `text` in time.
 async fn expect_problem(text: &str) {
     let end = os::now() + DETECTION_TIME;
     while os::now() < end {
         health::check_writes(member::wanted(), Write::Quorum, "despite a healthy quorum").await;
         os::sleep(SECOND).await;
     }
+    check_status(text).await;
+}
+
+/// Checks that `status` says `text`, and blames neither a whole machine nor its network.
+async fn check_status(text: &str) {
     let problems = operator::status().await.problems;
     if problems.iter().all(|problem| !problem.message.contains(text))
         || problems.iter().any(|it| matches!(it.kind, ProblemKind::Unreachable | ProblemKind::Link))

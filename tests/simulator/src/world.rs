@@ -179,7 +179,7 @@ impl tracing::Subscriber for Log {
         for (message, figure) in [
             (" leader elected", "leader changes seen"),
             (" applied snapshot", "snapshots installed"),
-            (" links to a quorum hold up", "handovers after a link test"),
+            (" links to ", "handovers after a link test"),
             (" cannot check that the snapshot", "snapshots not compared"),
         ] {
             if text.starts_with(message) {

@@ -80,6 +80,7 @@ regressions! {
     resets_cause_no_flood_of_retries = 1_100_023,
     crash_loop_is_not_blamed_on_the_network = 1_100_028,
     status_reports_a_link_that_fails_probes = 1_100_041,
+    snapshot_installation_is_not_blamed_on_the_link = 1_210_046,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
     new_member_takes_no_id_from_a_replaying_peer = 1_005_000_209,
@@ -89,6 +90,7 @@ regressions! {
     leader_stays_if_a_proxy_ends_all_connections = 1_010_002_018,
     leader_stays_if_all_links_are_saturated = 1_010_002_028,
     voters_of_a_center_with_resets_do_not_take_turns = 1_010_020_245,
+    leader_avoids_a_narrow_link_to_the_remote_site = 1_010_050_009,
 }
 
 #[test]

@@ -181,6 +181,8 @@ unsafe fn descriptor_call(number: c_long, [a, b, c, d, ..]: Arguments) -> Option
                 disk.f_bavail = if is_full { 0 } else { disk.f_blocks };
                 store(b, disk)
             }
+            // Files have no timestamps.
+            libc::SYS_utimensat => Ok(0),
             libc::SYS_close => with(|kernel| kernel.close(fd)).map(|()| 0),
             libc::SYS_fcntl => with(|kernel| match (b as i32, kernel.object(fd)?) {
                 (libc::F_DUPFD_CLOEXEC, object) => Ok(kernel.open_object(object) as usize),

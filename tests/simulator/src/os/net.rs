@@ -13,6 +13,8 @@ use super::{
 };
 
 const SEGMENT_BYTES: usize = 16 << 10;
+/// The most that passes a [`LinkFaultKind::BlackHole`].
+const SMALL_PACKET_BYTES: usize = 1_400;
 const SEND_BUFFER_BYTES: usize = 2 << 20;
 const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 /// What a sender transmits while no acknowledgment reaches it.
@@ -39,6 +41,8 @@ pub(crate) enum LinkFaultKind {
     Down,
     /// Attempts to connect to this port get no response.
     Blocked(u16),
+    /// Full packets to this port are lost, as on a path with a smaller MTU that filters ICMP.
+    BlackHole(u16),
     /// Each segment takes longer by the first time, plus up to the second.
     Delay(Time, Time),
     /// This percentage of transmissions is lost.
@@ -407,6 +411,10 @@ impl Kernel {
         let (from, to, now) =
             (self.net.sockets[id].machine, self.net.sockets[peer].machine, self.now);
         let (is_down, is_unanswered) = (self.is_down(from, to), self.is_down(to, from));
+        let hole = LinkFaultKind::BlackHole(self.net.sockets[peer].local.port());
+        let is_down = is_down
+            || self.net.sockets[id].outbox.len() > SMALL_PACKET_BYTES
+                && self.net.faults.values().any(|it| it.kind == hole && it.affects(from, to));
         let unread = self.net.sockets[peer].inbox.len();
         let socket = &mut self.net.sockets[id];
         let is_end = socket.outbox.is_empty();
