@@ -30,7 +30,7 @@ use crate::{
         link::{LinkError, Pipeline, malformed},
         wire::{self, AppendRequest, transfer_time},
     },
-    types::{LogId, NodeId, Payload, TypeConfig},
+    types::{LogId, NodeId, Payload, TypeConfig, Vote},
 };
 
 /// Minimum round-trip time at which requests are pipelined.
@@ -48,6 +48,17 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 pub(crate) type AppendResponses<'s> =
     BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
+/// Returns the vote that a leader with the vote `own` adopts when `peer` responds with `seen`.
+///
+/// A leader whose disk went back in time can meet its own vote of a later term. openraft would keep it
+/// leading, even in that term and with the wrong log. A vote for the peer deposes it, and elects
+/// nobody, since the peer has not voted for itself.
+pub(super) fn adopted_vote(own: Vote, seen: Vote, peer: NodeId) -> Vote {
+    let is_forgotten = seen.leader_id.voted_for == own.leader_id.voted_for
+        && seen.leader_id.term > own.leader_id.term;
+    if is_forgotten { Vote::new(seen.leader_id.term, peer) } else { seen }
+}
+
 /// The part of the log that an append or a heartbeat is about.
 #[derive(Clone, Copy)]
 pub(super) struct Span {
@@ -55,8 +66,8 @@ pub(super) struct Span {
     prev: Option<LogId>,
     /// The request's last entry, or `prev` if it is empty.
     last: Option<LogId>,
-    /// The term of this leader.
-    term: u64,
+    /// The vote of this leader.
+    vote: Vote,
     /// Whether the peer had acknowledged `prev` before this was sent. Later acknowledgments do not
     /// count, because heartbeats use another connection and can be overtaken.
     is_prev_acknowledged: bool,
@@ -69,21 +80,22 @@ impl Span {
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let is_prev_acknowledged = (peer.acknowledged.lock().zip(prev))
             .is_some_and(|(known, prev)| known.0 == term && prev.index <= known.1);
-        Self { prev, last, term, is_prev_acknowledged }
+        Self { prev, last, vote: request.vote, is_prev_acknowledged }
     }
 
     /// Reports a peer that has lost an entry which it acknowledged. It still catches up, but writes
     /// that were committed with its help may be on fewer members than a quorum until then.
+    /// Also handles a vote that this leader has lost, with [`adopted_vote`].
     pub(super) fn check_reversion(
         self,
-        response: &AppendEntriesResponse<TypeConfig>,
+        response: &mut AppendEntriesResponse<TypeConfig>,
         id: NodeId,
         peer: &PeerMetrics,
     ) {
-        let mut acknowledged = peer.acknowledged.lock();
+        let (term, mut acknowledged) = (self.vote.leader_id.term, peer.acknowledged.lock());
         match (response, self.prev, self.last) {
-            (AppendEntriesResponse::Success, _, Some(last)) if last.leader_id.term == self.term => {
-                *acknowledged = (*acknowledged).max(Some((self.term, last.index)));
+            (AppendEntriesResponse::Success, _, Some(last)) if last.leader_id.term == term => {
+                *acknowledged = (*acknowledged).max(Some((term, last.index)));
             }
             (AppendEntriesResponse::Conflict, Some(prev), _)
                 if self.is_prev_acknowledged && acknowledged.take().is_some() =>
@@ -94,6 +106,9 @@ impl Span {
                     "a member has lost log entries that it acknowledged; if its data directory was \
                      restored from a snapshot of its machine, replace the member"
                 );
+            }
+            (AppendEntriesResponse::HigherVote(seen), ..) => {
+                *seen = adopted_vote(self.vote, *seen, id);
             }
             _ => {}
         }
@@ -255,15 +270,37 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         let response = response.map_err(RPCError::from);
         let response =
             response.and_then(|body| codec::decode(&body).map_err(|error| malformed(&error)));
-        let response: AppendEntriesResponse<TypeConfig> = match response {
+        let mut response: AppendEntriesResponse<TypeConfig> = match response {
             Ok(response) => response,
             Err(error) => return (Err(error), false),
         };
-        span.check_reversion(&response, self.pipeline.target(), &self.metrics);
+        span.check_reversion(&mut response, self.pipeline.target(), &self.metrics);
         // After a partial success, the requests that follow no longer match the peer's log.
         let is_complete = !matches!(&response, AppendEntriesResponse::PartialSuccess(matched) if *matched != last);
         let result = response.into_stream_result(prev, last);
         let should_continue = result.is_ok() && is_complete;
         (Ok(result), should_continue)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_does_not_adopt_its_own_vote_of_a_later_term() {
+        let (own, other) = (Vote::new_committed(1, 7), Vote::new_committed(2, 8));
+        for (seen, want) in [
+            (own, own),
+            (other, other),
+            (Vote::new(2, 7), Vote::new(2, 9)),
+            (Vote::new_committed(2, 7), Vote::new(2, 9)),
+        ] {
+            let (prev, last, is_prev_acknowledged) = (None, None, false);
+            let mut response = AppendEntriesResponse::HigherVote(seen);
+            let span = Span { prev, last, vote: own, is_prev_acknowledged };
+            span.check_reversion(&mut response, 9, &PeerMetrics::default());
+            assert!(matches!(response, AppendEntriesResponse::HigherVote(it) if it == want));
+        }
     }
 }

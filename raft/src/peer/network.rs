@@ -32,7 +32,7 @@ use crate::{
     log::log_store::LogStore,
     peer::{
         addresses::Addresses,
-        append_stream::{AppendResponses, AppendStream, Span},
+        append_stream::{AppendResponses, AppendStream, Span, adopted_vote},
         info::ClusterInfo,
         link::{Dialer, ExclusiveLink, SharedLink, malformed},
         transport::Lane,
@@ -280,8 +280,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let reply = control.request(encode, sent + option.hard_ttl()).await?;
         self.pending_heartbeat = None;
         peer.late_heartbeats.record(false);
-        let response = codec::decode(&reply).map_err(|error| malformed(&error))?;
-        span.check_reversion(&response, self.target, &peer);
+        let mut response = codec::decode(&reply).map_err(|error| malformed(&error))?;
+        span.check_reversion(&mut response, self.target, &peer);
         Ok(response)
     }
 
@@ -341,7 +341,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         };
         let begin = SnapshotBegin { vote, meta: snapshot.meta };
         tokio::select! {
-            sent = self.send_snapshot(begin, export) => sent,
+            sent = self.send_snapshot(begin, export) => {
+                Ok(SnapshotResponse::new(adopted_vote(vote, sent?.vote, self.target)))
+            }
             closed = cancel => Err(StreamingError::Closed(closed)),
         }
     }
