@@ -214,8 +214,8 @@ async fn step_aside_if_poorly_linked(
             successor = format!("{id:x}"),
             successor_test = ?other,
             ?result,
-            "links to {} hold up writes; transferring leadership, and suspending any leader \
-             preference for this center for 20 minutes",
+            "links to {} hold up writes; transferring leadership, after which any leader \
+             preference skips this center for 20 minutes",
             if ack_set.is_empty() { "a quorum" } else { "the remote site" }
         );
         return Some(id);
