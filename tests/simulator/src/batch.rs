@@ -46,7 +46,7 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
         ["--run", "--log", "--stop", "--stats"].map(|flag| flags.remove(flag));
     match numbers.as_deref() {
         Some(&[seed]) if is_child && flags.is_empty() => director::run(seed, logs),
-        Some(&[first, count]) if flags.is_empty() && first.checked_add(count).is_some() => {
+        Some(&[first, count @ (1..)]) if flags.is_empty() && first.checked_add(count).is_some() => {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let totals = run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops);
             let are_in =

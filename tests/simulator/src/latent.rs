@@ -29,14 +29,21 @@ pub(crate) async fn check(random: &mut Random) {
     let id = members.remove(random.below(members.len()));
     let first = random.below(count);
     for fault in (first..count).chain(0..first) {
-        check_fault(fault, id, &members, random).await;
-        world::count(EFFECTS[fault]);
+        if check_fault(fault, id, &members, random).await {
+            world::count(EFFECTS[fault]);
+        }
         operator::repair(random).await;
     }
 }
 
-/// Injects the fault with this index in [`EFFECTS`], checks `status`, and removes the fault.
-async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: &mut Random) {
+/// Injects the fault with this index in [`EFFECTS`], checks `status`, and removes the fault. Returns
+/// whether the cluster allowed for it.
+async fn check_fault(
+    fault: usize,
+    id: MachineId,
+    others: &[MachineId],
+    random: &mut Random,
+) -> bool {
     let name = &scenario().hosts[id].name;
     match fault {
         0 => {
@@ -47,7 +54,7 @@ async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: 
             expect_problem(&link).await;
             os::with(|kernel| kernel.net.faults.clear());
         }
-        1 => check_black_hole(random).await,
+        1 => return check_black_hole(random).await,
         2 => {
             note(format_args!("the syncs of {name} take longer than a status request may"));
             os::with(|kernel| kernel.disk_faults.insert((ID, id), DiskFault::Slow(3 * SECOND)));
@@ -71,6 +78,7 @@ async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: 
             restart(id, false);
         }
     }
+    true
 }
 
 /// Returns how `status` names the link.
@@ -85,16 +93,18 @@ fn break_peer_port(source: MachineId, target: MachineId, kind: LinkFaultKind) ->
 }
 
 /// Checks a link between followers. The leader's links are tested by use.
-async fn check_black_hole(random: &mut Random) {
+async fn check_black_hole(random: &mut Random) -> bool {
     // The leader preference only moves leadership to the first center.
     let preferred = scenario().in_centers(|it| it == 0 && scenario().centers > 1);
     let leaders = member::select(|it| it.is_leader) | preferred;
     let mut followers: Vec<_> = each(member::wanted() & !leaders).collect();
-    if followers.len() >= 2 {
-        let [source, target] = [(); 2].map(|()| followers.remove(random.below(followers.len())));
-        expect_problem(&break_peer_port(source, target, LinkFaultKind::BlackHole(PEER_PORT))).await;
-        os::with(|kernel| kernel.net.faults.clear());
+    if followers.len() < 2 {
+        return false;
     }
+    let [source, target] = [(); 2].map(|()| followers.remove(random.below(followers.len())));
+    expect_problem(&break_peer_port(source, target, LinkFaultKind::BlackHole(PEER_PORT))).await;
+    os::with(|kernel| kernel.net.faults.clear());
+    true
 }
 
 fn restart(id: MachineId, is_outdated: bool) {
