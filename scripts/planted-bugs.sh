@@ -54,7 +54,7 @@ bisect_halves() {
 # Usage: search FIRST COUNT
 search() {
   local seed=$(($1 - 1)) last=$(($1 + $2 - 1))
-  while [ ${#bugs[@]} -gt 0 ]; do
+  while [ ${#bugs[@]} -gt 0 ] && [ "$seed" -lt "$last" ]; do
     output=$(simulate $((seed + 1)) $((last - seed)) "${bugs[@]}") || true
     read -r _ seed _ < <(grep --max-count=1 '^seed [0-9]* violation:' <<<"$output") || break
     simulate "$seed" 1 >/dev/null || { echo "seed $seed also fails without a planted bug" >&2; exit 1; }

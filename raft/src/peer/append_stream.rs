@@ -48,11 +48,11 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 pub(crate) type AppendResponses<'s> =
     BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// Returns the vote that a leader with the vote `own` adopts when `peer` responds with `seen`.
+/// Returns the vote that a leader or candidate with the vote `own` adopts when `peer` responds with `seen`.
 ///
-/// A leader whose disk went back in time can meet its own vote of a later term. openraft would keep it
-/// leading, even in that term and with the wrong log. A vote for the peer deposes it, and elects
-/// nobody, since the peer has not voted for itself.
+/// A member whose disk went back in time can meet its own vote of a later term. openraft would let it
+/// go on leading or campaigning, even in that term and with the wrong log. A vote for the peer makes it
+/// a follower, and elects nobody, since the peer has not voted for itself.
 pub(super) fn adopted_vote(own: Vote, seen: Vote, peer: NodeId) -> Vote {
     let is_forgotten = seen.leader_id.voted_for == own.leader_id.voted_for
         && seen.leader_id.term > own.leader_id.term;

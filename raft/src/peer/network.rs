@@ -309,7 +309,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(kind::VOTE, &request, option.hard_ttl()).await
+        let response: VoteResponse<_> = self.call(kind::VOTE, &request, option.hard_ttl()).await?;
+        Ok(VoteResponse {
+            vote: adopted_vote(request.vote, response.vote, self.target),
+            ..response
+        })
     }
 
     async fn pre_vote(
@@ -317,7 +321,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await
+        let response: VoteResponse<_> =
+            self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await?;
+        // The request is for the next term.
+        let own = Vote::new(request.vote.leader_id.term - 1, self.network.dialer.node_id);
+        Ok(VoteResponse { vote: adopted_vote(own, response.vote, self.target), ..response })
     }
 
     async fn transfer_leader(

@@ -82,6 +82,7 @@ regressions! {
     status_reports_a_link_that_fails_probes = 1_100_041,
     snapshot_installation_is_not_blamed_on_the_link = 1_210_046,
     leader_steps_down_for_a_vote_that_it_has_forgotten = 1_230_010,
+    candidate_gives_up_for_a_vote_that_it_has_forgotten = 1_000_000_048,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
     new_member_takes_no_id_from_a_replaying_peer = 1_005_000_209,
