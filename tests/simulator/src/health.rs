@@ -37,6 +37,8 @@ const IDLE_BYTES_PER_S: u64 = 60_000;
 /// How often a member may receive the data: forwarded, appended, in a snapshot, and once more.
 const COPIES_MAX: u64 = 4;
 const APPEND_BYTES_MAX: u64 = 2 << 20;
+/// What a link test sends to each voter. One test per second is allowed for.
+const LINK_TEST_BYTES: u64 = 160 << 10;
 /// Connection attempts per second and member, including those of clients.
 const CONNECTS_PER_S_MAX: u64 = 40;
 /// Polls per second and member that find nothing and do not wait. Each log sync makes one, and a
@@ -220,15 +222,18 @@ pub(crate) struct Traffic {
     /// The bytes that clients have written.
     written: u64,
     connects: u64,
+    link_tests: u64,
 }
 
 pub(crate) fn traffic() -> Traffic {
     let written = world::with(|world| world.record.bytes_written);
+    let link_tests =
+        world::with(|world| world.figures.get(world::LINK_TESTS).copied().unwrap_or(0));
     os::with(|kernel| {
         let received =
             |machine: &os::Machine| machine.received.get(&PEER_PORT).copied().unwrap_or(0);
         let received = kernel.machines.iter().map(received).collect();
-        Traffic { at: kernel.now, received, written, connects: kernel.net.connects }
+        Traffic { at: kernel.now, received, written, connects: kernel.net.connects, link_tests }
     })
 }
 
@@ -238,8 +243,9 @@ pub(crate) fn check_waste(before: &Traffic, retried: Machines) {
     // A member that was paused first receives what its sockets have buffered.
     let seconds = (now.at - before.at).max(DETECTION_TIME) / SECOND;
     let written = now.written - before.written;
+    let tested = (now.link_tests - before.link_tests).min(seconds) * LINK_TEST_BYTES;
     for id in each(member::wanted()) {
-        let bytes = now.received[id] - before.received[id];
+        let bytes = (now.received[id] - before.received[id]).saturating_sub(tested);
         let again = if retried >> id & 1 == 1 { now.written.min(APPEND_BYTES_MAX) } else { 0 };
         // Earlier data may be in a snapshot, which a new leader sends again.
         if bytes > COPIES_MAX * written + 2 * before.written + (IDLE_BYTES_PER_S + again) * seconds

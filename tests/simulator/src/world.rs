@@ -46,7 +46,7 @@ pub(crate) struct World {
     pub(crate) faults_ended: u64,
     seed: u64,
     logs: bool,
-    figures: BTreeMap<&'static str, u64>,
+    pub(crate) figures: BTreeMap<&'static str, u64>,
     timeline: VecDeque<(Time, String)>,
     warnings: VecDeque<(Time, String)>,
 }
@@ -154,6 +154,9 @@ fn host_name() -> &'static str {
     &scenario().hosts[os::with(|kernel| kernel.machine_id())].name
 }
 
+/// The figure that counts link tests.
+pub(crate) const LINK_TESTS: &str = "link tests";
+
 /// Collects Tripod's log. It does the same work with and without `--log`, so that a replay is exact.
 struct Log;
 
@@ -179,6 +182,7 @@ impl tracing::Subscriber for Log {
         for (message, figure) in [
             (" leader elected", "leader changes seen"),
             (" applied snapshot", "snapshots installed"),
+            (" writes are held up; tested links", LINK_TESTS),
             (" links to ", "handovers after a link test"),
             (" cannot check that the snapshot", "snapshots not compared"),
         ] {
