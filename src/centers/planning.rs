@@ -11,6 +11,7 @@
 //! | [`apply`] | the steps that bring machines in line with a manifest |
 //! | [`backup`] | what scheduled backups add to those files |
 //! | [`durability`] | the members that acknowledge site-durable writes |
+//! | `outage` | whether the others could carry on while a member is stopped |
 //! | [`preference`] | leader preference |
 //! | [`promotion`] | the safety rules of site promotion and fencing |
 //! | [`switchover`] | the rules by which the primary site changes |
@@ -30,6 +31,7 @@ pub mod durability;
 pub mod lifetime;
 #[cfg(feature = "centers")]
 pub mod manifest;
+pub(crate) mod outage;
 #[cfg(feature = "cli")]
 pub mod plan;
 pub mod preference;

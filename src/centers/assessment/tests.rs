@@ -53,6 +53,7 @@ fn healthy() -> Observations {
         let (center, site) = location(name);
         let report = MemberReport {
             cluster: "city".into(),
+            name: name.into(),
             site: site.clone(),
             phase: Phase::Serving,
             cluster_id: 10,
@@ -527,6 +528,8 @@ fn restarts_wait_for_catch_up_quorum_and_site_durability() {
         (raft.applied_index, raft.last_log_index) = (5_000, 5_000);
     });
     let starting = before_upgrade().edit("r2", |report| report.phase = Phase::Starting);
+    let hang = |report: &mut MemberReport| report.disk_error = Some("stalled".into());
+    let block = |raft: &mut RaftReport| raft.unreachable_peers = vec!["r1".into()];
     for (observations, name, reason) in [
         (before_upgrade(), "p1", ""),
         (before_upgrade().down("r2"), "r2", ""),
@@ -539,6 +542,17 @@ fn restarts_wait_for_catch_up_quorum_and_site_durability() {
         (keep(&[1, 2]), "p2", "1 of 2 voters"),
         (keep(&[1, 2, 5]), "r1", "site-durable"),
         (keep(&[1, 2, 5]), "p2", ""),
+        (keep(&[1, 2, 5]).edit("p2", hang), "p1", "disk or link of p2"),
+        (keep(&[1, 2, 5]).edit("p2", hang), "p2", ""),
+        (keep(&[1, 2, 5]).raft("p1", |it| it.slow_links = vec![2]), "p1", "disk or link of p2"),
+        (keep(&[1, 2, 5]).raft("p2", block), "p1", "link from p2 to r1"),
+        (keep(&[1, 2, 5]).cut("r1", "p2"), "p1", "link from r1 to p2"),
+        (keep(&[1, 2, 5]).cut("r1", "p2").edit("p2", |it| it.has_just_started = true), "p1", ""),
+        (keep(&[1, 2, 5]).raft("p1", |it| it.lagging = vec![2]), "p1", "disk or link of p2"),
+        (before_upgrade().raft("p1", block), "r3", "link from p1 to r1"),
+        (keep(&[1, 2, 5]).raft("p2", block), "p2", ""),
+        (before_upgrade().edit("r2", hang), "r3", "disk or link of r2"),
+        (before_upgrade().edit("d1", hang).raft("p2", block), "r3", ""),
         (before_upgrade().fence(REMOTE, 0), "p2", "promotion"),
     ] {
         let upgrade = assess(&observations).upgrade;

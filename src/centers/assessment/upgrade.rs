@@ -11,7 +11,7 @@ use tripod_storage::version::FormatVersion;
 
 use super::{MemberAssessment, MemberState, problems::diverging, view::View};
 use crate::centers::{
-    planning::durability::majority,
+    planning::{durability::majority, outage},
     recovery::{Build, MemberReport},
 };
 
@@ -126,7 +126,12 @@ fn check_restart(view: &View<'_>, replicas: &[Replica<'_>], name: &str) -> Resul
     if has_site_writes && (confirming < majority(raft.ack_set.len()) || sites.len() < 2) {
         return Err("site-durable writes could not be confirmed without it".into());
     }
-    Ok(())
+    let reports =
+        view.reachable().filter(|(member, _)| remaining.iter().any(|it| it.name == member.name));
+    let reports: Vec<_> = reports.map(|(_, report)| report).collect();
+    let mut slow = [&raft.lagging[..], &raft.slow_links, &raft.slow_disks].concat();
+    slow.extend(reports.iter().filter(|it| it.has_slow_disk()).map(|it| it.member_id));
+    outage::obstacle(raft, &reports, &slow).map_or(Ok(()), Err)
 }
 
 /// Returns the newest among the builds of the members and the observer.

@@ -151,6 +151,11 @@ impl MemberReport {
         self.fenced_epoch > self.epoch
     }
 
+    /// Returns whether this member knows its log syncs to be much slower than another voter's.
+    pub(crate) fn has_slow_disk(&self) -> bool {
+        self.raft.as_ref().is_some_and(|raft| raft.slow_disks.contains(&self.member_id))
+    }
+
     /// Returns whether this member's last poll of member `name` succeeded.
     #[must_use]
     pub fn reaches(&self, name: &str) -> bool {

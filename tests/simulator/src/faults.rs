@@ -82,7 +82,9 @@ pub(crate) fn effects(
         "leases checked",
         "locks checked",
     ];
-    let later = crate::latent::EFFECTS.into_iter().chain(["leaders added during a fault"]);
+    let later = crate::latent::EFFECTS
+        .into_iter()
+        .chain(["leaders added during a fault", "safe restarts checked"]);
     Kind::ALL
         .iter()
         // Planned changes need a manifest, in which a member has fixed ports.

@@ -1,6 +1,9 @@
 //! Faults that leave the cluster serving, so that only `status` can draw attention to them.
 
-use tripod::{centers::planning::deploy::PEER_PORT, deployment::ProblemKind};
+use tripod::{
+    centers::planning::deploy::PEER_PORT,
+    deployment::{Assessment, ProblemKind},
+};
 use tripod_test_support::random::Random;
 
 use crate::{
@@ -51,14 +54,14 @@ async fn check_fault(
             let link = break_peer_port(source, id, LinkFaultKind::Blocked(PEER_PORT));
             // The rule applies to new connections.
             member::kill(source);
-            expect_problem(&link).await;
+            expect_problem(&link, random).await;
             os::with(|kernel| kernel.net.faults.clear());
         }
         1 => return check_black_hole(random).await,
         2 => {
             note(format_args!("the syncs of {name} take longer than a status request may"));
             os::with(|kernel| kernel.disk_faults.insert((ID, id), DiskFault::Slow(3 * SECOND)));
-            expect_problem(name).await;
+            expect_problem(name, random).await;
             os::with(|kernel| kernel.disk_faults.clear());
         }
         3 => {
@@ -67,14 +70,14 @@ async fn check_fault(
             os::sleep(random.bits() % DETECTION_TIME).await;
             os::with(|kernel| kernel.disk_faults.insert((ID, id), DiskFault::Hung));
             os::sleep(DETECTION_TIME).await;
-            check_status(&format!("disk cannot be written: {name}")).await;
+            check_status(&format!("disk cannot be written: {name}"), random).await;
             os::with(|kernel| kernel.disk_faults.clear());
             world::with(|world| world.is_quiet = false);
         }
         _ => {
             note(format_args!("{name} restarts with an outdated configuration"));
             restart(id, true);
-            expect_problem(&format!("{name} has 'default-durability")).await;
+            expect_problem(&format!("{name} has 'default-durability"), random).await;
             restart(id, false);
         }
     }
@@ -102,7 +105,8 @@ async fn check_black_hole(random: &mut Random) -> bool {
         return false;
     }
     let [source, target] = [(); 2].map(|()| followers.remove(random.below(followers.len())));
-    expect_problem(&break_peer_port(source, target, LinkFaultKind::BlackHole(PEER_PORT))).await;
+    expect_problem(&break_peer_port(source, target, LinkFaultKind::BlackHole(PEER_PORT)), random)
+        .await;
     os::with(|kernel| kernel.net.faults.clear());
     true
 }
@@ -113,21 +117,33 @@ fn restart(id: MachineId, is_outdated: bool) {
 }
 
 /// Checks that writes continue, and that `status` says `text` in time.
-async fn expect_problem(text: &str) {
+async fn expect_problem(text: &str, random: &mut Random) {
     let end = os::now() + DETECTION_TIME;
     while os::now() < end {
         health::check_writes(member::wanted(), Write::Quorum, "despite a healthy quorum").await;
         os::sleep(SECOND).await;
     }
-    check_status(text).await;
+    check_status(text, random).await;
 }
 
-/// Checks that `status` says `text`, and blames neither a whole machine nor its network.
-async fn check_status(text: &str) {
-    let problems = operator::status().await.problems;
+/// Checks that `status` says `text`, and blames neither a whole machine nor its network. The
+/// cluster must also do without a member that it calls safe to restart.
+async fn check_status(text: &str, random: &mut Random) {
+    let Assessment { problems, upgrade, .. } = operator::status().await;
     if problems.iter().all(|problem| !problem.message.contains(text))
         || problems.iter().any(|it| matches!(it.kind, ProblemKind::Unreachable | ProblemKind::Link))
     {
         violation("status", format_args!("it misses the cause, \"{text}\": {problems:?}"));
     }
+    // The leader comes last.
+    let Some(last) = upgrade.safe_to_restart.last() else { return };
+    let name = if random.chance(50) { last } else { random.pick(&upgrade.safe_to_restart) };
+    let id = scenario().hosts.iter().position(|host| host.name == *name).expect("it is a member");
+    note(format_args!("{name} stops, because `status` calls that safe"));
+    member::with(id, |member| member.holds += 1);
+    member::kill(id);
+    let when = format!("without {name}, which `status` called safe to restart");
+    health::check_writes(member::wanted() & !(1 << id), Write::Default, &when).await;
+    member::with(id, |member| member.holds -= 1);
+    world::count("safe restarts checked");
 }

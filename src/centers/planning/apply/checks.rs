@@ -4,7 +4,7 @@ use tripod_storage::version::FORMAT_VERSION_MAX;
 
 use super::{Machine, Observed, Step, StepKind};
 use crate::centers::{
-    planning::{durability::majority, switchover::Primary},
+    planning::{durability::majority, outage, switchover::Primary},
     recovery::RaftReport,
 };
 use crate::config::DEFAULT_QUOTA_BYTES;
@@ -202,6 +202,12 @@ impl Observed<'_> {
             return Some(
                 self.machine_of(entry.id).map_or(format!("{:x} is down", entry.id), behind),
             );
+        }
+        let reports = self.all().filter(|it| self.is_caught_up(it)).flat_map(|it| &it.report);
+        let remaining: Vec<_> = reports.filter(|report| report.member_id != step.id).collect();
+        // Slow members count, because the manifest may bring the longer timeouts that they need.
+        if let Some(obstacle) = outage::obstacle(raft, &remaining, &[]) {
+            return Some(obstacle);
         }
         // The ack set follows the membership one change at a time, and must not be outrun.
         let remote = self.all().filter(|it| it.running_member().site != self.layout.primary_site());

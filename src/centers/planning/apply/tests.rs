@@ -108,6 +108,15 @@ fn no_member_is_taken_away_while_another_is_behind() {
 }
 
 #[test]
+fn no_member_is_taken_away_if_the_quorum_would_need_a_failed_disk() {
+    let mut machines = running(THREE);
+    let report = machines[2].report.as_mut().unwrap();
+    (report.name, report.disk_error) = ("m3".into(), Some("stalled".into()));
+    assert_eq!(plan(machines.clone(), &without(THREE, &["m3"])), "Remove m3, Uninstall m3");
+    assert!(plan(machines, &(THREE.to_owned() + SETTING)).ends_with("disk or link of m3"));
+}
+
+#[test]
 fn never_bootstraps_a_second_cluster() {
     let (mut wiped, mut lost) = (running(THREE), running(THREE));
     for machine in &mut wiped {
