@@ -38,7 +38,9 @@ use super::{Action, ActionResult, Build, MemberReport, RequestError};
 use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
-        planning::{deploy, manifest::Manifest, promotion::Sites, switchover::Primary},
+        planning::{
+            deploy, manifest::Manifest, outage::failed_links, promotion::Sites, switchover::Primary,
+        },
     },
     config::CenterMember,
 };
@@ -53,6 +55,8 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 const DATA_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Interval between polls and retries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for a report that only explains a wait, which it must not prolong much.
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between progress reports during a wait.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -374,11 +378,11 @@ impl Coordinator {
         is_done: &mut (dyn FnMut(&MemberReport) -> Result<bool, Cause> + Send),
     ) -> Result<MemberReport, Cause> {
         let (member, started) = (self.member(name)?, Instant::now());
-        let (mut responded, mut reported, mut cause) = (started, started, None);
+        let (mut responded, mut reported, mut last) = (started, started, None);
         while started.elapsed() < DATA_TIMEOUT {
             match self.members.report(member, REPORT_TIMEOUT).await {
                 Ok(report) if is_done(&report)? => return Ok(report),
-                Ok(report) => (responded, cause) = (Instant::now(), report.error),
+                Ok(report) => (responded, last) = (Instant::now(), Some(report)),
                 Err(error) if responded.elapsed() > MEMBER_TIMEOUT => {
                     return Err(Cause::StoppedResponding { member: name.to_owned(), goal, error });
                 }
@@ -386,12 +390,38 @@ impl Coordinator {
             }
             if reported.elapsed() >= PROGRESS_INTERVAL {
                 reported = Instant::now();
-                let (member, cause) = (name.to_owned(), cause.clone());
-                self.progress(&Progress::Waiting { member, goal, cause });
+                let cause = match &last {
+                    Some(report) => self.cause_of_delay(report).await,
+                    None => None,
+                };
+                self.progress(&Progress::Waiting { member: name.to_owned(), goal, cause });
             }
             sleep(POLL_INTERVAL).await;
         }
         Err(Cause::TimedOut { member: name.to_owned(), goal })
+    }
+
+    /// Returns the fault of `member`, or of its links to the rest of its cluster, if one is known.
+    async fn cause_of_delay(&self, member: &MemberReport) -> Option<String> {
+        let disk = member.disk_error.as_ref().map(|it| format!("its disk cannot be written: {it}"));
+        let disk = disk.or_else(|| member.has_slow_disk().then(|| "its disk is slow".to_owned()));
+        let own = member.error.clone().or(disk).or_else(|| member.join_error.clone());
+        if own.is_some() || member.is_fenced() {
+            return own;
+        }
+        // A member does not know that requests to it fail.
+        let ask = |other: &CenterMember| (other.name != member.name).then_some(CAUSE_TIMEOUT);
+        let others = self.survey(&ask).await.ok()?.reports;
+        // Syncs delay probes on both sides, and that is not the link's fault.
+        let others = others.iter().filter(|it| {
+            it.cluster_id == member.cluster_id && it.disk_error.is_none() && !it.has_slow_disk()
+        });
+        let (others, member) = (others.collect::<Vec<_>>(), [member]);
+        let failed = failed_links(&others, &member).chain(failed_links(&member, &others));
+        let failed = failed.collect::<Vec<_>>().join(", ");
+        (!failed.is_empty()).then(|| {
+            format!("requests fail {failed}; check that the peer and client ports are open")
+        })
     }
 
     /// Waits until a fenced member has stopped and read its log, if it has one.

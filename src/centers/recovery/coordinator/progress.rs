@@ -35,7 +35,7 @@ impl fmt::Display for Goal {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Progress {
-    /// `member` has not reached `goal` yet, because of `cause` if it reports one. Repeated every
+    /// `member` has not reached `goal` yet, because of `cause` if one is known. Repeated every
     /// five seconds.
     Waiting { member: String, goal: Goal, cause: Option<String> },
     /// The operation continues without `member`, which does not respond.

@@ -51,6 +51,8 @@ struct World {
     added: BTreeMap<Vec<String>, u64>,
     actions: usize,
     fault: Option<(usize, Fault)>,
+    /// The member whose peer port is blocked.
+    blocked: Option<String>,
 }
 
 impl World {
@@ -75,12 +77,14 @@ impl World {
             name: String::new(),
             is_learner: !votes,
         };
+        let is_blocked = self.blocked.as_ref() == Some(&member.name);
         let raft = self.runs(machine).then(|| RaftReport {
             leader: self.live_leader(),
             last_log_index: last_index,
             ack_set: ack_set.clone(),
             promotions: self.promotions.clone(),
             members: self.membership.iter().map(entry).collect(),
+            unreachable_peers: self.blocked.iter().filter(|_| !is_blocked).cloned().collect(),
             ..RaftReport::default()
         });
         let last = LogPosition { term: 1, index: last_index };
@@ -97,7 +101,7 @@ impl World {
             is_reachable: other.is_up,
             ..PeerContact::default()
         };
-        let is_serving = raft.is_some() && self.live_leader().is_some();
+        let is_serving = raft.is_some() && self.live_leader().is_some() && !is_blocked;
         MemberReport {
             cluster: "city".to_owned(),
             peer_urls: vec![member.name.clone()],
@@ -341,6 +345,25 @@ async fn failback_replaces_a_fenced_voter_before_it_adds_members() {
     fake.world.lock().set_up(&PRIMARY, true);
     coordinator.plan_failback(&[]).await.unwrap().run().await.unwrap();
     assert_eq!(fake.world.lock().voters(), ["p1", "p2", "d1", "d2", "r1"]);
+}
+
+#[tokio::test]
+async fn failback_names_the_links_that_it_waits_for() {
+    let (fake, coordinator) = Fake::start();
+    fake.world.lock().set_up(&PRIMARY, false);
+    coordinator.plan_promotion("remote", DataLoss::Refuse).await.unwrap().run().await.unwrap();
+    fake.world.lock().set_up(&PRIMARY, true);
+    fake.world.lock().blocked = Some("d1".to_owned());
+    let world = Arc::clone(&fake.world);
+    let coordinator = coordinator.on_progress(move |step| {
+        if matches!(step, Progress::Waiting { .. }) {
+            let line = step.to_string();
+            assert!(line.contains("from r2 to d1") && !line.contains("from d1"), "{line}");
+            world.lock().blocked = None;
+        }
+    });
+    coordinator.plan_failback(&[]).await.unwrap().run().await.unwrap();
+    assert_eq!(fake.world.lock().blocked, None);
 }
 
 #[tokio::test]
