@@ -564,6 +564,13 @@ fn restarts_wait_for_catch_up_quorum_and_site_durability() {
 }
 
 #[test]
+fn single_site_does_not_wait_for_a_remote_one() {
+    let mut starting = healthy().edit("p2", |it| (it.phase, it.raft) = (Phase::Waiting, None));
+    starting.members.truncate(4);
+    assert_eq!(assess(&starting).members[1].state, MemberState::Starting);
+}
+
+#[test]
 fn slow_disk_is_not_also_blamed_on_the_link() {
     let slow = healthy().raft("p1", |raft| (raft.slow_disks, raft.slow_links) = (vec![2], vec![2]));
     let kinds: Vec<_> = assess(&slow).problems.iter().map(|problem| problem.kind).collect();

@@ -142,11 +142,13 @@ impl<'a> View<'a> {
 
     fn state(&self, name: &str, report: &MemberReport, is_learner: bool) -> MemberState {
         let is_leader = self.leader.as_deref() == Some(name);
+        let has_one_site = self.observations.members.iter().all(|it| it.site == report.site);
         match report.phase {
             _ if self.is_foreign(report) => MemberState::Foreign,
             _ if report.is_fenced() => MemberState::Fenced,
             Phase::Fenced => MemberState::Fenced,
-            Phase::Waiting if report.join_error.is_some() => MemberState::Starting,
+            // With one site, an empty member only waits for its first polls.
+            Phase::Waiting if report.join_error.is_some() || has_one_site => MemberState::Starting,
             Phase::Waiting => MemberState::Waiting,
             _ if Some(report.epoch) < self.epoch => MemberState::StaleEpoch,
             Phase::Starting => MemberState::Starting,
