@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io::Write as _,
     process::{Command, ExitCode},
     sync::{
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -92,7 +93,7 @@ fn run_all(first: u64, count: u64, jobs: usize, logs: bool, stops: bool) -> Tota
                             let total = totals.figures.entry(name.to_owned()).or_default();
                             *total += value.parse().unwrap_or(0);
                         }
-                        None => println!("{line}"),
+                        None => print(line),
                     }
                 }
             }
@@ -100,6 +101,13 @@ fn run_all(first: u64, count: u64, jobs: usize, logs: bool, stops: bool) -> Tota
     };
     std::thread::scope(|scope| (0..jobs).for_each(|_| drop(scope.spawn(work))));
     totals.into_inner()
+}
+
+/// Prints a line. Ends the batch if the output is closed, as by `head`.
+fn print(line: impl std::fmt::Display) {
+    if writeln!(std::io::stdout(), "{line}").is_err() {
+        std::process::exit(2);
+    }
 }
 
 /// Returns whether the seed has passed, and its output.
@@ -128,15 +136,15 @@ fn run_one(seed: u64, logs: bool) -> (bool, String) {
 
 fn report(totals: &Totals, has_stats: bool, effects: Vec<&str>) -> ExitCode {
     for (name, total) in totals.figures.iter().filter(|_| has_stats) {
-        println!("{total:>12} {name}");
+        print(format_args!("{total:>12} {name}"));
     }
     let is_missing = |effect: &&str| totals.figures.get(*effect).is_none_or(|total| *total == 0);
     let missing: Vec<&str> = effects.into_iter().filter(is_missing).collect();
     let is_covered = missing.is_empty() || totals.seeds < COVERAGE_SEEDS_MIN;
     if !is_covered {
-        println!("these faults never took effect: {}", missing.join(", "));
+        print(format_args!("these faults never took effect: {}", missing.join(", ")));
     }
-    println!("{} seeds, {} violations", totals.seeds, totals.violations);
+    print(format_args!("{} seeds, {} violations", totals.seeds, totals.violations));
     if totals.violations == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
