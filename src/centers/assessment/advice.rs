@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{
     MemberState, Problem, ProblemKind, links,
-    problems::{diverging, unexpected_members},
+    problems::{diverging, lost_data, unexpected_members},
     view::View,
 };
 use crate::centers::{
@@ -268,15 +268,28 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
             center_command(view, "status"),
         ),
         promote => {
-            let mut next = check_unreachable(view).unwrap_or_else(|| check_network(view));
-            if let Some(command) =
-                promote.filter(|_| !view.names(MemberState::Unreachable).is_empty())
-            {
+            let Some(mut next) = find_lost_disks(view).or_else(|| check_unreachable(view)) else {
+                return check_network(view);
+            };
+            if let Some(command) = promote {
                 next.reason += &format!(" If they are lost for good, run '{command}' instead.");
             }
             next
         }
     }
+}
+
+/// Returns the step for a cluster in which the voters that still have their data are no quorum.
+fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
+    let (lost, voters) = (lost_data(view), view.raft()?.members.iter().filter(|it| !it.is_learner));
+    let intact = voters.clone().filter(|entry| !lost.contains(&entry.name));
+    let reason = format!(
+        "Too few voters have their data for a quorum. Mount the disks of {} and restart them, or else \
+         restore a backup (docs/runbooks/restore.md).",
+        lost.join(", ")
+    );
+    (!lost.is_empty() && intact.count() < majority(voters.count()))
+        .then(|| step(reason, "lsblk --fs"))
 }
 
 /// Returns the step for an interrupted promotion, while the old cluster has no leader.

@@ -349,9 +349,13 @@ fn full_disks(view: &View<'_>) -> Vec<String> {
     full.collect()
 }
 
-fn lost_data(view: &View<'_>) -> Vec<String> {
+pub(super) fn lost_data(view: &View<'_>) -> Vec<String> {
     let lost = view.reachable().filter(|(_, report)| report.join_error.is_some());
-    lost.filter(|_| view.leader.is_some()).map(|(member, _)| member.name.clone()).collect()
+    // Without a leader, a new member cannot join either. Only one that has run is listed by name.
+    let has_run =
+        |name: &String| view.raft().iter().flat_map(|it| &it.members).any(|it| it.name == *name);
+    let names = lost.map(|(member, _)| member.name.clone());
+    names.filter(|name| view.leader.is_some() || has_run(name)).collect()
 }
 
 fn unreadable(view: &View<'_>) -> Vec<String> {

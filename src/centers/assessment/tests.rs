@@ -571,6 +571,19 @@ fn single_site_does_not_wait_for_a_remote_one() {
 }
 
 #[test]
+fn wiped_majority_is_not_blamed_on_the_network() {
+    let wipe = |report: &mut MemberReport| {
+        (report.phase, report.raft, report.has_data) = (Phase::Starting, None, false);
+        (report.cluster_id, report.member_id, report.join_error) = (0, 0, Some("refused".into()));
+    };
+    for (names, advice) in [("p1, p2, d1", "disks of p1, p2, d1"), ("p1, p2, r2", "the network")] {
+        let Assessment { problems, next, .. } = assess(&healthy().leaderless().edit(names, wipe));
+        assert_eq!(problems[1].message, format!("Without data, and unable to join: {names}."));
+        assert!(next.unwrap().reason.contains(advice), "{names}");
+    }
+}
+
+#[test]
 fn slow_disk_is_not_also_blamed_on_the_link() {
     let slow = healthy().raft("p1", |raft| (raft.slow_disks, raft.slow_links) = (vec![2], vec![2]));
     let kinds: Vec<_> = assess(&slow).problems.iter().map(|problem| problem.kind).collect();

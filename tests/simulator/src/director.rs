@@ -231,7 +231,7 @@ pub(crate) fn any_lasting(random: &mut Random) -> Kind {
 }
 
 /// Returns whether a quorum remains without `machines`.
-fn is_minority(machines: Machines) -> bool {
+pub(crate) fn is_minority(machines: Machines) -> bool {
     let voters = |set| each(set & member::wanted()).filter(|id| scenario().is_voter(*id)).count();
     2 * voters(machines) < voters(Machines::MAX)
 }

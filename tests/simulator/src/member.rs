@@ -54,6 +54,8 @@ pub(crate) struct Member {
     pub(crate) error: Option<String>,
     /// Whether it has stopped with a diverged history, and not served since. It may have been wiped.
     pub(crate) has_diverged: bool,
+    /// When its process last logged that it cannot join, because it has run before.
+    pub(crate) refused_at: Option<Time>,
     /// Set from each start of its client port until it stops itself. It may have been killed since.
     pub(crate) serving: Option<Serving>,
     /// The last revision that it has applied.
@@ -125,6 +127,7 @@ pub(crate) async fn supervise() {
                 std::mem::forget(with(id, |member| {
                     (member.process, member.serving, member.is_leader) =
                         (Some(process), None, false);
+                    member.refused_at = None;
                     (member.stop.replace(stop), std::mem::take(&mut member.reload))
                 }));
             }

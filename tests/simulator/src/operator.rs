@@ -8,8 +8,8 @@ use tripod::{
     Tls,
     centers::planning::deploy::{self, CA_FILE, PEER_PORT},
     deployment::{
-        Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _, Progress,
-        Values,
+        Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _,
+        ProblemKind, Progress, Values,
     },
     etcd::proto::etcdserverpb as pb,
 };
@@ -17,6 +17,7 @@ use tripod_test_support::{client::Client, random::Random};
 
 use crate::{
     clients,
+    director::is_minority,
     faults::{self, Kind},
     health, member,
     os::{self, MILLISECOND, MachineId, Machines, SECOND, Time, log_uniform},
@@ -458,15 +459,33 @@ async fn replace_failed_members(
 /// Returns whether so many voters have stopped with a diverged history, or refuse to start without
 /// their data, that it takes a restore.
 fn is_stopped_by_conflict() -> bool {
-    let voters = |set| each(set & member::wanted()).filter(|id| scenario().is_voter(*id)).count();
     let has_lost_quorum = world::with(|world| world.has_lost_quorum);
     // An empty member of a manifest waits to join instead.
     let refuses = |it: &member::Member| match &it.error {
-        Some(error) => REPLACEMENT_ADVICE.iter().any(|how| error.contains(how)),
-        None => scenario().is_managed && it.serving.is_none(),
+        Some(error) if REPLACEMENT_ADVICE.iter().any(|how| error.contains(how)) => true,
+        // An older error is that of an earlier process.
+        Some(_) if os::now() - it.failed_at < GRACE_PERIOD => false,
+        _ => scenario().is_managed && it.serving.is_none(),
     };
-    let stopped = member::select(|it| it.has_diverged || has_lost_quorum && refuses(it));
-    2 * voters(stopped) >= voters(member::wanted())
+    !is_minority(member::select(|it| it.has_diverged || has_lost_quorum && refuses(it)))
+}
+
+/// Checks that `status` gives the cause if half of the voters are refused for their empty disks.
+async fn check_lost_disks() {
+    let refused = member::select(|it| it.refused_at.is_some_and(|at| os::now() - at < 3 * SECOND));
+    if is_minority(refused) {
+        return;
+    }
+    let Assessment { problems, next, .. } = status().await;
+    if problems.iter().all(|problem| problem.kind != ProblemKind::LostData)
+        || next.is_none_or(|next| next.reason.starts_with("Repair the network"))
+    {
+        violation(
+            "status",
+            format_args!("it misses that the quorum's disks are empty: {problems:?}"),
+        );
+    }
+    world::count("wiped majorities reported");
 }
 
 /// Returns once the cluster is healthy. All faults must have ended.
@@ -499,6 +518,7 @@ pub(crate) async fn repair(random: &mut Random) {
             continue;
         }
         if is_stopped_by_conflict() {
+            check_lost_disks().await;
             world::count("runs ended by a reported conflict");
             safety::check(None);
             world::pass();

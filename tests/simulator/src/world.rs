@@ -195,6 +195,10 @@ impl tracing::Subscriber for Log {
         if text.starts_with(" applied snapshot") && is_primary {
             with(|world| world.record.may_lack_history |= world.record.compacted > 1);
         }
+        if text.starts_with(" failed to join") && text.contains("already been bootstrapped") {
+            let (id, now) = os::with(|kernel| (kernel.machine_id(), kernel.now));
+            with(|world| world.members[id].refused_at = Some(now));
+        }
         if text.contains("has diverged") {
             with(|world| world.record.is_forked = true);
         }
