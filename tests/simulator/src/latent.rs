@@ -97,9 +97,10 @@ fn break_peer_port(source: MachineId, target: MachineId, kind: LinkFaultKind) ->
 
 /// Checks a link between followers. The leader's links are tested by use.
 async fn check_black_hole(random: &mut Random) -> bool {
-    // The leader preference only moves leadership to the first center.
-    let preferred = scenario().in_centers(|it| it == 0 && scenario().centers > 1);
-    let leaders = member::select(|it| it.is_leader) | preferred;
+    let Some(leader) = each(member::select(|it| it.is_leader)).last() else { return false };
+    // The leader preference may move leadership to the first center, or to any before the leader's.
+    let center = scenario().hosts[leader].center.max(1);
+    let leaders = 1 << leader | scenario().in_centers(|it| it < center && scenario().centers > 1);
     let mut followers: Vec<_> = each(member::wanted() & !leaders).collect();
     if followers.len() < 2 {
         return false;
