@@ -201,6 +201,7 @@ pub(crate) struct PeerMetrics {
     leader_contact_ms: AtomicU64,
     created_at: Instant,
     has_failed_twice: AtomicBool,
+    pub(crate) failed_large_probes: RecentFlags,
     /// The highest format version in the peer's last handshake; 0 if there was none.
     format_version_max: AtomicU16,
     /// The peer's last response to a probe.
@@ -233,6 +234,7 @@ impl Default for PeerMetrics {
             leader_contact_ms: 0.into(),
             created_at: Instant::now(),
             has_failed_twice: false.into(),
+            failed_large_probes: RecentFlags::default(),
             format_version_max: 0.into(),
             latencies: Mutex::default(),
             acknowledged: Mutex::default(),
@@ -290,6 +292,11 @@ impl PeerMetrics {
     /// Returns whether the last two probes failed. One stall on either side can fail one.
     pub(crate) fn fails_probes(&self) -> bool {
         self.has_failed_twice.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the last two large probes failed, although small ones got through.
+    pub(crate) fn fails_large_probes(&self) -> bool {
+        self.failed_large_probes.0.load(Ordering::Relaxed).trailing_ones() >= 2
     }
 
     /// Returns how many of its last 16 responses to heartbeats were late, or 0 once it has fallen silent.

@@ -51,12 +51,13 @@ impl RaftNode {
         !is_voter && membership.get_node(&id).is_some_and(|peer| peer.promote)
     }
 
-    /// Returns whether this member's last two probes of the peer port of member `id` have failed.
-    /// That takes up to eight seconds, and a recovery shows within five.
+    /// Returns whether this member's last two small or large probes of the peer port of member `id` have
+    /// failed. That takes up to eight seconds, and a recovery shows within five.
     pub fn fails_probes(&self, id: NodeId) -> bool {
         let membership = self.inner.raft.metrics().borrow_watched().membership_config.clone();
-        membership.membership().get_node(&id).is_some()
-            && self.inner.shared.counters.peers.get(id).fails_probes()
+        let peer =
+            membership.membership().get_node(&id).map(|_| self.inner.shared.counters.peers.get(id));
+        peer.is_some_and(|peer| peer.fails_probes() || peer.fails_large_probes())
     }
 
     /// Returns whether this member has synced new data to its log in the last `age_max`.

@@ -382,6 +382,14 @@ struct SharedLinkInner {
     /// Also serializes dialing.
     connection: Arc<tokio::sync::Mutex<Connection>>,
     next_id: AtomicU64,
+    is_spare: bool,
+}
+
+impl SharedLinkInner {
+    fn spawn_connection(&self, (reader, writer): Halves) -> OpenConnection {
+        let peer = (!self.is_spare).then(|| self.dialer.counters.peers.get(self.target));
+        spawn_connection(reader, writer, peer)
+    }
 }
 
 #[derive(Default)]
@@ -418,12 +426,22 @@ impl Requests {
 
 impl SharedLink {
     pub(crate) fn new(dialer: Dialer, target: NodeId, lane: Lane) -> Self {
+        Self::create(dialer, target, lane, false)
+    }
+
+    /// Returns a link for probes only. Its breaks cost no write, and do not count as instability.
+    pub(super) fn spare(dialer: Dialer, target: NodeId) -> Self {
+        Self::create(dialer, target, Lane::Forward, true)
+    }
+
+    fn create(dialer: Dialer, target: NodeId, lane: Lane, is_spare: bool) -> Self {
         let inner = SharedLinkInner {
             dialer,
             target,
             lane,
             connection: Arc::default(),
             next_id: AtomicU64::new(1),
+            is_spare,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -514,9 +532,7 @@ impl SharedLink {
         // Dial in a separate task: a long-distance handshake can outlast a heartbeat's timeout.
         let dialing = tokio::spawn(async move {
             let dial = inner.dialer.dial(inner.target, inner.lane, &mut connection.backoff);
-            let (reader, writer) = dial.await?;
-            let open =
-                spawn_connection(reader, writer, inner.dialer.counters.peers.get(inner.target));
+            let open = inner.spawn_connection(dial.await?);
             connection.open = Some(open.clone());
             Ok::<_, LinkError>(open)
         });
@@ -533,9 +549,8 @@ impl SharedLink {
         }
         let mut connection = connection.lock().await;
         connection.is_replacing = false;
-        if let Ok((reader, writer)) = dialed {
-            connection.open =
-                Some(spawn_connection(reader, writer, dialer.counters.peers.get(*target)));
+        if let Ok(halves) = dialed {
+            connection.open = Some(self.inner.spawn_connection(halves));
             connection.generation = generation;
         }
     }
@@ -558,7 +573,7 @@ impl Drop for RequestGuard<'_> {
 fn spawn_connection(
     mut reader: FrameReader<ReadHalf<Box<dyn PeerStream>>>,
     mut writer: WriteHalf<Box<dyn PeerStream>>,
-    peer: Arc<PeerMetrics>,
+    peer: Option<Arc<PeerMetrics>>,
 ) -> OpenConnection {
     let (frames, mut queue) = mpsc::channel::<BytesMut>(REQUESTS_MAX);
     let requests = Arc::<Requests>::default();
@@ -588,7 +603,7 @@ fn spawn_connection(
             is_broken = writing => is_broken,
             () = reading => true,
         };
-        if is_broken {
+        if let Some(peer) = peer.filter(|_| is_broken) {
             peer.breaks.record(Instant::now());
         }
         task_requests.fail_all();

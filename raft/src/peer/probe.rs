@@ -5,9 +5,9 @@
 //! response says how long the peer's log syncs take, and its round trips to a quorum. A slow
 //! leader uses both to make way for another.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -17,6 +17,7 @@ use crate::{
     lifecycle::Raft,
     metrics::Latencies,
     peer::{
+        link::{LinkError, SharedLink},
         link_test,
         network::Network,
         transport::Lane,
@@ -31,8 +32,8 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// Probe timeout. Shorter than the interval so that probes do not pile up.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// More than an Ethernet packet holds. A path with a wrong MTU would carry probes and heartbeats, but
-/// no large entry. The padding is a separate frame, because the previous release rejects a longer probe.
-const PADDING_BYTES: usize = 1_500;
+/// no large entry.
+const LARGE_PROBE_BYTES: usize = 1_500;
 
 /// Probes until dropped.
 pub(crate) async fn run(
@@ -44,26 +45,32 @@ pub(crate) async fn run(
     let advertised_urls: Bytes = codec::encode(&advertised_urls).into();
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut spare_links = BTreeMap::new();
     loop {
         tick.tick().await;
         let membership = raft.metrics().borrow_watched().membership_config.clone();
         let voters = voters(membership.membership());
-        // Where large packets are lost, the padding stalls the connection. It must not cost the
-        // cluster its leader, whose links are tested by use.
-        let leader = raft.metrics().borrow_watched().current_leader;
-        let is_standby = |id| leader.is_some_and(|it| it != id && it != shared.node_id);
+        let (shared, network, urls) = (&shared, &network, &advertised_urls);
         let probes = membership.membership().nodes().map(|(&id, peer)| {
-            let (shared, network, urls, voters) = (&shared, &network, &advertised_urls, &voters);
-            let is_padded = is_standby(id);
+            let mut spare = spare_links.remove(&id);
             async move {
-                let round_trip = match id == shared.node_id {
-                    true => Some(Duration::ZERO),
-                    false => probe(shared, network, id, peer, urls, is_padded).await,
-                };
-                round_trip.filter(|_| voters.contains(&id))
+                if id == shared.node_id {
+                    return (id, Some(Duration::ZERO), None);
+                }
+                let round_trip = probe(shared, network, id, peer, urls).await;
+                // On a slower link, a timeout says nothing about the size.
+                if round_trip.is_some_and(|time| time < TIMEOUT / 4) {
+                    spare = probe_large(network, id, spare).await;
+                }
+                (id, round_trip, spare)
             }
         });
-        let mut round_trips: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        let (results, mut round_trips) = (join_all(probes).await, Vec::new());
+        spare_links.clear();
+        for (id, round_trip, spare) in results {
+            round_trips.extend(round_trip.filter(|_| voters.contains(&id)));
+            spare_links.extend(spare.map(|link| (id, link)));
+        }
         round_trips.sort_unstable();
         if let Some(time) = round_trips.get(voters.len() / 2) {
             shared.counters.quorum_round_trips.record(*time);
@@ -78,19 +85,10 @@ async fn probe(
     id: u64,
     peer: &Peer,
     advertised_urls: &Bytes,
-    is_padded: bool,
 ) -> Option<Duration> {
     let sent = Instant::now();
     let link = network.shared(id, Lane::Control);
-    let encode = |request| {
-        let mut frames = match is_padded {
-            // No request has the ID 0, so the response is dropped.
-            true => link_test::encode_payload(0, &[0; PADDING_BYTES])?,
-            false => BytesMut::new(),
-        };
-        frames.extend_from_slice(&wire::encode_frame(kind::PROBE, request, &[advertised_urls])?);
-        Ok(frames)
-    };
+    let encode = |request| wire::encode_frame(kind::PROBE, request, &[advertised_urls]);
     let response = link.request(encode, sent + TIMEOUT).await;
     let metrics = shared.counters.peers.get(id);
     // The previous release responds with an empty body.
@@ -109,4 +107,25 @@ async fn probe(
         }
     }
     round_trip
+}
+
+/// Sends a large probe on a `link` of its own, because a lost packet stalls everything behind it. Returns
+/// the link for the next one.
+async fn probe_large(network: &Network, id: u64, link: Option<SharedLink>) -> Option<SharedLink> {
+    let link = link.unwrap_or_else(|| SharedLink::spare(network.dialer().clone(), id));
+    let encode = |request| link_test::encode_payload(request, &[0; LARGE_PROBE_BYTES]);
+    let response = link.request(encode, Instant::now() + TIMEOUT).await;
+    let metrics = network.dialer().counters.peers.get(id);
+    let was_failing = metrics.fails_large_probes();
+    metrics.failed_large_probes.record(response.is_err());
+    if let (Err(error), false, true) = (&response, was_failing, metrics.fails_large_probes()) {
+        tracing::warn!(
+            member_id = format!("{id:x}"),
+            %error,
+            "peer answers small probes, but not large ones on another connection; check the MTU and \
+             the firewalls on the path"
+        );
+    }
+    // TCP may wait for many seconds before it retransmits on a repaired path.
+    (!matches!(response, Err(LinkError::NoResponse(_)))).then_some(link)
 }

@@ -89,7 +89,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 center_command(view, "status"),
             )),
             ProblemKind::PeerLink => Some(step(
-                "Open the peer port in both directions, or find what resets its connections; the members' logs give the errors. Then check again.",
+                "Open the peer port in both directions, check the MTU, or find what resets its connections; the members' logs give the errors. Then check again.",
                 center_command(view, "status"),
             )),
             // Another problem gives the cause, or else it is the network.

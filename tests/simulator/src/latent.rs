@@ -32,21 +32,14 @@ pub(crate) async fn check(random: &mut Random) {
     let id = members.remove(random.below(members.len()));
     let first = random.below(count);
     for fault in (first..count).chain(0..first) {
-        if check_fault(fault, id, &members, random).await {
-            world::count(EFFECTS[fault]);
-        }
+        check_fault(fault, id, &members, random).await;
+        world::count(EFFECTS[fault]);
         operator::repair(random).await;
     }
 }
 
-/// Injects the fault with this index in [`EFFECTS`], checks `status`, and removes the fault. Returns
-/// whether the cluster allowed for it.
-async fn check_fault(
-    fault: usize,
-    id: MachineId,
-    others: &[MachineId],
-    random: &mut Random,
-) -> bool {
+/// Injects the fault with this index in [`EFFECTS`], checks `status`, and removes the fault.
+async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: &mut Random) {
     let name = &scenario().hosts[id].name;
     match fault {
         0 => {
@@ -57,7 +50,12 @@ async fn check_fault(
             expect_problem(&link, random).await;
             os::with(|kernel| kernel.net.faults.clear());
         }
-        1 => return check_black_hole(random).await,
+        1 => {
+            let link =
+                break_peer_port(*random.pick(others), id, LinkFaultKind::BlackHole(PEER_PORT));
+            expect_problem(&link, random).await;
+            os::with(|kernel| kernel.net.faults.clear());
+        }
         2 => {
             note(format_args!("the syncs of {name} take longer than a status request may"));
             os::with(|kernel| kernel.disk_faults.insert((ID, id), DiskFault::Slow(3 * SECOND)));
@@ -81,7 +79,6 @@ async fn check_fault(
             restart(id, false);
         }
     }
-    true
 }
 
 /// Returns how `status` names the link.
@@ -93,23 +90,6 @@ fn break_peer_port(source: MachineId, target: MachineId, kind: LinkFaultKind) ->
     let fault = LinkFault { from, to, kind, effect: "blocked port", free_at: 0 };
     os::with(|kernel| kernel.net.faults.insert((ID, 0), fault));
     link
-}
-
-/// Checks a link between followers. The leader's links are tested by use.
-async fn check_black_hole(random: &mut Random) -> bool {
-    let Some(leader) = each(member::select(|it| it.is_leader)).last() else { return false };
-    // The leader preference may move leadership to the first center, or to any before the leader's.
-    let center = scenario().hosts[leader].center.max(1);
-    let leaders = 1 << leader | scenario().in_centers(|it| it < center && scenario().centers > 1);
-    let mut followers: Vec<_> = each(member::wanted() & !leaders).collect();
-    if followers.len() < 2 {
-        return false;
-    }
-    let [source, target] = [(); 2].map(|()| followers.remove(random.below(followers.len())));
-    expect_problem(&break_peer_port(source, target, LinkFaultKind::BlackHole(PEER_PORT)), random)
-        .await;
-    os::with(|kernel| kernel.net.faults.clear());
-    true
 }
 
 fn restart(id: MachineId, is_outdated: bool) {
