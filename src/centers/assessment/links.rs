@@ -5,6 +5,9 @@ use serde::Serialize;
 use super::{MemberAssessment, MemberState, view::View};
 use crate::centers::recovery::PeerContact;
 
+/// How far apart the members' last polls of one that stops can be: three intervals.
+const POLL_SKEW_MS_MAX: u64 = 1_500;
+
 /// The state of the link between two centers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -74,11 +77,23 @@ fn polls<'a>(view: &'a View<'_>) -> impl Iterator<Item = (&'a MemberAssessment, 
 fn has_failed(view: &View<'_>, peer: &PeerContact) -> bool {
     let mut members = view.members.iter().zip(&view.observations.members);
     !peer.is_reachable
+        && !may_have_stopped(view, peer)
         && members.any(|(member, observed)| {
             member.name == peer.name
                 && !matches!(member.state, MemberState::Unreachable | MemberState::Foreign)
                 && observed.report.iter().all(|report| report.cluster == view.observations.cluster)
         })
+}
+
+/// Returns whether a member that only others reach may have stopped since they did, or is in a crash loop.
+fn may_have_stopped(view: &View<'_>, failed: &PeerContact) -> bool {
+    let mut succeeded = polls(view).filter(|(_, it)| it.name == failed.name && it.is_reachable);
+    let is_later = |it: &PeerContact| {
+        let ages = it.last_contact_ms.zip(failed.last_contact_ms);
+        ages.is_none_or(|(own, other)| own + POLL_SKEW_MS_MAX < other)
+    };
+    view.names(MemberState::Unknown).contains(&failed.name.as_str())
+        && succeeded.all(|(_, it)| it.had_just_started || !is_later(it))
 }
 
 fn link(view: &View<'_>, a: &str, b: &str) -> Link {

@@ -47,6 +47,7 @@ fn healthy() -> Observations {
             is_reachable: true,
             last_contact_ms,
             round_trip_us,
+            had_just_started: false,
         }
     };
     let observe = |(member_id, name): (u64, &str)| {
@@ -186,6 +187,21 @@ fn restarted_member_is_not_a_failed_link() {
     let messages: Vec<_> = assessment.problems.iter().map(|it| it.message.as_str()).collect();
     assert_eq!(messages, ["Just started, and not yet in contact with all members: d1."]);
     assert_eq!(link_states(&assessment), [LinkState::Up; 3]);
+}
+
+#[test]
+fn member_that_stopped_between_two_polls_is_not_a_failed_link() {
+    for (age_ms, is_new, want) in
+        [(600, false, false), (12_000, true, false), (12_000, false, true)]
+    {
+        let observations = healthy().cut("p1", "d1").hide("d1").edit(ALL, |report| {
+            let peer = report.peers.iter_mut().find(|peer| peer.name == "d1").unwrap();
+            peer.last_contact_ms = Some(if peer.is_reachable { 100 } else { age_ms });
+            peer.had_just_started = is_new;
+        });
+        let problems = assess(&observations).problems;
+        assert_eq!(problems.iter().any(|it| it.kind == ProblemKind::Link), want, "{problems:?}");
+    }
 }
 
 #[test]

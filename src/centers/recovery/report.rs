@@ -249,6 +249,8 @@ pub struct PeerContact {
     pub last_contact_ms: Option<u64>,
     /// Duration of the last successful poll in microseconds.
     pub round_trip_us: Option<u64>,
+    /// The other member's [`MemberReport::has_just_started`] in that poll.
+    pub had_just_started: bool,
 }
 
 /// A data directory that a member set aside when it rejoined.

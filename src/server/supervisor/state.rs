@@ -463,6 +463,7 @@ impl Recovery {
             is_reachable: polled.is_some_and(|polled| polled.is_reachable),
             last_contact_ms: last.map(|(_, at, _)| number(at.elapsed().as_millis())),
             round_trip_us: last.map(|(.., round_trip)| number(round_trip.as_micros())),
+            had_just_started: last.is_some_and(|(report, ..)| report.has_just_started),
         }
     }
 }
