@@ -58,6 +58,10 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
                     &crate::equal_links::EFFECTS,
                 ]
                 .concat(),
+                false if are_in(director::STATUS_SEEDS) => crate::latent::EFFECTS
+                    .into_iter()
+                    .chain(["status checks under faults"])
+                    .collect(),
                 false => {
                     faults::effects(are_in(director::STORMS), are_in(director::PLANNED)).collect()
                 }

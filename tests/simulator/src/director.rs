@@ -49,6 +49,8 @@ pub(crate) const PLANNED: std::ops::Range<u64> = 1_005_000_000..STORMS.end;
 /// The seeds that go straight to phase 3, with one of [`POOR_LINKS`], and mostly on the leader. Some
 /// have [equal links](equal_links) instead.
 pub(crate) const LINK_SEEDS: std::ops::Range<u64> = STORMS.end..1_011_000_000;
+/// The seeds that go straight to phase 3 or to the [latent] faults, and check `status` many times.
+pub(crate) const STATUS_SEEDS: std::ops::Range<u64> = LINK_SEEDS.end..1_012_000_000;
 pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
 const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
@@ -60,11 +62,15 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 /// Simulates `seed`, and exits the process with the result.
 pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
-    world::create(
-        seed,
-        logs,
-        Scenario::new(STORMS.contains(&seed), PLANNED.contains(&seed), &mut random),
-    );
+    let mut draw = || Scenario::new(STORMS.contains(&seed), PLANNED.contains(&seed), &mut random);
+    let mut drawn = draw();
+    if STATUS_SEEDS.contains(&seed) {
+        while !drawn.is_managed || drawn.members < 3 {
+            drawn = draw();
+        }
+        (drawn.status_checks, drawn.workload.clients) = (30, 2);
+    }
+    world::create(seed, logs, drawn);
     world::catch_panics();
     let mut kernel = scenario().kernel(&mut random);
     kernel.spawn(scenario().operator(), move || {
@@ -109,6 +115,15 @@ async fn direct(seed: u64, mut random: Random) {
                 let link = *random.pick(&POOR_LINKS);
                 inject_on_minority(&mut faults, Some(link), false, &mut lasting).await;
             }
+        }
+        safety::check(None);
+        world::pass();
+    }
+    if STATUS_SEEDS.contains(&seed) {
+        operator::repair(&mut operator).await;
+        match random.chance(15) {
+            true => latent::check(&mut lasting).await,
+            false => inject_on_minority(&mut faults, None, false, &mut lasting).await,
         }
         safety::check(None);
         world::pass();

@@ -95,7 +95,15 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
     os::sleep(DETECTION_TIME).await;
     let truth = Truth { faulty, faults, first_leaders: leaders };
-    let is_healthy = scenario().is_managed && check_status(&truth, revision).await;
+    let mut is_healthy = scenario().is_managed && check_status(&truth, revision).await;
+    // Each check waits for the members that are unreachable.
+    let end = os::now() + DETECTION_TIME;
+    for _ in (1..scenario().status_checks).take_while(|_| os::now() < end) {
+        if !is_healthy {
+            os::sleep(random.bits() % (SECOND / 2)).await;
+            is_healthy = check_status(&truth, revision).await;
+        }
+    }
     // Repeated resets and restarts make it necessary to send data again, also to a leader's followers.
     let retried = match faults
         .iter()

@@ -81,6 +81,8 @@ pub(crate) struct Scenario {
     pub(crate) is_managed: bool,
     /// Whether the run has dense faults and few requests, and leaves out the lasting faults.
     pub(crate) is_storm: bool,
+    /// How often `status` is checked during a lasting fault.
+    pub(crate) status_checks: usize,
     pub(crate) hosts: Vec<Host>,
     pub(crate) members: usize,
     pub(crate) centers: usize,
@@ -174,6 +176,7 @@ impl Scenario {
             has_planned_changes,
             is_managed,
             is_storm,
+            status_checks: 1,
             hosts,
             members,
             centers: layout.len(),
