@@ -177,7 +177,7 @@ fn cluster_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
         problems.push((ProblemKind::NoLeader, message));
     }
     if view.is_stalled() {
-        let message = "A write has waited for a quorum for over five seconds.";
+        let message = "A write has waited for a quorum for over four seconds.";
         problems.push((ProblemKind::Stalled, message.to_owned()));
     }
     if let Some(epoch) = view.pending_epoch() {
@@ -257,7 +257,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         ),
         (
             ProblemKind::Lagging,
-            "More than five seconds behind the leader",
+            "More than four seconds behind the leader",
             view.replicas(raft.map_or(&[], |raft| &raft.lagging)),
         ),
         (ProblemKind::PeerLink, "Requests to the peer port fail", failed_peer_links(view)),

@@ -192,9 +192,9 @@ pub struct RaftReport {
     pub promotions: Vec<Promotion>,
     /// The membership.
     pub members: Vec<MembershipEntry>,
-    /// On the leader, the members that have lacked a committed entry for over five seconds.
+    /// On the leader, the members that have lacked a committed entry for over four seconds.
     pub lagging: Vec<u64>,
-    /// Whether it leads, and an entry has waited for a quorum for over five seconds.
+    /// Whether it leads, and an entry has waited for a quorum for over four seconds.
     pub is_stalled: bool,
     /// The members whose log syncs are much slower than another voter's.
     pub slow_disks: Vec<u64>,

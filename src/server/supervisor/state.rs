@@ -16,6 +16,7 @@ use tripod_storage::{disk::DirDisk, engine::Engine};
 use super::{Summary, data, disk::DiskState};
 use crate::{
     centers::{
+        durability::CONFIRM_TIMEOUT,
         layout::{Layout, SharedLayout},
         planning::{promotion::Promise, switchover::Primary},
         recovery::{
@@ -40,8 +41,8 @@ const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
 /// Interval between polls of a peer.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a member may lack a committed entry. A `site` write times out sooner.
-const LAG_MAX: Duration = Duration::from_secs(5);
+/// How long a member may lack a committed entry. With a longer lag, a `site` write times out.
+const LAG_MAX: Duration = CONFIRM_TIMEOUT;
 /// For this long after a peer has returned, its last failed probe may be from before.
 const PROBE_AGE_MAX: Duration = Duration::from_secs(6);
 /// For this long after its last log sync, a member without a leader may blame its disk.
