@@ -166,7 +166,10 @@ pub(crate) async fn check_writes_after_copy(
     when: &str,
 ) {
     let bytes = world::with(|world| world.record.bytes_written) * u64::from(needed.count_ones());
+    // The clients can write faster than that link carries.
+    world::with(|world| world.is_quiet = needed != 0);
     check_writes_from(os::now() + bytes / NARROW_RATES[0] * SECOND, members, write, when).await;
+    world::with(|world| world.is_quiet = false);
 }
 
 async fn check_writes_from(started: Time, members: Machines, write: Write, when: &str) {
