@@ -139,7 +139,9 @@ fn unconfirmed_history(view: &View<'_>) -> Option<Problem> {
 /// The ack set grows by one member at a time. Until it is complete, losing one remote member may stop
 /// `site` writes and prevent a promotion.
 fn incomplete_ack_set(view: &View<'_>) -> Option<Problem> {
-    let ack_set = Some(&view.raft()?.ack_set).filter(|ids| !ids.is_empty())?;
+    // Without the recovery API, a member reports neither its cluster nor the ack set.
+    let is_known = view.reports().all(|report| !report.cluster.is_empty());
+    let ack_set = Some(&view.raft()?.ack_set).filter(|ids| is_known || !ids.is_empty())?;
     let confirming = view.replicas(ack_set);
     let names = view.at_remote_site().map(|member| member.name.as_str());
     let missing: Vec<_> = names.filter(|name| !confirming.iter().any(|it| it == name)).collect();

@@ -34,6 +34,7 @@ fn healthy() -> Observations {
         term: 2,
         last_log_index: 100,
         applied_index: 100,
+        ack_set: vec![5, 6, 7],
         members: (1..).zip(MEMBERS).map(entry).collect(),
         ..RaftReport::default()
     };
@@ -491,6 +492,7 @@ fn remote_members_outside_the_ack_set_are_a_problem() {
     let problems =
         |ids: &[u64]| assess(&healthy().raft(ALL, |raft| raft.ack_set = ids.to_vec())).problems;
     assert_eq!(problems(&[5])[0].message, "Not yet confirming site writes: r2, r3.");
+    assert_eq!(problems(&[])[0].message, "Not yet confirming site writes: r1, r2, r3.");
     assert_eq!(problems(&[5, 6, 7]), []);
 }
 
@@ -499,7 +501,7 @@ fn before_upgrade() -> Observations {
     let build = Some(Build { version: "0.10.0".into(), format_version: 3 });
     Observations { build, format_version: Some(2), ..healthy() }
         .edit(ALL, |report| report.format_version_max = 2)
-        .raft(ALL, |raft| (raft.cluster_version, raft.ack_set) = (2, vec![5, 6, 7]))
+        .raft(ALL, |raft| raft.cluster_version = 2)
 }
 
 fn install(observations: Observations, names: &str, version: &str) -> Observations {

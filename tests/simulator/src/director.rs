@@ -97,6 +97,7 @@ async fn direct(seed: u64, mut random: Random) {
     }
     if random.chance(if scenario().is_storm { 65 } else { 85 }) {
         operator::repair(&mut operator).await;
+        health::check_ready().await;
     }
     let mut faults = Faults::default();
     if LINK_SEEDS.contains(&seed) {

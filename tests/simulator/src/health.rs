@@ -145,6 +145,16 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     is_healthy
 }
 
+/// Checks that a new cluster, which `status` has just called healthy, is ready for `site` writes.
+pub(crate) async fn check_ready() {
+    let Some(leader) = each(member::select(|member| member.is_leader)).next() else { return };
+    if let Err(error) = clients::connect(leader, WRITE_TIME_MAX).put("probe", "").await
+        && format!("{error:#}").contains("cannot provide site durability")
+    {
+        violation("status", format_args!("it is healthy, but a write fails: {error:#}"));
+    }
+}
+
 /// The durability of a write.
 #[derive(Clone, Copy)]
 pub(crate) enum Write {
