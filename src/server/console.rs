@@ -142,6 +142,7 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
         });
         let tls = if id == status.node_id { tls.clone() } else { Default::default() };
         let report = (responds || id == status.node_id).then(|| MemberReport {
+            name: name(id),
             phase: Phase::Serving,
             cluster_id: client.identity().cluster_id,
             member_id: id,
