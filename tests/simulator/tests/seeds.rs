@@ -82,6 +82,10 @@ regressions! {
     status_reports_a_link_that_fails_probes = 1_100_041,
     snapshot_installation_is_not_blamed_on_the_link = 1_210_046,
     leader_steps_down_for_a_vote_that_it_has_forgotten = 1_230_010,
+    restart_does_not_depend_on_a_lagging_member = 2_000_038,
+    wiped_majority_stops_and_says_so = 2_010_506,
+    black_hole_is_reported_across_leader_changes = 2_020_026,
+    member_that_has_just_stopped_is_not_blamed_on_the_network = 2_030_093,
     candidate_gives_up_for_a_vote_that_it_has_forgotten = 1_000_000_048,
     repair_keeps_committed_entries = 1_000_000_280,
     survivor_does_not_prevent_a_promotion = 1_000_010_369,
@@ -93,6 +97,7 @@ regressions! {
     leader_stays_if_all_links_are_saturated = 1_010_002_028,
     voters_of_a_center_with_resets_do_not_take_turns = 1_010_020_245,
     leader_avoids_a_narrow_link_to_the_remote_site = 1_010_050_009,
+    site_writes_resume_after_a_burst_on_a_narrow_link = 1_011_000_061,
 }
 
 #[test]
