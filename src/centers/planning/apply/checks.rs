@@ -5,7 +5,7 @@ use tripod_storage::version::FORMAT_VERSION_MAX;
 use super::{Machine, Observed, Step, StepKind};
 use crate::centers::{
     planning::{durability::majority, outage, switchover::Primary},
-    recovery::RaftReport,
+    recovery::{MemberReport, RaftReport},
 };
 use crate::config::DEFAULT_QUOTA_BYTES;
 
@@ -204,9 +204,12 @@ impl Observed<'_> {
             );
         }
         let reports = self.all().filter(|it| self.is_caught_up(it)).flat_map(|it| &it.report);
-        let remaining: Vec<_> = reports.filter(|report| report.member_id != step.id).collect();
-        // Slow members count, because the manifest may bring the longer timeouts that they need.
-        if let Some(obstacle) = outage::obstacle(raft, &remaining, &[]) {
+        // Failed polls and slow members are ignored, because later steps may bring the new addresses and
+        // the longer timeouts that they need.
+        let remaining = reports.filter(|report| report.member_id != step.id);
+        let remaining: Vec<_> =
+            remaining.map(|it| MemberReport { peers: Vec::new(), ..it.clone() }).collect();
+        if let Some(obstacle) = outage::obstacle(raft, &Vec::from_iter(&remaining), &[]) {
             return Some(obstacle);
         }
         // The ack set follows the membership one change at a time, and must not be outrun.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::centers::planning::manifest::tests::EXAMPLE;
+use crate::centers::{planning::manifest::tests::EXAMPLE, recovery::PeerContact};
 
 const THREE: &str = include_str!("../../../../examples/three-center/one-center.yaml");
 const SETTING: &str = "settings: {log-level: warn}\n";
@@ -114,6 +114,15 @@ fn no_member_is_taken_away_if_the_quorum_would_need_a_failed_disk() {
     (report.name, report.disk_error) = ("m3".into(), Some("stalled".into()));
     assert_eq!(plan(machines.clone(), &without(THREE, &["m3"])), "Remove m3, Uninstall m3");
     assert!(plan(machines, &(THREE.to_owned() + SETTING)).ends_with("disk or link of m3"));
+}
+
+#[test]
+fn poll_of_a_former_address_blocks_nothing() {
+    let mut machines = running(THREE);
+    let failed = PeerContact { name: "m2".into(), ..Default::default() };
+    machines[0].report.as_mut().unwrap().peers = vec![failed];
+    machines[1].report.as_mut().unwrap().name = "m2".into();
+    assert_eq!(plan(machines, &without(THREE, &["m3"])), "Remove m3, Uninstall m3");
 }
 
 #[test]
