@@ -551,6 +551,7 @@ fn restarts_wait_for_catch_up_quorum_and_site_durability() {
     for (observations, name, reason) in [
         (before_upgrade(), "p1", ""),
         (before_upgrade().down("r2"), "r2", ""),
+        (before_upgrade().down("r2").edit("r1", hang), "r2", ""),
         (before_upgrade().down("r2"), "d1", "r2 must be up and caught up first"),
         (lagging, "r3", "r2 must be up"),
         (starting, "r3", "r2 must be up"),

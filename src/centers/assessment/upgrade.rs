@@ -131,7 +131,7 @@ fn check_restart(view: &View<'_>, replicas: &[Replica<'_>], name: &str) -> Resul
     let reports: Vec<_> = reports.map(|(_, report)| report).collect();
     let mut slow = [&raft.lagging[..], &raft.slow_links, &raft.slow_disks].concat();
     slow.extend(reports.iter().filter(|it| it.has_slow_disk()).map(|it| it.member_id));
-    outage::obstacle(raft, &reports, &slow).map_or(Ok(()), Err)
+    outage::obstacle(raft, &reports, &slow).filter(|_| is_caught_up).map_or(Ok(()), Err)
 }
 
 /// Returns the newest among the builds of the members and the observer.
