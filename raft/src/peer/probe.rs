@@ -58,9 +58,13 @@ pub(crate) async fn run(
                     return (id, Some(Duration::ZERO), None);
                 }
                 let round_trip = probe(shared, network, id, peer, urls).await;
-                // On a slower link, a timeout says nothing about the size.
-                if round_trip.is_some_and(|time| time < TIMEOUT / 4) {
-                    spare = probe_large(network, id, spare).await;
+                match round_trip {
+                    Some(time) if time < TIMEOUT / 4 => {
+                        spare = probe_large(network, id, spare).await
+                    }
+                    // On a slower link, a timeout says nothing about the size.
+                    Some(_) => shared.counters.peers.get(id).failed_large_probes.clear(),
+                    None => {}
                 }
                 (id, round_trip, spare)
             }
