@@ -284,8 +284,8 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
     let (lost, voters) = (lost_data(view), view.raft()?.members.iter().filter(|it| !it.is_learner));
     let intact = voters.clone().filter(|entry| !lost.contains(&entry.name));
     let reason = format!(
-        "Too few voters have their data for a quorum. Mount the disks of {} and restart them, or else \
-         restore a backup (docs/runbooks/restore.md).",
+        "Too few voters have their data for a quorum. Mount the disks of {} and restart them. The last \
+         resort is to restore a backup (docs/runbooks/restore.md).",
         lost.join(", ")
     );
     (!lost.is_empty() && intact.count() < majority(voters.count()))
