@@ -5,7 +5,7 @@
 //! transfer cannot help, because its target must have the whole log. The leader falls silent instead,
 //! which the other members cannot tell from a partition.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
 use openraft::{LogIdOptionExt, RaftMetrics, async_runtime::WatchReceiver};
 use tokio::time::{Instant, sleep};
@@ -20,17 +20,20 @@ use crate::{
 const SILENT_ELECTION_TIMEOUTS: u32 = 5;
 /// A commit is slow if it takes this long, and twice as long as a probe of a quorum.
 const SLOW_COMMIT_MIN: Duration = Duration::from_millis(100);
+/// A voter is stuck if it lacks entries and has received none in this many samples.
+const STUCK_SAMPLES_MIN: u32 = 4;
 
 /// Silences this member whenever it leads, has unstable links to enough voters to elect another, and
-/// they hold up its entries or heartbeats, and whenever it has abandoned its term. Also samples whether
-/// its writes are held up. Runs until dropped.
+/// they hold up its commits, its heartbeats or one of those voters, and whenever it has abandoned its term.
+/// Also samples whether its writes are held up. Runs until dropped.
 pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: Duration) {
     let (counters, node_id) = (&network.dialer().counters, network.dialer().node_id);
     let (interval, silence) = (election_timeout / 2, SILENT_ELECTION_TIMEOUTS * election_timeout);
-    let mut last_index = None;
+    let (mut last_index, mut behind) = (None, BTreeMap::<_, u32>::new());
     let mut must_step_aside = |metrics: &RaftMetrics<TypeConfig>| {
         let previous_index = std::mem::replace(&mut last_index, metrics.last_log_index);
         let longest_commit = std::mem::take(&mut *counters.longest_commit.lock());
+        let were_behind = std::mem::take(&mut behind);
         if metrics.current_leader != Some(node_id) {
             counters.held_up.clear();
             return false;
@@ -44,6 +47,20 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
             **id != node_id
                 && counters.peers.get(**id).breaks.unstable_since(Instant::now()) > Some(elected_at)
         });
+        // A large entry may reach a quorum by chance, and never the rest. The wait for a snapshot does
+        // not count, because any leader takes long to send one.
+        for (id, matched) in metrics.replication.iter().flatten() {
+            if (metrics.purged.index()..previous_index).contains(&matched.index()) {
+                let key = (*id, matched.index());
+                behind.insert(
+                    key,
+                    were_behind.get(&key).map_or(1, |samples| samples.saturating_add(1)),
+                );
+            }
+        }
+        let has_stuck_voter = behind.iter().any(|((id, _), samples)| {
+            *samples >= STUCK_SAMPLES_MIN && unstable.clone().any(|it| it == id)
+        });
         let unstable = unstable.count();
         let round_trip = counters.quorum_round_trips.shortest().unwrap_or_default();
         let is_slow = longest_commit > SLOW_COMMIT_MIN.max(2 * round_trip);
@@ -51,7 +68,7 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
         let loses_writes = !longest_commit.is_zero() && 2 * unstable >= voters.len();
         counters.held_up.record(is_held_up || is_slow || loses_writes);
         counters.abandoned_term.swap(0, Ordering::Relaxed) == metrics.current_term
-            || is_held_up && 2 * unstable > voters.len()
+            || (is_held_up || has_stuck_voter) && 2 * unstable > voters.len()
     };
     loop {
         sleep(interval).await;
