@@ -4,6 +4,8 @@
 //! itself to avoid a task switch (log entries, snapshots). [`SharedLink`] multiplexes concurrent
 //! requests (votes, heartbeats, reads, forwarded proposals).
 
+mod backoff;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
@@ -24,12 +26,13 @@ use tokio::{
 };
 use tripod_storage::codec;
 
+use self::backoff::{BACKOFF_MAX, Backoff};
 use crate::{
     counters::Counters,
     fatal::{Failure, Fatal},
     metrics::{MeteredStream, PeerMetrics},
     peer::{
-        addresses::{Address, Addresses},
+        addresses::Addresses,
         transport::{Lane, PeerStream, PeerTransport},
         wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, Welcome},
     },
@@ -39,10 +42,6 @@ use crate::{
 
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Bounds of the reconnect backoff.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How fast requests are sent again on a link whose connections keep breaking. The pause after one
 /// break is at most [`BACKOFF_MAX`].
@@ -184,45 +183,6 @@ impl Dialer {
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let (reader, writer) = tokio::io::split(stream);
         Ok((FrameReader::new(reader), writer))
-    }
-}
-
-/// Exponential backoff for dialing one address. A canceled attempt counts as failed.
-#[derive(Debug, Default)]
-struct Backoff {
-    delay: Duration,
-    retry_at: Option<Instant>,
-    /// Generation of the address last dialed.
-    generation: u64,
-    /// Consecutive attempts on that address.
-    attempts: u32,
-    /// Error of the last attempt.
-    reason: String,
-}
-
-impl Backoff {
-    /// Starts an attempt, or returns the last error if it is too early to retry.
-    fn start_attempt(&mut self, address: &Address) -> Result<(), LinkError> {
-        if self.generation != address.generation {
-            *self = Self { generation: address.generation, ..Self::default() };
-        }
-        let now = Instant::now();
-        if self.retry_at.is_some_and(|retry_at| now < retry_at) {
-            let reason = if self.reason.is_empty() {
-                "connection attempt in progress"
-            } else {
-                &self.reason
-            };
-            return Err(LinkError::NotSent(format!("{reason} (will retry)")));
-        }
-        self.delay = (self.delay * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        self.retry_at = Some(now + self.delay);
-        self.attempts = self.attempts.wrapping_add(1);
-        Ok(())
-    }
-
-    fn reset(&mut self) {
-        *self = Self { generation: self.generation, ..Self::default() };
     }
 }
 
@@ -609,20 +569,4 @@ fn spawn_connection(
         task_requests.fail_all();
     });
     OpenConnection { frames, requests }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn address_change_resets_backoff() {
-        let address = |generation| Address { urls: Arc::default(), advertised: None, generation };
-        let retry_at = Some(Instant::now() + Duration::from_secs(3_600));
-        let mut backoff =
-            Backoff { retry_at, delay: BACKOFF_MAX, generation: 1, ..Backoff::default() };
-        backoff.start_attempt(&address(1)).unwrap_err();
-        backoff.start_attempt(&address(2)).unwrap();
-        assert_eq!(backoff.delay, BACKOFF_MIN);
-    }
 }
