@@ -282,8 +282,8 @@ fn fenced_member_reports_why_it_cannot_read_its_data() {
 fn damaged_member_does_not_keep_site_writes() {
     let lost = healthy().down("p1 p2 d1 d2 r1").leaderless();
     let reason = |observations| assess(&observations).next.unwrap().reason;
-    assert!(reason(lost.clone()).contains("2 of the 3 required"), "no ack set is known");
-    let lost = lost.raft(REMOTE, |raft| raft.ack_set = vec![5, 6, 7]);
+    let unknown = lost.clone().raft(REMOTE, |raft| raft.ack_set.clear());
+    assert!(reason(unknown).contains("2 of the 3 required"), "no ack set is known");
     assert!(reason(lost.clone()).contains("site writes are kept"));
     let damaged = lost.edit("r2", |report| {
         (report.phase, report.raft, report.error) = (Phase::Starting, None, Some("corrupt".into()));
