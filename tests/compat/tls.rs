@@ -6,9 +6,10 @@ use anyhow::{Result, ensure};
 use tripod::net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
     binary::tool,
-    cluster::{Cluster, Options},
+    cluster::{Cluster, Options, START_TIMEOUT},
     process::run,
     tls::{Certificates, client_flags},
+    wait::eventually_blocking,
 };
 
 /// Puts `foo` with curl over the given HTTP version and returns curl's output.
@@ -60,8 +61,12 @@ async fn three_members_with_mutual_tls_serve_etcdctl_and_curl() -> Result<()> {
         let ca_only = ["--cacert".to_owned(), certificates.path_string("ca")];
         let rejected = curl(&url, "--http1.1", &ca_only);
         ensure!(rejected.is_err(), "accepted without a client certificate: {rejected:?}");
-        let log = cluster.members[0].log();
-        ensure!(log.contains("rejected connection on client endpoint"), "{log}");
+        // The member sends its alert before it logs.
+        eventually_blocking("the rejection is logged", START_TIMEOUT, || {
+            let log = cluster.members[0].log();
+            ensure!(log.contains("rejected connection on client endpoint"), "{log}");
+            Ok(())
+        })?;
         Ok(cluster)
     })
     .await??;
