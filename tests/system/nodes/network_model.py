@@ -9,6 +9,7 @@ import itertools
 import json
 import re
 import subprocess
+import time
 
 import runner
 from cni import refusal
@@ -182,6 +183,31 @@ def principle_9_address_ranges_are_disjoint(lab):
         in_network(lab, "s1", f"ip address delete {address} dev eth0")
 
 
+def unreachable_endpoints(lab):
+    """While the centers cannot reach each other but both reach the API, Services use the endpoints that answer."""
+    t, lan = lab.tenant, lab.machines["lan"]
+    address = t.cluster_ip("web")
+    uses = lambda node, name: t.ip(name) in in_network(lab, node, f"nft list chain ip tripod cluster-{address}-tcp-80")
+    uses_all = lambda: uses("n1", "far") and uses("s1", "near") and uses("s1", "one")
+    wait_for(uses_all, "the endpoints")
+    # A node that has never answered is not avoided.
+    replies = lambda node: int(re.search(r"IcmpInEchoReps +(\d+)", in_network(lab, node, "nstat -asz IcmpInEchoReps"))[1])
+    before = {node: replies(node) for node in NODES}
+    wait_for(lambda: all(replies(node) > before[node] + 4 for node in NODES), "two rounds of probes")
+    started = time.monotonic()
+    lan.sh("iptables -A FORWARD -i sw -o sw78 -j DROP")
+    try:
+        wait_for(lambda: not uses("n1", "far") and not uses("s1", "near") and not uses("s1", "one"), "the removal of the endpoints", 30)
+        print(f"the nodes avoided the other center after {time.monotonic() - started:.1f} s", flush=True)
+        assert_equal({responder(t.get("one", address)) for _ in range(20)} - {"one", "two", "near"}, set())
+        assert_equal({responder(t.get("far", address)) for _ in range(5)}, {"far"})
+        assert_equal((uses("n1", "near"), lab.kubectl("get", "nodes", "--no-headers").count(" Ready ")), (True, len(NODES)))
+        assert_contains((lab.machines["n1"].dir / "agent.log").read_text(), "nodes do not answer probes", NODES["s1"])
+    finally:
+        lan.sh("iptables -F FORWARD")
+    wait_for(uses_all, "the return of the endpoints")
+
+
 def overlay(lab):
     """The tunnel carries full-size packets and is repaired. A bad peer blocks no other, and a deleted one leaves nothing."""
     t = lab.tenant
@@ -216,4 +242,4 @@ def deleted_nodes(lab):
 
 if __name__ == "__main__":
     principles = [check for name, check in sorted(globals().items()) if name.startswith("principle_")]
-    runner.main(__doc__, [overlay, *principles, deleted_nodes], always=[start_pods], make_lab=RoutedLab, members=["m1"], nodes=NODES)
+    runner.main(__doc__, [unreachable_endpoints, overlay, *principles, deleted_nodes], always=[start_pods], make_lab=RoutedLab, members=["m1"], nodes=NODES)

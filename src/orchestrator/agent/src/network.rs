@@ -13,6 +13,7 @@ mod nftables;
 mod objects;
 mod policy;
 mod proxy;
+mod reachability;
 mod routes;
 mod services;
 mod slots;

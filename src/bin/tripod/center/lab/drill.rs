@@ -211,12 +211,8 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
         lost += writer.acknowledged.saturating_sub(stored.unwrap_or(0));
     }
     let rto = writers.iter().map(|writer| writer.longest_gap).max().unwrap_or_default();
-    let planned_application_rto_ms = if args.fault == FaultKind::MoveLeader {
-        (0.0, 0.0)
-    } else {
-        let (min, max) = application::PLANNED_RTO_MS;
-        (min, max + outcome.rto_ms.unwrap_or_default().1)
-    };
+    let planned_application_rto_ms =
+        if args.fault == FaultKind::MoveLeader { (0.0, 0.0) } else { application::PLANNED_RTO_MS };
     let fault_start = (started + WARMUP).into_std();
     let application = application.as_ref().map(|application| {
         application.report(fault_start, fault_duration, planned_application_rto_ms)

@@ -72,7 +72,7 @@ pub(super) struct Peer {
 
 impl Peer {
     /// Returns the destination and the gateway of the route.
-    fn route(&self) -> (Ipv4Net, Ipv4Addr) {
+    pub(super) fn route(&self) -> (Ipv4Net, Ipv4Addr) {
         (self.pod_cidr, if self.is_tunneled { self.pod_cidr.network() } else { self.address })
     }
 }

@@ -40,6 +40,7 @@ use super::{
         },
     },
     objects::{Catalog, Problem, Protocol, is_ready, list, port_number},
+    reachability::Unreachable,
     routes::{Peer, VXLAN_DEVICE, VXLAN_ID, VXLAN_PORT},
 };
 use crate::{informer::key_of, shares::Shares};
@@ -65,6 +66,7 @@ pub(super) struct RulesetInput<'a> {
     pub(super) config: &'a NetworkConfig,
     /// The other nodes.
     pub(super) peers: &'a [Peer],
+    pub(super) unreachable: &'a Unreachable,
     /// This node's name and zone.
     pub(super) node_name: &'a str,
     pub(super) zone: Option<&'a str>,
@@ -294,7 +296,12 @@ impl Plan {
         if self.claimed.contains(&(address, protocol)) {
             return self.report(service, "AddressInUse", "Another Service has its cluster IP");
         }
-        let (backends, has_invalid) = backends(proxied, field);
+        let (mut backends, has_invalid) = backends(proxied, field);
+        // Without an alternative, a doubtful endpoint is better than none.
+        let is_reachable = |it: &Backend<'_>| !input.unreachable.contains(*it.address.ip());
+        if backends.iter().any(is_reachable) {
+            backends.retain(is_reachable);
+        }
         if has_invalid {
             self.report(service, "InvalidPort", "An EndpointSlice has a port outside 1 to 65535");
         }

@@ -15,7 +15,9 @@ use super::{
     dns, enable_bridge_netfilter,
     nftables::{Ruleset, Table, allow_forwarding},
     objects::{Catalog, Reporter, list},
-    proxy, resync_timer,
+    proxy,
+    reachability::Prober,
+    resync_timer,
     routes::{self, Peer, Router},
     services,
 };
@@ -39,11 +41,18 @@ struct Syncer<'a> {
     /// `None` before the first update.
     peers: Option<Vec<Peer>>,
     router: Router,
+    prober: &'a Prober,
     reporter: Reporter,
 }
 
 /// Keeps the kernel current. Never returns.
 pub(super) async fn run(network: &Network) {
+    let prober = Prober::default();
+    // Probes go on while large rule sets load.
+    tokio::join!(prober.run(), sync(network, &prober));
+}
+
+async fn sync(network: &Network, prober: &Prober) {
     let (mut services, mut slices) = (network.services.clone(), network.slices.clone());
     let mut syncer = Syncer {
         network,
@@ -55,6 +64,7 @@ pub(super) async fn run(network: &Network) {
         api_server: None,
         peers: None,
         router: Router::default(),
+        prober,
         reporter: Reporter::default(),
     };
     let (mut resync, mut failover) = (resync_timer(), interval(FAILOVER_INTERVAL));
@@ -65,6 +75,7 @@ pub(super) async fn run(network: &Network) {
             () = slices.changed() => false,
             () = syncer.nodes.changed() => false,
             _ = resync.tick() => true,
+            () = prober.changed.notified() => false,
             _ = failover.tick() => {
                 if syncer.api_server == Some(api_server(network)) {
                     continue;
@@ -117,6 +128,7 @@ impl Syncer<'_> {
             catalog: Catalog { services, slices: &slices },
             config,
             peers: &peers,
+            unreachable: &self.prober.update(&peers),
             node_name,
             zone: labels.and_then(|labels| labels.get(ZONE_LABEL)).map(String::as_str),
             api_server: *self.api_server.insert(api_server(self.network)),

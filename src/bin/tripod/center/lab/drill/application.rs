@@ -26,10 +26,9 @@ use crate::{
     kubernetes::{ApiError, Client},
 };
 
-/// When Services stop using the pods of a lost center, in milliseconds after the fault, not
-/// counting an election. Peer probes fail after 2 to 5 s, the leader must see that for 10 s in
-/// checks 3 s apart, and nodes are checked every 2 s. By then, their heartbeats are stale too.
-pub(super) const PLANNED_RTO_MS: (f64, f64) = (14_000.0, 24_000.0);
+/// When Services stop using the pods of a lost center, in milliseconds after the fault. Each node
+/// misses five probes half a second apart, and then changes its rules.
+pub(super) const PLANNED_RTO_MS: (f64, f64) = (2_000.0, 4_000.0);
 /// Pause between the calls of one caller, and between updates of the object.
 const CALL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a call to connect, and again for its response.

@@ -22,9 +22,10 @@ fn one_endpoint(service: &str) -> Value {
     slice(service, 8080, json!([{ "addresses": ["10.244.1.2"] }]))
 }
 
-/// Plans for node `a` in zone `north`.
+/// Plans for node `a` in zone `north`, which cannot reach the node 192.168.66.1.
 fn plan_for(services: Vec<Value>, slices: Vec<Value>) -> Plan {
     let member = "192.168.0.9:6443".parse().unwrap();
+    let lost = ["10.244.66.0/24", "192.168.66.1/32"].map(|cidr| cidr.parse().unwrap());
     plan(&RulesetInput {
         catalog: Catalog {
             services: &Store::from_json(services),
@@ -32,6 +33,7 @@ fn plan_for(services: Vec<Value>, slices: Vec<Value>) -> Plan {
         },
         config: &config(),
         peers: &[],
+        unreachable: &Unreachable(lost.into()),
         node_name: "a",
         zone: Some("north"),
         api_server: member,
@@ -62,6 +64,27 @@ fn routes_to_ready_endpoints_or_rejects() {
     assert!(text.contains("dnat to 10.244.1.2:8080") && !text.contains("10.244.2.2"), "{text}");
     assert!(text.contains("closed { 10.96.0.8 . tcp . 80 }"), "{text}");
     assert!(!text.contains("10.96.0.99") && !text.contains("evil"), "{text}");
+}
+
+#[test]
+fn unreachable_endpoints_are_the_last_resort() {
+    let mut endpoints = vec![
+        json!({ "addresses": ["10.244.66.2"], "zone": "north" }),
+        json!({ "addresses": ["192.168.66.1"], "zone": "north" }),
+    ];
+    let targets = |endpoints: &[Value]| {
+        let spec = json!({
+            "trafficDistribution": "PreferSameZone", "ports": [{ "port": 53, "protocol": "UDP" }],
+        });
+        let plan =
+            plan_for(vec![service("dns", 7, spec)], vec![slice("dns", 53, json!(endpoints))]);
+        let (text, flows) = (plan.ruleset.text(), format!("{:?}", plan.udp));
+        ["10.244.66.2", "192.168.66.1", "10.244.67.2"]
+            .map(|it| (text.contains(it), flows.contains(it)))
+    };
+    assert_eq!(targets(&endpoints), [(true, true), (true, true), (false, false)]);
+    endpoints.push(json!({ "addresses": ["10.244.67.2"], "zone": "south" }));
+    assert_eq!(targets(&endpoints), [(false, false), (false, false), (true, true)]);
 }
 
 #[test]
