@@ -10,7 +10,8 @@
 //!
 //! Invariants:
 //! - a backup is listed only after it has been read back and verified;
-//! - backups are deleted only after a newer one is listed, and only those of the same cluster;
+//! - backups are deleted only after a newer one is listed, and only those that the cluster's own
+//!   history has recorded;
 //! - a backup never takes the last `reserve-bytes` of a disk, and no failure stops the member.
 //!
 //! [`Target`] blocks, so call it from a thread of its own.

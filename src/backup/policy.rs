@@ -2,7 +2,7 @@
 //!
 //! Pure: time is a parameter, in seconds since the Unix epoch.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use super::Name;
 use crate::config::Backup;
@@ -11,6 +11,8 @@ use crate::config::Backup;
 const CLOCK_SKEW_S_MAX: u64 = 60;
 /// Longest time before a member that failed is asked again.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+/// Maximum number of backups in a [`Ledger`].
+pub(super) const LEDGER_LEN_MAX: usize = 10_000;
 
 /// An idle member that could take the next backup.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,14 +59,38 @@ pub(super) fn is_overdue(
     newest_s.map_or(is_raised || is_old(started_s), is_old)
 }
 
-/// Returns the backups to delete now that `verified` is stored: those of the same cluster that are
-/// older than it, and exceed `keep` or `keep-for`.
+/// The scheduled backups that the cluster has taken and not deleted, oldest first. It is replicated, so a
+/// cluster whose disks were lost, restored or rolled back does not know those of its other history,
+/// although they have its ID.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ledger(pub(super) Vec<String>);
+
+impl Ledger {
+    fn key(name: &Name) -> String {
+        format!("{}-{}", name.time_s, name.revision)
+    }
+
+    /// Returns whether it had to forget its oldest backup.
+    pub(super) fn record(&mut self, stored: &Name, deleted: &[Name]) -> bool {
+        let deleted: BTreeSet<String> = deleted.iter().map(Self::key).collect();
+        self.0.retain(|key| !deleted.contains(key));
+        self.0.push(Self::key(stored));
+        self.0.drain(..self.0.len().saturating_sub(LEDGER_LEN_MAX)).count() > 0
+    }
+}
+
+/// Returns the backups to delete now that `verified` is stored: those of the same cluster and in its
+/// `ledger` that are older than it, and exceed `keep` or `keep-for`.
 pub(super) fn expired<'a>(
     settings: &Backup,
+    ledger: &Ledger,
     names: impl IntoIterator<Item = &'a Name>,
     verified: &Name,
 ) -> Vec<&'a Name> {
-    let is_older = |name: &&Name| name.series == verified.series && *name < verified;
+    let own: BTreeSet<&String> = ledger.0.iter().collect();
+    let is_older = |name: &&Name| {
+        name.series == verified.series && *name < verified && own.contains(&Ledger::key(name))
+    };
     let mut older: Vec<&Name> = names.into_iter().filter(is_older).collect();
     older.sort_by(|a, b| b.cmp(a));
     let is_expired = |(rank, name): &(u32, &Name)| {
@@ -97,6 +123,8 @@ mod tests {
         };
         let mut names = [10, 20, 30, 40, 9_999].map(|time_s| name("a", 1, time_s)).to_vec();
         names.extend([name("a", 2, 1), name("b", 1, 1)]);
+        let ledger = Ledger(names.iter().map(Ledger::key).collect());
+        names.extend([name("a", 1, 35), Name { revision: 2, ..name("a", 1, 30) }]);
         let cases: [(u32, u64, &[u64]); 6] = [
             (0, 0, &[]),
             (1, 0, &[30, 20, 10]),
@@ -107,10 +135,20 @@ mod tests {
         ];
         for (keep, keep_for_s, want) in cases {
             let settings = Backup { keep, keep_for: Duration::from_secs(keep_for_s), ..settings() };
-            let expired = expired(&settings, &names, &name("a", 1, 40));
+            let expired = expired(&settings, &ledger, &names, &name("a", 1, 40));
             let times: Vec<u64> = expired.iter().map(|name| name.time_s).collect();
             assert_eq!(times, want, "keep {keep}, keep for {keep_for_s} s");
         }
+    }
+
+    #[test]
+    fn ledger_is_bounded() {
+        let series = Series { name: "a".into(), cluster_id: 1 };
+        let name = |time_s| Name { time_s, revision: 1, series: series.clone() };
+        let mut ledger =
+            Ledger((0..LEDGER_LEN_MAX as u64).map(|it| Ledger::key(&name(it))).collect());
+        assert!(!ledger.record(&name(20_000), &[name(1)]) && ledger.record(&name(20_001), &[]));
+        assert_eq!((ledger.0.len(), &ledger.0[0]), (LEDGER_LEN_MAX, &Ledger::key(&name(2))));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Runs backups on a schedule. The leader polls all members and tells one of them to start.
 //!
-//! The schedule has no replicated state. Each member lists its target when it starts, and the polls
+//! The schedule has no replicated state; only retention has. Each member lists its target when it starts, and the polls
 //! spread the time of the newest backup, so it survives restarts and changes of leader. A member
 //! that is cut off during a backup may finish it while another takes over, which is harmless.
 
@@ -26,8 +26,8 @@ use tripod_storage::{
 };
 
 use super::{
-    Entry, Error, Exported, Job, Series, Target, Throttle,
-    policy::{self, Candidate},
+    Entry, Error, Exported, Job, Name, Series, Target, Throttle,
+    policy::{self, Candidate, LEDGER_LEN_MAX, Ledger},
 };
 use crate::{
     centers::{durability::remote_member_ids, layout::SharedLayout},
@@ -47,6 +47,9 @@ const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(240);
 /// Bytes exported under one hold of the state lock, during which this member applies no writes.
 const PAGE_BYTES: usize = 32 << 10;
+/// The pseudo member whose client URLs are the [`Ledger`]. Every format version replicates it, and no
+/// backup contains it.
+const LEDGER_MEMBER_ID: u64 = u64::MAX - 1;
 
 /// The leader's request.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -253,7 +256,35 @@ impl Scheduler {
             let cause = io::Error::other("the CORRUPT alarm is active");
             return Err(Error::io("start a backup")(cause));
         }
-        self.on_thread(move |worker| worker.back_up(time_s, started)).await
+        let ledger = self.ledger();
+        let (entry, deleted) =
+            self.on_thread(move |worker| worker.back_up(time_s, started, &ledger)).await?;
+        self.worker.report_cleanup(self.record(&entry.name, &deleted).await);
+        Ok(entry)
+    }
+
+    fn ledger(&self) -> Ledger {
+        let state = self.node.state().read();
+        Ledger(
+            state
+                .member_attributes(LEDGER_MEMBER_ID)
+                .map(|it| it.client_urls.clone())
+                .unwrap_or_default(),
+        )
+    }
+
+    async fn record(&self, stored: &Name, deleted: &[Name]) -> Result<(), Error> {
+        let (mut ledger, Backup { keep, keep_for, .. }) = (self.ledger(), &self.worker.settings);
+        if ledger.record(stored, deleted) && (*keep > 0 || !keep_for.is_zero()) {
+            tracing::warn!(
+                "retention tracks only {LEDGER_LEN_MAX} backups; delete older ones by hand"
+            );
+        }
+        let (member_id, name, client_urls) = (LEDGER_MEMBER_ID, String::new(), ledger.0);
+        let proposed =
+            self.node.propose(Command::MemberAttributes { member_id, name, client_urls }).await;
+        let action = format!("record {stored}, which must therefore be deleted by hand");
+        proposed.map(drop).map_err(io::Error::other).map_err(Error::io(action))
     }
 
     /// Uses a thread of its own, because shutdown waits for the blocking pool.
@@ -401,8 +432,13 @@ impl Worker {
         Ok(policy::newest(own.map(|name| name.time_s), now_s))
     }
 
-    /// `time_s` is the leader's time at `started`.
-    fn back_up(&self, time_s: u64, started: Instant) -> Result<Entry, Error> {
+    /// `time_s` is the leader's time at `started`. Also returns the backups that it has deleted.
+    fn back_up(
+        &self,
+        time_s: u64,
+        started: Instant,
+        ledger: &Ledger,
+    ) -> Result<(Entry, Vec<Name>), Error> {
         // Opened each time, so that new credentials need no restart.
         let (target, throttle) = (Target::open(&self.settings)?, self.throttle());
         let job = self.job(time_s, &throttle);
@@ -423,13 +459,17 @@ impl Worker {
         })?;
         self.report_cleanup(target.clean(&job, true));
         let names = existing.iter().map(|entry| &entry.name);
-        let mut expired = policy::expired(&self.settings, names, &entry.name).into_iter().rev();
-        self.report_cleanup(expired.try_for_each(|name| target.delete(name)));
-        Ok(entry)
+        let mut expired =
+            policy::expired(&self.settings, ledger, names, &entry.name).into_iter().rev();
+        let mut deleted = Vec::new();
+        self.report_cleanup(
+            expired.try_for_each(|name| target.delete(name).map(|()| deleted.push(name.clone()))),
+        );
+        Ok((entry, deleted))
     }
 
     /// Members that restart on empty disks get the same cluster ID. Their backups must not become
-    /// the latest, and push out those with the lost data.
+    /// the latest before the operator has had a chance to notice.
     fn check_not_behind(&self, existing: &[Entry]) -> Result<(), Error> {
         let Some(node) = self.node.upgrade() else { return Ok(()) };
         let revision = node.state().read().revision();

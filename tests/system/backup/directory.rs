@@ -16,7 +16,7 @@ use tripod_test_support::{
     cluster::{Cluster, Options},
     namespaces,
     power::LoopDisk,
-    snapshot,
+    process, snapshot,
 };
 
 use super::{ALARM, FAILURES, SUCCESSES, cli, fill, metric, wait_for_more, wait_until};
@@ -274,15 +274,36 @@ async fn cluster_that_lost_its_data_keeps_its_backups() -> Result<()> {
     );
     let mut cluster = Cluster::start(options(1, &flags)?).await?;
     let member = &mut cluster.members[0];
-    member.client().put("precious", "1").await?;
-    wait_for_more(|| member.http(), SUCCESSES, 2)?;
+    let (copy, data) = (tempfile::tempdir()?, member.data_dir.display().to_string());
+    let copy = copy.path().display();
+    let sh = |script: String| process::run(Command::new("sh").args(["-ec", &script]));
+    wait_for_more(|| member.http(), SUCCESSES, 1)?;
     member.stop()?;
-    let kept = files(dir.path(), ".db");
-    member.wipe()?;
+    sh(format!("cp -a {data}/. {copy}"))?;
     member.start()?;
     member.wait_healthy(Duration::from_secs(40)).await?;
-    wait_for_more(|| member.http(), FAILURES, 2)?;
-    ensure!(files(dir.path(), ".db") == kept && member.log().contains("behind its backup"));
+    member.client().put("precious", "1").await?;
+    // First the disk goes back in time, and then it is lost.
+    for (is_lost, puts) in [(false, 2), (true, 3)] {
+        wait_for_more(|| member.http(), SUCCESSES, 2)?;
+        member.stop()?;
+        let kept = files(dir.path(), ".db");
+        member.wipe()?;
+        if !is_lost {
+            sh(format!("mkdir -p {data} && cp -a {copy}/. {data}"))?;
+        }
+        member.start()?;
+        member.wait_healthy(Duration::from_secs(40)).await?;
+        wait_for_more(|| member.http(), FAILURES, 2)?;
+        ensure!(files(dir.path(), ".db") == kept && member.log().contains("behind its backup"));
+        // Backups resume once the revision has overtaken them, and replace only each other.
+        for _ in 0..puts {
+            member.client().put("other", "1").await?;
+        }
+        wait_for_more(|| member.http(), SUCCESSES, 3)?;
+        wait_until("one more backup", || Ok(files(dir.path(), ".db").len() == kept.len() + 1))?;
+        ensure!(files(dir.path(), ".db").starts_with(&kept));
+    }
     cluster.close()
 }
 
