@@ -9,7 +9,7 @@
 //!
 //! This module only names the certificate files; it does not generate them.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use serde::Serialize;
 
@@ -60,8 +60,8 @@ const HEARTBEATS_PER_ELECTION: u64 = 10;
 pub struct Machine {
     /// Name of the member and of its directory.
     pub member: String,
-    /// The machine's IP address.
-    pub address: IpAddr,
+    /// The machine's IP address, and its host name if it has one.
+    pub hosts: Vec<String>,
     /// File names and contents.
     pub files: Vec<(&'static str, String)>,
 }
@@ -135,7 +135,9 @@ pub fn machines(manifest: &Manifest, state: ClusterState) -> Vec<Machine> {
         if manifest.kubernetes {
             files.push((NODE_UNIT_FILE, node_unit(center, member)));
         }
-        Machine { member: member.name.clone(), address: member.address, files }
+        let hosts =
+            [member.address.to_string()].into_iter().chain(member.host_name.clone()).collect();
+        Machine { member: member.name.clone(), hosts, files }
     };
     manifest.members().map(machine).collect()
 }

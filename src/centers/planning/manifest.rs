@@ -3,6 +3,7 @@
 //! Invalid input is rejected with its line number and is never corrected silently. Valid but unwise
 //! layouts, such as an even number of voters, show up in the [`plan`](super::plan).
 
+mod hosts;
 mod settings;
 mod sites;
 
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, FormatVersion};
 
+pub use self::hosts::Member;
 use crate::{
     centers::planning::{durability::majority, lifetime::Lifetime},
     config::{Backup, ConfigError, Oidc, Orchestrator, PoolRange},
@@ -163,7 +165,7 @@ pub struct Center {
     #[serde(default)]
     pub role: Role,
     /// The members in this center.
-    #[schemars(with = "Vec<Member>")]
+    #[schemars(with = "Vec<hosts::MemberFields>")]
     pub members: Vec<Spanned<Member>>,
     /// The center's address pool for Kubernetes Services of type LoadBalancer.
     #[serde(default)]
@@ -218,19 +220,6 @@ pub enum Role {
     RemoteRecovery,
 }
 
-/// A member. Each runs on its own machine.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Member {
-    /// Name of the member, unique in the cluster.
-    pub name: String,
-    /// The IP address that peers and clients connect to.
-    pub address: IpAddr,
-    /// Whether the member is a learner, which replicates all data but does not count toward quorum.
-    #[serde(default)]
-    pub learner: bool,
-}
-
 /// Round-trip times in milliseconds, as measured by `ping`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
@@ -280,11 +269,19 @@ fn invalid<T>(location: Location, message: impl Into<String>) -> Result<T, Manif
 }
 
 impl Manifest {
-    /// Parses and validates a manifest.
+    /// Parses and validates a manifest. Only [`Manifest::read`] resolves host names, but the copy in a
+    /// rendered directory has their addresses.
     ///
     /// # Errors
     /// Returns the first [`ManifestError`] found.
     pub fn parse(text: &str) -> Result<Self, ManifestError> {
+        let resolver = |_: &str| Err(io::Error::other("only Manifest::read looks up names"));
+        Ok(Self::load(text, &resolver)?.0)
+    }
+
+    /// Also returns the text, with the addresses of its host names.
+    fn load(text: &str, resolver: hosts::Resolver<'_>) -> Result<(Self, String), ManifestError> {
+        let (text, known) = hosts::split(text)?;
         let mut manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
             let plain = error.without_snippet();
             let line = plain.location().map_or(0, |location| location.line());
@@ -295,12 +292,18 @@ impl Manifest {
         {
             center.site.clone_from(&center.name);
         }
+        if manifest.members().count() > MEMBERS_MAX {
+            let reason = format!("a cluster can have at most {MEMBERS_MAX} members");
+            return invalid(manifest.cluster.referenced, reason);
+        }
+        manifest.resolve(&known, resolver)?;
         manifest.validate()?;
         manifest.validate_settings()?;
-        Ok(manifest)
+        let text = hosts::join(text, &manifest);
+        Ok((manifest, text))
     }
 
-    /// Reads, parses and validates a manifest file of up to 1 MiB.
+    /// Reads, parses and validates a manifest file of up to 1 MiB. Blocks while it resolves host names.
     ///
     /// # Errors
     /// See [`ReadManifestError`].
@@ -308,13 +311,13 @@ impl Manifest {
         Ok(Self::read_with_text(path.as_ref())?.0)
     }
 
-    /// Like [`Manifest::read`], but also returns the file's text.
+    /// Like [`Manifest::read`], but also returns the file's text, with the addresses of its host names.
     #[doc(hidden)]
     pub fn read_with_text(path: &Path) -> Result<(Self, String), ReadManifestError> {
         let text =
             read_text(path).map_err(|error| ReadManifestError::Io(path.to_owned(), error))?;
-        let manifest = Self::parse(&text);
-        Ok((manifest.map_err(|error| ReadManifestError::Invalid(path.to_owned(), error))?, text))
+        let loaded = Self::load(&text, &hosts::look_up);
+        loaded.map_err(|error| ReadManifestError::Invalid(path.to_owned(), error))
     }
 
     /// Returns the cluster's name.
@@ -479,9 +482,6 @@ impl Manifest {
         }
         if production.is_none() {
             return invalid(root, "no center has the role production: exactly one must");
-        }
-        if self.members().count() > MEMBERS_MAX {
-            return invalid(root, format!("a cluster can have at most {MEMBERS_MAX} members"));
         }
         if let Some(Spanned { value: Durability::Site, referenced: location, .. }) =
             &self.durability

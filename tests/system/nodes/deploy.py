@@ -68,8 +68,9 @@ class Lab:
         self.unused = set(self.commands)
         sh("""ip link set lo up; ip link add sw address 02:00:00:00:01:00 type bridge; ip addr add 10.81.0.1/16 dev sw; ip link set sw up
             ssh-keygen -qt ed25519 -N '' -f key; echo "* $(cat key.pub)" > known_hosts
+            printf '127.0.0.1 localhost\\n10.81.3.1 r1.lab.test\\n' > hosts; mount --bind hosts /etc/hosts
             printf 'User root\\nIdentityFile %s/key\\nUserKnownHostsFile %s/known_hosts\\n' $PWD $PWD > ssh_config
-            printf '#!/bin/sh\\nexec /usr/bin/ssh -F %s/ssh_config "$@"\\n' $PWD | install /dev/stdin bin/ssh""")
+            printf '#!/bin/sh\\necho "$@" >> %s/logins\\nexec /usr/bin/ssh -F %s/ssh_config "$@"\\n' $PWD $PWD | install /dev/stdin bin/ssh""")
 
     def guide(self, prefix):
         """Returns the guide's first command that starts with `prefix`."""
@@ -162,6 +163,7 @@ def installs_on_empty_machines(lab):
     """A dry run and a refusal change nothing. Then one command installs a cluster, and a second one does nothing."""
     example = (REPOSITORY / "examples/three-center/city.yaml").read_text()
     pathlib.Path("city.yaml").write_text(re.sub(r".*name: [pd]2,.*\n", "", example) + "durability: site\nkubernetes: true\n")
+    edit(R1, "r1.lab.test")
     lab.boot(P1, D1, R1, R2)
     assert_contains(sh(APPLY, fails=True), f"r3 at {R3}: ssh:", "Nothing was changed")
     lab.boot(R3)
@@ -172,7 +174,13 @@ def installs_on_empty_machines(lab):
     assert_contains(sh(APPLY), "Nothing to do")
     sh(f"cp tripod-centers/application/ca.pem application.ca; {COPY_CERTIFICATE}")
     lab.writer = subprocess.Popen([sys.executable, "-c", WRITER, P1, R1, R2], stdout=open("acknowledged", "w"))
-    sh("\n".join(map(lab.guide, ["set -a", "tripod ctl put", "tripod status"])))
+    logins = pathlib.Path("logins").read_text()
+    assert_equal((logins.count("r1.lab.test") > 1, logins.count(R1) == logins.count(f"{R1} echo up")), (True, True))
+    sh(ctl("get hello", "r1.lab.test"))
+    # Only `apply` needs DNS.
+    sh("\n".join(["cp hosts hosts.saved; : > hosts", *map(lab.guide, ["set -a", "tripod ctl put", "tripod status"])]))
+    assert_contains(sh(APPLY, fails=True), "member r1: cannot resolve r1.lab.test")
+    sh("cat hosts.saved > hosts")
     wait_for(lambda: lab.on(P1, "find /run /tmp /root /var -name 'member-key*'") == "/var/lib/tripod/member-key.pem", "one copy of the key")
     assert_contains(sh(f"{APPLY} --dir other", fails=True), "trusts another CA")
 

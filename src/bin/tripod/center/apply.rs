@@ -63,9 +63,9 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
     render::check_output_dir(&manifest, dir)?;
     let (rendered, applied) =
         (render::load_manifest(dir).ok(), Manifest::read(dir.join(APPLIED_FILE)).ok());
-    let previous: Vec<_> =
-        applied.iter().chain(&rendered).flat_map(deploy::center_members).collect();
-    let mut machines = SshMachines::new(&manifest, args.ssh_config.clone())?;
+    let manifests: Vec<_> = applied.iter().chain(&rendered).cloned().collect();
+    let previous: Vec<_> = manifests.iter().flat_map(deploy::center_members).collect();
+    let mut machines = SshMachines::new(&manifest, &manifests, args.ssh_config.clone())?;
     let coordinator = preview(&manifest, &text, dir, &mut machines)?;
     output::print_line(&format!("Checking the machines of cluster {}.", manifest.name()));
     let downtime = if args.accept_downtime { Downtime::Accept } else { Downtime::Refuse };

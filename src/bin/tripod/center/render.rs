@@ -93,14 +93,13 @@ pub(super) fn write_files(
             replace_file(&member_dir.join(name), text.as_bytes(), 0o644)?;
         }
         if let Some(ca) = &ca {
-            let hosts = vec![machine.address.to_string()];
             ensure_certificate(
                 ca,
                 lifetime_s,
                 &member_dir,
                 ClientRole::Member,
                 &machine.member,
-                hosts,
+                machine.hosts,
             )?;
         }
     }
@@ -129,8 +128,8 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     );
     // Chain with `&&` so that the rollout stops at the first member that fails to come up.
     let line = |(_, member): (_, &Member)| {
-        let (dir, name, address) = (dir.display(), &member.name, member.address);
-        let scp_host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
+        let (dir, name, address) = (dir.display(), &member.name, member.host());
+        let scp_host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
         format!(
             "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {scp_host}:tripod-{name} && \
              scp \"$(command -v tripod)\" {scp_host}:tripod-{name}/ && ssh {address} sh tripod-{name}/install.sh && \

@@ -15,6 +15,7 @@ use tripod::{
         planning::{
             apply::{Expected, Facts, MachineState, StepKind, digest, installed_files},
             deploy,
+            manifest::Member,
         },
         recovery::coordinator::Machines,
     },
@@ -29,6 +30,8 @@ use crate::output;
 pub(super) struct SshMachines {
     manifest: Manifest,
     ssh_config: Option<PathBuf>,
+    /// The address of each host name. The newest manifest decides.
+    addresses: BTreeMap<String, String>,
     binary: Vec<u8>,
     binary_digest: String,
     /// The rendered files of each member, by name.
@@ -55,11 +58,20 @@ impl Host {
 }
 
 impl SshMachines {
-    pub(super) fn new(manifest: &Manifest, ssh_config: Option<PathBuf>) -> anyhow::Result<Self> {
+    /// The `previous` manifests, oldest first, name the machines of former members.
+    pub(super) fn new(
+        manifest: &Manifest,
+        previous: &[Manifest],
+        ssh_config: Option<PathBuf>,
+    ) -> anyhow::Result<Self> {
+        let members = previous.iter().flat_map(Manifest::members).map(|(_, member)| member);
+        let is_former = |it: &&Member| manifest.members().all(|(_, own)| own.address != it.address);
+        let members = members.filter(is_former).chain(manifest.members().map(|(_, member)| member));
+        let addresses = members.map(|it| (it.host(), it.address.to_string())).collect();
         let binary = fs::read("/proc/self/exe").context("cannot read this program's binary")?;
         let (manifest, binary_digest) = (manifest.clone(), digest(&binary));
         let (files, hosts) = Default::default();
-        Ok(Self { manifest, ssh_config, binary, binary_digest, files, hosts })
+        Ok(Self { manifest, ssh_config, addresses, binary, binary_digest, files, hosts })
     }
 
     /// Reads the members' files from a rendered directory.
@@ -109,7 +121,9 @@ impl Machines for SshMachines {
         Box::pin(async move {
             let (mut host, address) = (self.host(member).await, member.client_url.host());
             if host.connection().is_err() {
-                host.connection = Some(Connection::open(address, self.ssh_config.as_deref())?);
+                let named = self.addresses.iter().find(|(_, it)| *it == address);
+                let target = named.map_or(address, |(name, _)| name);
+                host.connection = Some(Connection::open(target, self.ssh_config.as_deref())?);
             }
             let paths: Vec<_> = installed_files(&self.manifest).into_values().collect();
             let script = format!("files='{}'\n{}", paths.join(" "), include_str!("inspect.sh"));
