@@ -80,6 +80,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has used 85% of its quota"
           description: "At 100% the cluster rejects writes. Compact the history or raise --quota-backend-bytes."
+      - alert: LimitNear
+        expr: tripod_limit_used_percent >= 85
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has used {{ $value }}% of its {{ $labels.limit }} limit"
+          description: "At 100% it rejects the requests that need more. See docs/runbooks/limits.md."
+      - alert: PrefixQuotaNear
+        expr: tripod_quota_used{prefix!=""} >= 0.85 * tripod_quota_limit
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the prefix {{ $labels.prefix }} has used 85% of its quota of {{ $labels.resource }}"
+          description: "At 100% its writes are rejected. See docs/runbooks/quotas.md."
+      - alert: DiskNearlyFull
+        expr: tripod_disk_free_bytes < 1024 * 1024 * 1024 or predict_linear(tripod_disk_free_bytes[6h], 86400) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has less than 1 GiB free, or will be full within a day"
+          description: "The member stops once it is full. Free space, or compact and defragment the store."
       - alert: NoSpace
         expr: tripod_alarms{type="NOSPACE"} > 0
         labels: {severity: critical}

@@ -27,6 +27,7 @@ mod reserved;
 pub(crate) mod snapshot;
 mod thread;
 mod txn;
+pub(crate) mod usage;
 pub mod v2;
 pub mod watch;
 

@@ -69,6 +69,13 @@ pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Erro
     write().map_err(|source| Error { action: "create", path: path.to_owned(), source })
 }
 
+/// Returns the least space that is left on the file systems of `dirs`.
+pub(crate) fn free_bytes(dirs: &[PathBuf]) -> Option<u64> {
+    // Some file systems report no size at all.
+    let disks = dirs.iter().flat_map(rustix::fs::statvfs).filter(|disk| disk.f_blocks > 0);
+    disks.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)).min()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,6 +28,9 @@ pub use report::{
     Archive, Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
 };
 
+/// From this use of a limit on, `status` and the alert rules warn.
+pub(crate) const USAGE_PERCENT_MAX: u64 = 85;
+
 /// The prefix of all paths.
 pub const PATH_PREFIX: &str = "/tripod/";
 /// Path of this member's report.

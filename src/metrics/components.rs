@@ -8,7 +8,8 @@ use tripod_storage::{quota::Quota, version::FORMAT_VERSION_MAX};
 use super::text::TextEncoder;
 use crate::{
     audit::AuditLog,
-    client::{Client, ClientStats, MaintenanceMetrics},
+    client::{Client, ClientStats, MaintenanceMetrics, usage::limit_usage},
+    fs::free_bytes,
 };
 
 /// First bucket bound of etcd's disk latency histograms.
@@ -92,6 +93,21 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
         "Learners promoted at the request of this member's clients.",
         metrics.promotions.load(Ordering::Relaxed),
     );
+}
+
+/// Renders what is left before the member rejects requests or stops.
+pub(super) fn headroom(text: &mut TextEncoder, client: &Client) {
+    let node = client.node();
+    let help = "Percentage of a limit that is in use, rounded down.";
+    let mut family = text.family("tripod_limit_used_percent", "gauge", help);
+    for (limit, percent) in limit_usage(node, client.limits().leases_max) {
+        family.sample(&[("limit", limit)], percent);
+    }
+    let help = "Free space for the store or the log, whichever has less.";
+    let mut family = text.family("tripod_disk_free_bytes", "gauge", help);
+    if let Some(bytes) = free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]) {
+        family.sample(&[], bytes);
+    }
 }
 
 /// Renders the limits and usage of each quota.

@@ -94,6 +94,7 @@ impl MetricsSource {
         watches(&mut text, stats);
         disk(&mut text, &raft_metrics);
         maintenance(&mut text, self.client.maintenance_metrics());
+        super::components::headroom(&mut text, &self.client);
         super::components::quotas(&mut text, &self.client);
         self.peers(&mut text, &status, &raft_metrics);
         self.sites(&mut text);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tripod_raft::MemberStatus;
 
-use super::supervisor::{Recovery, disk, local_raft_report};
+use super::supervisor::{Recovery, local_raft_report};
 use crate::{
     centers::{
         assessment::{Assessment, Observation, Observations, assess},
@@ -134,7 +134,8 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
     let contact_age_max = UNREACHABLE_ELECTION_TIMEOUTS * node.config().election_timeout();
     let tls = client.certificates().report();
     let free_disk_bytes =
-        disk::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
+        crate::fs::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
+    let near_limits = crate::client::usage::near_limits(node, client.limits().leases_max);
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);
         let responds = known.any(|member| {
@@ -150,6 +151,7 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
             format_version_max: node.member_version(id).unwrap_or(0),
             raft: Some(raft.clone()),
             free_disk_bytes: free_disk_bytes.filter(|_| id == status.node_id),
+            near_limits: if id == status.node_id { near_limits.clone() } else { Vec::new() },
             peers: contacts.clone().collect(),
             memory_shortage: client.kubernetes().memory_shortage().filter(|_| id == status.node_id),
             controller_failure: client

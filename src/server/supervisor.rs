@@ -19,7 +19,7 @@
 mod actions;
 mod api;
 mod data;
-pub(super) mod disk;
+mod disk;
 mod divergence;
 mod leader;
 mod peers;

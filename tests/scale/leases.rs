@@ -178,5 +178,6 @@ fn only_administrators_get_leases_beyond_the_memory_limit() -> Result<()> {
     })?;
     let metrics = target.http().get("/metrics")?.text();
     ensure!(metrics.contains(r#"tripod_limit_rejections_total{limit="lease_count"} 1"#));
+    ensure!(metrics.contains(r#"tripod_limit_used_percent{limit="lease_count"} 100"#));
     target.cluster.close()
 }

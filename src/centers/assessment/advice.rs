@@ -70,6 +70,10 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "Before writes are rejected, delete keys, shorten auto-compaction-retention or raise quota-backend-bytes.",
                 "tripod ctl endpoint status --cluster",
             )),
+            ProblemKind::Limit => Some(step(
+                "Before requests are rejected, revoke unused leases or raise memory-limit-bytes (lease_count), or delete unused users and roles (auth_size).",
+                "tripod ctl lease list; tripod ctl role list",
+            )),
             ProblemKind::Settings => Some(step(
                 "Install the rendered configuration where it is outdated, and restart one member at a time.",
                 "systemctl restart tripod",

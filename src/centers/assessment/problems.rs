@@ -7,10 +7,8 @@ use super::{
     links::{self, LinkState},
     view::View,
 };
-use crate::centers::recovery::{MemberReport, RaftReport};
+use crate::centers::recovery::{MemberReport, RaftReport, USAGE_PERCENT_MAX};
 
-/// The same threshold as that of the alert `QuotaNear`.
-const QUOTA_PERCENT_MAX: u64 = 85;
 /// Four log segments. A member writes to preallocated files, so it runs on for a while on a full disk.
 const FREE_DISK_BYTES_MIN: u64 = 256 << 20;
 
@@ -73,6 +71,8 @@ pub enum ProblemKind {
     DiskSpace,
     /// The store has filled 85 % of its quota.
     Quota,
+    /// Members have used 85 % of their limit on leases, or on users and roles.
+    Limit,
     /// The Kubernetes API of members refuses work, because they are short of memory.
     Memory,
     /// The Kubernetes controllers of members have failed or are stuck.
@@ -196,7 +196,7 @@ fn cluster_problems(view: &View<'_>) -> Vec<(ProblemKind, String)> {
     }
     let percent =
         view.raft().and_then(|it| it.store_bytes?.saturating_mul(100).checked_div(it.quota_bytes));
-    if let Some(percent) = percent.filter(|percent| *percent >= QUOTA_PERCENT_MAX) {
+    if let Some(percent) = percent.filter(|percent| *percent >= USAGE_PERCENT_MAX) {
         problems
             .push((ProblemKind::Quota, format!("The store has filled {percent} % of its quota.")));
     }
@@ -264,6 +264,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         ),
         (ProblemKind::PeerLink, "Requests to the peer port fail", failed_peer_links(view)),
         (ProblemKind::DiskSpace, "The disk is nearly full", full_disks(view)),
+        (ProblemKind::Limit, "A limit is nearly reached", near_limits(view)),
     ];
     let found = found.into_iter().filter(|(.., details)| !details.is_empty());
     found.map(|(kind, description, details)| {
@@ -349,6 +350,16 @@ fn full_disks(view: &View<'_>) -> Vec<String> {
         Some(format!("{} ({} MiB free)", member.name, bytes >> 20))
     });
     full.collect()
+}
+
+fn near_limits(view: &View<'_>) -> Vec<String> {
+    let mut found = Vec::new();
+    for (member, report) in view.reachable() {
+        let describe =
+            |(limit, percent): &(_, _)| format!("{} ({limit} at {percent} %)", member.name);
+        found.extend(report.near_limits.iter().map(describe));
+    }
+    found
 }
 
 pub(super) fn lost_data(view: &View<'_>) -> Vec<String> {

@@ -624,4 +624,7 @@ fn store_close_to_its_quota_is_reported() {
     };
     assert_eq!(filled(169).health, Health::Healthy);
     assert_eq!(filled(186).problems[0].message, "The store has filled 93 % of its quota.");
+    let near =
+        assess(&healthy().edit("d1", |it| it.near_limits = vec![("lease_count".into(), 90)]));
+    assert_eq!(near.problems[0].message, "A limit is nearly reached: d1 (lease_count at 90 %).");
 }

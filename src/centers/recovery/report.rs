@@ -116,6 +116,9 @@ pub struct MemberReport {
     pub free_disk_bytes: Option<u64>,
     /// Why the last test of its disks failed, or that it has stalled.
     pub disk_error: Option<String>,
+    /// The limits that it has nearly reached, such as `lease_count`, with the percentage in use.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub near_limits: Vec<(String, u64)>,
     /// What its Kubernetes API refuses for lack of memory, if anything.
     pub memory_shortage: Option<String>,
     /// Which of its Kubernetes controllers have failed or are stuck, if any.

@@ -76,13 +76,6 @@ fn dirs(config: &Config) -> [PathBuf; 3] {
     [config.data_dir.clone(), wal_dir, member_dir.join("store")]
 }
 
-/// Returns the least space that is left on the file systems of `dirs`.
-pub(in crate::server) fn free_bytes(dirs: &[PathBuf]) -> Option<u64> {
-    // Some file systems report no size at all.
-    let disks = dirs.iter().flat_map(rustix::fs::statvfs).filter(|disk| disk.f_blocks > 0);
-    disks.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)).min()
-}
-
 /// Syncs a change to each file system of those `dirs` that exist. Blocks.
 fn test(dirs: &[PathBuf]) -> DiskState {
     let mut devices = BTreeSet::new();
@@ -100,7 +93,7 @@ fn test(dirs: &[PathBuf]) -> DiskState {
         let error = touch(dir).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
         Some(format!("{}: {error}", dir.display()))
     });
-    let free_bytes = free_bytes(dirs);
+    let free_bytes = crate::fs::free_bytes(dirs);
     let is_full = free_bytes.is_some_and(|bytes| bytes < FREE_BYTES_MIN);
     DiskState { free_bytes, error: error.or_else(|| is_full.then(|| "no space left".to_owned())) }
 }

@@ -24,6 +24,7 @@ use crate::{
             Phase, RaftReport,
         },
     },
+    client::usage::near_limits,
     config::{CenterMember, Config},
     encryption::Encryption,
     server::{MEMBER_DIR, StartError, certificates::Certificates, dirs, identity, lifecycle},
@@ -133,6 +134,8 @@ pub(in crate::server) struct Recovery {
     pub(in crate::server) encryption: Mutex<Arc<Encryption>>,
     /// Likewise.
     pub(in crate::server) kubernetes: Mutex<crate::client::overview::Workloads>,
+    /// Likewise.
+    pub(in crate::server) leases_max: Mutex<usize>,
     state: watch::Sender<State>,
     lifecycle: watch::Receiver<lifecycle::State>,
     /// Serializes updates. Readers never wait for the disk.
@@ -168,6 +171,7 @@ impl Recovery {
             config,
             encryption: Mutex::default(),
             kubernetes: Mutex::default(),
+            leases_max: Mutex::default(),
             state: watch::Sender::new(State { stored, ids, ..State::default() }),
             lifecycle,
             writer: Mutex::default(),
@@ -373,7 +377,7 @@ impl Recovery {
         let is_damaged =
             node.is_none() && *self.lifecycle.borrow() == lifecycle::State::WaitingForRepair;
         let damage = is_damaged.then(|| lifecycle::State::WaitingForRepair.to_string());
-        let disk = self.disk.lock().clone();
+        let (disk, leases_max) = (self.disk.lock().clone(), *self.leases_max.lock());
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
@@ -407,6 +411,7 @@ impl Recovery {
             join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
             free_disk_bytes: disk.free_bytes,
             disk_error: disk.error,
+            near_limits: node.iter().flat_map(|node| near_limits(node, leases_max)).collect(),
             memory_shortage: node.as_ref().and_then(|_| self.kubernetes.lock().memory_shortage()),
             controller_failure: node.and_then(|_| self.kubernetes.lock().controller_failure()),
             archives,

@@ -263,6 +263,13 @@ impl StateMachine {
         self.auth.revision()
     }
 
+    /// Returns the size of the users and roles that counts toward
+    /// [`AUTH_BYTES_MAX`](crate::auth::AUTH_BYTES_MAX). Cost: O(users, grants and permissions).
+    #[must_use]
+    pub fn auth_bytes(&self) -> usize {
+        self.auth.bytes()
+    }
+
     /// Returns the password hash of a user.
     ///
     /// # Errors

@@ -40,7 +40,7 @@ impl Auth {
         Ok(())
     }
 
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let grants = self.users.values().flat_map(|user| &user.roles);
         let names = self.users.keys().chain(self.roles.keys()).chain(grants);
         let passwords = self.users.values().map(|user| password_bytes(user.password.as_ref()));
