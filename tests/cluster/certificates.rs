@@ -30,7 +30,7 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     let (deployment, book) = start(0)?;
     let path = |path: &str| deployment.root().join(path);
     let addresses = addresses(&deployment);
-    let step = |name: &str| book.run(&format!("tripod certs rotate-ca {name}"));
+    let step = |name: &str| book.run(&format!("tripod rotate ca {name}"));
     book.sh("cp -r deploy before")?;
     let load = Load::start(&addresses, &connector(&path("application"), "member")?);
     let old_client = connector(&path("before/application"), "member")?;
@@ -39,27 +39,27 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     let old_peer_connections = peer_connections(&deployment)?;
     ensure!(old_peer_connections.len() >= 4, "{old_peer_connections:?}");
 
-    refused(step("issue-new"), &["No rotation is in progress"])?;
-    step("trust-new")?;
+    refused(step("issue"), &["No rotation is in progress"])?;
+    step("trust")?;
     install(&book, &["m1", "m2", "application"])?;
-    refused(step("issue-new"), &["m3 does not trust the new CA"])?;
-    refused(step("drop-old"), &["is at step trust-new"])?;
+    refused(step("issue"), &["m3 does not trust the new CA"])?;
+    refused(step("retire"), &["is at step trust"])?;
     let status = book.run("tripod center status")?;
     ensure!(status.contains("G2) is trusted by m1, m2\n"), "{status}");
     // Neither repeating the step nor rendering may lose the new CA.
-    step("trust-new")?;
+    step("trust")?;
     book.run("tripod center render")?;
     book.sh("cmp deploy/m1/ca.pem m1/ca.pem")?;
     install(&book, &["m3"])?;
 
     // The command dies between the key and the certificate of m2.
     fs::create_dir(path("deploy/m2/member.pem.part"))?;
-    refused(step("issue-new"), &["member.pem.part"])?;
+    refused(step("issue"), &["member.pem.part"])?;
     book.sh("cmp deploy/m2/member.pem m2/member.pem && ! cmp deploy/m1/member.pem m1/member.pem")?;
     CertKeyPair::read(&path("deploy/m2/member.pem"), &path("deploy/m2/member-key.pem"))?;
     fs::remove_dir(path("deploy/m2/member.pem.part"))?;
-    ensure!(step("--dir")?.contains("is at step issue-new"));
-    step("issue-new")?;
+    ensure!(step("--dir")?.contains("is at step issue"));
+    step("issue")?;
     install(&book, &["m1", "application"])?;
     // m3 gets a certificate without its key, and m2 a truncated file, then that of another member.
     book.sh(
@@ -67,13 +67,13 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     )?;
     refused(book.sh("tripod certs install cut m2"), &["installed nothing"])?;
     refused(book.sh("tripod certs install deploy/m1 m2"), &["installed nothing", "CN=m1"])?;
-    refused(step("drop-old"), &["m2 still uses a", "m3 cannot load its files"])?;
+    refused(step("retire"), &["m2 still uses a", "m3 cannot load its files"])?;
     let status = book.run("tripod center status")?;
     ensure!(status.contains("m3 still uses its previous certificates"), "{status}");
     install(&book, &["m2", "m3"])?;
     load.wait_for_progress()?;
 
-    step("drop-old")?;
+    step("retire")?;
     old_connection.put("old")?;
     install(&book, &["m1", "m2", "application"])?;
     refused(step("finish"), &["m3 still trusts the old CA"])?;
@@ -110,9 +110,9 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
 fn rotation_goes_on_without_a_member_that_is_down() -> Result<()> {
     let (mut deployment, book) = start(0)?;
     deployment.kill(&["m3"])?;
-    for step in ["trust-new", "issue-new", "drop-old", "finish"] {
-        let command = book.find(&format!("tripod certs rotate-ca {step}"))?;
-        if step == "issue-new" {
+    for step in ["trust", "issue", "retire", "finish"] {
+        let command = book.find(&format!("tripod rotate ca {step}"))?;
+        if step == "issue" {
             refused(book.sh(&command), &["add --without m3"])?;
         }
         book.sh(&format!("{command} --without m3"))?;
@@ -132,9 +132,9 @@ fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()>
     deployment.kill(&["m1", "m2"])?;
     deployment.wait_promotable(&["m3"])?;
     book.sh("tripod center promote b --confirm west --dir deploy")?;
-    book.run("tripod certs rotate-ca trust-new")?;
+    book.run("tripod rotate ca trust")?;
     install(&book, &["m3"])?;
-    let issue = book.find("tripod certs rotate-ca issue-new")? + " --without m1,m2";
+    let issue = book.find("tripod rotate ca issue")? + " --without m1,m2";
     refused(book.sh(&issue), &["site west is promoted"])?;
     book.sh("cmp deploy/m3/member.pem m3/member.pem")?;
     book.sh(&format!("{issue} --powered-off")).map(drop)

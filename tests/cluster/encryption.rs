@@ -317,9 +317,9 @@ async fn unreadable_secret_fails_alone_and_is_never_taken_for_deleted() -> Resul
     lab.book.run("tripod snapshot save")?;
 
     let old_key = lab.write_key()?;
-    lab.book.set("OLD_KEY", &old_key).run("tripod encryption add-key")?;
+    lab.book.set("OLD_KEY", &old_key).run("tripod rotate encryption-key trust")?;
     lab.book.run("tripod encryption status --dir")?;
-    lab.book.run("tripod encryption retire-key")?;
+    lab.book.run("tripod rotate encryption-key retire")?;
 
     // A value from before the rotation comes back, as it would from an old backup.
     lab.restart().await?;

@@ -24,6 +24,7 @@ use tripod::{
 };
 
 use self::authority::Authority;
+pub(crate) use self::rotate::RotateArgs;
 use super::{EXIT_FAILURE, output};
 
 const DAY_SECS: i64 = 24 * 3600;
@@ -58,8 +59,6 @@ pub(crate) enum CertsCommand {
     Renew(directory::RenewArgs),
     /// Check new certificate files and put them in place; a running member loads them
     Install(directory::InstallArgs),
-    /// Replace the CA without downtime, in steps
-    RotateCa(rotate::RotateArgs),
 }
 
 /// Arguments of `certs create`.
@@ -105,7 +104,7 @@ pub(crate) struct RevokeArgs {
 
 /// Runs a subcommand.
 pub(crate) fn run(command: &CertsCommand) -> ExitCode {
-    let result = match command {
+    report(match command {
         CertsCommand::Create(args) => create(args, now()),
         CertsCommand::Show { files } => {
             files.iter().try_fold(String::new(), |text, file| Ok(text + &describe(file, now())?))
@@ -114,8 +113,15 @@ pub(crate) fn run(command: &CertsCommand) -> ExitCode {
         CertsCommand::Revoke(args) => revoke(args, now()),
         CertsCommand::Renew(args) => directory::renew(args, now()),
         CertsCommand::Install(args) => directory::install(args, now()),
-        CertsCommand::RotateCa(args) => rotate::run(args, now()),
-    };
+    })
+}
+
+/// Runs `tripod rotate ca`.
+pub(crate) fn rotate_ca(args: &RotateArgs) -> ExitCode {
+    report(rotate::run(args, now()))
+}
+
+fn report(result: anyhow::Result<String>) -> ExitCode {
     match result {
         Ok(text) => {
             output::print_line(text.trim_end());

@@ -33,11 +33,6 @@ pub(crate) enum EncryptionCommand {
         /// The file to create
         file: PathBuf,
     },
-    /// Add a key to a key file; the cluster rotates to it once every member has the file
-    AddKey {
-        /// The key file
-        file: PathBuf,
-    },
     /// Show each member's keys and the values per key; fails unless all use the newest key
     Status {
         /// Wait up to this many seconds for a rotation to finish
@@ -49,11 +44,21 @@ pub(crate) enum EncryptionCommand {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Move a key that the cluster no longer uses from FILE to FILE.retired
-    RetireKey {
+}
+
+/// Subcommands of `rotate encryption-key`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum RotateCommand {
+    /// First step: add a key to a key file; the cluster switches to it once every member has the file
+    Trust {
         /// The key file
         file: PathBuf,
-        /// The key's ID, as shown by 'status'
+    },
+    /// Last step: move a key that the cluster no longer uses from FILE to FILE.retired
+    Retire {
+        /// The key file
+        file: PathBuf,
+        /// The key's ID, as shown by 'tripod encryption status'
         id: KeyId,
         #[command(flatten)]
         cluster: ClusterArgs,
@@ -70,15 +75,24 @@ pub(crate) struct ClusterArgs {
 
 /// Runs a subcommand.
 pub(crate) fn run(command: EncryptionCommand) -> ExitCode {
-    let result = match command {
+    report(match command {
         EncryptionCommand::GenerateKey { file } => generate_key(&file),
-        EncryptionCommand::AddKey { file } => add_key(&file),
         EncryptionCommand::Status { wait, key_file, cluster } => runtime()
             .and_then(|runtime| runtime.block_on(status(&cluster, wait, key_file.as_deref()))),
-        EncryptionCommand::RetireKey { file, id, cluster } => {
+    })
+}
+
+/// Runs a step of a rotation.
+pub(crate) fn rotate(command: RotateCommand) -> ExitCode {
+    report(match command {
+        RotateCommand::Trust { file } => add_key(&file),
+        RotateCommand::Retire { file, id, cluster } => {
             runtime().and_then(|runtime| runtime.block_on(retire_key(&cluster, &file, id)))
         }
-    };
+    })
+}
+
+fn report(result: anyhow::Result<()>) -> ExitCode {
     result.map_or_else(
         |error| {
             eprintln!("{error:#}");
@@ -90,7 +104,10 @@ pub(crate) fn run(command: EncryptionCommand) -> ExitCode {
 
 fn generate_key(path: &Path) -> anyhow::Result<()> {
     let name = path.display();
-    ensure!(path.symlink_metadata().is_err(), "{name} already exists; use add-key to rotate keys");
+    ensure!(
+        path.symlink_metadata().is_err(),
+        "{name} already exists; to add a key, use 'tripod rotate encryption-key trust'"
+    );
     let key = Key::generate()?;
     KeyFile::new(key.clone()).write(path)?;
     output::print_line(&format!("Wrote key {} to {name}.\n{KEEP_A_COPY}", key.id()));

@@ -4,7 +4,7 @@
 
 mod kubeconfig;
 mod node;
-mod rotate;
+pub(crate) mod rotate;
 
 use std::{
     path::{Path, PathBuf},
@@ -29,9 +29,6 @@ pub(crate) enum Command {
     DnsStandby,
     /// Print a member's admin kubeconfig
     Kubeconfig(kubeconfig::KubeconfigArgs),
-    /// Rotate the Kubernetes CAs or the service account token key without downtime
-    #[command(subcommand)]
-    Rotate(rotate::RotateCommand),
 }
 
 pub(crate) fn run(command: Command) -> ExitCode {
@@ -39,7 +36,6 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::Node(args) => node::run(*args),
         Command::DnsStandby => node::run_dns_standby(),
         Command::Kubeconfig(args) => kubeconfig::run(&args),
-        Command::Rotate(command) => rotate::run(command),
     }
 }
 

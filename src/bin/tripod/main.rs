@@ -23,6 +23,7 @@ mod kubernetes;
 mod logging;
 mod output;
 mod remote;
+mod rotate;
 mod serve;
 mod signals;
 mod systemd;
@@ -83,6 +84,9 @@ enum Command {
     /// Create, inspect and revoke cluster certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
+    /// Replace a CA or a key without downtime
+    #[command(subcommand)]
+    Rotate(rotate::RotateCommand),
     /// Save, inspect and restore snapshots in etcd's format (see 'tripod snapshot --help')
     #[command(disable_help_flag = true)]
     Snapshot {
@@ -177,6 +181,7 @@ fn run(args: &[OsString]) -> ExitCode {
         }
         Some(Command::Encryption(command)) => encryption::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
+        Some(Command::Rotate(command)) => rotate::run(command),
         Some(Command::Completion { shell }) => completion::run(Cli::command(), shell),
         // Handled above.
         Some(Command::Snapshot { .. } | Command::Diff | Command::Undo) => {

@@ -31,7 +31,7 @@ pub(crate) struct Ignored {
 /// The top-level commands, which the help omits.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    #[command(hide = true, aliases = ["kubeconfig", "rotate"])]
+    #[command(hide = true, alias = "kubeconfig")]
     Node(Ignored),
 }
 
@@ -54,6 +54,19 @@ pub(crate) fn served_kubeconfig(_: &Member, _: &Path) -> Option<PathBuf> {
 
 pub(crate) fn connect(_: &Path, _: &Path, _: Vec<String>) -> anyhow::Result<Client> {
     Err(unsupported("a manifest with 'kubernetes: true'"))
+}
+
+/// The Kubernetes parts of `tripod rotate`.
+pub(crate) mod rotate {
+    #[derive(Debug, clap::Subcommand)]
+    pub(crate) enum RotateCommand {
+        #[command(hide = true, aliases = ["kubernetes-ca", "token-key"])]
+        Status(super::Ignored),
+    }
+
+    pub(crate) fn run(RotateCommand::Status(args): RotateCommand) -> super::ExitCode {
+        super::run(super::Command::Node(args))
+    }
 }
 
 /// `tripod center fence`.

@@ -137,7 +137,7 @@ fn command(observations: &Observations, status: &CertificateStatus) -> String {
         let ca_dir = if is_rendered { format!("{dir}/authority") } else { dir.to_owned() };
         format!("tripod certs revoke --dir {ca_dir}")
     } else if !status.is_leaf() {
-        format!("tripod certs rotate-ca --dir {dir}")
+        format!("tripod rotate ca --dir {dir}")
     } else {
         format!("tripod certs renew --dir {dir}")
     }

@@ -92,10 +92,10 @@ fn ca_from_certs_create_rotates_and_keeps_revocations() -> Result<()> {
     })?;
 
     book.replace("https://10.0.0.1:2379,https://10.0.0.2:2379", format!("https://{address}"));
-    let command = book.find("tripod certs rotate-ca issue-new --dir certs")?;
-    for step in ["trust-new", "issue-new", "drop-old", "finish"] {
-        let command = command.replace("issue-new", step);
-        if step != "trust-new" {
+    let command = book.find("tripod rotate ca issue --dir certs")?;
+    for step in ["trust", "issue", "retire", "finish"] {
+        let command = command.replace("issue", step);
+        if step != "trust" {
             refused(book.sh(&command), &["has not reached every member"])?;
             book.run("tripod certs install --name")?;
         }

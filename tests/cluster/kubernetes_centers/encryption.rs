@@ -40,7 +40,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
 
     // The switch waits for a member that is down, even though the others have the key.
     deployment.kill(&["recovery"])?;
-    book.run("tripod encryption add-key")?;
+    book.run("tripod rotate encryption-key trust")?;
     assert!(book.run("tripod center render")?.contains("Keep a copy of"));
     for name in ["production", "remote"] {
         eventually_blocking("the new key is loaded", TIMEOUT, || {
@@ -49,7 +49,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
         })?;
     }
     refuse("tripod encryption status --dir tripod-centers --wait 2", "member recovery does not")?;
-    refuse(&book.find("tripod encryption retire-key")?, "it is the write key")?;
+    refuse(&book.find("tripod rotate encryption-key retire")?, "it is the write key")?;
 
     deployment.start(&["recovery"])?;
     eventually_blocking("a partial rotation", TIMEOUT, || {
@@ -64,7 +64,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     eprintln!("killed all members with {left} values left");
     ensure!(left > 0, "the rotation was not interrupted");
     assert!(book.run("tripod encryption status --dir")?.contains("safe to retire"));
-    assert!(book.run("tripod encryption retire-key")?.contains("Older backups still need"));
+    assert!(book.run("tripod rotate encryption-key retire")?.contains("Older backups still need"));
     book.run("tripod center render")?;
     let remote_keys = KeyFile::read(&deployment.path("remote").join("encryption.keys"))?;
     assert!(remote_keys.get(old_key).is_none());

@@ -2,7 +2,7 @@
 //!
 //! Rendering again updates the output in place. Configuration files follow the manifest,
 //! certificates are reused until they no longer match or are close to expiry, and only
-//! `tripod certs rotate-ca` replaces the CA.
+//! `tripod rotate ca` replaces the CA.
 
 use std::{
     collections::BTreeSet,

@@ -23,18 +23,21 @@ pub(crate) const CA_KEY_FILE: &str = "ca-key.pem";
 /// The state of a rotation, including the keys of both CAs.
 const ROTATION_FILE: &str = "ca-rotation.json";
 
-/// The steps of a rotation, in order.
+/// The steps of a rotation, in order. The aliases are from state files of earlier builds.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Step {
     /// Create a new CA and add it to the trust bundles
-    TrustNew,
+    #[serde(alias = "trust-new")]
+    Trust,
     /// Reissue all certificates from the new CA, once every member trusts it
-    IssueNew,
+    #[serde(alias = "issue-new")]
+    Issue,
     /// Remove the old CA from the trust bundles, once every member has its new certificate
-    DropOld,
+    #[serde(alias = "drop-old")]
+    Retire,
     /// Delete the old CA's key, once no member trusts it
     Finish,
 }
@@ -90,9 +93,9 @@ impl Authority {
 
     fn during(dir: &Path, rotation: Rotation) -> anyhow::Result<Self> {
         let (signer, other) = match rotation.step {
-            Step::TrustNew => (&rotation.old, rotation.new.certificate.as_str()),
-            Step::IssueNew => (&rotation.new, rotation.old.certificate.as_str()),
-            Step::DropOld | Step::Finish => (&rotation.new, ""),
+            Step::Trust => (&rotation.old, rotation.new.certificate.as_str()),
+            Step::Issue => (&rotation.new, rotation.old.certificate.as_str()),
+            Step::Retire | Step::Finish => (&rotation.new, ""),
         };
         let bundle = format!("{}{other}", signer.certificate);
         let pair =

@@ -1,4 +1,4 @@
-//! `tripod certs rotate-ca`: replaces a CA in steps, each of which every member must have loaded
+//! `tripod rotate ca`: replaces a CA in steps, each of which every member must have loaded
 //! before the next one starts.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -30,7 +30,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const LOAD_TIMEOUT: Duration = RELOAD_INTERVAL.saturating_mul(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Arguments of `certs rotate-ca`.
+/// Arguments of `rotate ca`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RotateArgs {
     /// The step to run or repeat [default: show the next step]
@@ -57,19 +57,19 @@ pub(crate) struct RotateArgs {
 impl Step {
     fn name(self) -> &'static str {
         match self {
-            Self::TrustNew => "trust-new",
-            Self::IssueNew => "issue-new",
-            Self::DropOld => "drop-old",
+            Self::Trust => "trust",
+            Self::Issue => "issue",
+            Self::Retire => "retire",
             Self::Finish => "finish",
         }
     }
 
     fn after(current: Option<Self>) -> Self {
         match current {
-            None => Self::TrustNew,
-            Some(Self::TrustNew) => Self::IssueNew,
-            Some(Self::IssueNew) => Self::DropOld,
-            Some(Self::DropOld | Self::Finish) => Self::Finish,
+            None => Self::Trust,
+            Some(Self::Trust) => Self::Issue,
+            Some(Self::Issue) => Self::Retire,
+            Some(Self::Retire | Self::Finish) => Self::Finish,
         }
     }
 }
@@ -94,8 +94,8 @@ pub(super) fn run(args: &RotateArgs, now: i64) -> anyhow::Result<String> {
         command(args, next)
     );
     ensure!(
-        args.ca_lifetime.is_none() || step == Step::TrustNew,
-        "--ca-lifetime applies only to trust-new"
+        args.ca_lifetime.is_none() || step == Step::Trust,
+        "--ca-lifetime applies only to the step 'trust'"
     );
     let mut text = String::new();
     match rotation {
@@ -128,7 +128,7 @@ pub(super) fn run(args: &RotateArgs, now: i64) -> anyhow::Result<String> {
 }
 
 fn command(args: &RotateArgs, step: Step) -> String {
-    let mut text = format!("tripod certs rotate-ca {} --dir {}", step.name(), args.dir.display());
+    let mut text = format!("tripod rotate ca {} --dir {}", step.name(), args.dir.display());
     let endpoints: Vec<String> = args.endpoints.iter().map(ToString::to_string).collect();
     if !endpoints.is_empty() {
         text += &format!(" --endpoints {}", endpoints.join(","));
@@ -150,7 +150,7 @@ fn begin(directory: &Directory, lifetime: Option<Lifetime>, now: i64) -> anyhow:
         not_after: now + lifetime.map_or(lifetime_s(&info), |lifetime| lifetime.seconds),
         ..Subject::default()
     })?;
-    Ok(Rotation { step: Step::TrustNew, old, new: StoredCa::new(&new) })
+    Ok(Rotation { step: Step::Trust, old, new: StoredCa::new(&new) })
 }
 
 /// Fails unless every member has loaded the files of the rotation's current step.
@@ -274,10 +274,9 @@ fn lacks(
         Some("reports no certificates; upgrade it first".to_owned())
     } else if !report.trusted_cas.contains(&new.fingerprint) {
         Some(format!("does not trust the new CA {} on every port", new.short_fingerprint()))
-    } else if let Some(leaf) = in_use().find(is_from_old).filter(|_| step >= Step::IssueNew) {
+    } else if let Some(leaf) = in_use().find(is_from_old).filter(|_| step >= Step::Issue) {
         Some(format!("still uses a {} certificate from the old CA", leaf.name))
     } else {
-        (step >= Step::DropOld && in_use().any(is_old))
-            .then(|| "still trusts the old CA".to_owned())
+        (step >= Step::Retire && in_use().any(is_old)).then(|| "still trusts the old CA".to_owned())
     }
 }

@@ -31,10 +31,10 @@ const FORCED_WAIT_MAX: Duration = Duration::from_secs(30);
 const STALE_KUBECONFIG: &str = "the kubeconfig has a certificate of the old CA, which would stop \
     working; export a new one with 'tripod kubeconfig'";
 
-/// Subcommands of `rotate`.
+/// The subcommands of `rotate` that concern Kubernetes.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RotateCommand {
-    /// Show the phase of both rotations, and what has not followed the last step
+    /// Show the phase of kubernetes-ca and token-key, and what has not followed the last step
     Status {
         #[command(flatten)]
         api: Api,
@@ -42,7 +42,7 @@ pub(crate) enum RotateCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Replace the cluster CA and the front-proxy CA
+    /// Replace Kubernetes' cluster CA and front-proxy CA
     KubernetesCa(StepArgs),
     /// Replace the key that signs service account tokens
     TokenKey(StepArgs),
