@@ -41,7 +41,7 @@ retry "$binary" center status
 "$binary" center fail shanghai
 retry "$binary" center promote remote --dry-run
 "$binary" center promote remote --confirm beijing | grep '^\['
-"$binary" center restore
+"$binary" center heal
 retry "$binary" center failback --dry-run
 
 # One client writes through the remote voter until the failback has ended.

@@ -225,7 +225,7 @@ def soak(minutes):
         time.sleep(5)  # The fault hits the rollout.
         run("tripod", "center", "fail", target, "--fault", fault)
         time.sleep(FAULT_SECONDS)
-        run("tripod", "center", "restore")
+        run("tripod", "center", "heal")
         retry(lambda: run("tripod", "center", "status"))
         retry(lambda: run("kubectl", "rollout", "status", "deployment/shop", "--timeout=30s"))
         retry(lambda: run("kubectl", "-n", f"round-{ledger.round}", "wait", "--for=condition=complete", "job/round"))

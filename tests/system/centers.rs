@@ -434,7 +434,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     wait_for_lost_center(&cluster)?;
     let rejected = cluster.run_err("center drill production")?;
     ensure!(rejected.contains("losing center production would stop all writes"), "{rejected}");
-    cluster.run_ok("center restore")?;
+    cluster.run_ok("center heal")?;
     wait_for_preferred_leader(&cluster)?;
     let unknown = cluster.run_err("center drill moon")?;
     ensure!(
@@ -479,7 +479,7 @@ fn center_returns_when_the_drill_is_killed() -> Result<()> {
     cluster.stop()
 }
 
-/// A power cut is silent, lasts until `restore`, and leaves nothing of the old network state.
+/// A power cut is silent, lasts until `heal`, and leaves nothing of the old network state.
 #[test]
 fn failed_site_stays_down_until_restored() -> Result<()> {
     let _serial = SERIAL.lock();
@@ -500,7 +500,7 @@ fn failed_site_stays_down_until_restored() -> Result<()> {
     ensure!(error.is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut));
     eventually_blocking("a write", TIMEOUT, || cluster.run_ok("ctl put while down"))?;
     ensure!(ip("netns pids tripod-city-r1")?.is_empty(), "the member survived");
-    cluster.run_ok("center restore")?;
+    cluster.run_ok("center heal")?;
     eventually_blocking("the remote site catches up", TIMEOUT, || {
         let get = "ctl get while --consistency=s --endpoints https://10.81.3.1:2379";
         ensure!(cluster.run_ok(get)?.contains("down"), "not replicated");

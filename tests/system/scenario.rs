@@ -307,7 +307,7 @@ fn lose_site_and_promote(guide: &Guide) -> Result<()> {
 fn return_and_fail_back(guide: &Guide) -> Result<()> {
     let pods = wait_for_pods(guide, "remote")?;
     guide.sh("for net in 1 2; do ip rule delete to 10.81.$net.0/24 unreachable; done")?;
-    guide.run("tripod center restore")?;
+    guide.run("tripod center heal")?;
     eventually_blocking("the primary site is fenced", TIMEOUT, || {
         let reports = guide.sh(
             "for host in 1.1 1.2 2.1 2.2; do curl -sS --cacert $ETCDCTL_CACERT --cert $ETCDCTL_CERT \

@@ -93,7 +93,7 @@ pub(crate) enum CenterCommand {
     Failback(failback::FailbackArgs),
     /// Start a primary site that waits because the remote site is unreachable
     Start(failback::StartArgs),
-    /// Fail a site, center or member of a cluster started by 'up', until 'restore'
+    /// Fail a site, center or member of a cluster started by 'up', until 'heal'
     Fail {
         /// Name of a site, center or member; write site/NAME or center/NAME if it is ambiguous
         target: String,
@@ -105,7 +105,7 @@ pub(crate) enum CenterCommand {
         dir: PathBuf,
     },
     /// Bring back the machines that 'fail' took down
-    Restore {
+    Heal {
         /// Name of a site, center or member [default: all machines]
         target: Option<String>,
         /// Directory created by 'up'
@@ -153,9 +153,7 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         CenterCommand::Fail { target, fault, dir } => {
             send_to_up(&dir, &control::Request::Fail { target, fault })
         }
-        CenterCommand::Restore { target, dir } => {
-            send_to_up(&dir, &control::Request::Restore { target })
-        }
+        CenterCommand::Heal { target, dir } => send_to_up(&dir, &control::Request::Heal { target }),
         CenterCommand::Fence(args) => {
             runtime().and_then(|runtime| runtime.block_on(fence::run(&args)))
         }

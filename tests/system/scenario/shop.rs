@@ -138,7 +138,7 @@ fn lose_site(guide: &Guide) -> Result<()> {
 }
 
 fn fail_back(guide: &Guide) -> Result<()> {
-    guide.run("tripod center restore")?;
+    guide.run("tripod center heal")?;
     eventually_blocking("the primary site is fenced", TIMEOUT, || {
         let status = guide.sh("tripod center status --json || true")?;
         ensure!(status.matches(r#""state": "fenced""#).count() == 4, "{status}");

@@ -1,4 +1,4 @@
-//! The control socket over which `tripod center drill`, `fail` and `restore` ask `tripod center up`
+//! The control socket over which `tripod center drill`, `fail` and `heal` ask `tripod center up`
 //! to inject and clear faults.
 //!
 //! `up` owns a drill's timer, so the center is restored even if the drill process dies.
@@ -45,10 +45,10 @@ pub(crate) enum FaultKind {
 pub(in crate::center) enum Request {
     /// Injects a fault that ends by itself.
     Drill { center: String, fault: FaultKind, seconds: u64 },
-    /// Injects a fault that lasts until it is restored.
+    /// Injects a fault that lasts until it is healed.
     Fail { target: String, fault: FaultKind },
     /// Clears the faults of a target, or all faults.
-    Restore { target: Option<String> },
+    Heal { target: Option<String> },
 }
 
 /// A description of the change, or the reason the request was rejected.

@@ -68,7 +68,7 @@ impl Faults {
                 if let Some(Fault { target, .. }) = self.active.first() {
                     return Err(format!(
                         "{} already has an active fault; wait until it is restored, or run 'tripod \
-                         center restore'",
+                         center heal'",
                         target.label
                     ));
                 }
@@ -83,11 +83,10 @@ impl Faults {
             }
             Request::Fail { target, fault } => {
                 let target = self.resolve(target)?;
-                let change =
-                    format!("{} is unavailable until 'tripod center restore'", target.label);
+                let change = format!("{} is unavailable until 'tripod center heal'", target.label);
                 self.inject(Fault { target, kind: *fault, until: None }).map(|()| change)
             }
-            Request::Restore { target } => self.restore(target.as_deref()),
+            Request::Heal { target } => self.heal(target.as_deref()),
         }
     }
 
@@ -121,13 +120,13 @@ impl Faults {
             );
         }
         if self.active.len() >= FAULTS_MAX {
-            return Err(format!("{FAULTS_MAX} faults are active; run 'tripod center restore'"));
+            return Err(format!("{FAULTS_MAX} faults are active; run 'tripod center heal'"));
         }
         self.active.push(fault);
         Ok(())
     }
 
-    fn restore(&mut self, target: Option<&str>) -> Response {
+    fn heal(&mut self, target: Option<&str>) -> Response {
         let Target { label, machines } = match target {
             Some(target) => self.resolve(target)?,
             None => {
@@ -190,7 +189,7 @@ mod tests {
         fail(&mut faults, "shanghai", FaultKind::Kill).unwrap();
         fail(&mut faults, "r2", FaultKind::Kill).unwrap();
         let mut restore = |target: Option<&str>| {
-            let request = Request::Restore { target: target.map(str::to_owned) };
+            let request = Request::Heal { target: target.map(str::to_owned) };
             faults.handle(&request, Instant::now()).unwrap();
             (0..7).filter(|machine| faults.state(*machine).is_off).collect::<Vec<_>>()
         };
