@@ -155,7 +155,7 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
     };
     let render = |lifetime: &str| {
         let command = book.find("tripod center render")?;
-        book.sh(&format!("{command} --certificate-lifetime {lifetime}"))?;
+        book.sh(&format!("{command} --lifetime {lifetime}"))?;
         install(&book, &["m1", "m2", "m3", "application"])
     };
     let client = connector(&path("application"), "member")?;

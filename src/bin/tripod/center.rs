@@ -67,7 +67,7 @@ pub(crate) enum CenterCommand {
         dir: PathBuf,
         /// Validity period of the certificates, such as 730d or 12h; overrides the manifest
         #[arg(long, value_name = "DURATION")]
-        certificate_lifetime: Option<Lifetime>,
+        lifetime: Option<Lifetime>,
     },
     /// Run all members and nodes locally, simulating the latencies in the manifest (requires root)
     Up {
@@ -124,9 +124,7 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         CenterCommand::Plan { file, json, html, primary } => {
             plan(&file, json, html.as_deref(), primary.as_deref())
         }
-        CenterCommand::Render { file, dir, certificate_lifetime } => {
-            render(&file, &dir, certificate_lifetime)
-        }
+        CenterCommand::Render { file, dir, lifetime } => render(&file, &dir, lifetime),
         CenterCommand::Up { file, image_archives, dir } => runtime()
             .and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir, &image_archives))),
         CenterCommand::Apply(args) => {

@@ -30,8 +30,6 @@ use super::{EXIT_FAILURE, output};
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
 const BACKDATE_SECS: i64 = 300;
-/// Maximum lifetime: 100 years.
-const DAYS_MAX: i64 = 36_500;
 /// Hosts of the default member certificate, created if none is specified.
 const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -73,17 +71,12 @@ pub(crate) struct CreateArgs {
     /// User name (common name) for a client certificate; may be repeated
     #[arg(long = "client", value_name = "USER")]
     clients: Vec<String>,
-    /// Validity period of the certificates
-    #[arg(long, default_value_t = 365, value_name = "DAYS",
-          value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
-    days: i64,
-    /// Validity period of the certificates as a duration, such as 12h
-    #[arg(long, value_name = "DURATION", conflicts_with = "days")]
+    /// Validity period of the certificates, such as 90d or 12h [default: 730d]
+    #[arg(long, value_name = "DURATION")]
     lifetime: Option<Lifetime>,
     /// Validity period of a new CA
-    #[arg(long, default_value_t = 3_650, value_name = "DAYS",
-          value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
-    ca_days: i64,
+    #[arg(long, value_name = "DURATION", default_value = "7300d")]
+    ca_lifetime: Lifetime,
 }
 
 /// Arguments of `certs revoke`.
@@ -95,9 +88,9 @@ pub(crate) struct RevokeArgs {
     /// CRL file; existing entries are kept [default: crl.pem in the CA directory]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Days until the next CRL update is due
-    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
-    days: i64,
+    /// Time until the next CRL update is due
+    #[arg(long, value_name = "DURATION", default_value = "365d")]
+    lifetime: Lifetime,
     /// Certificates to revoke; without any, only the CRL's dates are updated
     files: Vec<PathBuf>,
 }
@@ -155,7 +148,7 @@ fn cert_requests(args: &CreateArgs, now: i64) -> anyhow::Result<Vec<CertRequest>
         server_auth,
         client_auth: true,
         not_before: now - BACKDATE_SECS,
-        not_after: now + args.lifetime.map_or(args.days * DAY_SECS, |lifetime| lifetime.seconds),
+        not_after: now + args.lifetime.unwrap_or_default().seconds,
     };
     let mut requests = Vec::new();
     for member in &args.members {
@@ -213,7 +206,7 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
         let issuer = CertificateAuthority::new(&Subject {
             common_name: "Tripod certificate authority".to_owned(),
             not_before: now - BACKDATE_SECS,
-            not_after: now + args.ca_days * DAY_SECS,
+            not_after: now + args.ca_lifetime.seconds,
             ..Subject::default()
         })?;
         issuer.key_pair().write(&ca, &ca_key)?;
@@ -253,7 +246,7 @@ fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
         serials.extend(read_cert_info(file)?.iter().map(|info| trim_leading_zeros(&info.serial)));
     }
     let serials: Vec<String> = serials.into_iter().collect();
-    let crl = issuer.revoke(&serials, now, now + args.days * DAY_SECS)?;
+    let crl = issuer.revoke(&serials, now, now + args.lifetime.seconds)?;
     replace_file(&out, crl.as_bytes(), 0o644)?;
     let serials = serials.join(" ");
     Ok(format!(
@@ -337,9 +330,8 @@ mod tests {
             dir: dir.to_owned(),
             members: strings(members),
             clients: strings(clients),
-            days: 10,
-            lifetime: None,
-            ca_days: 20,
+            lifetime: "10d".parse().ok(),
+            ca_lifetime: "20d".parse().unwrap(),
         }
     }
 
@@ -383,8 +375,12 @@ mod tests {
         for user in ["a", "b"] {
             let file = dir.path().join(format!("client-{user}.pem"));
             revoked.insert(trim_leading_zeros(&read_cert_info(&file).unwrap()[0].serial));
-            let args =
-                RevokeArgs { dir: dir.path().to_owned(), out: None, days: 9, files: vec![file] };
+            let args = RevokeArgs {
+                dir: dir.path().to_owned(),
+                out: None,
+                lifetime: Lifetime::default(),
+                files: vec![file],
+            };
             revoke(&args, now()).unwrap();
             assert_eq!(revoked_serials(&dir.path().join("crl.pem")).unwrap(), revoked, "{user}");
         }
