@@ -31,7 +31,7 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     let path = |path: &str| deployment.root().join(path);
     let addresses = addresses(&deployment);
     let step = |name: &str| book.run(&format!("tripod rotate ca {name}"));
-    book.sh("cp -r deploy before")?;
+    book.sh("cp -r tripod-centers before")?;
     let load = Load::start(&addresses, &connector(&path("application"), "member")?);
     let old_client = connector(&path("before/application"), "member")?;
     let mut old_connection = Https::connect(addresses[0], &old_client)?;
@@ -49,24 +49,27 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     // Neither repeating the step nor rendering may lose the new CA.
     step("trust")?;
     book.run("tripod center render")?;
-    book.sh("cmp deploy/m1/ca.pem m1/ca.pem")?;
+    book.sh("cmp tripod-centers/m1/ca.pem m1/ca.pem")?;
     install(&book, &["m3"])?;
 
     // The command dies between the key and the certificate of m2.
-    fs::create_dir(path("deploy/m2/member.pem.part"))?;
+    fs::create_dir(path("tripod-centers/m2/member.pem.part"))?;
     refused(step("issue"), &["member.pem.part"])?;
-    book.sh("cmp deploy/m2/member.pem m2/member.pem && ! cmp deploy/m1/member.pem m1/member.pem")?;
-    CertKeyPair::read(&path("deploy/m2/member.pem"), &path("deploy/m2/member-key.pem"))?;
-    fs::remove_dir(path("deploy/m2/member.pem.part"))?;
-    ensure!(step("--dir")?.contains("is at step issue"));
+    book.sh("cmp tripod-centers/m2/member.pem m2/member.pem && ! cmp tripod-centers/m1/member.pem m1/member.pem")?;
+    CertKeyPair::read(
+        &path("tripod-centers/m2/member.pem"),
+        &path("tripod-centers/m2/member-key.pem"),
+    )?;
+    fs::remove_dir(path("tripod-centers/m2/member.pem.part"))?;
+    ensure!(book.run("tripod rotate ca")?.contains("is at step issue"));
     step("issue")?;
     install(&book, &["m1", "application"])?;
     // m3 gets a certificate without its key, and m2 a truncated file, then that of another member.
     book.sh(
-        "cp deploy/m3/member.pem m3/ && cp -r deploy/m2 cut && truncate -s 300 cut/member.pem",
+        "cp tripod-centers/m3/member.pem m3/ && cp -r tripod-centers/m2 cut && truncate -s 300 cut/member.pem",
     )?;
     refused(book.sh("tripod certs install cut m2"), &["installed nothing"])?;
-    refused(book.sh("tripod certs install deploy/m1 m2"), &["installed nothing", "CN=m1"])?;
+    refused(book.sh("tripod certs install tripod-centers/m1 m2"), &["installed nothing", "CN=m1"])?;
     refused(step("retire"), &["m2 still uses a", "m3 cannot load its files"])?;
     let status = book.run("tripod center status")?;
     ensure!(status.contains("m3 still uses its previous certificates"), "{status}");
@@ -86,7 +89,7 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
         ensure!(open.is_disjoint(&old_peer_connections), "{open:?} {old_peer_connections:?}");
         Ok(())
     })?;
-    book.sh("cp deploy/m1/ca.pem before/m1/")?;
+    book.sh("cp tripod-centers/m1/ca.pem before/m1/")?;
     let old_member = connector(&path("before/m1"), "member")?;
     for mut address in addresses {
         for port in [2379, 2380] {
@@ -101,8 +104,8 @@ fn ca_rotates_under_load_despite_interruptions() -> Result<()> {
     ensure!(status["trustedCas"][0]["members"] == json!(MEMBERS), "{status}");
     let old_key = fs::read_to_string(path("before/authority/ca-key.pem"))?;
     let old_key = old_key.lines().nth(2).context("short key")?;
-    refused(book.sh(&format!("grep -rF '{old_key}' deploy")), &["exit status: 1"])?;
-    book.sh("rm -r deploy/authority && cp -r before/authority deploy/")?;
+    refused(book.sh(&format!("grep -rF '{old_key}' tripod-centers")), &["exit status: 1"])?;
+    book.sh("rm -r tripod-centers/authority && cp -r before/authority tripod-centers/")?;
     refused(book.run("tripod center render"), &["if the CA was rotated"])
 }
 
@@ -121,7 +124,7 @@ fn rotation_goes_on_without_a_member_that_is_down() -> Result<()> {
     // Its last installation is interrupted just before the old key is removed.
     book.sh("cp m3/member-key.pem old-key.pem")?;
     install(&book, &["m3"])?;
-    book.sh("cat old-key.pem deploy/m3/member-key.pem > m3/member-key.pem")?;
+    book.sh("cat old-key.pem tripod-centers/m3/member-key.pem > m3/member-key.pem")?;
     deployment.start(&["m3"])?;
     deployment.wait_for_healthy_status()
 }
@@ -131,12 +134,12 @@ fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()>
     let (mut deployment, book) = start(1)?;
     deployment.kill(&["m1", "m2"])?;
     deployment.wait_promotable(&["m3"])?;
-    book.sh("tripod center promote b --confirm west --dir deploy")?;
+    book.sh("tripod center promote b --confirm west")?;
     book.run("tripod rotate ca trust")?;
     install(&book, &["m3"])?;
     let issue = book.find("tripod rotate ca issue")? + " --without m1,m2";
     refused(book.sh(&issue), &["site west is promoted"])?;
-    book.sh("cmp deploy/m3/member.pem m3/member.pem")?;
+    book.sh("cmp tripod-centers/m3/member.pem m3/member.pem")?;
     book.sh(&format!("{issue} --powered-off")).map(drop)
 }
 
@@ -172,13 +175,13 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
             "client-serving, peer-outgoing, peer-serving (CN=m1, ",
             "client-serving, peer-outgoing, peer-serving (CN=m2, ",
             "of m2 expires in 28 days",
-            "\n  tripod certs renew --dir deploy",
+            "\n  tripod certs renew",
         ] {
             ensure!(status.contains(text), "{text}: {status}");
         }
         Ok(())
     })?;
-    let operator = connector(&path("deploy/client"), "member")?;
+    let operator = connector(&path("tripod-centers/client"), "member")?;
     let mut https = Https::connect(addresses[0], &operator)?;
     let page: Value = serde_json::from_str(&https.get("/ui/data")?)?;
     ensure!(warnings(&page["assessment"]) > 0, "{page}");
@@ -196,10 +199,10 @@ fn status_warns_until_short_lived_certificates_are_renewed() -> Result<()> {
     install(&book, &["m1", "m2", "m3", "application"])?;
     expect_warnings(0)?;
 
-    book.sh("tripod certs renew --dir deploy --lifetime 5s client")?;
+    book.sh("tripod certs renew --lifetime 5s client")?;
     eventually_blocking("the operator's certificate expires", TIMEOUT, || {
-        let advice = "Next: Replace the expired certificates.\n  tripod certs renew --dir deploy";
-        refused(book.sh("tripod center status --dir deploy"), &["member.pem expired at", advice])
+        let advice = "Next: Replace the expired certificates.\n  tripod certs renew";
+        refused(book.sh("tripod center status"), &["member.pem expired at", advice])
     })?;
     book.sh(&(book.find("tripod certs renew")? + " --lifetime 31d"))?;
     expect_warnings(0)?;

@@ -21,7 +21,7 @@ const MARKER: &str = "marker-7f3a9c1e5b2d4086";
 pub(super) const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const CA_KEY: &str = "/registry/tripod.io/authority";
-const KEY_FILE: &str = "deploy/encryption.keys";
+const KEY_FILE: &str = "tripod-centers/encryption.keys";
 const VERSION_MAX: &str = "ETCD_CLUSTER_VERSION_MAX";
 
 /// Returns a Secret that holds the marker both raw and in base64.
@@ -81,8 +81,8 @@ impl Lab {
         let mut book = Runbook::open("encryption", env!("CARGO_BIN_EXE_tripod"), dir.path())?;
         book.set("ETCDCTL_ENDPOINTS", cluster.members[0].client_url());
         book.set("ETCDCTL_COMMAND_TIMEOUT", "60s").set("ETCDCTL_DIAL_TIMEOUT", "60s");
-        book.replace("/etc/tripod/", "deploy/").replace(" --dir deploy", "");
-        fs::create_dir(dir.path().join("deploy"))?;
+        book.replace("/etc/tripod/", "tripod-centers/");
+        fs::create_dir(dir.path().join("tripod-centers"))?;
         book.run("tripod encryption generate-key")?;
         Ok(Self { cluster, ports, book, dir })
     }
@@ -318,7 +318,7 @@ async fn unreadable_secret_fails_alone_and_is_never_taken_for_deleted() -> Resul
 
     let old_key = lab.write_key()?;
     lab.book.set("OLD_KEY", &old_key).run("tripod rotate encryption-key trust")?;
-    lab.book.run("tripod encryption status --dir")?;
+    lab.book.run("tripod encryption status --key-file")?;
     lab.book.run("tripod rotate encryption-key retire")?;
 
     // A value from before the rotation comes back, as it would from an old backup.
@@ -356,7 +356,7 @@ async fn unreadable_secret_fails_alone_and_is_never_taken_for_deleted() -> Resul
 
     // The same file restores the old snapshot, and the cluster rotates to the last key again.
     lab.restore("clean.db").await?;
-    lab.book.run("tripod encryption status --dir")?;
+    lab.book.run("tripod encryption status --key-file")?;
     check_secret(&kube, api, "broken").await?;
 
     // A value that is moved to another key fails authentication, which also ends watches.

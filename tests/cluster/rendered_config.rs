@@ -6,7 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::centers::planning::{deploy, manifest::Manifest};
 use tripod_test_support::{
-    cluster::START_TIMEOUT, deployment::Deployment, port::Port, process::run,
+    cluster::START_TIMEOUT,
+    deployment::{Deployment, center},
+    port::Port,
+    process::run,
     wait::eventually_blocking,
 };
 
@@ -93,6 +96,47 @@ fn members_start_from_rendered_files() -> Result<()> {
     for manifest in manifests(claim.number) {
         render_and_start(&manifest).with_context(|| manifest.to_string())?;
     }
+    Ok(())
+}
+
+fn single_member(has_tls: bool) -> Result<Deployment> {
+    let centers = [center("a", "a", "production", &["m1"])];
+    Deployment::render(json!({ "cluster": "c", "tls": has_tls, "centers": centers }))
+}
+
+#[test]
+fn status_finds_its_cluster_and_warns_before_a_limit() -> Result<()> {
+    let mut deployment = single_member(false)?;
+    deployment.start(&["m1"])?;
+    eventually_blocking("a healthy cluster", START_TIMEOUT, || deployment.run("status"))?;
+    let elsewhere = |endpoints: String| {
+        let mut status = deployment.command("status");
+        run(status.current_dir(deployment.path("client")).env("ETCDCTL_ENDPOINTS", endpoints))
+    };
+    elsewhere(format!("{}:2379", deployment.address("m1")))?;
+    let error = elsewhere(format!("{}:1", deployment.address("m1"))).err().context("no error")?;
+    ensure!(error.to_string().contains("pass --dir or --endpoints"), "{error}");
+
+    let mut http = deployment.http("m1");
+    ensure!(http.post("/v3/auth/role/add", &json!({ "name": "r" }))?.status == 200);
+    // 55 permissions of just over 1 MiB are 85.9 % of the limit.
+    for index in 0..55 {
+        let key = format!("{index:04}{}", "AAAA".repeat(349_525));
+        let grant = json!({ "name": "r", "perm": { "key": key } });
+        ensure!(http.post("/v3/auth/role/grant", &grant)?.status == 200);
+    }
+    deployment.refuse("status", "A limit is nearly reached: m1 (auth_size at 85 %).")
+}
+
+#[test]
+fn commands_use_the_default_directory_only_for_its_cluster() -> Result<()> {
+    let deployment = single_member(true)?;
+    let error = run(deployment.command("backup create").env("ETCDCTL_ENDPOINTS", "127.0.0.1:1"));
+    ensure!(error.is_err_and(|it| it.to_string().contains("the manifest of this cluster")));
+    deployment.refuse("certs create", "follow from its manifest")?;
+    ensure!(deployment.run("certs list")?.contains("tripod-centers/m1/member.pem: "));
+    deployment.run("certs revoke tripod-centers/browser/member.pem")?;
+    ensure!(deployment.run("certs renew")?.contains("browser/member.pem, which is revoked"));
     Ok(())
 }
 

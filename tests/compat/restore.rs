@@ -26,7 +26,7 @@ const IDENTITY: &str = "kubectl -n shop get namespace/shop sa/default secret/db 
     service/web -o jsonpath='{range .items[*]}{.metadata.uid} {.data.password} {.spec.clusterIP} \
     {.spec.ports[0].nodePort} {.spec.template.spec.containers[0].image};{end}'";
 
-/// A directory `deploy` from `render`, and a member that runs in `machine`, as if installed.
+/// A directory `tripod-centers` from `render`, and a member that runs in `machine`, as if installed.
 struct Shop {
     book: Runbook,
     deployment: Deployment,
@@ -38,7 +38,7 @@ impl Shop {
             "cluster": "city", "tls": true, "kubernetes": true,
             "centers": [center("a", "a", "production", &["m"])],
         });
-        let mut deployment = Deployment::render_to("deploy", manifest)?;
+        let mut deployment = Deployment::render(manifest)?;
         deployment.install("m", "machine")?;
         deployment.edit_config(&["m"], |config| {
             config.replace("\norchestrator:", "\norchestrator:\n  sim-nodes: 1")
@@ -109,17 +109,20 @@ fn restore_runbook() -> Result<()> {
     let (old_id, old_revision) = shop.header()?;
 
     book.sh("cp backup.db bad.db && printf corrupt | dd of=bad.db bs=1 seek=9000 conv=notrunc")?;
-    let files = book.sh("find deploy | sort")?;
-    shop.refuse("tripod backup restore --dir deploy --backup bad.db", "bad.db")?;
-    ensure!(book.sh("find deploy | sort")? == files, "a corrupt backup changed the directory");
-    book.sh("tripod encryption generate-key other.keys && mv deploy/m/encryption.keys right.keys")?;
-    book.sh("mv other.keys deploy/m/encryption.keys")?;
-    shop.refuse("tripod backup restore --dir deploy --backup backup.db", "keys.retired")?;
-    book.sh("mv right.keys deploy/m/encryption.keys")?;
-    ensure!(book.sh("find deploy | sort")? == files, "a missing key changed the directory");
+    let files = book.sh("find tripod-centers | sort")?;
+    shop.refuse("tripod backup restore --backup bad.db", "bad.db")?;
+    ensure!(
+        book.sh("find tripod-centers | sort")? == files,
+        "a corrupt backup changed the directory"
+    );
+    book.sh("tripod encryption generate-key other.keys && mv tripod-centers/m/encryption.keys right.keys")?;
+    book.sh("mv other.keys tripod-centers/m/encryption.keys")?;
+    shop.refuse("tripod backup restore --backup backup.db", "keys.retired")?;
+    book.sh("mv right.keys tripod-centers/m/encryption.keys")?;
+    ensure!(book.sh("find tripod-centers | sort")? == files, "a missing key changed the directory");
 
     let instructions = book.run("tripod backup restore")?;
-    shop.refuse("tripod backup restore --dir deploy --backup backup.db", "--move-aside")?;
+    shop.refuse("tripod backup restore --backup backup.db", "--move-aside")?;
     shop.deployment.kill(&["m"])?;
     let error = carry_to_machine(&shop, &instructions.replace(" --move-aside", ""));
     ensure!(error.is_err_and(|error| error.to_string().contains("data exists")));
@@ -143,8 +146,7 @@ fn restore_runbook() -> Result<()> {
     ensure!(carry_to_machine(&shop, &instructions)?.contains("already from this restore"));
 
     let unchanged = "--move-aside --keep-cluster-id --bump-revision 0";
-    let instructions =
-        book.sh(&format!("tripod backup restore --dir deploy --backup backup.db {unchanged}"))?;
+    let instructions = book.sh(&format!("tripod backup restore --backup backup.db {unchanged}"))?;
     shop.deployment.kill(&["m"])?;
     carry_to_machine(&shop, &instructions)?;
     shop.deployment.start(&["m"])?;

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The checks of package.rs, which runs this script in a mount namespace and in a directory with dist/ and deploy/.
+# The checks of package.rs, which runs this script in a mount namespace and in a directory with dist/ and tripod-centers/.
 set -euo pipefail
 trap 'echo "package.sh: line $LINENO failed: $BASH_COMMAND" >&2' ERR
 [ "$(readlink /proc/self/ns/mnt)" != "$(readlink /proc/$PPID/ns/mnt)" ]
@@ -50,7 +50,7 @@ check_installation /usr
 # The packaged units have the same settings as rendered ones, apart from the agent's flags.
 settings() { grep -vE '^(#|Description=|Environment)' "$1" | sed 's/^\(ExecStart=tripod node\) .*/\1/'; }
 for unit in tripod.service tripod-node.service; do
-  diff <(settings /usr/lib/systemd/system/$unit) <(settings deploy/p1/$unit) >&2
+  diff <(settings /usr/lib/systemd/system/$unit) <(settings tripod-centers/p1/$unit) >&2
 done
 
 echo precious > /var/lib/tripod/data
@@ -62,14 +62,14 @@ has 'keep the old build' "$(dpkg --force-unsafe-io --install newer.deb)"
 [ "$(sort -u /run/calls)" = daemon-reload ]
 
 # A rendered installation uses the package's binary, and refuses to run another one unnoticed.
-cp /usr/bin/tripod deploy/p1/
-sh deploy/p1/install.sh
+cp /usr/bin/tripod tripod-centers/p1/
+sh tripod-centers/p1/install.sh
 [ ! -e /usr/local/bin/tripod ]
 systemd-analyze verify /etc/systemd/system/tripod{,-node}.service
-echo other > deploy/p1/tripod
-refuses 'differs from the package' sh deploy/p1/install.sh
+echo other > tripod-centers/p1/tripod
+refuses 'differs from the package' sh tripod-centers/p1/install.sh
 touch /usr/local/bin/tripod
-refuses 'hides the package' sh deploy/p1/install.sh
+refuses 'hides the package' sh tripod-centers/p1/install.sh
 rm /usr/local/bin/tripod /etc/systemd/system/tripod*.service /run/calls
 
 dpkg --purge tripod

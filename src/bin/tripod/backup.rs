@@ -19,7 +19,7 @@ use super::{EXIT_FAILURE, output, runtime};
 pub(crate) enum BackupCommand {
     /// List the backups, oldest first; fails if there are none
     List {
-        /// Directory created by 'center render', whose manifest names the target
+        /// Directory created by 'center render', whose manifest names the target [default: tripod-centers]
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
         #[command(flatten)]
@@ -29,7 +29,7 @@ pub(crate) enum BackupCommand {
     Create(create::CreateArgs),
     /// Check the checksum and structure of a backup, by default the latest
     Verify {
-        /// Directory created by 'center render', whose manifest names the target
+        /// Directory created by 'center render', whose manifest names the target [default: tripod-centers]
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
         /// Check every backup in the target

@@ -28,16 +28,13 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tripod::centers::planning::{lifetime::Lifetime, manifest::Manifest, plan::Plan};
+use tripod::centers::planning::{deploy, lifetime::Lifetime, manifest::Manifest, plan::Plan};
 
 use self::lab::{control, drill, local_cluster};
 pub(crate) use self::{health::StatusArgs, render::INCOMPLETE_FILE};
-use super::{EXIT_FAILURE, output, runtime};
+use super::{DEFAULT_DIR, EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;
-
-/// Default deployment directory.
-pub(crate) const DEFAULT_DIR: &str = "tripod-centers";
 
 /// Subcommands of `center`.
 #[derive(Debug, clap::Subcommand)]
@@ -178,6 +175,26 @@ fn send_to_up(dir: &Path, request: &control::Request) -> anyhow::Result<()> {
 pub(crate) fn read_deployment(dir: &Path) -> anyhow::Result<(Manifest, Vec<(String, String)>)> {
     let env = render::read_client_env(dir)?;
     Ok((render::load_manifest(dir)?, env))
+}
+
+/// Returns the directory of a command that also works without one: `dir`, or else the default, unless that
+/// has no manifest or `ETCDCTL_ENDPOINTS` names none of its members.
+pub(crate) fn deployment_dir(dir: Option<&Path>) -> Option<&Path> {
+    let default = Path::new(DEFAULT_DIR);
+    // An invalid manifest is reported by the command.
+    let is_other_cluster = |listed: String| {
+        render::load_manifest(default).is_ok_and(|manifest| {
+            let own = deploy::endpoints(&manifest);
+            !listed
+                .split(',')
+                .any(|it| own.iter().any(|url| url == it || url.ends_with(&format!("/{it}"))))
+        })
+    };
+    let is_meant = || {
+        default.join(deploy::MANIFEST_FILE).exists()
+            && !std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(is_other_cluster)
+    };
+    dir.or_else(|| is_meant().then_some(default))
 }
 
 fn plan(file: &Path, json: bool, html: Option<&Path>, primary: Option<&str>) -> anyhow::Result<()> {

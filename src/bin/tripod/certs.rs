@@ -18,14 +18,14 @@ use std::{
 use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
 use tripod::{
-    centers::planning::lifetime::Lifetime,
+    centers::planning::{deploy::MANIFEST_FILE, lifetime::Lifetime, manifest::CA_DIR},
     fs::replace_file,
     net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials},
 };
 
 use self::authority::Authority;
 pub(crate) use self::rotate::RotateArgs;
-use super::{EXIT_FAILURE, output};
+use super::{DEFAULT_DIR, EXIT_FAILURE, output};
 
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
@@ -47,7 +47,7 @@ pub(crate) enum CertsCommand {
     /// List the certificates in a directory
     List {
         /// Certificate directory
-        #[arg(default_value = "certs")]
+        #[arg(long, default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
     /// Create or update a certificate revocation list (CRL) for --client-crl-file and
@@ -63,7 +63,7 @@ pub(crate) enum CertsCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
     /// Output directory
-    #[arg(long, default_value = "certs")]
+    #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Member name and hosts for a server and peer certificate; may be repeated
     #[arg(long = "member", value_name = "NAME=HOST[,HOST...]")]
@@ -82,8 +82,8 @@ pub(crate) struct CreateArgs {
 /// Arguments of `certs revoke`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevokeArgs {
-    /// Directory containing the CA
-    #[arg(long, default_value = "certs")]
+    /// Directory created by 'certs create', 'center apply' or 'center render'
+    #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// CRL file; existing entries are kept [default: crl.pem in the CA directory]
     #[arg(long)]
@@ -190,6 +190,12 @@ fn cert_and_key_paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
 /// Creates the certificates and returns a summary for the user.
 fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
     let requests = cert_requests(args, now)?;
+    if args.dir.join(MANIFEST_FILE).exists() {
+        bail!(
+            "the certificates in {} follow from its manifest; choose another --dir",
+            args.dir.display()
+        );
+    }
     // Check before writing anything, so that an error leaves no partial output.
     for CertRequest { file, .. } in &requests {
         let (cert, key) = cert_and_key_paths(&args.dir, file);
@@ -239,8 +245,10 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
 
 /// Writes a CRL with the serial numbers of the files' certificates.
 fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
-    let issuer = Authority::load(&args.dir)?.signer;
-    let out = args.out.clone().unwrap_or_else(|| args.dir.join("crl.pem"));
+    let is_rendered = args.dir.join(MANIFEST_FILE).exists();
+    let dir = if is_rendered { args.dir.join(CA_DIR) } else { args.dir.clone() };
+    let issuer = Authority::load(&dir)?.signer;
+    let out = args.out.clone().unwrap_or_else(|| dir.join("crl.pem"));
     let mut serials = if out.exists() { revoked_serials(&out)? } else { BTreeSet::new() };
     for file in &args.files {
         serials.extend(read_cert_info(file)?.iter().map(|info| trim_leading_zeros(&info.serial)));
@@ -269,6 +277,10 @@ fn list(dir: &Path, now: i64) -> anyhow::Result<String> {
     let mut files = entries
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<std::io::Result<Vec<_>>>()?;
+    // A rendered directory has one for each member and client.
+    let nested = files.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    let nested: Vec<PathBuf> = nested.collect();
+    files.extend(nested);
     files.retain(|path| path.extension().is_some_and(|ext| ext == "pem" || ext == "crt"));
     files.sort();
     // Skip key and CRL files, which contain no certificates.

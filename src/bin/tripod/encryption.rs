@@ -68,7 +68,8 @@ pub(crate) enum RotateCommand {
 /// How to reach the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArgs {
-    /// Directory created by 'center render' or 'center up' [default: use the ETCDCTL_* variables]
+    /// Directory created by 'center apply', 'render' or 'up' [default: tripod-centers, unless
+    /// ETCDCTL_ENDPOINTS names another cluster]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -188,7 +189,8 @@ async fn status(args: &ClusterArgs, wait_s: u32, key_file: Option<&Path>) -> any
 
 impl ClusterArgs {
     fn connect(&self) -> anyhow::Result<RemoteClient> {
-        let deployment = self.dir.as_deref().map(center::read_deployment).transpose()?;
+        let deployment =
+            center::deployment_dir(self.dir.as_deref()).map(center::read_deployment).transpose()?;
         RemoteClient::new(&environment(deployment.into_iter().flat_map(|(_, env)| env)))
     }
 }

@@ -38,6 +38,8 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 #[cfg(not(feature = "agent"))]
 use without_kubernetes as kubernetes;
 
+/// The default of every `--dir` that names a cluster's files.
+const DEFAULT_DIR: &str = "tripod-centers";
 /// The command failed.
 const EXIT_FAILURE: u8 = 1;
 /// The command line is invalid.

@@ -126,20 +126,19 @@ fn warning(
 }
 
 fn command(observations: &Observations, status: &CertificateStatus) -> String {
-    let is_rendered = !observations.cluster.is_empty();
-    let default_dir = if is_rendered { "tripod-centers" } else { "certs" };
-    let dir = observations.dir.as_deref().unwrap_or(default_dir);
+    // Without a manifest, the directory is unknown. The guide calls it `certs`.
+    let dir = observations.dir.as_deref().or(observations.cluster.is_empty().then_some("certs"));
+    let dir = dir.map(|dir| format!(" --dir {dir}")).unwrap_or_default();
     if !status.command.is_empty() {
         status.command.clone()
     } else if status.renew_at.is_some() {
         READ_LOG.to_owned()
     } else if status.fingerprint.is_empty() {
-        let ca_dir = if is_rendered { format!("{dir}/authority") } else { dir.to_owned() };
-        format!("tripod certs revoke --dir {ca_dir}")
+        format!("tripod certs revoke{dir}")
     } else if !status.is_leaf() {
-        format!("tripod rotate ca --dir {dir}")
+        format!("tripod rotate ca{dir}")
     } else {
-        format!("tripod certs renew --dir {dir}")
+        format!("tripod certs renew{dir}")
     }
 }
 

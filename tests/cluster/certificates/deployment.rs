@@ -26,10 +26,10 @@ pub(super) fn start(remote: usize) -> Result<(Deployment, Runbook)> {
         "round-trip-ms": { "within-center": 0.2, "within-site": 300, "between-sites": 300 },
         "certificate-lifetime": "31d",
     });
-    let mut deployment = Deployment::render_to("deploy", manifest)?;
+    let mut deployment = Deployment::render(manifest)?;
     let book = deployment.runbook("certificates")?;
     MEMBERS.into_iter().try_for_each(|name| deployment.install(name, name))?;
-    book.sh("cp -r deploy/application .")?;
+    book.sh("cp -r tripod-centers/application .")?;
     deployment.start(&MEMBERS)?;
     deployment.wait_for_healthy_status()?;
     Ok((deployment, book))
@@ -44,7 +44,7 @@ pub(super) fn addresses(deployment: &Deployment) -> [SocketAddr; 3] {
 pub(super) fn install(book: &Runbook, names: &[&str]) -> Result<()> {
     let command = book.find("tripod certs install /tmp")?;
     for name in names {
-        let command = command.replace("/tmp/new-certs", &format!("deploy/{name}"));
+        let command = command.replace("/tmp/new-certs", &format!("tripod-centers/{name}"));
         book.sh(&command.replace("/var/lib/tripod", name))?;
     }
     Ok(())

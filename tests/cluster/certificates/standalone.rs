@@ -62,7 +62,7 @@ fn self_signed_certificates_renew_under_load() -> Result<()> {
 fn ca_from_certs_create_rotates_and_keeps_revocations() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut book = runbook(&dir)?;
-    book.sh("tripod certs create --member m1=127.0.0.1,localhost --client root --client eve")?;
+    book.sh("tripod certs create --dir certs --member m1=127.0.0.1,localhost --client root --client eve")?;
     book.run("tripod certs revoke")?;
     book.sh("mkdir etc && cp certs/crl.pem etc/ && cp -r certs before")?;
     book.replace("/tmp/new-certs", "certs").replace("/etc/tripod", "etc");
@@ -86,7 +86,7 @@ fn ca_from_certs_create_rotates_and_keeps_revocations() -> Result<()> {
     let before = dir.path().join("before");
     let mut eve = Https::connect(address, &*connector(&before, "client-eve")?)?;
     eve.put("key")?;
-    book.sh("tripod certs revoke certs/client-eve.pem && cp certs/crl.pem etc/")?;
+    book.sh("tripod certs revoke --dir certs certs/client-eve.pem && cp certs/crl.pem etc/")?;
     eventually_blocking("the revoked connection closes", TIMEOUT, || {
         refused(eve.get("/version"), &[])
     })?;

@@ -28,8 +28,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     let dir = deployment.root().to_owned();
     let mut book = deployment.runbook("encryption")?;
     let old_key = KeyFile::read(&dir.join("tripod-centers/encryption.keys"))?.keys()[0].id();
-    book.replace(" deploy", " tripod-centers");
-    book.set("OLD_KEY", old_key).run("tripod encryption status --dir")?;
+    book.set("OLD_KEY", old_key).run("tripod encryption status --key-file")?;
     let refuse = |command: &str, reason: &str| {
         eventually_blocking(reason, TIMEOUT, || {
             let error = book.sh(command).err().context("the command succeeded")?;
@@ -63,7 +62,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     restart_all(&mut deployment, |config| config)?;
     eprintln!("killed all members with {left} values left");
     ensure!(left > 0, "the rotation was not interrupted");
-    assert!(book.run("tripod encryption status --dir")?.contains("safe to retire"));
+    assert!(book.run("tripod encryption status --key-file")?.contains("safe to retire"));
     assert!(book.run("tripod rotate encryption-key retire")?.contains("Older backups still need"));
     book.run("tripod center render")?;
     let remote_keys = KeyFile::read(&deployment.path("remote").join("encryption.keys"))?;

@@ -131,7 +131,7 @@ impl Deployment {
         Self::render_to(DEFAULT_DIR, manifest)
     }
 
-    /// Like [`Self::render`], into the directory `out`. The runbooks use `deploy`.
+    /// Like [`Self::render`], into the directory `out`.
     pub fn render_to(out: &'static str, mut manifest: Value) -> Result<Self> {
         let (root, subnet) = (tempfile::tempdir()?, Port::claim()?);
         let [high, low] = subnet.number.to_be_bytes();

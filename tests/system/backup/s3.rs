@@ -74,7 +74,9 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     let [high, low] = subnet.number.to_be_bytes();
     let address = |index: usize| Ipv4Addr::new(127, high, low, [1, 2, 3, 4][index]);
     let http = |index| move || Http::with_host(address(index), 2379);
-    let path = |index: usize, file: &str| dir.path().join("deploy").join(MEMBERS[index]).join(file);
+    let path = |index: usize, file: &str| {
+        dir.path().join("tripod-centers").join(MEMBERS[index]).join(file)
+    };
     let endpoint = format!("https://127.0.0.1:{}", s3.https_port.number);
     fs::write(dir.path().join("city.yaml"), manifest(&s3, &endpoint, address))?;
     let mut runbook = Runbook::open("backup", tripod(), dir.path())?;
@@ -94,7 +96,7 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     let before = others()?;
     wait_for_more(http(3), SUCCESSES, 4)?;
     ensure!(others()? == before, "another member took a backup");
-    let list = || anyhow::Ok(names(&runbook.run("tripod backup list --dir")?));
+    let list = || anyhow::Ok(names(&runbook.run("tripod backup list")?));
     wait_until("three backups remain, and the foreign one", || Ok(list()?.len() == 4))?;
     ensure!(s3.objects()?.iter().any(|key| key == "notes.txt") && list()?[0] == FOREIGN);
     drop(servers.pop());
@@ -116,12 +118,12 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     ensure!(kept.len() >= 4 && list()? == kept);
 
     ensure!(runbook.run("tripod backup create")?.contains("-r00000000000000000002-"));
-    ensure!(runbook.run("tripod backup verify --dir deploy")?.contains("intact, at revision 2"));
+    ensure!(runbook.run("tripod backup verify")?.contains("intact, at revision 2"));
     ensure!(names(&runbook.run("tripod backup list --target")?).len() == kept.len() + 1);
-    let error = runbook.run("tripod backup verify --dir deploy --all").err().context("passed")?;
+    let error = runbook.run("tripod backup verify --all").err().context("passed")?;
     ensure!(error.to_string().contains(&format!("{FOREIGN} is corrupt")), "{error}");
     s3.request("DELETE", &format!("/city/{FOREIGN}"), "")?;
-    runbook.run("tripod backup verify --dir deploy --all")?;
+    runbook.run("tripod backup verify --all")?;
     runbook.sh("tripod snapshot save saved.db")?;
     runbook.run("tripod backup verify --backup")?;
 
@@ -137,7 +139,7 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     // A restore finds the latest backup by itself, and the new cluster leaves the old series alone.
     servers.clear();
     let old_series = list()?;
-    let restored = runbook.sh("tripod backup restore --dir deploy --move-aside")?;
+    let restored = runbook.sh("tripod backup restore --move-aside")?;
     ensure!(restored.contains(old_series.last().context("no backup")?), "{restored}");
     // This test raises alarms, which a backup records.
     let mut warnings = restored.lines().filter(|line| line.contains("warning"));
@@ -148,7 +150,7 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     ensure!(list()?.starts_with(&old_series));
     servers.clear();
     let other = FOREIGN.replace("city", "town");
-    let restore = "tripod backup restore --dir deploy --move-aside --backup";
+    let restore = "tripod backup restore --move-aside --backup";
     let restored = runbook.sh(&format!("cp saved.db {other} && {restore} ./{other}"))?;
     ensure!(restored.contains("this is a backup of town, not of city"), "{restored}");
     Ok(())

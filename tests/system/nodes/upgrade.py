@@ -89,9 +89,9 @@ class UpgradeLab(Lab):
         self.script("ssh", f"case $1 in\n{logins}*) exit 255 ;;\nesac")
         self.script("scp", """[ "$1" != -r ] || shift\nexec cp -rL "$1" "$(ssh "${2%%:*}" pwd)/${2#*:}" """)
         (self.dir / "city.yaml").write_text(MANIFEST)
-        self.operate(runbook("tripod center render"))
+        self.operate(runbook("tripod center render") + " --out tripod-centers")
         for name in MACHINES:
-            self.operate(f"scp -r deploy/{name} {name}:files && scp {PREVIOUS} {name}:files/tripod && ssh {name} sh files/install.sh")
+            self.operate(f"scp -r tripod-centers/{name} {name}:files && scp {PREVIOUS} {name}:files/tripod && ssh {name} sh files/install.sh")
         self.kubeconfig = self.dir / "a/lib/tripod/data/kubernetes/admin.kubeconfig"
         wait_for(lambda: self.kubectl("get", "namespace", "default"), "the Kubernetes API", TIMEOUT_S)
 
@@ -128,7 +128,7 @@ class UpgradeLab(Lab):
 def wait_for_status(lab, cluster_version, formats, upgraded):
     """Waits until all members are safe to restart and have these versions. Returns the status."""
     def matching():
-        status = json.loads(lab.operate("tripod center status --dir deploy --json"))
+        status = json.loads(lab.operate("tripod center status --json"))
         members, upgrade = status["members"], status["upgrade"]
         found = (upgrade["clusterVersion"], [member["formatVersion"] for member in members], sorted(upgrade["safeToRestart"]),
                  {member["name"] for member in members if member["buildVersion"]})
@@ -184,25 +184,25 @@ def previous_release_runs(lab):
     lab.tenant.run(*(pod(f"web-{name}", name, "web") for name in MACHINES))
     lab.containers = containers(lab)
     for name, address in MACHINES.items():
-        command = lab.machines["lan"].command(sys.executable, "-c", WRITER, address, lab.dir / "deploy/application")
+        command = lab.machines["lan"].command(sys.executable, "-c", WRITER, address, lab.dir / "tripod-centers/application")
         lab.writers[name] = subprocess.Popen(command, stdout=open(lab.dir / f"{name}.acknowledged", "w"))
     check_service(lab, "before")
     lab.operate(runbook("set -a") + "\n" + runbook("tripod snapshot save").replace("10.81.1.1", MACHINES["a"]))
-    lab.operate(runbook("cp -a deploy"))
+    lab.operate(runbook("cp -a tripod-centers"))
 
 
 def follower_is_upgraded_and_rolled_back(lab):
     """The first member that `status` names is a follower, and returns to the previous release."""
     lab.use(lab.tripod)
     wait_for_status(lab, OLD_VERSION, OLD_VERSION, [])
-    assert_contains(lab.operate(runbook("tripod center status --dir deploy")), f"cluster version {OLD_VERSION},", "Rollback is possible")
+    assert_contains(lab.operate(runbook("tripod center status")), f"cluster version {OLD_VERSION},", "Rollback is possible")
     lab.operate(runbook("echo 'cluster-version-max"))
     lab.operate(runbook("tripod center render"))
     workloads.poll(lambda: wait_for_status(lab, OLD_VERSION, OLD_VERSION, [])["leader"] == "a", "the preferred leader")
     assert_equal(lab.operate(runbook("name=$(next)") + ' && echo "$name"'), "b\n")
     wait_for_status(lab, OLD_VERSION, OLD_VERSION, ["b"])
     check_service(lab, "mixed")
-    lab.operate("name=b\n" + runbook('roll "$name" deploy-previous'))
+    lab.operate("name=b\n" + runbook('roll "$name" tripod-centers-previous'))
     wait_for_status(lab, OLD_VERSION, OLD_VERSION, [])
     check_service(lab, "rolled-back")
 
@@ -212,7 +212,7 @@ def version_is_held(lab):
     lab.operate(runbook("roll_all"))
     assert_contains(wait_for_status(lab, OLD_VERSION, OLD_VERSION, MACHINES)["upgrade"]["summary"], "rollback remains possible")
     check_service(lab, "held")
-    lab.operate("name=a\n" + runbook('roll "$name" deploy-previous'))
+    lab.operate("name=a\n" + runbook('roll "$name" tripod-centers-previous'))
     wait_for_status(lab, OLD_VERSION, OLD_VERSION, ["b", "c"])
 
 
@@ -231,10 +231,10 @@ def previous_release_is_refused(lab):
     lab.operate("ssh c touch /var/lib/tripod/served && ssh c systemctl stop tripod")
     checksums = "find /var/lib/tripod/data -type f | sort | xargs md5sum"
     before = machine.sh(checksums)
-    assert_equal(lab.operate("name=c\n" + runbook('roll "$name" deploy-previous') + " || echo refused"), "refused\n")
+    assert_equal(lab.operate("name=c\n" + runbook('roll "$name" tripod-centers-previous') + " || echo refused"), "refused\n")
     assert_contains((machine.dir / "tripod.log").read_text(), f"has format version {NEW_VERSION}, but this build supports up to {OLD_VERSION}")
     assert_equal(machine.sh(checksums), before)
-    lab.operate('roll c deploy "$(command -v tripod)"')
+    lab.operate('roll c tripod-centers "$(command -v tripod)"')
     wait_for_status(lab, NEW_VERSION, NEW_VERSION, MACHINES)
     check_service(lab, "after")
 
@@ -243,7 +243,7 @@ def no_write_is_lost(lab):
     """Every member has every acknowledged write."""
     keys = {key for name in MACHINES for key in acknowledged(lab, name)}
     for address in MACHINES.values():
-        values = lab.operate(f"env $(cat deploy/client/env) ETCDCTL_ENDPOINTS=https://{address}:2379 tripod ctl get --prefix load/ --print-value-only --command-timeout 60s")
+        values = lab.operate(f"env $(cat tripod-centers/client/env) ETCDCTL_ENDPOINTS=https://{address}:2379 tripod ctl get --prefix load/ --print-value-only --command-timeout 60s")
         assert_equal(keys - set(values.split()), set())
     print(f"{len(keys)} writes were acknowledged")
 
@@ -252,12 +252,12 @@ def restore_keeps_containers(lab):
     """After a restore with the printed commands, the agents keep the backup's containers, and stop later ones."""
     for writer in lab.writers.values():
         writer.kill()
-    lab.operate("tripod encryption status --dir deploy --wait 120")
-    lab.operate("tripod backup create --dir deploy --target backups --reserve-bytes 0")
+    lab.operate("tripod encryption status --wait 120")
+    lab.operate("tripod backup create --target backups --reserve-bytes 0")
     lab.tenant.run(pod("later", "b", "later"))
     later = workloads.container_pid(lab, lab.tenant.pods["later"])
     lab.kubectl("delete", "secret", "vault")
-    output = lab.operate("tripod backup restore --dir deploy --target backups --move-aside")
+    output = lab.operate("tripod backup restore --target backups --move-aside")
     lab.operate("\n".join(line for line in output.splitlines() if line.startswith("  ssh ")))
     for name in MACHINES:
         lab.join(name)

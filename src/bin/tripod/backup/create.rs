@@ -32,7 +32,8 @@ const LAG_ENTRIES_MAX: u64 = 1_000;
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Directory created by 'center render'; without it, ETCDCTL_* variables configure the client
+    /// Directory created by 'center apply' or 'render' [default: tripod-centers, unless --endpoints is
+    /// given or ETCDCTL_ENDPOINTS names another cluster]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Client URLs of the members, separated by commas
@@ -49,7 +50,13 @@ pub(crate) struct CreateArgs {
 }
 
 pub(super) async fn run(args: CreateArgs) -> anyhow::Result<()> {
-    let Ok([settings]) = <[Backup; 1]>::try_from(args.target.settings(args.dir.as_deref())?) else {
+    let given = args.dir.as_deref();
+    let dir = if args.endpoints.is_some() { given } else { center::deployment_dir(given) };
+    // The manifest's target is only for the manifest's cluster.
+    if dir.is_none() && !args.target.is_set() {
+        bail!("pass --target, or --dir with the manifest of this cluster");
+    }
+    let Ok([settings]) = <[Backup; 1]>::try_from(args.target.settings(dir)?) else {
         bail!("the manifest's target is a directory of each member; pass --target");
     };
     let settings = Backup {
@@ -59,7 +66,7 @@ pub(super) async fn run(args: CreateArgs) -> anyhow::Result<()> {
     };
     settings.validate().map_err(anyhow::Error::msg)?;
     let (mut env, mut cluster) = (Vec::new(), Config::default().initial_cluster_token);
-    if let Some(dir) = &args.dir {
+    if let Some(dir) = dir {
         let (manifest, client_env) = center::read_deployment(dir)?;
         (env, cluster) = (client_env, manifest.cluster.value);
     }

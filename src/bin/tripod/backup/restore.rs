@@ -31,7 +31,8 @@ use tripod_storage::{
 
 use super::{LocalBackup, SourceArgs};
 use crate::{
-    center::{DEFAULT_DIR, INCOMPLETE_FILE, read_deployment},
+    DEFAULT_DIR,
+    center::{INCOMPLETE_FILE, read_deployment},
     output::print_line,
 };
 

@@ -41,6 +41,10 @@ pub(crate) struct TargetArgs {
 }
 
 impl TargetArgs {
+    pub(super) fn is_set(&self) -> bool {
+        self.target.is_some()
+    }
+
     /// Returns the settings of each place that holds backups. There are several if the manifest's
     /// target is relative to each member's directory.
     pub(super) fn settings(&self, deployment: Option<&Path>) -> anyhow::Result<Vec<Backup>> {
@@ -57,8 +61,9 @@ impl TargetArgs {
                 ..default
             }]);
         }
-        let dir = deployment.context("pass --target, or --dir with a rendered deployment")?;
-        let (manifest, _) = center::read_deployment(dir)?;
+        let dir = deployment.unwrap_or(Path::new(crate::DEFAULT_DIR));
+        let (manifest, _) = center::read_deployment(dir)
+            .context("pass --target, or the directory of a manifest")?;
         let settings = backup::settings(&manifest, &dir.join(CLIENT_DIR)).with_context(|| {
             format!("the manifest in {} has no 'backup' section; pass --target", dir.display())
         })?;

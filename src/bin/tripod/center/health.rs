@@ -36,11 +36,12 @@ use crate::{
 /// Arguments of `center status`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Directory created by 'apply', 'render' or 'up'
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
-    dir: PathBuf,
+    /// Directory created by 'apply', 'render' or 'up' [default: tripod-centers, unless
+    /// ETCDCTL_ENDPOINTS names another cluster]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
     /// Comma-separated client URLs of a cluster without a manifest; credentials are taken from the
-    /// ETCDCTL_* variables
+    /// ETCDCTL_* variables [default without a directory: those of 'tripod ctl']
     #[arg(long, value_name = "URLS", conflicts_with = "dir")]
     endpoints: Option<String>,
     /// Print the status as JSON
@@ -60,9 +61,15 @@ pub(crate) struct StatusArgs {
 /// # Errors
 /// Fails after printing it unless the cluster is healthy, so that scripts can detect that.
 pub(super) async fn show(args: &StatusArgs) -> anyhow::Result<()> {
-    let assessment = assess(&match &args.endpoints {
-        Some(endpoints) => Box::pin(observe_endpoints(endpoints)).await?,
-        None => Box::pin(observe(&args.dir)).await?,
+    let assessment = assess(&match (&args.endpoints, super::deployment_dir(args.dir.as_deref())) {
+        (Some(endpoints), _) => Box::pin(observe_endpoints(endpoints)).await?,
+        (None, Some(dir)) => Box::pin(observe(dir)).await?,
+        (None, None) => {
+            let endpoints = std::env::var("ETCDCTL_ENDPOINTS");
+            let observed =
+                Box::pin(observe_endpoints(endpoints.as_deref().unwrap_or("127.0.0.1:2379")));
+            observed.await.context("cannot find a cluster; pass --dir or --endpoints")?
+        }
     });
     if let Some(name) = &args.safe_to_restart {
         return restart::check(&assessment.upgrade, name);

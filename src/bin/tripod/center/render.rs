@@ -220,7 +220,10 @@ pub(super) fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Resul
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
             && !dir.join(CA_DIR).exists()
         {
-            bail!("{} contains unrelated files; choose a new directory", dir.display());
+            bail!(
+                "{} contains unrelated files, such as those of 'certs create'; choose another --dir",
+                dir.display()
+            );
         }
         return Ok(());
     }

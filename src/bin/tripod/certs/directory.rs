@@ -26,7 +26,7 @@ use super::{
 #[derive(Debug, clap::Args)]
 pub(crate) struct RenewArgs {
     /// Directory created by 'certs create' or 'center render'
-    #[arg(long, default_value = "certs")]
+    #[arg(long, default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
     /// Validity period, such as 730d or 12h [default: that of the certificate]
     #[arg(long, value_name = "DURATION")]

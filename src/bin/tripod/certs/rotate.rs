@@ -37,7 +37,7 @@ pub(crate) struct RotateArgs {
     #[arg(value_enum)]
     step: Option<Step>,
     /// Directory created by 'certs create' or 'center render'
-    #[arg(long, default_value = "certs")]
+    #[arg(long, default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
     /// Client URLs of all members [default: those in the directory's manifest]
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
