@@ -304,6 +304,30 @@ async fn large_write_backs_off_while_a_transfer_waits() {
 }
 
 #[tokio::test]
+async fn new_leader_does_not_send_what_followers_have() {
+    let cluster = Cluster::new(3, 5).await;
+    let id = cluster.leader().await;
+    let (old, new) = (cluster.node(id), cluster.node(id % 3 + 1));
+    for _ in 0..64 {
+        old.propose(put("large", &"x".repeat(50_000))).await.unwrap();
+    }
+    let put_everywhere = async || {
+        cluster.leader().await;
+        for id in 1..=3 {
+            cluster.node(id).propose(put("a", "1")).await.unwrap();
+        }
+    };
+    put_everywhere().await;
+    let before = new.metrics().peer_bytes_sent;
+    retry_until_ok("transfer", || old.transfer_leader(id % 3 + 1)).await;
+    put_everywhere().await;
+    // Half of the log for each follower would be 3 MB.
+    let sent = new.metrics().peer_bytes_sent - before;
+    assert!(sent < 500_000, "sent {sent} bytes");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn leadership_transfers_only_to_ready_voter() {
     let mut cluster = Cluster::new(3, 5).await;
     let leader = cluster.leader().await;

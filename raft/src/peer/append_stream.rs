@@ -6,9 +6,12 @@
 //! response. The RTT is measured continuously. The peer processes requests and responds in order.
 //!
 //! A timeout closes the connection, and openraft restarts replication from the peer's log position.
+//!
+//! To find that position, a new leader's openraft sends full batches from the middle of its log. The peer
+//! usually has them, or else rejects them. Before a large first request, it is therefore asked what it has.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -21,7 +24,7 @@ use openraft::{
     errors::RPCError,
     raft::{AppendEntriesResponse, StreamAppendResult},
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tripod_storage::codec;
 
 use crate::{
@@ -43,6 +46,10 @@ const IN_FLIGHT_MAX: usize = 128;
 
 /// Bytes in flight above which no further request is sent. More would only wait in buffers.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+/// Size from which a first request is worth one more round trip to shorten it.
+const ASKING_BYTES_MIN: usize = 32 << 10;
+/// Maximum number of empty requests in that round trip.
+const QUESTIONS_MAX: usize = 64;
 
 /// Responses in request order. The last one may be an error.
 pub(crate) type AppendResponses<'s> =
@@ -128,6 +135,7 @@ pub(crate) struct AppendStream<'s, S> {
     metrics: Arc<PeerMetrics>,
     input: S,
     input_closed: bool,
+    has_sent: bool,
     in_flight: VecDeque<InFlight>,
     /// When the last response arrived. The peer starts on the next request no earlier.
     responded_at: Instant,
@@ -151,6 +159,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             metrics,
             input,
             input_closed,
+            has_sent: false,
             in_flight,
             responded_at,
             timeout,
@@ -177,8 +186,24 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
                 if self.input_closed {
                     return None;
                 }
-                let request = self.input.next().await?;
-                if let Err(error) = self.send(request).await {
+                let mut request = self.input.next().await?;
+                let span = Span::new(&request, &self.metrics);
+                let is_guess =
+                    !std::mem::replace(&mut self.has_sent, true) && !span.is_prev_acknowledged;
+                if is_guess && entry_bytes(&request) >= ASKING_BYTES_MIN {
+                    let refusal = match self.drop_known_entries(&mut request).await {
+                        Ok(refusal) => refusal,
+                        Err(error) => return Some((Err(error), false)),
+                    };
+                    if let Some(mut response) = refusal {
+                        span.check_reversion(&mut response, self.pipeline.target(), &self.metrics);
+                        return Some((
+                            Ok(response.into_stream_result(span.prev, span.last)),
+                            false,
+                        ));
+                    }
+                }
+                if let Err(error) = self.send(span, request).await {
                     return Some((Err(error), false));
                 }
                 continue;
@@ -221,7 +246,8 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
                 request = self.input.next(), if may_send && !is_batching => match request {
                     None => self.input_closed = true,
                     Some(request) => {
-                        if let Err(error) = self.send(request).await {
+                        let span = Span::new(&request, &self.metrics);
+                        if let Err(error) = self.send(span, request).await {
                             return Some((Err(error), false));
                         }
                     }
@@ -239,13 +265,46 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         self.in_flight.front().is_some_and(|next| next.span.last.as_ref() <= matched)
     }
 
-    async fn send(&mut self, request: AppendRequest) -> Result<(), RPCError<TypeConfig>> {
-        let (span, sent_at) = (Span::new(&request, &self.metrics), Instant::now());
-        let bytes = request.entries.iter().map(|entry| match &entry.payload {
-            Payload::Normal(batch) => batch.bytes().len(),
-            _ => 0,
-        });
-        let bytes = bytes.sum();
+    /// Asks the peer, with empty requests and in one round trip, how far its log matches `request`, and
+    /// removes that part. Returns the peer's response instead if it would refuse the request.
+    async fn drop_known_entries(
+        &mut self,
+        request: &mut AppendRequest,
+    ) -> Result<Option<AppendEntriesResponse<TypeConfig>>, RPCError<TypeConfig>> {
+        let (term, entries) = (request.vote.leader_id.term, &request.entries);
+        let terms = entries.iter().map(|entry| entry.log_id.leader_id.term);
+        let counts = prefix_lengths(&terms.take_while(|it| *it < term).collect::<Vec<_>>());
+        let prev = |count: usize| {
+            count.checked_sub(1).map_or(request.prev_log_id, |at| Some(entries[at].log_id))
+        };
+        let deadline = Instant::now() + self.timeout + transfer_time(entry_bytes(request));
+        for &count in &counts {
+            let empty = AppendRequest { prev_log_id: prev(count), entries: Vec::new(), ..*request };
+            self.pipeline.send(|id| wire::encode_append(id, &empty), deadline).await?;
+        }
+        let (mut known, mut refusal) = (None, None);
+        for count in counts {
+            let body = timeout_at(deadline, self.pipeline.recv()).await;
+            let body = body.unwrap_or_else(|_| Err(self.pipeline.abort("request timed out")))?;
+            match codec::decode(&body).map_err(|error| malformed(&error))? {
+                _ if refusal.is_some() => {}
+                AppendEntriesResponse::Success => known = Some(count),
+                response => refusal = Some(response),
+            }
+        }
+        let Some(count) = known else { return Ok(refusal) };
+        request.prev_log_id = prev(count);
+        request.entries.drain(..count);
+        Ok(None)
+    }
+
+    /// openraft learns the result for `span`, of which `request` may be only the end.
+    async fn send(
+        &mut self,
+        span: Span,
+        request: AppendRequest,
+    ) -> Result<(), RPCError<TypeConfig>> {
+        let (bytes, sent_at) = (entry_bytes(&request), Instant::now());
         let deadline = sent_at + self.timeout + transfer_time(self.bytes_in_flight() + bytes);
         self.pipeline.send(|id| wire::encode_append(id, &request), deadline).await?;
         self.in_flight.push_back(InFlight { span, sent_at, bytes });
@@ -283,9 +342,40 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
     }
 }
 
+fn entry_bytes(request: &AppendRequest) -> usize {
+    let bytes = request.entries.iter().map(|entry| match &entry.payload {
+        Payload::Normal(batch) => batch.bytes().len(),
+        _ => 0,
+    });
+    bytes.sum()
+}
+
+/// Returns the prefixes to ask about, for entries with these `terms`.
+///
+/// They get denser toward the end, so a peer is sent fewer than twice as many entries as it lacks. After
+/// a disk has gone back in time, one matching ID does not vouch for those before it. The prefixes therefore
+/// ascend, and include both sides of each change of term, which compares as much as the entries would.
+fn prefix_lengths(terms: &[u64]) -> Vec<usize> {
+    let count = terms.len();
+    let gaps = std::iter::successors(Some(0), |gap| Some((2 * gap).max(1)));
+    let tail = gaps.take_while(|gap| *gap < count).map(|gap| count - gap);
+    let changes = (0..count).filter(|&at| at == 0 || terms[at - 1] != terms[at]);
+    let lengths: BTreeSet<usize> =
+        changes.flat_map(|at| [at, at + 1]).chain(tail).chain([0]).collect();
+    lengths.into_iter().take(QUESTIONS_MAX).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn asks_about_the_end_and_each_change_of_term() {
+        assert_eq!(prefix_lengths(&[]), [0]);
+        let terms = [[1; 4], [2; 4], [2; 4], [2; 4], [2; 4]].concat();
+        assert_eq!(prefix_lengths(&terms), [0, 1, 4, 5, 12, 16, 18, 19, 20]);
+        assert_eq!(prefix_lengths(&(0..4096).collect::<Vec<_>>()).len(), QUESTIONS_MAX);
+    }
 
     #[test]
     fn leader_does_not_adopt_its_own_vote_of_a_later_term() {

@@ -98,6 +98,7 @@ regressions! {
     voters_of_a_center_with_resets_do_not_take_turns = 1_010_020_245,
     leader_avoids_a_narrow_link_to_the_remote_site = 1_010_050_009,
     site_writes_resume_after_a_burst_on_a_narrow_link = 1_011_000_061,
+    new_leader_behind_a_narrow_link_commits = 1_400_121,
 }
 
 #[test]
