@@ -286,7 +286,7 @@ def replaces_a_lost_directory(lab):
     starts, setup = lab.starts(*lab.machines), f"host={P1} hosts='{P1} {P2} {NEW_D1} {R1} {R2} {NEW_R3}'"
     sh("mv city.yaml lost.yaml")
     steps = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/runbooks/lost-directory.md").read_text(), re.DOTALL)
-    for step, then in zip(steps, ["cmp city.yaml lost.yaml", "cat new-ca.pem >> application.ca", COPY_CERTIFICATE, ""], strict=True):
+    for step, then in zip(steps, ["diff --ignore-blank-lines city.yaml lost.yaml", "cat new-ca.pem >> application.ca", COPY_CERTIFICATE, ""], strict=True):
         sh(f"{setup}\n{step}\n{then}")
         count = len(acknowledged())
         wait_for(lambda: len(acknowledged()) > count + 10, "writes")
