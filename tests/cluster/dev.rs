@@ -15,7 +15,7 @@ use tripod_test_support::{
     dev::{Dev, TIMEOUT},
     http::Http,
     process::run,
-    wait::eventually,
+    wait::{eventually, eventually_blocking},
 };
 
 /// Client port of the first member. The others add 20,000 and 30,000; each peer port is the client
@@ -88,8 +88,12 @@ async fn check_secrets_need_a_certificate(data_dir: &Path) -> Result<()> {
     let mut ctl = Command::new(env!("CARGO_BIN_EXE_tripod"));
     ctl.current_dir(certs).args(["ctl", &format!("--endpoints=https://127.0.0.1:{BASE_PORT}")]);
     ctl.args(["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"]);
-    ensure!(run(ctl.args(["get", CA_KEY, "--keys-only"]))?.contains(CA_KEY), "the owner is denied");
-    Ok(())
+    ctl.args(["get", CA_KEY, "--keys-only"]);
+    // The store serves clients before the control plane has created its CA.
+    eventually_blocking("the owner reads the CA key", TIMEOUT, || {
+        ensure!(run(&mut ctl)?.contains(CA_KEY));
+        Ok(())
+    })
 }
 
 #[tokio::test]

@@ -154,7 +154,7 @@ async fn client_certificate_allows_full_backup() -> Result<()> {
     options.flags.extend(certificates.flags());
     let cluster = Cluster::start(options).await?;
     let url = cluster.members[0].client_url();
-    let printed = tokio::task::spawn_blocking(move || {
+    let backup = tokio::task::spawn_blocking(move || {
         let ctl = |arguments: &[&str]| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
             command
@@ -163,11 +163,14 @@ async fn client_certificate_allows_full_backup() -> Result<()> {
                 .args(client_flags(&certificates, "eve"));
             run(command.args(arguments))
         };
-        let keys = ctl(&["get", CA_KEY, "--keys-only"])?;
+        // The store serves clients before the control plane has created its CA.
+        wait::eventually_blocking("the CA key is listed", START_TIMEOUT, || {
+            ensure!(ctl(&["get", CA_KEY, "--keys-only"])?.contains(CA_KEY));
+            Ok(())
+        })?;
         let dir = tempfile::tempdir()?;
-        ctl(&["snapshot", "save", &dir.path().join("copy.db").display().to_string()])?;
-        anyhow::Ok(keys)
+        ctl(&["snapshot", "save", &dir.path().join("copy.db").display().to_string()])
     });
-    ensure!(printed.await??.contains(CA_KEY), "CA key should be listed");
+    backup.await??;
     cluster.close()
 }
