@@ -6,7 +6,7 @@
 mod common;
 
 use common::{Cluster, eventually, get, put};
-use tripod_raft::{Bootstrap, Error, Failure, NodeId, RaftNode, testing::TestNetwork};
+use tripod_raft::{Bootstrap, Config, Error, Failure, NodeId, RaftNode, testing::TestNetwork};
 
 const PURGED: u64 = 60;
 
@@ -21,11 +21,24 @@ async fn write(cluster: &Cluster, through: NodeId, prefix: &str, count: u64) {
     }
 }
 
+fn has(cluster: &Cluster, id: NodeId, key: &str) -> Option<()> {
+    get(&cluster.node(id), key).map(drop)
+}
+
+/// Two histories. Only the members with the second one are running.
+struct Fork {
+    cluster: Cluster,
+    /// The configuration of the member with the first history.
+    survivor: Config,
+    reverted: NodeId,
+    absent: NodeId,
+}
+
 /// Two of three members acknowledge `lost` writes. One of them is then restored from an older copy
 /// and elects a leader with the third, which accepts `kept` writes. With `reuses_term`, both
 /// histories are likely to be written in the same term. With [`PURGED`] writes or more, the new leader
 /// has purged the entries at which they differ.
-async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_leads: bool) {
+async fn fork(lost: u64, kept: u64, reuses_term: bool, survivor_leads: bool) -> Fork {
     let mut cluster = Cluster::with_config(3, 1, |config| {
         (config.snapshot_count, config.snapshot_catchup_entries) = (PURGED, 1);
     })
@@ -34,7 +47,6 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
     let (reverted, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let (survivor, absent) = if reuses_term { (other, leader) } else { (leader, other) };
     write(&cluster, leader, "common", 3).await;
-    let has = |cluster: &Cluster, id, key: &str| get(&cluster.node(id), key).map(drop);
     eventually("all have the prefix", || (1..=3).try_for_each(|id| has(&cluster, id, "common2")))
         .await;
     cluster.kill(reverted).await;
@@ -57,15 +69,12 @@ async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_lead
     let is_purged =
         |id| (kept < PURGED || cluster.node(id).status().purged_index > 0).then_some(());
     eventually("the logs are purged", || is_purged(reverted).and(is_purged(absent))).await;
-    if kept >= PURGED {
-        let transport = cluster.network.transport(survivor);
-        let repair = move || tripod_raft::fetch_snapshot(&config, &[].into(), transport);
-        let repaired = tokio::task::spawn_blocking(repair).await.unwrap();
-        assert!(
-            matches!(repaired, Err(Error::NoSnapshot)),
-            "a store repair takes the other history"
-        );
-    }
+    Fork { cluster, survivor: config, reverted, absent }
+}
+
+async fn check_divergence(lost: u64, kept: u64, reuses_term: bool, survivor_leads: bool) {
+    let Fork { mut cluster, survivor: Config { node_id: survivor, .. }, reverted, absent } =
+        fork(lost, kept, reuses_term, survivor_leads).await;
     cluster.start(survivor);
     let failure = eventually("one history is given up", || {
         // If it wins an election first, the others are the ones that have diverged.
@@ -103,6 +112,38 @@ async fn member_stops_if_the_leader_lacks_its_committed_entries() {
         let run = |(reuses_term, leads)| check_divergence(lost, kept, reuses_term, leads);
         futures_util::future::join_all(cases.map(run)).await;
     }
+}
+
+/// The other members have been repaired themselves, so they know their history only from snapshots.
+async fn check_repair(kept: u64, reuses_term: bool) {
+    let Fork { mut cluster, survivor, reverted, absent } = fork(20, kept, reuses_term, false).await;
+    for id in [reverted, absent] {
+        write(&cluster, id, "settled", 2).await;
+        let config = cluster.node(id).config().clone();
+        cluster.remove(id).await;
+        cluster.repair_store(&config).await.unwrap();
+        cluster.start(id);
+    }
+    write(&cluster, absent, "repaired", 1).await;
+    let repair = cluster.repair_store(&survivor).await;
+    let Err(Error::Diverged(divergence)) = repair else { panic!("{kept} writes: {repair:?}") };
+    assert_eq!(divergence.member_id, survivor.node_id);
+    // It must remember that without the others.
+    for id in [reverted, absent] {
+        cluster.remove(id).await;
+    }
+    let again = cluster.repair_store(&survivor).await;
+    assert!(matches!(again, Err(Error::Diverged(again)) if again == divergence), "{again:?}");
+    cluster.start_as(survivor.node_id, Bootstrap::ForceNewCluster);
+    write(&cluster, survivor.node_id, "forced", 1).await;
+    assert!(has(&cluster, survivor.node_id, "lost19").is_some(), "it kept its data");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn store_is_not_repaired_from_another_history() {
+    let cases = [(4, false), (4, true), (PURGED, false), (PURGED, true)];
+    futures_util::future::join_all(cases.map(|(kept, reuses)| check_repair(kept, reuses))).await;
 }
 
 /// A forgotten vote gives one term two leaders, whose committed entries are the same so far.

@@ -7,8 +7,9 @@
 //!   truncated because they were never committed;
 //! - after a crash at any point, the member is either repaired or restarts the repair.
 //!
-//! Any peer can serve the snapshot, because applied entries are always committed. The exception is
-//! one whose history a later term has replaced, because other members' disks went back in time.
+//! Any peer can serve the snapshot, because applied entries are always committed. After disks have
+//! gone back in time, a peer may have another history, which is rejected. If that peer leads a
+//! quorum, this member is the one that has diverged.
 //!
 //! A lost log held acknowledgments and votes. The member therefore stays stopped until the others
 //! have committed a new entry without it, and takes a snapshot that includes this barrier:
@@ -32,8 +33,11 @@ use crate::{
         applied::AppliedState,
         snapshot::{Received, SnapshotDir},
     },
-    fatal::Fatal,
-    log::log_store::{DurableIndex, LogStore},
+    fatal::{Divergence, Fatal},
+    log::{
+        landmarks::Landmarks,
+        log_store::{DurableIndex, LogStore},
+    },
     peer::{
         info::{ClusterInfo, handshake},
         server::snapshots::download_snapshot,
@@ -60,7 +64,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 /// Returns [`Error::NoPeers`] if there is no peer to fetch from. Also fails, without changing
 /// anything, with [`Error::LostLog`] if the log is corrupt or empty too, or with
-/// [`Error::NoSnapshot`] after ten seconds.
+/// [`Error::NoSnapshot`] after ten seconds. Returns [`Error::Diverged`], as every later start does,
+/// if the leader lacks entries that this member has committed.
 pub fn fetch_snapshot(
     config: &Config,
     initial_members: &BTreeMap<NodeId, Peer>,
@@ -74,6 +79,9 @@ pub fn fetch_snapshot(
         return Err(Error::LostLog("the store is corrupt and the log is empty".into()));
     }
     log.claim(config.cluster_id, config.node_id)?;
+    if let Some(divergence) = log.divergence() {
+        return Err(Error::Diverged(divergence));
+    }
     let mut peers = log.known_members()?;
     if peers.is_empty() {
         peers.clone_from(initial_members);
@@ -85,9 +93,11 @@ pub fn fetch_snapshot(
     let index_min = log.purged().map_or(0, |purged| purged.index);
     let snapshots = SnapshotDir::open(config)?;
     let fetcher = Fetcher { config, peers, transport, snapshots, log: Some(&log) };
-    let (received, applied) = fetcher.run(Some(index_min))?;
+    let Fetched { received, landmarks, applied } = fetcher.run(Some(index_min))?;
+    log.forget_landmarks()?;
     // Commit the snapshot before purging the entries that it replaces.
     received.commit()?;
+    log.set_landmarks(&landmarks)?;
     log.purge_to_applied(applied)?;
     log.close();
     Ok(())
@@ -132,11 +142,12 @@ pub fn replace_log(
     }
     let snapshots = SnapshotDir::open(config)?;
     let fetcher = Fetcher { config, peers, transport, snapshots, log: None };
-    let (received, applied) = fetcher.run(None)?;
+    let Fetched { received, landmarks, applied } = fetcher.run(None)?;
     received.commit()?;
     set_log_aside(config)?;
     let log = LogStore::open(config, DurableIndex::default(), Fatal::new(Arc::new(|_| {})))?;
     log.claim(config.cluster_id, config.node_id)?;
+    log.set_landmarks(&landmarks)?;
     log.restart_after(applied, config.node_id)?;
     log.close();
     Ok(())
@@ -176,6 +187,22 @@ pub fn log_owner(config: &Config) -> Result<Option<(u64, NodeId)>, Error> {
     Ok(owner)
 }
 
+/// A complete snapshot up to `applied` that is not yet committed.
+struct Fetched {
+    received: Received,
+    /// Without them, the members that later get a snapshot from this one cannot compare histories.
+    landmarks: Landmarks,
+    applied: LogId,
+}
+
+/// A peer's history differs from the committed entries of this member.
+#[derive(Debug, thiserror::Error)]
+#[error("peer has applied {applied}, in a history that lacks the committed entry {committed}")]
+struct Conflict {
+    applied: LogId,
+    committed: LogId,
+}
+
 struct Fetcher<'a> {
     config: &'a Config,
     peers: BTreeMap<NodeId, Peer>,
@@ -187,7 +214,7 @@ struct Fetcher<'a> {
 
 impl Fetcher<'_> {
     /// Returns a snapshot that reaches `index_min`, or else a new barrier. Blocks.
-    fn run(self, index_min: Option<u64>) -> Result<(Received, LogId), Error> {
+    fn run(self, index_min: Option<u64>) -> Result<Fetched, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -195,7 +222,7 @@ impl Fetcher<'_> {
         runtime.block_on(self.retry(index_min))
     }
 
-    async fn retry(mut self, mut index_min: Option<u64>) -> Result<(Received, LogId), Error> {
+    async fn retry(mut self, mut index_min: Option<u64>) -> Result<Fetched, Error> {
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
             for (id, peer) in self.peers.clone() {
@@ -206,11 +233,23 @@ impl Fetcher<'_> {
                     };
                     self.fetch(id, &peer, index).await
                 };
-                match attempt.await {
+                let error = match attempt.await {
                     Ok(snapshot) => return Ok(snapshot),
-                    Err(error) => {
-                        tracing::warn!(member = id, %error, "failed to fetch snapshot from peer");
-                    }
+                    Err(error) => error,
+                };
+                tracing::warn!(member = id, %error, "failed to fetch snapshot from peer");
+                if let (Some(log), Ok(conflict)) = (self.log, error.downcast::<Conflict>())
+                    && self.commit_barrier(id, &peer).await.is_ok()
+                {
+                    let divergence = Divergence {
+                        member_id: self.config.node_id,
+                        committed: conflict.committed.into(),
+                        leader_id: id,
+                        leader_term: conflict.applied.leader_id.term,
+                    };
+                    tracing::error!("{divergence}");
+                    log.set_divergence(Some(divergence))?;
+                    return Err(Error::Diverged(divergence));
                 }
                 self.learn_members(&peer).await;
             }
@@ -270,12 +309,7 @@ impl Fetcher<'_> {
         }
     }
 
-    async fn fetch(
-        &self,
-        id: NodeId,
-        peer: &Peer,
-        index_min: u64,
-    ) -> io::Result<(Received, LogId)> {
+    async fn fetch(&self, id: NodeId, peer: &Peer, index_min: u64) -> io::Result<Fetched> {
         let mut frames = FrameReader::new(self.connect(id, peer, Lane::FetchSnapshot).await?);
         let accept = |header: &Header| {
             let applied = last_applied(header)?;
@@ -284,36 +318,32 @@ impl Fetcher<'_> {
                     format!("peer has only applied up to {applied}, not to index {index_min}");
                 return Err(io::Error::other(message));
             }
-            self.log.map_or(Ok(()), |log| check_same_history(log, applied))?;
+            self.check_same_history(applied, &Landmarks::default())?;
             Ok(applied)
         };
         let (received, landmarks, applied) =
             download_snapshot(&self.snapshots, &mut frames, accept).await?;
-        if let Some(log) = self.log {
-            log.check_contained_in(&landmarks)?;
-            log.forget_landmarks().map_err(io::Error::other)?;
-        }
+        self.check_same_history(applied, &landmarks)?;
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
-        Ok((received, applied))
+        Ok(Fetched { received, landmarks: landmarks.up_to(Some(applied)), applied })
     }
-}
 
-/// Fails if committed entries of a later term in `log` contradict a snapshot up to `applied`. The
-/// stored commit index lags by one append, so a conflict with that append alone is not detected.
-fn check_same_history(log: &LogStore, applied: LogId) -> io::Result<()> {
-    let Some(committed) = log.term_and_committed().1 else { return Ok(()) };
-    let term = applied.leader_id.term;
-    let conflicts = if applied.index <= committed.index {
-        log.term_at(applied.index).map_err(io::Error::other)?.is_some_and(|own| own > term)
-    } else {
-        term < committed.leader_id.term
-    };
-    if conflicts {
-        return Err(io::Error::other(format!(
-            "peer has applied {applied}, which conflicts with the entries committed up to {committed}"
-        )));
+    /// Fails with a [`Conflict`] if the log's committed entries contradict a snapshot up to `applied`.
+    /// The stored commit index lags by one append, so a conflict with that append alone is not detected.
+    fn check_same_history(&self, applied: LogId, landmarks: &Landmarks) -> io::Result<()> {
+        let Some(log) = self.log else { return Ok(()) };
+        let Some(committed) = log.term_and_committed().1 else { return Ok(()) };
+        let term = applied.leader_id.term;
+        let differs = if applied.index <= committed.index {
+            log.term_at(applied.index).map_err(io::Error::other)?.is_some_and(|own| own != term)
+        } else {
+            term < committed.leader_id.term
+        };
+        if differs || log.check_contained_in(landmarks).is_err() {
+            return Err(io::Error::other(Conflict { applied, committed }));
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 /// Returns the last log ID that a snapshot covers.

@@ -163,6 +163,16 @@ impl Cluster {
         copy_dir(copy.path(), &self.dir.path().join(id.to_string()));
     }
 
+    /// Stages a peer's snapshot for a stopped member, as if its store were corrupt.
+    pub async fn repair_store(&mut self, config: &Config) -> Result<(), tripod_raft::Error> {
+        let (id, config) = (config.node_id, config.clone());
+        let transport = self.network.transport(id);
+        let repair = move || tripod_raft::fetch_snapshot(&config, &[].into(), transport);
+        tokio::task::spawn_blocking(repair).await.unwrap()?;
+        self.engines.remove(&id);
+        Ok(())
+    }
+
     /// Deletes all data of a member.
     pub fn wipe(&mut self, id: NodeId) {
         self.engines.remove(&id);

@@ -99,6 +99,7 @@ regressions! {
     leader_avoids_a_narrow_link_to_the_remote_site = 1_010_050_009,
     site_writes_resume_after_a_burst_on_a_narrow_link = 1_011_000_061,
     new_leader_behind_a_narrow_link_commits = 1_400_121,
+    corrupt_member_with_another_history_stops = 1_005_300_048,
 }
 
 #[test]
