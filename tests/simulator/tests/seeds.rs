@@ -100,6 +100,7 @@ regressions! {
     site_writes_resume_after_a_burst_on_a_narrow_link = 1_011_000_061,
     new_leader_behind_a_narrow_link_commits = 1_400_121,
     corrupt_member_with_another_history_stops = 1_005_300_048,
+    apply_does_not_take_an_election_for_a_failure = 1_005_400_023,
 }
 
 #[test]

@@ -5,7 +5,7 @@ use tripod_storage::version::FORMAT_VERSION_MAX;
 use super::{Machine, Observed, Step, StepKind};
 use crate::centers::{
     planning::{durability::majority, outage, switchover::Primary},
-    recovery::{MemberReport, RaftReport},
+    recovery::{MemberReport, Phase, RaftReport},
 };
 use crate::config::DEFAULT_QUOTA_BYTES;
 
@@ -134,7 +134,7 @@ impl Observed<'_> {
             && machine.installed.as_ref().is_some_and(|it| {
                 it.text("default-durability") == "site" && it.text("when-site-lost") != "fall-back"
             });
-        if !self.is_caught_up(machine) || step.kind == StepKind::Demote {
+        if self.has_failed(machine) || step.kind == StepKind::Demote {
             None
         } else if is_restart && votes(machine) && voters - 1 < majority(voters) {
             Some("the other voters are not a quorum")
@@ -187,11 +187,29 @@ impl Observed<'_> {
             .map(behind)
     }
 
+    /// Returns whether the cluster already works without the member on `machine`. Reports are not
+    /// simultaneous, so one that is in contact with the leader may only have missed an election.
+    fn has_failed(&self, machine: &Machine) -> bool {
+        let (Some(report), Some((_, leader))) = (&machine.report, self.leader()) else {
+            return true;
+        };
+        let reaches = |from: &MemberReport, to: &MemberReport| {
+            from.reaches(&to.name)
+                && from.raft.as_ref().is_some_and(|raft| {
+                    !raft.unreachable_peers.contains(&to.name)
+                        && !raft.lagging.contains(&to.member_id)
+                })
+        };
+        let is_in_contact =
+            report.phase == Phase::Serving && reaches(report, leader) && reaches(leader, report);
+        !is_in_contact && !self.is_caught_up(machine)
+    }
+
     fn blocker_of_outage(&self, step: &Step, raft: &RaftReport) -> Option<String> {
         let is_up = |id| self.machine_of(id).is_some_and(|machine| self.is_caught_up(machine));
         let mut others = raft.members.iter().filter(|entry| entry.id != step.id);
         // Members that have failed need not wait for each other. But this one may only look so.
-        if !is_up(step.id) {
+        if self.machine_of(step.id).is_none_or(|machine| self.has_failed(machine)) {
             let voters = raft.members.iter().filter(|entry| !entry.is_learner).count();
             let left = others.filter(|entry| !entry.is_learner && is_up(entry.id)).count();
             return (left < majority(voters)).then(|| {

@@ -117,6 +117,23 @@ fn no_member_is_taken_away_if_the_quorum_would_need_a_failed_disk() {
 }
 
 #[test]
+fn member_that_has_missed_an_election_does_not_count_as_failed() {
+    let more = [4, 5].map(|n| format!("      - {{ name: m{n}, address: 10.81.1.{n} }}\n"));
+    let five = THREE.to_owned() + &more.concat();
+    let mut machines = running(&five);
+    machines[4].report = None;
+    machines[1].state.as_mut().unwrap().needs_restart = vec!["the binary".into()];
+    machines[1].report.as_mut().unwrap().raft.as_mut().unwrap().leader = Some(3);
+    assert_eq!(plan(machines.clone(), &five), "Restart m2");
+    for (at, name, other) in [(0, "m1", "m2"), (1, "m2", "m1")] {
+        let peer = PeerContact { name: other.into(), is_reachable: true, ..Default::default() };
+        let report = machines[at].report.as_mut().unwrap();
+        (report.name, report.peers) = (name.into(), vec![peer]);
+    }
+    assert_eq!(plan(machines, &five), "Restart m2, m5 () has not caught up");
+}
+
+#[test]
 fn poll_of_a_former_address_blocks_nothing() {
     let mut machines = running(THREE);
     let failed = PeerContact { name: "m2".into(), ..Default::default() };
