@@ -93,15 +93,17 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
         futures::future::join_all((0..BURST_BYTES / value.len()).map(put)).await;
     }
     let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
+    let handover_deadline = os::now() + RECOVERY_TIME_MAX;
     os::sleep(DETECTION_TIME).await;
     let truth = Truth { faulty, faults, first_leaders: leaders };
-    let mut is_healthy = scenario().is_managed && check_status(&truth, revision).await;
+    let mut is_healthy =
+        scenario().is_managed && check_status(&truth, revision, handover_deadline).await;
     // Each check waits for the members that are unreachable.
     let end = os::now() + DETECTION_TIME;
     for _ in (1..scenario().status_checks).take_while(|_| os::now() < end) {
         if !is_healthy {
             os::sleep(random.bits() % (SECOND / 2)).await;
-            is_healthy = check_status(&truth, revision).await;
+            is_healthy = check_status(&truth, revision, handover_deadline).await;
         }
     }
     // Repeated resets and restarts make it necessary to send data again, also to a leader's followers.
@@ -202,10 +204,25 @@ async fn check_writes_from(started: Time, members: Machines, write: Write, when:
     futures::future::select_all(each(members).map(|id| Box::pin(write_through(id)))).await;
 }
 
-/// Returns whether it is healthy. `revision` was committed [`DETECTION_TIME`] ago.
-async fn check_status(truth: &Truth<'_>, revision: i64) -> bool {
+/// Returns whether it is healthy. `revision` was committed [`DETECTION_TIME`] ago, and a healthy member
+/// must lead by `handover_deadline` if writes need that.
+async fn check_status(truth: &Truth<'_>, revision: i64, handover_deadline: Time) -> bool {
     let lacks = |member: &member::Member| member.revision < revision;
-    let status = operator::status().await;
+    // The burst can cut a leader behind a narrow link off from its quorum, until it hands over.
+    let may_be_cut_off = || {
+        truth.faults.contains(&Kind::Narrow)
+            && member::select(|member| member.is_leader) & !truth.faulty == 0
+            && os::now() < handover_deadline
+    };
+    let status = loop {
+        let (may_be_cut_off, status) = (may_be_cut_off(), operator::status().await);
+        if status.health != Health::Unavailable || !may_be_cut_off {
+            break status;
+        }
+        note("status: the leader has lost its quorum");
+        world::count("waits for a handover after a burst");
+        os::sleep(SECOND).await;
+    };
     let (behind, summary) = (member::select(lacks), format!("{:?}", status.problems));
     note(format_args!("status: {:?} {summary}", status.health));
     if status.health == Health::Healthy && behind != 0 {

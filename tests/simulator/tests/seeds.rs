@@ -101,6 +101,7 @@ regressions! {
     new_leader_behind_a_narrow_link_commits = 1_400_121,
     corrupt_member_with_another_history_stops = 1_005_300_048,
     apply_does_not_take_an_election_for_a_failure = 1_005_400_023,
+    leader_that_a_burst_cuts_off_hands_over = 1_700_852,
 }
 
 #[test]
