@@ -427,6 +427,10 @@ async fn replace_failed_members(
     for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
         let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
         if member::with(id, |member| member.is_enabled) && !world::with(|world| world.has_damage) {
+            // Its next start has the corrected `initial-cluster`.
+            if member::with(id, |member| member.had_outdated_list) {
+                continue;
+            }
             violation(
                 "recovery",
                 format_args!("{name} does not start: {}", error.unwrap_or_default()),

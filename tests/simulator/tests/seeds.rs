@@ -102,6 +102,7 @@ regressions! {
     corrupt_member_with_another_history_stops = 1_005_300_048,
     apply_does_not_take_an_election_for_a_failure = 1_005_400_023,
     leader_that_a_burst_cuts_off_hands_over = 1_700_852,
+    member_joins_once_its_initial_cluster_is_corrected = 1_721_427,
 }
 
 #[test]
