@@ -23,7 +23,7 @@ use tokio::{
 use tripod_storage::version::FormatVersion;
 
 use crate::{
-    peer::{breaks::Breaks, transport::PeerStream},
+    peer::{breaks::Breaks, pre_vote::PreVotes, transport::PeerStream},
     types::NodeId,
     versions::VersionRange,
 };
@@ -188,6 +188,7 @@ pub(crate) struct PeerMetrics {
     received_bytes: AtomicU64,
     pub(crate) send_failures: AtomicU64,
     pub(crate) breaks: Breaks,
+    pub(crate) pre_votes: PreVotes,
     /// Which of the heartbeats that it has answered took longer than a vote may.
     pub(crate) late_heartbeats: RecentFlags,
     /// When the last of those was noticed.
@@ -225,6 +226,7 @@ impl Default for PeerMetrics {
             received_bytes: 0.into(),
             send_failures: 0.into(),
             breaks: Breaks::default(),
+            pre_votes: PreVotes::default(),
             late_heartbeats: RecentFlags::default(),
             late_heartbeat_at: Mutex::default(),
             // Same buckets as etcd.

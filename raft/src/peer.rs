@@ -8,6 +8,7 @@ pub(crate) mod info;
 pub(crate) mod link;
 pub(crate) mod link_test;
 pub(crate) mod network;
+pub(crate) mod pre_vote;
 pub(crate) mod probe;
 pub(crate) mod server;
 pub(crate) mod transport;

@@ -321,8 +321,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let response: VoteResponse<_> =
-            self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await?;
+        let peer = self.network.dialer.counters.peers.get(self.target);
+        peer.pre_votes.sent(&request, Instant::now() + option.hard_ttl());
+        let response = self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await;
+        peer.pre_votes.ended();
+        let response: VoteResponse<_> = response?;
         // The request is for the next term.
         let own = Vote::new(request.vote.leader_id.term - 1, self.network.dialer.node_id);
         Ok(VoteResponse { vote: adopted_vote(own, response.vote, self.target), ..response })

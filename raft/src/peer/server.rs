@@ -474,11 +474,16 @@ impl PeerServer {
             kind::VOTE | kind::PRE_VOTE => {
                 let request = wire::decode_vote(&body)?;
                 self.check_not_wiped(from, request.last_log_id).await?;
-                let response = match frame.kind {
-                    kind::VOTE => self.raft.vote(request).await,
-                    _ => self.raft.pre_vote(request).await,
+                let peer = self.shared.counters.peers.get(from);
+                let (is_refused, response) = match frame.kind {
+                    kind::VOTE => (false, self.raft.vote(request).await),
+                    _ => (
+                        peer.pre_votes.wins_tie(&request, Instant::now()),
+                        self.raft.pre_vote(request).await,
+                    ),
                 };
-                let Ok(reply) = response else { return Ok(None) };
+                let Ok(mut reply) = response else { return Ok(None) };
+                reply.vote_granted &= !is_refused;
                 reply_frame(id, &reply)?
             }
             kind::TRANSFER => {

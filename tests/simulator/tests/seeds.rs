@@ -103,6 +103,7 @@ regressions! {
     apply_does_not_take_an_election_for_a_failure = 1_005_400_023,
     leader_that_a_burst_cuts_off_hands_over = 1_700_852,
     member_joins_once_its_initial_cluster_is_corrected = 1_721_427,
+    two_voters_do_not_split_the_vote = 1_721_587,
 }
 
 #[test]
