@@ -513,8 +513,7 @@ impl StateWatcher {
     /// Records whether this member is a voter.
     fn update_voter_status(&self, membership: &Membership) {
         let is_voter = membership.get_joint_config().iter().any(|ids| ids.contains(&self.node_id));
-        let will_vote = membership.get_node(&self.node_id).is_some_and(|peer| peer.promote);
-        self.shared.set_voter_status(is_voter, will_vote);
+        self.shared.set_voter_status(is_voter, is_joining(membership, self.node_id));
     }
 
     fn update_leader(&mut self, route: &Route, vote: &str) {
@@ -541,5 +540,35 @@ impl StateWatcher {
         } else {
             tracing::info!(node_id = self.node_id, vote, "lost leader");
         }
+    }
+}
+
+/// Returns whether member `id` was added as a voter, and its promotion is not complete. A joint
+/// configuration still needs a majority of the old voters, so `id` cannot yet make up for one of them.
+fn is_joining(membership: &Membership, id: NodeId) -> bool {
+    membership.get_node(&id).is_some_and(|peer| peer.promote)
+        && !membership.get_joint_config().iter().all(|ids| ids.contains(&id))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::types::Peer;
+
+    #[test]
+    fn member_joins_once_the_joint_configuration_has_ended() {
+        let is_joining = |configs: &[&[NodeId]], promote| {
+            let configs = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
+            let peer = |id| (id, Peer { promote, ..Peer::from_url(format!("http://m{id}")) });
+            let peers: BTreeMap<_, _> = (1..=3).map(peer).collect();
+            is_joining(&Membership::new(configs, peers).unwrap(), 3)
+        };
+        assert!(is_joining(&[&[1, 2]], true));
+        assert!(is_joining(&[&[1, 2], &[1, 2, 3]], true));
+        assert!(!is_joining(&[&[1, 2, 3]], true));
+        assert!(!is_joining(&[&[1, 2, 3], &[1, 3]], true), "another member leaves");
+        assert!(!is_joining(&[&[1, 2]], false), "a learner");
     }
 }

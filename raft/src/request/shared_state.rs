@@ -118,10 +118,10 @@ impl SharedState {
         self.stalled.lock().map(|since| since.elapsed())
     }
 
-    /// Records whether this member is a voter, or will be promoted once it catches up.
-    pub(crate) fn set_voter_status(&self, is_voter: bool, will_vote: bool) {
+    /// Records whether this member is a voter, and whether it awaits the end of its promotion.
+    pub(crate) fn set_voter_status(&self, is_voter: bool, is_joining: bool) {
         self.queues.set_learner(!is_voter);
-        self.joining.send_replace(will_vote && !is_voter);
+        self.joining.send_replace(is_joining);
     }
 
     /// Waits until a pending voter is promoted or the member stops.

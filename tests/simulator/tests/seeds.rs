@@ -104,6 +104,7 @@ regressions! {
     leader_that_a_burst_cuts_off_hands_over = 1_700_852,
     member_joins_once_its_initial_cluster_is_corrected = 1_721_427,
     two_voters_do_not_split_the_vote = 1_721_587,
+    new_voter_serves_only_once_it_counts = 1_721_681,
 }
 
 #[test]
