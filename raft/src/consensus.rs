@@ -545,7 +545,7 @@ impl StateWatcher {
 
 /// Returns whether member `id` was added as a voter, and its promotion is not complete. A joint
 /// configuration still needs a majority of the old voters, so `id` cannot yet make up for one of them.
-fn is_joining(membership: &Membership, id: NodeId) -> bool {
+pub(crate) fn is_joining(membership: &Membership, id: NodeId) -> bool {
     membership.get_node(&id).is_some_and(|peer| peer.promote)
         && !membership.get_joint_config().iter().all(|ids| ids.contains(&id))
 }

@@ -288,7 +288,13 @@ impl RaftNode {
     /// If this member was added as a voter, waits until it is promoted. Until then it serves only
     /// learner requests.
     pub async fn wait_joined(&self) {
-        self.inner.shared.wait_joined().await;
+        let timeout = self.inner.config.request_timeout();
+        while tokio::time::timeout(timeout, self.inner.shared.wait_joined()).await.is_err() {
+            tracing::warn!(
+                "waiting to become a voter; this member must catch up, and a majority of the \
+                 other voters must be running"
+            );
+        }
     }
 
     /// Returns whether this member has stopped or failed.

@@ -6,6 +6,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::{Inner, RaftNode};
 use crate::{
+    consensus::is_joining,
     metrics::MetricsSnapshot,
     types::{NodeId, voters},
 };
@@ -41,14 +42,11 @@ impl RaftNode {
             .filter(|id| *id == config.node_id || shared.counters.peers.get(*id).has_led())
     }
 
-    /// Returns whether this member was added as a voter and is still catching up.
+    /// Returns whether this member was added as a voter, and its promotion is not complete.
     pub fn is_pending_voter(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        let id = self.inner.config.node_id;
-        let is_voter = membership.voter_ids().any(|voter| voter == id);
-        !is_voter && membership.get_node(&id).is_some_and(|peer| peer.promote)
+        is_joining(metrics.membership_config.membership(), self.inner.config.node_id)
     }
 
     /// Returns whether this member's last two small or large probes of the peer port of member `id` have
