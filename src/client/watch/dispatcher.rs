@@ -276,8 +276,10 @@ impl Dispatcher {
             return true;
         };
         if events.is_empty() {
-            // Revisions without events occur only after a snapshot is installed.
-            state.cursor = state.cursor.max(newest + 1);
+            // Revisions without events occur only after a snapshot is installed. If other members have
+            // lost data, that may even lower the revision, and no watcher could then reach the cursor.
+            state.cursor =
+                if from > newest + 1 { newest + 1 } else { state.cursor.max(newest + 1) };
             return false;
         }
         let delivered = state.deliver(&events);
