@@ -24,12 +24,14 @@ mod divergence;
 mod leader;
 mod peers;
 mod state;
+mod stored;
 
 use std::{sync::Arc, time::Duration};
 
 pub(super) use api::with_recovery_api;
 use parking_lot::RwLock;
-pub(super) use state::{Recovery, check_not_fenced, local_raft_report, record_restore};
+pub(super) use state::{Recovery, local_raft_report};
+pub(super) use stored::{check_not_fenced, record_restore};
 use tokio::task::JoinSet;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};

@@ -2,12 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{
-    Recovery,
-    api::ApiError,
-    leader,
-    state::{State, Transition},
-};
+use super::{Recovery, api::ApiError, leader, state::State, stored::Transition};
 use crate::centers::{
     layout::Layout,
     planning::{promotion::Conflict, switchover::Primary},

@@ -10,7 +10,7 @@ use tripod_storage::{
     apply::StateMachine, command::Promote, disk::sync_ancestors, engine::DiskOptions,
 };
 
-use super::{Recovery, Summary, state::Transition};
+use super::{Recovery, Summary, stored::Transition};
 use crate::{
     centers::recovery::{Decision, Voter},
     client::Identity,

@@ -2,37 +2,34 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tripod_raft::RaftNode;
-use tripod_storage::{disk::DirDisk, engine::Engine};
+use tripod_storage::engine::Engine;
 
-use super::{Summary, data, disk::DiskState};
+use super::{
+    Summary, data,
+    disk::DiskState,
+    stored::{Stored, Transition, read, write},
+};
 use crate::{
     centers::{
         durability::CONFIRM_TIMEOUT,
         layout::{Layout, SharedLayout},
-        planning::{promotion::Promise, switchover::Primary},
         recovery::{
-            Archive, Build, ClusterReport, Decision, MemberReport, MembershipEntry, PeerContact,
-            Phase, RaftReport,
+            Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
         },
     },
     client::usage::near_limits,
     config::{CenterMember, Config},
     encryption::Encryption,
-    server::{MEMBER_DIR, StartError, certificates::Certificates, dirs, identity, lifecycle},
+    server::{MEMBER_DIR, StartError, certificates::Certificates, identity, lifecycle},
 };
 
-/// Name of the file in the data directory. It is outside the member directory, so it stays when
-/// that is set aside.
-const FILE: &str = "recovery.json";
 /// Longest wait for a state change before the peers' reports are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the last report of an unreachable leader is trusted. It outlasts the leader's last
@@ -49,32 +46,6 @@ const PROBE_AGE_MAX: Duration = Duration::from_secs(6);
 /// For this long after its last log sync, a member without a leader may blame its disk.
 const SYNC_AGE_MAX: Duration = Duration::from_secs(12);
 
-/// The contents of [`FILE`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Stored {
-    pub(super) promise: Promise,
-    /// Set from the creation of a member directory until the member first serves. Until then, it
-    /// may lack writes that were confirmed under its ID.
-    pub(super) is_catching_up: bool,
-    /// A change of the data directory that is not known to be complete.
-    pub(super) pending: Option<Transition>,
-    pub(super) archives: Vec<Archive>,
-    /// See [`MemberReport::restored_us`].
-    pub(super) restored_us: u64,
-    pub(super) primary: Primary,
-}
-
-/// A move into another cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(super) enum Transition {
-    /// Keep the data and become a voter of the new epoch.
-    Activate(Decision),
-    /// Set the data aside and join with a new ID.
-    Rejoin { cluster_id: u64, member_id: u64, archive: Option<Archive> },
-}
-
 /// Everything that changes together, so that reports are consistent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct State {
@@ -86,12 +57,6 @@ pub(super) struct State {
     /// The frozen log of a fenced member, once it has been read.
     pub(super) summary: Option<Summary>,
     pub(super) start_without_remote: bool,
-}
-
-impl State {
-    fn is_interrupted(&self) -> bool {
-        self.stored.promise.is_fenced() || self.stored.pending.is_some()
-    }
 }
 
 /// The parts of a member whose Raft node has started.
@@ -233,7 +198,7 @@ impl Recovery {
     /// Resolves once the running member must stop, with the error that says why.
     pub(in crate::server) async fn interrupted(&self) -> StartError {
         // The sender lives as long as `self`.
-        let _ = self.state.subscribe().wait_for(State::is_interrupted).await;
+        let _ = self.state.subscribe().wait_for(|state| state.stored.is_interrupted()).await;
         StartError::Fenced { epoch: self.state.borrow().stored.promise.fenced_epoch }
     }
 
@@ -531,43 +496,6 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
             .collect(),
         slow_disks: status.members.keys().copied().filter(is_slow).collect(),
     }
-}
-
-/// Fails if the data directory is fenced, so that removing `--center-members` does not revive it.
-pub(in crate::server) fn check_not_fenced(config: &Config) -> Result<(), StartError> {
-    let state = State { stored: read(config)?, ..State::default() };
-    if state.is_interrupted() {
-        return Err(StartError::Fenced { epoch: state.stored.promise.fenced_epoch });
-    }
-    Ok(())
-}
-
-/// Records in a new data directory that its cluster was restored at `restored_us`.
-pub(in crate::server) fn record_restore(
-    config: &Config,
-    restored_us: u64,
-) -> Result<(), StartError> {
-    write(config, &Stored { restored_us, ..Stored::default() })
-}
-
-fn read(config: &Config) -> Result<Stored, StartError> {
-    let path = config.data_dir.join(FILE);
-    let parsed = match fs::read(&path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
-        Err(error) => Err(error),
-    };
-    parsed.map_err(|source| StartError::Io { action: format!("read {}", path.display()), source })
-}
-
-fn write(config: &Config, stored: &Stored) -> Result<(), StartError> {
-    let dir = &config.data_dir;
-    let write = || {
-        dirs::create_private(dir)?;
-        dirs::write_atomic(&DirDisk::open(dir)?, FILE, &serde_json::to_vec(stored)?)
-    };
-    let action = format!("write {}", dir.join(FILE).display());
-    write().map_err(|source| StartError::Io { action, source })
 }
 
 #[cfg(test)]

@@ -1,0 +1,89 @@
+//! The promises and unfinished changes of a supervised member, and their file.
+
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use tripod_storage::disk::DirDisk;
+
+use crate::{
+    centers::{
+        planning::{promotion::Promise, switchover::Primary},
+        recovery::{Archive, Decision},
+    },
+    config::Config,
+    server::{StartError, dirs},
+};
+
+/// Name of the file in the data directory. It is outside the member directory, so it stays when
+/// that is set aside.
+const FILE: &str = "recovery.json";
+
+/// The contents of [`FILE`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Stored {
+    pub(super) promise: Promise,
+    /// Set from the creation of a member directory until the member first serves. Until then, it
+    /// may lack writes that were confirmed under its ID.
+    pub(super) is_catching_up: bool,
+    /// A change of the data directory that is not known to be complete.
+    pub(super) pending: Option<Transition>,
+    pub(super) archives: Vec<Archive>,
+    /// See [`MemberReport::restored_us`](crate::centers::recovery::MemberReport::restored_us).
+    pub(super) restored_us: u64,
+    pub(super) primary: Primary,
+}
+
+impl Stored {
+    /// Returns whether the member must not run.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.promise.is_fenced() || self.pending.is_some()
+    }
+}
+
+/// A move into another cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub(super) enum Transition {
+    /// Keep the data and become a voter of the new epoch.
+    Activate(Decision),
+    /// Set the data aside and join with a new ID.
+    Rejoin { cluster_id: u64, member_id: u64, archive: Option<Archive> },
+}
+
+/// Fails if the data directory is fenced, so that removing `--center-members` does not revive it.
+pub(in crate::server) fn check_not_fenced(config: &Config) -> Result<(), StartError> {
+    let stored = read(config)?;
+    if stored.is_interrupted() {
+        return Err(StartError::Fenced { epoch: stored.promise.fenced_epoch });
+    }
+    Ok(())
+}
+
+/// Records in a new data directory that its cluster was restored at `restored_us`.
+pub(in crate::server) fn record_restore(
+    config: &Config,
+    restored_us: u64,
+) -> Result<(), StartError> {
+    write(config, &Stored { restored_us, ..Stored::default() })
+}
+
+pub(super) fn read(config: &Config) -> Result<Stored, StartError> {
+    let path = config.data_dir.join(FILE);
+    let parsed = match fs::read(&path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+        Err(error) => Err(error),
+    };
+    parsed.map_err(|source| StartError::Io { action: format!("read {}", path.display()), source })
+}
+
+pub(super) fn write(config: &Config, stored: &Stored) -> Result<(), StartError> {
+    let dir = &config.data_dir;
+    let write = || {
+        dirs::create_private(dir)?;
+        dirs::write_atomic(&DirDisk::open(dir)?, FILE, &serde_json::to_vec(stored)?)
+    };
+    let action = format!("write {}", dir.join(FILE).display());
+    write().map_err(|source| StartError::Io { action, source })
+}
