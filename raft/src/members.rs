@@ -68,6 +68,8 @@ pub(crate) enum Change {
     SetLocation(NodeId, String, String),
     /// Demotes voters to learners.
     Demote(BTreeSet<NodeId>),
+    /// Replaces the first ID with the second. It is never sent to another member.
+    Replace(NodeId, NodeId),
 }
 
 type Job = (Change, oneshot::Sender<Result<(), MemberError>>);
@@ -177,6 +179,7 @@ impl Worker {
             Change::Transfer(to) => self.transfer(to).await,
             Change::SetLocation(id, center, site) => self.set_location(id, center, site).await,
             Change::Demote(ids) => self.demote(ids).await,
+            Change::Replace(old, new) => self.replace(old, new).await,
         }
     }
 
@@ -318,6 +321,33 @@ impl Worker {
             self.voter_health(membership).await.check_remove(id)?;
         }
         self.remove_voters(membership, [id].into(), false).await
+    }
+
+    /// One entry does both, so that no change of leader can lose the member's address or role. The
+    /// quorum needs no check, because the old member never responds again.
+    async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
+        let membership = self.membership();
+        let membership = membership.membership();
+        let peer = membership.get_node(&old).filter(|_| old != self.node_id);
+        let peer = peer.ok_or(MemberError::NotFound)?;
+        if new == 0 || membership.get_node(&new).is_some() || self.shared.is_removed(new) {
+            return Err(MemberError::IdExists);
+        }
+        check_size(membership, peer)?;
+        let with = |id, promote| [(id, Peer { promote, ..peer.clone() })].into();
+        let changes = match voters(membership).contains(&old) {
+            // See `remove_voters`.
+            true => vec![
+                ChangeMembers::SetNodes(with(old, false)),
+                ChangeMembers::RemoveVoters([old].into()),
+                ChangeMembers::AddNodes(with(new, true)),
+            ],
+            false => vec![
+                ChangeMembers::RemoveNodes([old].into()),
+                ChangeMembers::AddNodes(with(new, peer.promote)),
+            ],
+        };
+        self.change(ChangeMembers::Batch(changes)).await
     }
 
     async fn update_urls(&self, id: NodeId, urls: Vec<String>) -> Result<(), MemberError> {

@@ -47,6 +47,15 @@ impl RaftNode {
         self.change(Change::Demote(ids)).await
     }
 
+    /// On the leader, replaces the member `old`, which has lost its data, with a learner at the same
+    /// address. If `old` was a voter, `new` becomes one as soon as it has caught up.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
+        self.inner.members.change_locally(Change::Replace(old, new)).await
+    }
+
     /// On the leader, waits until `needed` of `members` have persisted the log up to `index`.
     /// Returns `false` on timeout.
     pub async fn wait_replicated(
