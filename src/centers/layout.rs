@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use crate::config::{CenterMember, Config};
+use crate::{
+    centers::planning::promotion::Sites,
+    config::{CenterMember, Config},
+};
 
 /// The members and centers of a deployment.
 #[derive(Debug, Default)]
@@ -34,6 +37,10 @@ impl Layout {
         let primary_site = switched_to.or(config.primary_site()).unwrap_or_default().to_owned();
         let remote_members = members.iter().filter(|member| member.site != primary_site).count();
         Self { members, preference, primary_site, remote_members }
+    }
+
+    pub(crate) fn sites(&self) -> Sites<'_> {
+        Sites { primary: &self.primary_site, remote_members: self.remote_members }
     }
 }
 

@@ -14,6 +14,7 @@
 //! | `outage` | whether the others could carry on while a member is stopped |
 //! | [`preference`] | leader preference |
 //! | [`promotion`] | the safety rules of site promotion and fencing |
+//! | [`repair`] | the rules by which a member that has lost its data rejoins |
 //! | [`switchover`] | the rules by which the primary site changes |
 //!
 //! A *site* is a city, and a *center* is a data center in a site.
@@ -36,4 +37,5 @@ pub(crate) mod outage;
 pub mod plan;
 pub mod preference;
 pub mod promotion;
+pub mod repair;
 pub mod switchover;

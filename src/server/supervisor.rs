@@ -1,4 +1,4 @@
-//! Runs a member of a multi-center deployment through fencing, promotion and failback.
+//! Runs a member of a deployment through self-repair, fencing, promotion and failback.
 //!
 //! The supervisor outlives the [`Member`], which it stops when the member is fenced and starts again
 //! in a new epoch. While no member serves, a standby front end answers the
@@ -23,6 +23,8 @@ mod disk;
 mod divergence;
 mod leader;
 mod peers;
+mod repair;
+mod served;
 mod state;
 mod stored;
 
@@ -36,13 +38,16 @@ use tokio::task::JoinSet;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};
 
-use super::{Dependencies, Member, StartError, State, identity};
+use super::{Dependencies, Member, StartError, State};
 use crate::{
     centers::{
-        planning::promotion::{Sites, may_start},
-        recovery::Phase,
+        planning::{
+            promotion::{Sites, may_start},
+            repair::is_outdated,
+        },
+        recovery::{MemberReport, Phase},
     },
-    config::{ClusterState, Config},
+    config::Config,
     net::frontend::FrontendHandle,
 };
 
@@ -78,9 +83,10 @@ impl Supervisor {
     pub(super) fn new(config: Config, dependencies: Dependencies) -> Result<Self, StartError> {
         super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
-        let recovery = Arc::new(Recovery::load(config, dependencies.state.subscribe())?);
+        let recovery = Recovery::load(config, &dependencies)?;
         let mut polling = peers::poll(&recovery, dependencies.reload.subscribe())?;
         polling.spawn(disk::monitor(Arc::clone(&recovery)));
+        polling.spawn(repair::replace_lost_members(Arc::clone(&recovery)));
         Ok(Self { dependencies, recovery, standby: None, force_new_cluster, _polling: polling })
     }
 
@@ -106,14 +112,21 @@ impl Supervisor {
                 Err(StartError::Fenced { .. }) => {}
                 // Stay reachable, so that a failback can add this member again.
                 Err(StartError::Join(error)) => {
-                    tracing::error!(
-                        %error,
-                        "failed to join the cluster; retrying. To replace a member that has lost \
-                         its data, run 'tripod center failback'"
-                    );
+                    tracing::error!(%error, "failed to join the cluster; retrying");
                     *self.recovery.join_error.lock() = Some(error.to_string());
                     self.report(State::WaitingToJoin { reason: error.to_string() });
                     let _ = tokio::time::timeout(JOIN_BACKOFF, self.fenced()).await;
+                }
+                Err(error @ StartError::CorruptIdentity { .. })
+                    if self.recovery.other_members().next().is_some() =>
+                {
+                    let journal = move |it: &Recovery| {
+                        it.update(|state| {
+                            repair::set_aside_damaged(state, &error, &*it.platform);
+                            Ok::<_, StartError>(())
+                        })
+                    };
+                    self.recovery.blocking(journal).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -180,8 +193,8 @@ impl Supervisor {
         let recovery = &self.recovery;
         let mut reminded = tokio::time::Instant::now();
         let mut read_at = reminded + READ_BACKOFF_MIN;
-        let (mut has_logged_fence, mut has_logged_rejoin) = (false, false);
-        let mut has_checked_history = false;
+        let (mut has_logged_fence, mut has_checked_history) = (false, false);
+        let mut logged_reason = None;
         loop {
             let has_polled_all = recovery.has_polled_all();
             let state = recovery.state();
@@ -189,8 +202,12 @@ impl Supervisor {
                 recovery.blocking(data::complete_pending).await?;
                 continue;
             }
-            // Before `must_rejoin`, which must see every poll that this has seen.
-            let may_start = !state.stored.promise.is_fenced() && self.may_start();
+            // Before `rejoin`, which must see every poll that this has seen.
+            let may_start = !state.stored.promise.is_fenced() && self.may_start(has_polled_all);
+            let rejoining = repair::rejoin(recovery).await;
+            if recovery.state() != state {
+                continue;
+            }
             if state.stored.promise.is_fenced() {
                 self.report(State::Fenced { epoch: state.stored.promise.fenced_epoch });
                 if !std::mem::replace(&mut has_logged_fence, true) {
@@ -208,13 +225,13 @@ impl Supervisor {
                     let backoff = (10 * now.elapsed()).clamp(READ_BACKOFF_MIN, READ_BACKOFF_MAX);
                     read_at = tokio::time::Instant::now() + backoff;
                 }
-            } else if let Some(cause) = self.must_rejoin() {
-                let reason = format!(
-                    "this member has no data, and {cause}; run 'tripod center failback' to add it again"
-                );
+            } else if let Some(reason) = rejoining {
                 *recovery.join_error.lock() = Some(reason.clone());
                 self.report(State::WaitingToJoin { reason: reason.clone() });
-                if !std::mem::replace(&mut has_logged_rejoin, true) {
+                if logged_reason.replace(reason.clone()).as_ref() != Some(&reason)
+                    || reminded.elapsed() >= REMINDER_INTERVAL
+                {
+                    reminded = tokio::time::Instant::now();
                     tracing::warn!("{reason}");
                 }
             } else if may_start {
@@ -225,7 +242,7 @@ impl Supervisor {
                 has_checked_history = true;
                 recovery.blocking(data::check_history).await?;
                 continue;
-            } else {
+            } else if has_polled_all && recovery.layout.get().remote_members > 0 {
                 self.report(State::WaitingForRemoteSite);
                 if reminded.elapsed() >= REMINDER_INTERVAL {
                     reminded = tokio::time::Instant::now();
@@ -239,31 +256,15 @@ impl Supervisor {
         }
     }
 
-    /// Returns why an empty member must not bootstrap the original cluster again. It might not find
-    /// out by itself: a restored cluster has a new ID, and peers reject a removed member's certificate.
-    fn must_rejoin(&self) -> Option<&'static str> {
-        let (recovery, state) = (&self.recovery, self.recovery.state());
-        let config = &recovery.config;
-        if state.ids.is_some() || config.initial_cluster_state == ClusterState::Existing {
-            return None;
-        }
-        let peers = recovery.reachable_peers();
-        if state.stored.restored_us > 0 || peers.iter().any(|peer| peer.restored_us > Some(0)) {
-            return Some("its cluster was restored from a backup");
-        }
-        let (_, id) = identity::initial_ids(config);
-        let mut running = peers.iter().filter_map(|peer| peer.raft.as_ref());
-        let has_left =
-            running.any(|raft| raft.leader.is_some() && raft.members.iter().all(|it| it.id != id));
-        (has_left && !config.is_initial_learner()).then_some("its cluster has removed it")
-    }
-
-    fn may_start(&self) -> bool {
+    fn may_start(&self, has_polled_all: bool) -> bool {
         let recovery = &self.recovery;
         let (local, peers) = (recovery.report(), recovery.reachable_peers());
         debug_assert_ne!(local.phase, Phase::Serving);
-        // An empty member may have forgotten a promise, so it first polls its peers.
-        let is_informed = local.member_id != 0 || recovery.has_polled_all();
+        // A member may have lost its directory or have an older one, so it first polls its peers. It
+        // also gives an outdated peer the time to find out.
+        let is_outdated = |peer: &MemberReport| peer.raft.is_some() && is_outdated(peer, &local);
+        let is_informed = local.member_id != 0 && peers.iter().any(|peer| peer.leader().is_some())
+            || has_polled_all && !(local.has_just_started && peers.iter().any(is_outdated));
         let layout = recovery.layout.get();
         // During a switchover, either site may have the quorum while the other is promoted.
         let is_open =

@@ -1,9 +1,9 @@
-//! A data directory goes back in time in a rendered cluster, and the runbook recovers from it.
+//! Members of a rendered cluster start with an empty, outdated or damaged directory.
 
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command, time::UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use tripod::centers::recovery::Phase;
 use tripod_test_support::{
     deployment::{Deployment, center},
@@ -14,32 +14,80 @@ use tripod_test_support::{
 
 const DIVERGED: &str = "has diverged";
 
-#[test]
-fn member_with_another_history_stops_and_keeps_its_writes() -> Result<()> {
+fn ctl(cluster: &Deployment, name: &str, args: &str) -> Result<String> {
+    let args = format!("ctl --endpoints http://{}:2379 {args}", cluster.address(name));
+    eventually_blocking(&args, cluster.timeout, || cluster.stdout(&args))
+}
+
+fn sh(dir: &Path, script: &str) -> Result<String> {
+    process::run(Command::new("sh").args(["-ec", script]).current_dir(dir))
+}
+
+/// Stops all members, after m2 has forgotten 20 keys that only it and m1 had.
+fn forget_writes() -> Result<Deployment> {
     let all = ["m1", "m2", "m3"];
     let centers = [center("only", "east", "production", &all)];
     let mut cluster =
         Deployment::render(json!({ "cluster": "c", "tls": false, "centers": centers }))?;
-    let timeout = cluster.timeout;
-    let ctl = |cluster: &Deployment, name, args: &str| {
-        let args = format!("ctl --endpoints http://{}:2379 {args}", cluster.address(name));
-        eventually_blocking(&args, timeout, || cluster.stdout(&args))
-    };
     cluster.start(&all)?;
     cluster.wait_for_healthy_status()?;
-
+    cluster.wait(&["m2"], "a record that it serves", |report| report.served_us > 0)?;
     cluster.kill(&["m2"])?;
-    let (data, yesterday) = (cluster.path("m2/data"), cluster.root().join("yesterday"));
-    process::run(Command::new("cp").arg("-a").arg(&data).arg(&yesterday))?;
+    sh(&cluster.path("m2"), "cp -a data yesterday")?;
+    let stopped_us = UNIX_EPOCH.elapsed()?.as_micros();
     cluster.start(&["m2"])?;
-    cluster.wait_phase(&["m2"], Phase::Serving)?;
+    eventually_blocking("m3 records that", cluster.timeout, || {
+        let file = fs::read_to_string(cluster.path("m3/data/member/served"))?;
+        let times: Value =
+            serde_json::from_str(file.lines().next().and_then(|it| it.get(9..)).unwrap_or(""))?;
+        ensure!(times["peers_us"]["m2"].as_u64().map(u128::from) > Some(stopped_us), "{file}");
+        Ok(())
+    })?;
     cluster.kill(&["m3"])?;
     for number in 0..20 {
         ctl(&cluster, "m1", &format!("put lost/{number} x"))?;
     }
     cluster.kill(&["m1", "m2"])?;
-    fs::remove_dir_all(&data)?;
-    fs::rename(&yesterday, &data)?;
+    sh(&cluster.path("m2"), "rm -r data; mv yesterday data")?;
+    Ok(cluster)
+}
+
+#[test]
+fn member_rejoins_by_itself_once_the_others_have_a_quorum() -> Result<()> {
+    let mut cluster = forget_writes()?;
+    cluster.start(&["m2", "m3"])?;
+    cluster.wait(&["m2"], "its reason to wait", |report| {
+        let says = |text| report.join_error.as_ref().is_some_and(|it| it.contains(text));
+        says("data/outdated-") && says("once the other members have a quorum")
+    })?;
+    cluster.start(&["m1"])?;
+    cluster.wait_for_healthy_status()?;
+    for damage in [
+        "rm -r data",
+        "rm data/member/identity.json; find data/member/wal -type f -exec truncate -s 5 {} +",
+        "find data/member -type f -exec dd if=/dev/urandom of={} bs=64 seek=0 count=1 conv=notrunc \\;",
+        "echo > data/recovery.json",
+    ] {
+        let old_id = cluster.report("m2")?.member_id;
+        cluster.kill(&["m2"])?;
+        sh(&cluster.path("m2"), damage)?;
+        cluster.start(&["m2"])?;
+        cluster.wait(&["m2"], damage, |it| it.phase == Phase::Serving && it.member_id != old_id)?;
+        cluster.wait_for_healthy_status()?;
+    }
+    ensure!(sh(&cluster.path("m2"), "ls -d data/damaged-*/wal")?.lines().count() == 3);
+    // It votes again.
+    cluster.kill(&["m1"])?;
+    ensure!(ctl(&cluster, "m2", "get --keys-only --prefix lost/")?.matches("lost/").count() == 20);
+    Ok(())
+}
+
+#[test]
+fn member_with_another_history_stops_and_keeps_its_writes() -> Result<()> {
+    let mut cluster = forget_writes()?;
+    let timeout = cluster.timeout;
+    // As if no peer had noticed.
+    fs::remove_file(cluster.path("m2/data/member/served"))?;
     cluster.start(&["m2", "m3"])?;
     ctl(&cluster, "m3", "put kept/0 x")?;
 
@@ -77,8 +125,6 @@ fn member_with_another_history_stops_and_keeps_its_writes() -> Result<()> {
     ensure!(keys.matches("lost/").count() == 20 && !keys.contains("kept/"), "{keys}");
 
     cluster.start(&["m1"])?;
-    cluster.wait(&["m1"], "an empty member", |report| report.member_id == 0)?;
-    cluster.run("center failback")?;
     cluster.wait_for_healthy_status()?;
     ensure!(ctl(&cluster, "m1", "get --keys-only --from-key a")?.trim() == "kept/0");
     Ok(())

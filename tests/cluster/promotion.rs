@@ -217,13 +217,17 @@ fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> 
     sites.wait_healthy()?;
     ensure!(sites.get("p1", "kept")? == "confirmed");
 
-    // Failback also replaces a member outside a disaster, but never drops a remote majority.
+    // Failback never drops a remote majority.
     sites.kill(&["r2", "r3"])?;
     sites.refuse("center failback --without r2,r3", "may have been promoted")?;
     fs::remove_dir_all(sites.path("r2/data"))?;
-    sites.start(&["r2", "r3"])?;
-    sites.run("center failback")?;
-    sites.wait_healthy()
+    // Only r3 could tell r2 that it has forgotten a promotion.
+    sites.start(&["r2"])?;
+    sites.wait_polled(&["r2"], "p1")?;
+    ensure!(sites.report("r2")?.member_id == 0);
+    sites.start(&["r3"])?;
+    sites.wait_healthy()?;
+    sites.run("center failback").map(drop)
 }
 
 /// Kills the command after each of its progress lines in turn, until one run gets through. Returns

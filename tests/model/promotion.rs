@@ -14,7 +14,10 @@ use std::sync::Arc;
 
 use stateright::{Model, Property};
 use tripod::centers::{
-    planning::promotion::{may_start, next_epoch},
+    planning::{
+        promotion::{may_start, next_epoch},
+        repair::check_epoch,
+    },
     recovery::{Decision, MemberReport},
 };
 
@@ -63,6 +66,10 @@ enum Rule {
     FenceDecidedVoters,
     /// A member that lost its disk returns only with a new ID.
     WipedMemberGetsNewId,
+    /// A wiped member rejoins by itself only if every remote member responds.
+    RepairAsksWholeSite,
+    /// It does not if one of them is fenced.
+    RepairNeedsUnfenced,
     /// Failback completes only once a majority of the remote members has applied the ack set.
     FailbackAfterAckSet,
     /// A cold start needs enough remote members to intersect every majority, not just one.
@@ -88,6 +95,8 @@ struct Promotion {
     rejoins_max: u8,
     has_failback: bool,
     has_survivor: bool,
+    /// Whether wiped members rejoin by the rule of self-repair, instead of by an operator's command.
+    has_self_repair: bool,
     without: Option<Rule>,
 }
 
@@ -247,6 +256,20 @@ impl Promotion {
         may_start(reports::sites(remote), &local, &peers.collect::<Vec<_>>())
     }
 
+    /// Returns whether any leader of `cluster` may add the wiped `machine`, whomever it reaches.
+    fn may_repair(&self, state: &State, cluster: &Cluster, machine: Id) -> bool {
+        let report = |machine: Id| {
+            let peer = state.members[machine].report(machine);
+            let is_hidden = !self.has(Rule::RepairNeedsUnfenced);
+            MemberReport { fenced_epoch: if is_hidden { 0 } else { peer.fenced_epoch }, ..peer }
+        };
+        let remote = if self.has(Rule::RepairAsksWholeSite) { REMOTE_MEMBERS } else { 2 };
+        self.machines().filter(|other| other != machine).subsets().any(|reached| {
+            let others: Vec<_> = reached.iter().map(report).collect();
+            check_epoch(reports::sites(remote), cluster.epoch(), &report(machine), &others).is_ok()
+        })
+    }
+
     fn raft_actions(&self, state: &State, cluster: usize, actions: &mut Vec<Action>) {
         let current = &state.clusters[cluster];
         let runs = |member: &Member| {
@@ -267,7 +290,11 @@ impl Promotion {
         let is_newest = state.clusters.iter().all(|other| other.epoch() <= current.epoch());
         if state.rejoins < self.rejoins_max {
             // A wiped member cannot tell an old epoch from the newest, so the operator must.
-            let may_join = |id: &Id| state.members[*id].cluster.is_some() || is_newest;
+            let may_join = |id: &Id| match state.members[*id].cluster {
+                Some(_) => !self.has_self_repair,
+                None if self.has_self_repair => self.may_repair(state, current, *id),
+                None => is_newest,
+            };
             let members = (0..REMOTE_MEMBERS).filter(may_join);
             actions.extend(members.map(|member| Action::Rejoin { cluster, member }));
         }

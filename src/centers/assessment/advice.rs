@@ -58,7 +58,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
             ProblemKind::Unreachable => check_unreachable(view),
             ProblemKind::LostData => Some(step(
-                "Add the members without data again, with new IDs.",
+                "A member that has lost its data rejoins by itself, or its log says why not. If this persists, add it with a new ID.",
                 center_command(view, "failback"),
             )),
             ProblemKind::Layout => Some(restore_layout(view)),

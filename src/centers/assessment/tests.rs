@@ -48,7 +48,7 @@ fn healthy() -> Observations {
             is_reachable: true,
             last_contact_ms,
             round_trip_us,
-            had_just_started: false,
+            ..PeerContact::default()
         }
     };
     let observe = |(member_id, name): (u64, &str)| {

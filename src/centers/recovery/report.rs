@@ -91,6 +91,9 @@ pub struct MemberReport {
     pub member_id: u64,
     /// Whether its data is readable, and it has served since that data was created.
     pub has_data: bool,
+    /// When it last served from its directory, by its own clock in microseconds since 1970, or 0 if
+    /// that is unknown.
+    pub served_us: u64,
     /// When its cluster was restored from a backup, in microseconds since 1970, or 0 if never.
     /// Epochs start again at a restore. `None` from a build that does not record this.
     pub restored_us: Option<u64>,
@@ -157,6 +160,11 @@ impl MemberReport {
     /// Returns whether this member knows its log syncs to be much slower than another voter's.
     pub(crate) fn has_slow_disk(&self) -> bool {
         self.raft.as_ref().is_some_and(|raft| raft.slow_disks.contains(&self.member_id))
+    }
+
+    /// Returns the [`PeerContact::served_us`] of member `name`, or 0.
+    pub(crate) fn saw_serving_us(&self, name: &str) -> u64 {
+        self.peers.iter().find(|peer| peer.name == name).map_or(0, |peer| peer.served_us)
     }
 
     /// Returns whether this member's last poll of member `name` succeeded.
@@ -254,6 +262,8 @@ pub struct PeerContact {
     pub round_trip_us: Option<u64>,
     /// The other member's [`MemberReport::has_just_started`] in that poll.
     pub had_just_started: bool,
+    /// Its [`MemberReport::served_us`] when it was last seen to serve, also by an earlier process.
+    pub served_us: u64,
 }
 
 /// A data directory that a member set aside when it rejoined.

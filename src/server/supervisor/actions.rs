@@ -106,7 +106,7 @@ fn activate(state: &mut State, epoch: u64, layout: &Layout) -> Result<(), ApiErr
     Ok(())
 }
 
-fn rejoin(state: &mut State, epoch: u64, ids: (u64, u64)) -> Result<(), ApiError> {
+pub(super) fn rejoin(state: &mut State, epoch: u64, ids: (u64, u64)) -> Result<(), ApiError> {
     let (cluster_id, member_id) = ids;
     if cluster_id == 0 || member_id == 0 {
         return Err(ApiError::invalid("the cluster and member IDs must not be 0"));

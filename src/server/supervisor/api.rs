@@ -40,7 +40,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error response.
 #[derive(Debug)]
-pub(super) struct ApiError(StatusCode, String);
+pub(super) struct ApiError(StatusCode, pub(super) String);
 
 impl ApiError {
     pub(super) fn invalid(message: impl ToString) -> Self {

@@ -3,14 +3,19 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use tripod_raft::{NewEpoch, Peer, StoppedLog};
+use tripod_raft::{Error::LostLog, NewEpoch, Peer, StoppedLog};
 use tripod_storage::{
     apply::StateMachine, command::Promote, disk::sync_ancestors, engine::DiskOptions,
 };
 
-use super::{Recovery, Summary, stored::Transition};
+use super::{
+    Recovery, Summary,
+    state::State,
+    stored::{self, Transition},
+};
 use crate::{
     centers::recovery::{Decision, Voter},
     client::Identity,
@@ -25,6 +30,36 @@ const ARCHIVES_MAX: usize = 4;
 pub(super) fn cluster_id(decision: &Decision) -> u64 {
     let voters: Vec<u64> = decision.voters.iter().map(|voter| voter.id).collect();
     member_id::restored_cluster_id(&voters, &tripod_storage::codec::encode(decision))
+}
+
+/// Reads the state at the start of the process. Also returns any damage that makes the member forget
+/// who it is or what it has promised. Raft repairs all other damage under the same ID.
+pub(super) fn load_state(config: &Config) -> Result<(State, Option<StartError>), StartError> {
+    let (dir, mut state) = (config.data_dir.join(MEMBER_DIR), State::default());
+    let load = |state: &mut State| {
+        state.stored = stored::read(config)?;
+        identity::recover(config, &dir, Arc::new(tripod_raft::SystemPlatform))?;
+        identity::check_owner(config, &dir)?;
+        state.ids = identity::stored_ids(&dir)?;
+        // The identity is written first.
+        if state.ids.is_none() && state.stored.pending.is_none() && dir.join(store::DIR).is_dir() {
+            let (path, detail) = (dir.join(identity::FILE), "it is missing".to_owned());
+            return Err(StartError::CorruptIdentity { path, detail });
+        }
+        Ok(())
+    };
+    let damage = match load(&mut state) {
+        Err(error @ (StartError::CorruptIdentity { .. } | StartError::Raft(LostLog(_)))) => {
+            Some(error)
+        }
+        Err(error) if stored::is_corrupt(&error) => Some(error),
+        result => result.map(|()| None)?,
+    };
+    if state.ids.is_none() && state.stored.pending.is_none() {
+        // Without a member directory, the member belongs to no epoch.
+        state.stored.promise.epoch = 0;
+    }
+    Ok((state, damage))
 }
 
 /// The log of the member directory or of an archive.
@@ -88,32 +123,47 @@ pub(super) fn check_history(recovery: &Recovery) -> Result<(), StartError> {
 pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
     let (config, _files) = (&recovery.config, recovery.files.lock());
     let member_dir = config.data_dir.join(MEMBER_DIR);
-    let current = identity::stored_ids(&member_dir)?;
+    let move_aside = |dir: &str| {
+        let action = format!("move {} aside", member_dir.display());
+        set_aside(config, dir).map_err(|source| StartError::Io { action, source })
+    };
+    let current = identity::stored_ids(&member_dir);
     let (ids, archive) = match recovery.state().stored.pending {
         None => return Ok(()),
+        Some(Transition::SetAside { dir }) => {
+            if identity::exists(&member_dir) || member_dir.is_dir() {
+                move_aside(&dir)?;
+            }
+            *recovery.served.times.lock() = Default::default();
+            return recovery.update(|State { stored, ids, .. }| {
+                (*ids, stored.pending, stored.set_aside) = (None, None, Some(dir));
+                stored.promise.epoch = 0;
+                Ok(())
+            });
+        }
         Some(Transition::Activate(decision)) => {
             let missing = || StartError::fault("the data of this promoted member is gone");
             let member = StoppedMember::open(config, None)?.ok_or_else(missing)?;
             member.log.start_epoch(new_epoch(&decision))?;
             tracing::warn!(decision.epoch, decision.site, "starting in the promoted cluster");
-            ((cluster_id(&decision), current.ok_or_else(missing)?.1), None)
+            ((cluster_id(&decision), current?.ok_or_else(missing)?.1), None)
         }
         Some(Transition::Rejoin { cluster_id, member_id, archive }) => {
             let ids = (cluster_id, member_id);
-            if current.is_some_and(|old| old != ids) {
+            if current?.is_some_and(|old| old != ids) {
                 // A first start may have created the directory since the request found none.
                 let unused = || format!("unused-{member_id:x}");
                 let dir = archive.as_ref().map_or_else(unused, |archive| archive.dir.clone());
-                let action = format!("move {} aside", member_dir.display());
-                set_aside(config, &dir).map_err(|source| StartError::Io { action, source })?;
+                move_aside(&dir)?;
                 tracing::warn!(dir, "moved the old data aside; rejoining the cluster");
             }
+            *recovery.served.times.lock() = Default::default();
             (ids, archive)
         }
     };
     identity::write_joined(config, &member_dir, ids)?;
     recovery.update(|state| {
-        (state.ids, state.stored.pending) = (Some(ids), None);
+        (state.ids, state.stored.pending, state.stored.set_aside) = (Some(ids), None, None);
         let archives = &mut state.stored.archives;
         archives.extend(archive);
         archives.drain(..archives.len().saturating_sub(ARCHIVES_MAX));

@@ -9,6 +9,7 @@ use tokio::{sync::watch, task::JoinSet};
 use super::{
     Recovery,
     api::describe,
+    repair,
     state::{POLL_INTERVAL, State},
 };
 use crate::{
@@ -62,6 +63,9 @@ async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryCl
         // A report is recorded only after its epoch, so the member cannot start in between.
         if let Some(peer) = &report {
             record_epoch(&recovery, peer).await;
+            if let Err(error) = repair::observe(&recovery, peer).await {
+                fail(&recovery, "persist that the data directory is outdated", error);
+            }
         }
         let is_left_out =
             |peer: &&_| recovery.node().is_some_and(|node| leads_without(peer, node.config()));
@@ -89,18 +93,16 @@ async fn record_epoch(recovery: &Arc<Recovery>, peer: &MemberReport) {
         })
     };
     if let Err(error) = recovery.blocking(update).await {
-        tracing::error!(
-            error = describe(&error),
-            "failed to persist a newer epoch or primary site"
-        );
-        // The member must stop serving even if its disk is failing.
-        if let Some(node) = recovery.node() {
-            let source = std::io::Error::other(error);
-            node.fail(&tripod_storage::Error::Io {
-                action: "persist a newer epoch or primary site".into(),
-                source,
-            });
-        }
+        fail(recovery, "persist a newer epoch or primary site", error);
+    }
+}
+
+/// Stops Raft, which must not continue even if the disk is failing.
+fn fail(recovery: &Recovery, action: &str, error: StartError) {
+    tracing::error!(error = describe(&error), "failed to {action}");
+    if let Some(node) = recovery.node() {
+        let source = std::io::Error::other(error);
+        node.fail(&tripod_storage::Error::Io { action: action.into(), source });
     }
 }
 

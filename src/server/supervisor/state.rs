@@ -8,13 +8,15 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tripod_raft::RaftNode;
+use tripod_raft::{Platform, RaftNode};
 use tripod_storage::engine::Engine;
 
 use super::{
     Summary, data,
     disk::DiskState,
-    stored::{Stored, Transition, read, write},
+    repair,
+    served::{self, Served},
+    stored::{Stored, Transition, write},
 };
 use crate::{
     centers::{
@@ -27,7 +29,7 @@ use crate::{
     client::usage::near_limits,
     config::{CenterMember, Config},
     encryption::Encryption,
-    server::{MEMBER_DIR, StartError, certificates::Certificates, identity, lifecycle},
+    server::{Dependencies, StartError, certificates::Certificates, lifecycle},
 };
 
 /// Longest wait for a state change before the peers' reports are checked again.
@@ -101,6 +103,8 @@ pub(in crate::server) struct Recovery {
     pub(in crate::server) kubernetes: Mutex<crate::client::overview::Workloads>,
     /// Likewise.
     pub(in crate::server) leases_max: Mutex<usize>,
+    pub(super) platform: Arc<dyn Platform>,
+    pub(super) served: Served,
     state: watch::Sender<State>,
     lifecycle: watch::Receiver<lifecycle::State>,
     /// Serializes updates. Readers never wait for the disk.
@@ -118,26 +122,28 @@ pub(in crate::server) struct Recovery {
 impl Recovery {
     pub(super) fn load(
         config: Config,
-        lifecycle: watch::Receiver<lifecycle::State>,
-    ) -> Result<Self, StartError> {
-        let member_dir = config.data_dir.join(MEMBER_DIR);
-        identity::recover(&config, &member_dir, Arc::new(tripod_raft::SystemPlatform))?;
-        identity::check_owner(&config, &member_dir)?;
-        let (mut stored, ids) = (read(&config)?, identity::stored_ids(&member_dir)?);
-        if ids.is_none() && stored.pending.is_none() {
-            // The member directory was deleted, so the member belongs to no epoch.
-            stored.promise.epoch = 0;
+        dependencies: &Dependencies,
+    ) -> Result<Arc<Self>, StartError> {
+        let (lifecycle, platform) = (dependencies.state.subscribe(), dependencies.platform.clone());
+        let (mut state, damage) = data::load_state(&config)?;
+        match damage {
+            Some(error) if config.center_members.len() < 2 => return Err(error),
+            Some(error) => repair::set_aside_damaged(&mut state, &error, &*platform),
+            None => {}
         }
-        Ok(Self {
+        let (served, woken) = Served::load(&config);
+        let recovery = Arc::new(Self {
             certificates: Certificates::start(&config)?,
             audit_log: crate::server::audit::open(&config)?,
             reloaded: Mutex::new(config.clone()),
-            layout: SharedLayout::new(Layout::new(&config, stored.primary.site.as_deref())),
+            layout: SharedLayout::new(Layout::new(&config, state.stored.primary.site.as_deref())),
             config,
             encryption: Mutex::default(),
             kubernetes: Mutex::default(),
             leases_max: Mutex::default(),
-            state: watch::Sender::new(State { stored, ids, ..State::default() }),
+            platform,
+            served,
+            state: watch::Sender::new(state),
             lifecycle,
             writer: Mutex::default(),
             running: Mutex::default(),
@@ -146,7 +152,10 @@ impl Recovery {
             peers: Mutex::default(),
             started_at: Instant::now(),
             files: Mutex::default(),
-        })
+        });
+        served::keep_current(&recovery, woken)
+            .map_err(|source| StartError::Io { action: "start a thread".to_owned(), source })?;
+        Ok(recovery)
     }
 
     pub(super) fn state(&self) -> State {
@@ -182,6 +191,7 @@ impl Recovery {
         self.layout.set(Layout::new(&config, self.state().stored.primary.site.as_deref()));
         for member in old.iter().filter(|member| !config.center_members.contains(member)) {
             self.peers.lock().remove(&member.name);
+            self.served.times.lock().peers_us.remove(&member.name);
         }
     }
 
@@ -234,10 +244,12 @@ impl Recovery {
                 promise.epoch = promise.epoch.max(epoch);
                 promise.learn(epoch);
                 promise.decision.take_if(|decision| decision.epoch <= epoch);
-                state.stored.is_catching_up = false;
+                (state.stored.is_catching_up, state.stored.set_aside) = (false, None);
             }
-            Ok(())
-        })
+            Ok::<_, StartError>(())
+        })?;
+        self.served.save_soon();
+        Ok(())
     }
 
     /// Takes the parts of a member that has stopped.
@@ -307,6 +319,17 @@ impl Recovery {
         self.peer_reports(|polled| polled.is_reachable)
     }
 
+    /// Returns the reports of the reachable peers that have no data.
+    pub(super) fn empty_peers(&self) -> Vec<MemberReport> {
+        self.peer_reports(|it| it.is_reachable && it.last.iter().any(|it| it.0.member_id == 0))
+    }
+
+    /// Returns the reports of the reachable peers, if they were asked for after `since`.
+    pub(super) fn peers_polled_since(&self, since: Instant) -> Vec<MemberReport> {
+        let is_later = |(_, at, round_trip): &(_, Instant, Duration)| *at > since + *round_trip;
+        self.peer_reports(|polled| polled.is_reachable && polled.last.iter().any(is_later))
+    }
+
     fn peer_reports(&self, include: impl Fn(&Polled) -> bool) -> Vec<MemberReport> {
         let peers = self.peers.lock();
         let included = peers.values().filter(|polled| include(polled));
@@ -323,13 +346,14 @@ impl Recovery {
 
     pub(super) fn report(&self) -> MemberReport {
         let State { stored, ids, phase, summary, .. } = self.state();
-        let Stored { promise, is_catching_up, pending, archives, restored_us, primary } = stored;
+        let Stored { promise, is_catching_up, pending, archives, restored_us, primary, .. } =
+            stored;
         let (cluster_id, member_id) = match (&pending, ids.unwrap_or_default()) {
             (Some(Transition::Activate(decision)), (_, id)) => (data::cluster_id(decision), id),
             (Some(Transition::Rejoin { cluster_id, member_id, .. }), _) => {
                 (*cluster_id, *member_id)
             }
-            (None, ids) => ids,
+            (Some(Transition::SetAside { .. }) | None, ids) => ids,
         };
         let node = self.node().filter(|_| !promise.is_fenced() && pending.is_none());
         let config = &self.config;
@@ -342,6 +366,7 @@ impl Recovery {
         let is_damaged =
             node.is_none() && *self.lifecycle.borrow() == lifecycle::State::WaitingForRepair;
         let damage = is_damaged.then(|| lifecycle::State::WaitingForRepair.to_string());
+        let served_us = self.served.times.lock().own_us;
         let (disk, leases_max) = (self.disk.lock().clone(), *self.leases_max.lock());
         MemberReport {
             build: Some(Build::current()),
@@ -364,6 +389,7 @@ impl Recovery {
             cluster_id,
             member_id,
             has_data: ids.is_some() && !is_catching_up && !matches!(summary, Some(Err(_))),
+            served_us,
             restored_us: Some(restored_us),
             epoch: promise.epoch,
             fenced_epoch: promise.fenced_epoch,
@@ -435,6 +461,7 @@ impl Recovery {
             last_contact_ms: last.map(|(_, at, _)| number(at.elapsed().as_millis())),
             round_trip_us: last.map(|(.., round_trip)| number(round_trip.as_micros())),
             had_just_started: last.is_some_and(|(report, ..)| report.has_just_started),
+            served_us: self.served.times.lock().peers_us.get(&member.name).copied().unwrap_or(0),
         }
     }
 }

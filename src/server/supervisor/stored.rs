@@ -32,6 +32,9 @@ pub(super) struct Stored {
     /// See [`MemberReport::restored_us`](crate::centers::recovery::MemberReport::restored_us).
     pub(super) restored_us: u64,
     pub(super) primary: Primary,
+    /// Where the member has moved its unusable data, until it has other data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) set_aside: Option<String>,
 }
 
 impl Stored {
@@ -41,7 +44,7 @@ impl Stored {
     }
 }
 
-/// A move into another cluster.
+/// A move out of the member's cluster, or into another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum Transition {
@@ -49,6 +52,8 @@ pub(super) enum Transition {
     Activate(Decision),
     /// Set the data aside and join with a new ID.
     Rejoin { cluster_id: u64, member_id: u64, archive: Option<Archive> },
+    /// Move unusable data to this directory, and wait for a new ID.
+    SetAside { dir: String },
 }
 
 /// Fails if the data directory is fenced, so that removing `--center-members` does not revive it.
@@ -66,6 +71,13 @@ pub(in crate::server) fn record_restore(
     restored_us: u64,
 ) -> Result<(), StartError> {
     write(config, &Stored { restored_us, ..Stored::default() })
+}
+
+/// Returns whether `error` is that of [`read`] for a corrupt file, and not for one of another release.
+pub(super) fn is_corrupt(error: &StartError) -> bool {
+    let StartError::Io { source, .. } = error else { return false };
+    let cause = source.get_ref().and_then(|it| it.downcast_ref::<serde_json::Error>());
+    cause.is_some_and(|it| it.is_syntax() || it.is_eof())
 }
 
 pub(super) fn read(config: &Config) -> Result<Stored, StartError> {

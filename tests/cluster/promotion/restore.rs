@@ -64,8 +64,6 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     sites.kill(&["r3"])?;
     fs::remove_dir_all(sites.path("r3/data"))?;
     sites.start(&["r3"])?;
-    sites.wait_polled(&ALL[..6], "r3")?;
-    sites.run("center failback")?;
     sites.wait_healthy()?;
 
     // A voter that loses its disk later does not bootstrap the original cluster.
@@ -74,9 +72,6 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
         fs::remove_dir_all(sites.path(name).join("data"))?;
         sites.start(&[name])?;
         sites.wait(&[name], "the restore", |report| report.restored_us > Some(0))?;
-        let others: Vec<_> = ALL.into_iter().filter(|other| *other != name).collect();
-        sites.wait_polled(&others, name)?;
-        sites.run("center failback")?;
         sites.wait_healthy()?;
         ensure!(sites.ctl(name, "get after --consistency=s")? == "after\nyes\n");
     }

@@ -38,6 +38,10 @@ fn lost_disk() -> Promotion {
     Promotion { decisions_max: 1, wipes_max: 1, rejoins_max: 1, ..concurrent() }
 }
 
+fn self_repair() -> Promotion {
+    Promotion { has_self_repair: true, ..lost_disk() }
+}
+
 fn survivor() -> Promotion {
     Promotion { decisions_max: 1, has_survivor: true, ..concurrent() }
 }
@@ -104,6 +108,11 @@ fn promotion_with_a_lost_disk_is_safe() {
 }
 
 #[test]
+fn self_repair_is_safe() {
+    assert_safe(self_repair(), &[PROMOTED, REJOINED]);
+}
+
+#[test]
 fn promotion_with_a_survivor_is_safe() {
     assert_safe(survivor(), &[PROMOTED, SURVIVOR_IS_SEED]);
 }
@@ -143,6 +152,8 @@ counterexamples! {
     campaign_must_wait_for_the_promotion: CampaignAfterPromotion in failback breaks ONE_HISTORY_PER_EPOCH;
     fence_must_cover_decided_voters: FenceDecidedVoters in survivor_overtaken breaks NO_EPOCH_LOST;
     wiped_member_must_get_a_new_id: WipedMemberGetsNewId in lost_disk breaks NO_SITE_WRITE_AFTER_FENCE;
+    repair_must_ask_the_whole_site: RepairAsksWholeSite in self_repair breaks COLD_START_WAITS;
+    repair_must_respect_fences: RepairNeedsUnfenced in self_repair breaks COLD_START_WAITS;
     failback_must_wait_for_the_ack_set: FailbackAfterAckSet in failback breaks NO_SITE_WRITE_LOST;
     gate_must_intersect_every_majority: GateIntersectsMajorities in concurrent breaks COLD_START_WAITS;
     gate_must_ignore_wiped_members: GateNeedsData in lost_disk breaks COLD_START_WAITS;

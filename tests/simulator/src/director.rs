@@ -21,6 +21,7 @@ use crate::{
     os::{self, MILLISECOND, Machines, SECOND, Time, log_uniform},
     planned, safety,
     scenario::{Scenario, each},
+    self_repair,
     world::{self, note, scenario, violation},
 };
 
@@ -51,6 +52,8 @@ pub(crate) const PLANNED: std::ops::Range<u64> = 1_005_000_000..STORMS.end;
 pub(crate) const LINK_SEEDS: std::ops::Range<u64> = STORMS.end..1_011_000_000;
 /// The seeds that go straight to phase 3 or to the [latent] faults, and check `status` many times.
 pub(crate) const STATUS_SEEDS: std::ops::Range<u64> = LINK_SEEDS.end..1_012_000_000;
+/// The seeds that run only the checks of [self-repair](self_repair), and phase 5.
+pub(crate) const REPAIR_SEEDS: std::ops::Range<u64> = STATUS_SEEDS.end..1_013_000_000;
 pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
 const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
@@ -62,9 +65,10 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 /// Simulates `seed`, and exits the process with the result.
 pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
-    let mut draw = || Scenario::new(STORMS.contains(&seed), PLANNED.contains(&seed), &mut random);
+    let is_planned = PLANNED.contains(&seed) || REPAIR_SEEDS.contains(&seed);
+    let mut draw = || Scenario::new(STORMS.contains(&seed), is_planned, &mut random);
     let mut drawn = draw();
-    if STATUS_SEEDS.contains(&seed) {
+    if STATUS_SEEDS.contains(&seed) || REPAIR_SEEDS.contains(&seed) {
         while !drawn.is_managed || drawn.members < 3 {
             drawn = draw();
         }
@@ -92,7 +96,7 @@ async fn direct(seed: u64, mut random: Random) {
     let (mut operator, mut lasting) = (random.fork(), random.fork());
     tokio::task::spawn_local(member::supervise());
     clients::start(&mut random);
-    if scenario().has_planned_changes {
+    if PLANNED.contains(&seed) {
         Box::pin(planned::run(&mut random.fork())).await;
     }
     if random.chance(if scenario().is_storm { 65 } else { 85 }) {
@@ -129,6 +133,10 @@ async fn direct(seed: u64, mut random: Random) {
         safety::check(None);
         world::pass();
     }
+    if REPAIR_SEEDS.contains(&seed) {
+        Box::pin(self_repair::run(&mut lasting)).await;
+        return finish(&mut operator).await;
+    }
     inject_freely(&mut faults, &mut random).await;
     faults.end().await;
     let rounds = if scenario().is_storm { 0 } else { lasting.weighted(&[20, 60, 20]) };
@@ -150,8 +158,13 @@ async fn direct(seed: u64, mut random: Random) {
         operator::repair(&mut operator).await;
         latent::check(&mut lasting).await;
     }
+    finish(&mut operator).await;
+}
+
+/// Runs the end of phase 4, and phase 5.
+async fn finish(operator: &mut Random) {
     world::with(|world| world.is_quiet = true);
-    operator::repair(&mut operator).await;
+    operator::repair(operator).await;
     health::check_writes(member::wanted(), Write::Default, "in a healthy cluster").await;
     health::check_converged().await;
     safety::check_no_silent_loss();
@@ -160,7 +173,7 @@ async fn direct(seed: u64, mut random: Random) {
         kernel.cut_power(scenario().all_members());
         kernel.machines.iter_mut().for_each(|machine| machine.is_on = true);
     });
-    operator::repair(&mut operator).await;
+    operator::repair(operator).await;
     safety::check(Some(health::check_converged().await));
     health::check_busy_loops();
     world::pass();

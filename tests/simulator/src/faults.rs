@@ -312,7 +312,10 @@ impl Fault {
         if !is_safe {
             return;
         }
-        world::with(|world| (world.has_damage, world.needs_operator) = (true, true));
+        world::with(|world| {
+            (world.has_damage, world.needs_operator) = (true, true);
+            world.repairs_itself = matches!(self.kind, Kind::BitFlip | Kind::Wipe);
+        });
         self.targets &= member::wanted();
         if self.kind != Kind::Rollback || self.targets == 0 {
             self.targets = 1 << any_member(&mut self.random);

@@ -46,6 +46,7 @@ mod planned;
 mod safety;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod scenario;
+mod self_repair;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod world;
 

@@ -56,7 +56,7 @@ pub(crate) struct Member {
     pub(crate) error: Option<String>,
     /// Whether it has stopped with a diverged history, and not served since. It may have been wiped.
     pub(crate) has_diverged: bool,
-    /// When its process last logged that it cannot join, because it has run before.
+    /// When its process last logged that it has lost its data, and waits for a quorum.
     pub(crate) refused_at: Option<Time>,
     /// Set from each start of its client port until it stops itself. It may have been killed since.
     pub(crate) serving: Option<Serving>,
@@ -198,7 +198,7 @@ impl lifecycle::Host for Observer {
         let serving = Some(Serving { cluster_id, member_id, is_promoted, since: os::now() });
         with(self.id, |member| {
             (member.serving, member.error, member.revision) = (serving, None, 1);
-            member.has_diverged = false;
+            (member.has_diverged, member.refused_at) = (false, None);
             member.applied.clear();
         });
         self.task = Some(tokio::spawn(observe(self.id, client)));

@@ -476,7 +476,7 @@ fn is_stopped_by_conflict() -> bool {
 
 /// Checks that `status` gives the cause if half of the voters are refused for their empty disks.
 async fn check_lost_disks() {
-    let refused = member::select(|it| it.refused_at.is_some_and(|at| os::now() - at < 3 * SECOND));
+    let refused = member::select(|it| it.refused_at.is_some_and(|at| os::now() - at < 11 * SECOND));
     if is_minority(refused) {
         return;
     }
@@ -501,7 +501,7 @@ pub(crate) async fn repair(random: &mut Random) {
             Ok(None) => {
                 health::check_waste(&before, 0);
                 health::check_connections(&before);
-                return world::with(|world| world.needs_operator = false);
+                return world::with(|it| (it.needs_operator, it.repairs_itself) = (false, false));
             }
             Ok(Some((problem, advice))) => (problem, advice),
             Err(error) => (format!("{error:#}"), String::new()),
@@ -515,7 +515,8 @@ pub(crate) async fn repair(random: &mut Random) {
         last = problem;
         os::sleep(500 * MILLISECOND).await;
         let may_act = world::with(|world| world.needs_operator);
-        let command = Command::from_advice(&advice);
+        let is_ignored = |it: &_| *it == Command::Failback && world::with(|it| it.repairs_itself);
+        let command = Command::from_advice(&advice).filter(|it| !is_ignored(it));
         if os::now() - acted
             < if command.is_some() && may_act { GRACE_PERIOD / 5 } else { GRACE_PERIOD }
         {

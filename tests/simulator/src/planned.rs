@@ -84,7 +84,7 @@ pub(crate) async fn run(random: &mut Random) {
     operator::repair(random).await;
 }
 
-async fn switch_over(random: &mut Random) {
+pub(crate) async fn switch_over(random: &mut Random) {
     let ([old, new], mut faults) = (scenario().sites(), Faults::default());
     match random.weighted(&[25, 35, 40]) {
         0 => {
@@ -272,7 +272,7 @@ async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
     is_undisturbed
 }
 
-async fn disturb(faults: &mut Faults, random: &mut Random) {
+pub(crate) async fn disturb(faults: &mut Faults, random: &mut Random) {
     for _ in 0..random.below(5) {
         os::sleep(log_uniform(random, 20 * MILLISECOND, 3 * SECOND)).await;
         let time = log_uniform(random, 100 * MILLISECOND, 8 * SECOND);

@@ -33,8 +33,10 @@ pub(crate) struct World {
     pub(crate) is_quiet: bool,
     /// Set when the clients must not start another change of permissions.
     pub(crate) keeps_permissions: bool,
-    /// Whether members have lost data that they had synced. It happens at most once in a run.
+    /// Whether members have lost data that they had synced.
     pub(crate) has_damage: bool,
+    /// Whether they must get over that without a command.
+    pub(crate) repairs_itself: bool,
     /// Whether they came back without knowing it, which Raft does not allow for.
     pub(crate) has_amnesia: bool,
     /// Whether the cluster may need an operator even after all faults have ended.
@@ -183,6 +185,7 @@ impl tracing::Subscriber for Log {
             (" leader elected", "leader changes seen"),
             (" applied snapshot", "snapshots installed"),
             (" writes are held up; tested links", LINK_TESTS),
+            (" the data directory is ", crate::self_repair::EFFECTS[5]),
             (" links to ", "handovers after a link test"),
             (" cannot check that the snapshot", "snapshots not compared"),
         ] {
@@ -195,7 +198,13 @@ impl tracing::Subscriber for Log {
         if text.starts_with(" applied snapshot") && is_primary {
             with(|world| world.record.may_lack_history |= world.record.compacted > 1);
         }
-        if text.starts_with(" failed to join") && text.contains("already been bootstrapped") {
+        if text.starts_with(" the data directory is ") {
+            if !with(|world| world.has_damage) {
+                violation("repair", format_args!("{} has intact data:{text}", host_name()));
+            }
+            with(|world| world.has_lost_quorum |= world.record.is_forked);
+        }
+        if text.starts_with(" this member has no data") && text.contains("have a quorum") {
             let (id, now) = os::with(|kernel| (kernel.machine_id(), kernel.now));
             with(|world| world.members[id].refused_at = Some(now));
         }

@@ -17,7 +17,7 @@ use crate::{
         planning::{preference::rank, promotion::check_majority},
         recovery::{Action, ActionResult, DivergenceSummary, LostWrite, MemberReport, Phase},
     },
-    config::CenterMember,
+    config::{CenterMember, member_id::initial_member_id},
 };
 
 /// How long members that have just returned may take to reach the others and fence themselves.
@@ -74,7 +74,10 @@ impl Coordinator {
                 *member = self.wait_until_stopped(&member.name).await.map_err(refused)?;
             }
         }
-        let has_rejoined = plan.reports.iter().any(|member| !member.archives.is_empty());
+        // A member without data may have rejoined by itself, just before this command.
+        let has_rejoined = plan.reports.iter().any(|it| {
+            !it.archives.is_empty() || it.member_id != initial_member_id(&it.peer_urls, &it.cluster)
+        });
         let membership = plan.cluster.leader.raft.iter().flat_map(|raft| &raft.members);
         let has_drifted = membership.clone().any(|entry| {
             self.member(&entry.name).is_ok()

@@ -397,7 +397,18 @@ async fn refusals_are_typed_and_change_nothing() {
         check(&PRIMARY, "recovery", |cause| matches!(cause, Cause::NotRemote { .. })),
         check(&all_but_r3, "beijing", |cause| matches!(cause, Cause::Shortfall(_))),
     );
-    let (_, coordinator) = Fake::start();
+    let (fake, coordinator) = Fake::start();
+    assert!(coordinator.plan_failback(&[]).await.is_ok(), "its members have had other IDs");
+    {
+        let World { machines, membership, leader, .. } = &mut *fake.world.lock();
+        for machine in &mut *machines {
+            let votes = membership.remove(&machine.id).unwrap();
+            machine.id =
+                crate::config::member_id::initial_member_id(&[&machine.member.name], "city");
+            membership.insert(machine.id, votes);
+        }
+        *leader = machines[0].id;
+    }
     assert_eq!(coordinator.plan_failback(&[]).await.unwrap_err().reason(), &Cause::NotPromoted);
 }
 

@@ -422,6 +422,8 @@ unsafe fn file_call(number: c_long, [a, b, c, d, ..]: Arguments) -> Option<Outco
             libc::SYS_openat => kernel.open(fd, text(b), c as i32),
             // The standard library then uses the older calls.
             libc::SYS_statx => Err(libc::ENOSYS),
+            // The standard library probes for `statx` like this, and the C library emulates it.
+            libc::SYS_newfstatat if b == 0 => Err(libc::EFAULT),
             libc::SYS_newfstatat => kernel.stat(fd, text(b), c),
             libc::SYS_fstat => kernel.stat(fd, "", b),
             // There are no symbolic links.

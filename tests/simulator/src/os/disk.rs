@@ -185,6 +185,20 @@ impl Disk {
         self.find(ROOT, path).is_ok()
     }
 
+    /// Durably overwrites the start of every file below `dir`.
+    pub(crate) fn garble(&mut self, dir: &str, random: &mut Random) {
+        let mut pending: Vec<_> = self.find(ROOT, dir).into_iter().collect();
+        while let Some(inode) = pending.pop() {
+            pending.extend(self.entries(inode).map(|(_, inode)| inode));
+            // The rest of a log may be recognizable.
+            let offset = if random.chance(50) { 0 } else { 16 };
+            if !self.inodes[inode].cached.pages.is_empty() {
+                self.inodes[inode].write(&[0xFF; 100], offset, false);
+            }
+        }
+        self.write_back();
+    }
+
     /// Flips a bit among the data of a log segment in `dir`. Returns the file and the offset.
     pub(crate) fn flip_bit(&mut self, dir: &str, random: &mut Random) -> Option<(String, u64)> {
         let files = self.entries(self.find(ROOT, dir).ok()?);

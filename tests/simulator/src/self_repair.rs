@@ -1,0 +1,173 @@
+//! Members of a manifest that start with an empty, outdated or damaged directory, and get no help.
+
+use std::time::Duration;
+
+use tripod_test_support::random::Random;
+
+use crate::{
+    clients,
+    director::{Faults, UNTIL_END},
+    faults::Kind,
+    health::{self, Write},
+    member, operator,
+    os::{self, Disk, LinkFault, LinkFaultKind, MachineId, Machines, SECOND, Time},
+    planned,
+    scenario::each,
+    world::{self, note, scenario, violation},
+};
+
+/// The figures that a batch of these seeds must have.
+pub(crate) const EFFECTS: [&str; 6] = [
+    "empty members repaired",
+    "outdated members repaired",
+    "damaged members repaired",
+    "forgotten writes protected",
+    "forgotten promotions protected",
+    "directories set aside",
+];
+/// The age from which the peers must notice a copy of a directory.
+const COPY_AGE: Time = 10 * SECOND;
+/// How long a member is watched that must not take part.
+const WAIT: Time = 15 * SECOND;
+
+/// Leaves a healthy cluster. It needs at least three voters.
+pub(crate) async fn run(random: &mut Random) {
+    if scenario().centers > 1 && random.chance(35) {
+        operator::repair(random).await;
+        world::with(|world| world.needs_operator = true);
+        match random.chance(40) {
+            true => planned::switch_over(random).await,
+            false => forget_promotion(random).await,
+        }
+    }
+    for _ in 0..=random.below(2) {
+        operator::repair(random).await;
+        match random.chance(25) {
+            true => forget_writes(random).await,
+            false => lose_directory(random).await,
+        }
+    }
+}
+
+fn pick(machines: Machines, random: &mut Random) -> MachineId {
+    *random.pick(&each(machines).collect::<Vec<_>>())
+}
+
+fn voters() -> Vec<MachineId> {
+    each(member::wanted()).filter(|id| scenario().is_voter(*id)).collect()
+}
+
+fn expect_self_repair(id: MachineId) {
+    // A primary site that restarts cannot tell an empty remote site from one that was promoted.
+    let is_site = scenario().remote_site() & scenario().all_members() == 1 << id;
+    world::with(|it| (it.has_damage, it.repairs_itself, it.needs_operator) = (true, true, is_site));
+}
+
+async fn older_disk(id: MachineId, random: &mut Random) -> Disk {
+    // A copy from before a member has first served shows nothing.
+    os::sleep(SECOND).await;
+    let mut copy: Disk = os::with(|kernel| kernel.machines[id].disk.clone());
+    copy.lose_power(random);
+    os::sleep(COPY_AGE).await;
+    copy
+}
+
+/// Loses a member's directory, while other faults come and go.
+async fn lose_directory(random: &mut Random) {
+    let (id, kind) = (pick(member::wanted(), random), random.below(3));
+    if voters().len() < 3 && scenario().is_voter(id) {
+        return;
+    }
+    let copy = if kind == 1 { Some(older_disk(id, random).await) } else { None };
+    let (old, dir) = (member::with(id, |it| it.serving), *random.pick(&["/data", "/data/member"]));
+    note(format_args!("{} is to be one of the {}", scenario().hosts[id].name, EFFECTS[kind]));
+    expect_self_repair(id);
+    member::kill(id);
+    member::with(id, |member| member.serving = None);
+    os::with(|kernel| {
+        let disk = &mut kernel.machines[id].disk;
+        match (kind, copy) {
+            (_, Some(copy)) => *disk = copy,
+            (0, _) => drop(disk.wipe(dir)),
+            _ => disk.garble(dir, random),
+        }
+    });
+    // Otherwise it might reach none of the peers that know better.
+    os::sleep(if kind == 1 { SECOND } else { 0 }).await;
+    let mut faults = Faults::default();
+    planned::disturb(&mut faults, random).await;
+    os::sleep(random.bits() % (5 * SECOND)).await;
+    faults.end().await;
+    operator::repair(random).await;
+    let new = member::with(id, |member| member.serving);
+    if new.zip(old).is_none_or(|(new, old)| new.member_id == old.member_id) {
+        violation("repair", format_args!("{} has kept its ID", scenario().hosts[id].name));
+    }
+    world::count(EFFECTS[kind]);
+}
+
+/// A voter forgets writes, and meets only voters that never had them. Together they are a majority.
+async fn forget_writes(random: &mut Random) {
+    let mut others = voters();
+    if others.len() < 3 {
+        return;
+    }
+    let count = (others.len() - 1) / 2;
+    let mut take = || others.remove(random.below(others.len()));
+    let (id, behind) = (take(), (0..count).fold(0, |set: Machines, _| set | 1 << take()));
+    let copy = older_disk(id, random).await;
+    let (mut first, mut second) = (Faults::default(), Faults::default());
+    first.start(Kind::PowerCut, behind, UNTIL_END, random.fork());
+    os::sleep(SECOND).await;
+    health::check_writes(1 << id, Write::Quorum, "without a minority").await;
+    second.start(Kind::PowerCut, member::wanted() & !behind & !(1 << id), UNTIL_END, random.fork());
+    first.start(Kind::PowerCut, 1 << id, UNTIL_END, random.fork());
+    os::sleep(SECOND).await;
+    note(format_args!("{} gets an older disk", scenario().hosts[id].name));
+    expect_self_repair(id);
+    os::with(|kernel| kernel.machines[id].disk = copy);
+    first.end().await;
+    let end = os::now() + WAIT;
+    while os::now() < end {
+        let client = clients::connect(pick(behind, random), Duration::from_secs(1));
+        if clients::put_at_quorum(&client, "probe".to_owned(), Vec::new()).await.is_ok() {
+            violation("durability", "an outdated member has helped to elect a leader");
+        }
+        os::sleep(SECOND).await;
+    }
+    second.end().await;
+    operator::repair(random).await;
+    world::count(EFFECTS[3]);
+}
+
+/// A remote member forgets a promotion, and then reaches only the primary site, which still runs.
+async fn forget_promotion(random: &mut Random) {
+    let remote = scenario().remote_site() & scenario().all_members();
+    let mut faults = Faults::default();
+    if remote.count_ones() < 3 {
+        return;
+    }
+    faults.start(Kind::Partition, scenario().primary_site(), UNTIL_END, random.fork());
+    operator::promote_or_fail().await;
+    let id = pick(remote, random);
+    note(format_args!("{} loses its disk, and changes sides", scenario().hosts[id].name));
+    world::with(|world| world.has_damage = true);
+    operator::move_data_aside(id);
+    os::with(|kernel| {
+        for fault in kernel.net.faults.values_mut() {
+            (fault.from, fault.to) = (fault.from & !(1 << id), fault.to & !(1 << id));
+        }
+        let others = remote & !(1 << id);
+        for (index, (from, to)) in [(others, 1 << id), (1 << id, others)].into_iter().enumerate() {
+            let (kind, effect) = (LinkFaultKind::Down, Kind::Partition.effect());
+            kernel.net.faults.insert((0, index), LinkFault { from, to, kind, effect, free_at: 0 });
+        }
+    });
+    os::sleep(WAIT).await;
+    if member::with(id, |member| member.serving.is_some()) {
+        violation("fencing", "a member has forgotten a promotion, and rejoined the old epoch");
+    }
+    os::with(|kernel| kernel.net.faults.clear());
+    faults.end().await;
+    world::count(EFFECTS[4]);
+}
