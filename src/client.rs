@@ -145,6 +145,7 @@ pub struct Client {
     submitter: Submitter,
     identity: Arc<Identity>,
     limits: Limits,
+    usage: Arc<usage::Usage>,
     dispatcher: Arc<Dispatcher>,
     leases: Arc<LeaseService>,
     engine: Arc<dyn Engine>,
@@ -191,6 +192,7 @@ impl Client {
             submitter,
             identity,
             limits,
+            usage: Arc::new(usage::Usage::new(limits.leases_max, dispatcher.watcher_bytes())),
             dispatcher,
             leases,
             engine,
@@ -247,6 +249,10 @@ impl Client {
     /// Returns the number of leases that this member has renewed as leader.
     pub(crate) fn lease_renewals(&self) -> u64 {
         self.leases.renewals()
+    }
+
+    pub(crate) fn usage(&self) -> &Arc<usage::Usage> {
+        &self.usage
     }
 
     pub(crate) fn submitter(&self) -> &Submitter {

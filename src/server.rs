@@ -282,7 +282,7 @@ impl Member {
         if let Some(recovery) = &recovery {
             *recovery.encryption.lock() = Arc::clone(member.client.encryption());
             *recovery.kubernetes.lock() = member.client.kubernetes().clone();
-            *recovery.leases_max.lock() = member.client.limits().leases_max;
+            *recovery.usage.lock() = Arc::clone(member.client.usage());
         }
         if let Some(bound) = metrics_frontend {
             let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());

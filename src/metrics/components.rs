@@ -8,7 +8,7 @@ use tripod_storage::{quota::Quota, version::FORMAT_VERSION_MAX};
 use super::text::TextEncoder;
 use crate::{
     audit::AuditLog,
-    client::{Client, ClientStats, MaintenanceMetrics, usage::limit_usage},
+    client::{Client, ClientStats, MaintenanceMetrics},
     fs::free_bytes,
 };
 
@@ -100,7 +100,7 @@ pub(super) fn headroom(text: &mut TextEncoder, client: &Client) {
     let node = client.node();
     let help = "Percentage of a limit that is in use, rounded down.";
     let mut family = text.family("tripod_limit_used_percent", "gauge", help);
-    for (limit, percent) in limit_usage(node, client.limits().leases_max) {
+    for (limit, percent) in client.usage().percentages(node) {
         family.sample(&[("limit", limit)], percent);
     }
     let help = "Free space for the store or the log, whichever has less.";

@@ -135,7 +135,7 @@ fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observati
     let tls = client.certificates().report();
     let free_disk_bytes =
         crate::fs::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
-    let near_limits = crate::client::usage::near_limits(node, client.limits().leases_max);
+    let near_limits = client.usage().near_limits(node);
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);
         let responds = known.any(|member| {

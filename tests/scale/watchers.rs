@@ -436,6 +436,9 @@ fn watchers_of_all_streams_take_a_sixteenth_of_the_memory_limit() -> Result<()> 
         let (accepted, growth) = (padded.1 + small.1, target.resident()?.saturating_sub(before));
         eprintln!("{accepted} watchers take {} MiB", mib(growth));
         ensure!((32_000..32_768).contains(&accepted) && growth < SHARE_BYTES * 3 / 2);
+        let request = tripod::etcd::proto::etcdserverpb::OverviewRequest {};
+        let near = client.maintenance().overview(request).await?.into_inner().near_limits;
+        ensure!(near.iter().any(|it| it.limit == "watcher_memory" && it.percent >= 99), "{near:?}");
         // The first watcher of a stream is accepted in any case.
         ensure!(create_padded(&client, 2, 0).await?.1 == 1);
         drop((padded, small));

@@ -71,8 +71,11 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
                 "tripod ctl endpoint status --cluster",
             )),
             ProblemKind::Limit => Some(step(
-                "Before requests are rejected, revoke unused leases or raise memory-limit-bytes (lease_count), or delete unused users and roles (auth_size).",
-                "tripod ctl lease list; tripod ctl role list",
+                "Before requests are rejected, use less of it or raise the limit, as docs/runbooks/limits.md describes. Then check again.",
+                match view.observations.primary_site.is_empty() {
+                    true => "tripod status".to_owned(),
+                    false => center_command(view, "status"),
+                },
             )),
             ProblemKind::Settings => Some(step(
                 "Install the rendered configuration where it is outdated, and restart one member at a time.",

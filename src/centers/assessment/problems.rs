@@ -71,7 +71,7 @@ pub enum ProblemKind {
     DiskSpace,
     /// The store has filled 85 % of its quota.
     Quota,
-    /// Members have used 85 % of their limit on leases, or on users and roles.
+    /// Members have used 85 % of a limit, such as that on leases, watchers or file descriptors.
     Limit,
     /// The Kubernetes API of members refuses work, because they are short of memory.
     Memory,

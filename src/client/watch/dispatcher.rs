@@ -116,6 +116,11 @@ impl Dispatcher {
         Self::sharing(self.node.clone(), Arc::clone(&self.watcher_bytes), self.watcher_bytes_max)
     }
 
+    /// Returns the memory of the watchers of all threads, and its limit.
+    pub(crate) fn watcher_bytes(&self) -> (Arc<AtomicUsize>, usize) {
+        (Arc::clone(&self.watcher_bytes), self.watcher_bytes_max)
+    }
+
     fn sharing(
         node: RaftNode,
         watcher_bytes: Arc<AtomicUsize>,

@@ -74,7 +74,9 @@ pub(super) async fn overview(
         silent_milliseconds: member.last_contact_ms,
         format_version_max: client.node().member_version(member.id).unwrap_or(0).into(),
     };
+    let usage = |(limit, percent)| pb::LimitUsage { limit, percent };
     Ok(pb::OverviewResponse {
+        near_limits: client.near_limits().into_iter().map(usage).collect(),
         header: header(head),
         leader: overview.leader,
         cluster_version: client.node().cluster_version().into(),

@@ -26,7 +26,7 @@ use crate::{
             Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
         },
     },
-    client::usage::near_limits,
+    client::usage::Usage,
     config::{CenterMember, Config},
     encryption::Encryption,
     server::{Dependencies, StartError, certificates::Certificates, lifecycle},
@@ -102,7 +102,7 @@ pub(in crate::server) struct Recovery {
     /// Likewise.
     pub(in crate::server) kubernetes: Mutex<crate::client::overview::Workloads>,
     /// Likewise.
-    pub(in crate::server) leases_max: Mutex<usize>,
+    pub(in crate::server) usage: Mutex<Arc<Usage>>,
     pub(super) platform: Arc<dyn Platform>,
     pub(super) served: Served,
     state: watch::Sender<State>,
@@ -140,7 +140,7 @@ impl Recovery {
             config,
             encryption: Mutex::default(),
             kubernetes: Mutex::default(),
-            leases_max: Mutex::default(),
+            usage: Mutex::default(),
             platform,
             served,
             state: watch::Sender::new(state),
@@ -367,7 +367,7 @@ impl Recovery {
             node.is_none() && *self.lifecycle.borrow() == lifecycle::State::WaitingForRepair;
         let damage = is_damaged.then(|| lifecycle::State::WaitingForRepair.to_string());
         let served_us = self.served.times.lock().own_us;
-        let (disk, leases_max) = (self.disk.lock().clone(), *self.leases_max.lock());
+        let (disk, usage) = (self.disk.lock().clone(), self.usage.lock().clone());
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
@@ -402,7 +402,7 @@ impl Recovery {
             join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
             free_disk_bytes: disk.free_bytes,
             disk_error: disk.error,
-            near_limits: node.iter().flat_map(|node| near_limits(node, leases_max)).collect(),
+            near_limits: node.iter().flat_map(|node| usage.near_limits(node)).collect(),
             memory_shortage: node.as_ref().and_then(|_| self.kubernetes.lock().memory_shortage()),
             controller_failure: node.and_then(|_| self.kubernetes.lock().controller_failure()),
             archives,

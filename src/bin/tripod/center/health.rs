@@ -163,18 +163,20 @@ async fn derive_report(client: &RemoteClient, url: &str) -> anyhow::Result<Membe
     // A learner does not list the members.
     let mut report = report_from_status(status?, members.unwrap_or_default());
     if let Ok(Ok(overview)) = overview {
-        add_versions(&mut report, overview);
+        add_overview(&mut report, overview);
     }
     Ok(report)
 }
 
-fn add_versions(report: &mut MemberReport, overview: OverviewResponse) {
+fn add_overview(report: &mut MemberReport, overview: OverviewResponse) {
     let version = |number: u32| FormatVersion::try_from(number).unwrap_or(FormatVersion::MAX);
     let own = overview.members.iter().find(|member| member.id == report.member_id);
     report.format_version_max = own.map_or(0, |own| version(own.format_version_max));
     if let Some(raft) = &mut report.raft {
         raft.cluster_version = version(overview.cluster_version);
     }
+    report.near_limits =
+        overview.near_limits.into_iter().map(|it| (it.limit, it.percent)).collect();
     let format_version = version(overview.build_format_version);
     let build = Build { version: overview.build_version, format_version };
     report.build = (format_version != 0).then_some(build);
