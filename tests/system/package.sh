@@ -13,7 +13,7 @@ for dir in usr etc var; do
 done
 mount -t tmpfs tmpfs /run
 mkdir -p /run/systemd/system /etc/systemd/system
-rm -rf /var/lib/tripod /etc/tripod /etc/dpkg/dpkg.cfg.d/*
+rm -rf /var/lib/tripod /etc/tripod /etc/dpkg/dpkg.cfg.d/* /usr/sbin/policy-rc.d
 printf '#!/bin/sh\necho "$*" >> /run/calls\n' | install /dev/stdin /usr/bin/systemctl
 
 has() { grep -qF -- "$1" <<<"$2" || { echo "'$1' is not in: $2" >&2; return 1; }; }
@@ -57,9 +57,10 @@ echo precious > /var/lib/tripod/data
 dpkg-deb --raw-extract dist/*.deb newer
 sed -i 's/^Version: .*/Version: 999/' newer/DEBIAN/control
 dpkg-deb -Znone --build newer newer.deb
-has 'keep the old build' "$(dpkg --force-unsafe-io --install newer.deb)"
-[ "$(dpkg-query -W -f '${Version}' tripod)" = 999 ]
 [ "$(sort -u /run/calls)" = daemon-reload ]
+dpkg --force-unsafe-io --install newer.deb
+[ "$(dpkg-query -W -f '${Version}' tripod)" = 999 ]
+has 'try-restart tripod.service tripod-node.service' "$(tail -n 1 /run/calls)"
 
 # A rendered installation uses the package's binary, and refuses to run another one unnoticed.
 cp /usr/bin/tripod tripod-centers/p1/
