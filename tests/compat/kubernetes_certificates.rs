@@ -45,7 +45,7 @@ impl Fixture {
         cluster.start_stopped().await?;
         let dir = tempfile::tempdir()?;
         let mut runbook = Runbook::open("kubernetes-certificates", binary::tripod(), dir.path())?;
-        runbook.replace("/var/lib/tripod", cluster.members[0].data_dir.display());
+        runbook.replace("/var/lib/tripod/data", cluster.members[0].data_dir.display());
         runbook.replace(" retire", " retire --grace-period=0s");
         let export = runbook.find("export KUBECONFIG=")?;
         runbook.set("KUBECONFIG", export.split_once('=').context("no value")?.1);

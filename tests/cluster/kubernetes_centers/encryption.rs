@@ -40,7 +40,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     // The switch waits for a member that is down, even though the others have the key.
     deployment.kill(&["recovery"])?;
     book.run("tripod rotate encryption-key trust")?;
-    assert!(book.run("tripod center render")?.contains("Keep a copy of"));
+    assert!(book.sh("tripod center render city.yaml")?.contains("Keep a copy of"));
     for name in ["production", "remote"] {
         eventually_blocking("the new key is loaded", TIMEOUT, || {
             ensure!(metric(http_client(&deployment, name), "key_pending")? == 1);
@@ -64,7 +64,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     ensure!(left > 0, "the rotation was not interrupted");
     assert!(book.run("tripod encryption status --key-file")?.contains("safe to retire"));
     assert!(book.run("tripod rotate encryption-key retire")?.contains("Older backups still need"));
-    book.run("tripod center render")?;
+    book.sh("tripod center render city.yaml")?;
     let remote_keys = KeyFile::read(&deployment.path("remote").join("encryption.keys"))?;
     assert!(remote_keys.get(old_key).is_none());
 
@@ -109,14 +109,14 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     assert_eq!(files_with(&plaintext(), &dir)?, "");
 
     // Rendering neither replaces a lost key nor turns encryption off.
-    let render = book.find("tripod center render")?;
+    let render = "tripod center render city.yaml";
     book.sh("mv tripod-centers/encryption.keys lost")?;
-    refuse(&render, "is missing, but this deployment is encrypted")?;
+    refuse(render, "is missing, but this deployment is encrypted")?;
     book.sh("tripod encryption generate-key tripod-centers/encryption.keys")?;
-    refuse(&render, "restore its newest copy")?;
+    refuse(render, "restore its newest copy")?;
     let manifest = fs::read_to_string(dir.join(MANIFEST_FILE))?;
     fs::write(dir.join(MANIFEST_FILE), manifest.replacen('{', "{\"encryption\":false,", 1))?;
-    refuse(&render, "cannot turn 'encryption' off")?;
+    refuse(render, "cannot turn 'encryption' off")?;
     assert_eq!(KeyFile::read(&dir.join("tripod-centers/remote/encryption.keys"))?, remote_keys);
     Ok(())
 }

@@ -83,7 +83,7 @@ fn runbook_schedules_retains_verifies_and_raises_the_alarm() -> Result<()> {
     runbook.replace("https://s3.example.com", format!("http://127.0.0.1:{}", s3.http_port()));
     runbook.replace("/etc/tripod/s3-credentials", s3.credentials_file().display());
     runbook.set("ETCDCTL_ENDPOINTS", format!("http://{}:2379", address(0)));
-    runbook.run("tripod center render")?;
+    runbook.sh("tripod center render city.yaml")?;
     ensure!(fs::metadata(path(0, "s3-credentials"))?.permissions().mode() & 0o777 == 0o600);
     for other in [FOREIGN, "notes.txt"] {
         s3.request("PUT", &format!("/city/{other}"), "not ours")?;

@@ -62,19 +62,24 @@ class Lab:
     """Machines on one bridge, by address."""
 
     def __init__(self):
-        self.machines, self.cgroups, self.boots = {}, [], 0
-        text = "".join(re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/deploy.md").read_text(), re.DOTALL))
-        self.commands = [line.split(" #")[0].strip() for line in text.splitlines() if not line.startswith("$EDITOR")]
-        self.unused = set(self.commands)
+        self.machines, self.cgroups, self.boots, self.unused = {}, [], 0, set()
+        self.open("deploy.md")
         sh("""ip link set lo up; ip link add sw address 02:00:00:00:01:00 type bridge; ip addr add 10.81.0.1/16 dev sw; ip link set sw up
             ssh-keygen -qt ed25519 -N '' -f key; echo "* $(cat key.pub)" > known_hosts
             printf '127.0.0.1 localhost\\n10.81.3.1 r1.lab.test\\n' > hosts; mount --bind hosts /etc/hosts
             printf 'User root\\nIdentityFile %s/key\\nUserKnownHostsFile %s/known_hosts\\n' $PWD $PWD > ssh_config
             printf '#!/bin/sh\\necho "$@" >> %s/logins\\nexec /usr/bin/ssh -F %s/ssh_config "$@"\\n' $PWD $PWD | install /dev/stdin bin/ssh""")
 
+    def open(self, page):
+        """Makes a page under docs the guide. Its commands count as unused until `guide` returns them."""
+        text = "".join(re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs" / page).read_text(), re.DOTALL))
+        lines = [" ".join(f" {line}".split(" #")[0].split()) for line in text.replace("\\\n", "").splitlines()]
+        self.commands = [line.removeprefix("sudo ") for line in lines if line and not line.startswith("$EDITOR")]
+        self.unused |= set(self.commands)
+
     def guide(self, prefix):
-        """Returns the guide's first command that starts with `prefix`."""
-        command = next(line for line in self.commands if line.startswith(prefix))
+        """Returns the guide's command that equals `prefix`, or else the first that starts with it."""
+        command = prefix if prefix in self.commands else next(line for line in self.commands if line.startswith(prefix))
         self.unused.discard(command)
         return command
 
@@ -154,6 +159,15 @@ def container(lab):
     return lab.on(P1, "pgrep -fx 'sleep 7777'")
 
 
+def load_image(lab, address):
+    sh(f"{REPOSITORY}/examples/three-center/busybox-image.sh > {address}/root/opt/busybox.tar")
+    # The lab has no registry, and shares the host's disk.
+    lab.on(address, """cd /etc/systemd/system; mkdir tripod-node.service.d
+        sed -n 's|^ExecStart=.*|[Service]\\nExecStart=\\n& --image-archive /opt/busybox.tar --eviction-hard= --image-gc-high-threshold 100|p' \\
+            tripod-node.service > tripod-node.service.d/lab.conf
+        systemctl daemon-reload; systemctl restart tripod-node""")
+
+
 COPY_CERTIFICATE = "cat tripod-centers/application/member{,-key}.pem > part; mv part application.pem"
 APPLY = "tripod center apply city.yaml"
 
@@ -192,12 +206,7 @@ def units_confine_the_member_and_run_a_pod(lab):
     assert_contains(lab.on(P1, lab.guide("systemctl status")), 'Status: "serving"')
     lab.watchdog = lab.on(P1, "systemctl show -P WatchdogTimestampMonotonic tripod")
     print(lab.on(P1, "systemd-analyze security --offline=true --threshold=29 /etc/systemd/system/tripod.service >/tmp/out; tail -n 1 /tmp/out"))
-    sh(f"{REPOSITORY}/examples/three-center/busybox-image.sh > {P1}/root/opt/busybox.tar")
-    # The lab has no registry, and shares the host's disk.
-    lab.on(P1, """cd /etc/systemd/system; mkdir tripod-node.service.d
-        sed -n 's|^ExecStart=.*|[Service]\\nExecStart=\\n& --image-archive /opt/busybox.tar --eviction-hard= --image-gc-high-threshold 100|p' \\
-            tripod-node.service > tripod-node.service.d/lab.conf
-        systemctl daemon-reload; systemctl restart tripod-node""")
+    load_image(lab, P1)
     sh(lab.guide("export KUBECONFIG") + """; kubectl run web --image busybox:stable --overrides '{"spec": {"nodeName": "p1"}}' -- sleep 7777""")
     lab.container = wait_for(lambda: container(lab), "the container", 120)
 
@@ -266,6 +275,17 @@ def switches_over_and_back(lab):
 
 
 @check
+def members_repair_themselves(lab):
+    """A voter with an empty directory, and then a learner with a damaged one, rejoin without a command."""
+    for address, damage in ((NEW_D1, "rm -r data"), (R2, "find data -type f -exec truncate -s 3 {} +")):
+        started = time.monotonic()
+        lab.on(address, f"cd /var/lib/tripod; systemctl stop tripod; {damage}; systemctl start tripod")
+        wait_for(lambda: sh("tripod status"), "a healthy cluster")
+        print(f"{address} has rejoined after {time.monotonic() - started:.1f} s")
+    assert_contains(sh(APPLY), "Nothing to do")
+
+
+@check
 def repairs_from_a_moved_directory(lab):
     """A moved directory renews the certificates without a restart, and brings back a member that has lost its disk."""
     # The last check needs it to start at boot.
@@ -275,7 +295,8 @@ def repairs_from_a_moved_directory(lab):
     starts = lab.starts(P1, R1)
     sh("mv tripod-centers moved")
     wait_for(lambda: "Unreachable: p2." in sh("tripod center status --dir moved", fails=True), "the status")
-    assert_contains(sh(f"{APPLY} --dir moved"), "done: make p2 a voter", "member.pem")
+    assert_contains(sh(f"{APPLY} --dir moved"), "done: install and start p2", "member.pem")
+    wait_for(lambda: sh("tripod center status --dir moved"), "a healthy cluster")
     wait_for(lambda: sh(f"openssl s_client -connect {P1}:2379 </dev/null | openssl x509 -noout -checkend {2900 * 86400}"), "the new certificate")
     assert_equal(lab.starts(P1, R1), starts)
 
@@ -311,13 +332,13 @@ def boots_without_a_quorum(lab):
     print(f"{len(acknowledged())} writes were acknowledged")
 
 
-def main():
+def main(checks, short_checks, description):
     if os.getpid() != 1:
         os.execvp("unshare", ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", sys.executable, "-B", *sys.argv])
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--tripod", required=True, type=os.path.abspath)
     parser.add_argument("--kubectl", required=True, type=os.path.abspath)
-    parser.add_argument("--short", action="store_true", help="only install the cluster and switch over, as CI does")
+    parser.add_argument("--short", action="store_true", help="only run the first checks, as CI does")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="tripod-deploy-") as directory:
@@ -327,7 +348,7 @@ def main():
         sh(f"mkdir bin; touch acknowledged; strip -o bin/tripod {args.tripod}; ln -s {args.kubectl} bin/kubectl")
         lab = Lab()
         try:
-            for function in [*CHECKS[:2], switches_over_and_back] if args.short else CHECKS:
+            for function in short_checks if args.short else checks:
                 started = time.monotonic()
                 function(lab)
                 print(f"ok - {function.__doc__} [{time.monotonic() - started:.1f} s]", flush=True)
@@ -340,4 +361,4 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    main(CHECKS, [*CHECKS[:2], switches_over_and_back], __doc__)
