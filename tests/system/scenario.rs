@@ -34,6 +34,8 @@ fn application_survives_the_loss_of_a_center_and_of_a_site() -> Result<()> {
         return Ok(());
     }
     let guide = Guide::new(&[WALKTHROUGH])?;
+    guide.run("tripod center plan")?;
+    guide.run("tripod center plan examples/three-center/city.yaml --html")?;
     guide.run("examples/three-center/busybox-image.sh")?;
     let up = guide.up("tripod center up examples/three-center/city-kubernetes.yaml");
     let mut up = up.inspect_err(|_| guide.print_logs())?;
@@ -78,7 +80,9 @@ fn deploy(guide: &Guide) -> Result<Vec<Pod>> {
     // Site durability is available once the remote members have caught up.
     eventually_blocking("kubectl apply", TIMEOUT, || guide.run("kubectl apply"))?;
     let pods = wait_for_pods(guide, "production")?;
-    guide.run("kubectl get pods")?;
+    for command in ["tripod ctl put", "kubectl rollout status", "kubectl get pods"] {
+        guide.run(command)?;
+    }
     ensure!(centers(&pods) == "dpr", "pods are not in all centers: {pods:?}");
     Ok(pods)
 }
@@ -326,7 +330,7 @@ fn return_and_fail_back(guide: &Guide) -> Result<()> {
     })?;
     guide.run("tripod center failback")?;
     eventually_blocking("the original layout", TIMEOUT, || {
-        let status = guide.sh("tripod center status")?;
+        let status = guide.run("tripod center status")?;
         let is_preferred = |line: &str| line.contains("production") && line.contains("leader");
         ensure!(status.lines().any(is_preferred), "{status}");
         Ok(())
