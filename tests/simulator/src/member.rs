@@ -43,8 +43,6 @@ pub(crate) struct Member {
     reload: watch::Sender<Option<Config>>,
     /// Its `initial-cluster`, if it was added to a running cluster.
     pub(crate) joins: Option<String>,
-    /// Whether `joins` changed while the process that last failed was running.
-    pub(crate) had_outdated_list: bool,
     /// Whether its configuration has another durability than the manifest.
     pub(crate) is_outdated: bool,
     /// Changes when it moves to another address.
@@ -161,7 +159,6 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
             _ => Durability::Site,
         };
     }
-    let joins = with(id, |member| member.joins.clone());
     let mut observer = Observer { id, task: None };
     let stop = async { drop(stopped.await) };
     let result = lifecycle::run(config, dependencies, &mut observer, stop).await;
@@ -175,7 +172,7 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
         note(format_args!("{} exits: {message}", scenario().hosts[id].name));
     }
     with(id, |member| {
-        (member.failed_at, member.had_outdated_list) = (os::now(), member.joins != joins);
+        member.failed_at = os::now();
         member.has_diverged |= message.contains("has diverged");
         // A removed member exits with success, so systemd leaves it stopped.
         member.is_enabled &= !error.is_removed();

@@ -368,7 +368,12 @@ async fn change_membership(client: &Client) -> Result<bool> {
     for (id, listed) in &listed {
         restart_at(*id, peer_port(listed));
         if member::with(*id, |it| it.joins.is_some()) && listed.name.is_empty() {
-            member::with(*id, |it| (it.joins, it.is_enabled) = (initial_cluster(None), true));
+            let joins = initial_cluster(None);
+            if member::with(*id, |it| std::mem::replace(&mut it.joins, joins.clone())) != joins {
+                member::kill(*id);
+                member::with(*id, |it| it.error = None);
+            }
+            member::with(*id, |it| it.is_enabled = true);
         }
     }
     let is_unwanted = |id: MachineId| member::wanted() >> id & 1 == 0;
@@ -427,10 +432,6 @@ async fn replace_failed_members(
     for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
         let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
         if member::with(id, |member| member.is_enabled) && !world::with(|world| world.has_damage) {
-            // Its next start has the corrected `initial-cluster`.
-            if member::with(id, |member| member.had_outdated_list) {
-                continue;
-            }
             violation(
                 "recovery",
                 format_args!("{name} does not start: {}", error.unwrap_or_default()),
@@ -578,7 +579,10 @@ async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
         let advice = next.map(|it| format!("{} # {}", it.command, it.reason)).unwrap_or_default();
         return Ok((health != Health::Healthy).then(|| (problems.join(" "), advice)));
     }
-    let through = *random.pick(&each(member::select(|it| it.is_enabled)).collect::<Vec<_>>());
+    // A member that keeps failing only lets requests time out.
+    let working = member::select(|it| it.is_enabled && it.error.is_none());
+    let members = if working == 0 { member::select(|it| it.is_enabled) } else { working };
+    let through = *random.pick(&each(members).collect::<Vec<_>>());
     ensure!(
         change_membership(&clients::connect(through, Duration::from_secs(10))).await?,
         "the membership changes"

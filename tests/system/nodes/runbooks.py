@@ -40,7 +40,7 @@ def run(lab, *prefixes, on=None, **examples):
     return output
 
 
-EXAMPLES = {"revision": "1234", "s3": "https://s3.example.com", "etc": "/etc/tripod/", "key": '"$OLD_KEY"', "certs": "--dir certs",
+EXAMPLES = {"retire": " retire", "revision": "1234", "s3": "https://s3.example.com", "etc": "/etc/tripod/", "key": '"$OLD_KEY"', "certs": "--dir certs",
             "endpoints": "https://10.0.0.1:2379,https://10.0.0.2:2379"}
 
 
@@ -182,11 +182,12 @@ def certificates(lab):
 def kubernetes_certificates(lab):
     """Kubernetes' CAs and its token key are replaced."""
     lab.open("runbooks/kubernetes-certificates.md")
-    sh(f"cp -L bin/kubectl {M1}/root/usr/local/bin/ || cp -L bin/kubectl {M1}/usr/upper/local/bin/")
+    sh(f"ssh {M1} install /dev/stdin /usr/local/bin/kubectl < bin/kubectl")
 
     def rotate(*steps):
         for step in steps:
-            run(lab, "export", f"tripod rotate {step}", on=M1)
+            # No pod here needs time to reread its files.
+            run(lab, "export", f"tripod rotate {step}", on=M1, retire=" retire --grace-period 1s")
 
     rotate("status", "kubernetes-ca trust", "kubernetes-ca abort", "kubernetes-ca trust", "kubernetes-ca issue", "kubernetes-ca retire")
     rotate("kubernetes-ca retire --force", "token-key trust", "token-key issue", "token-key retire")
@@ -214,7 +215,7 @@ def diverged_member(lab):
     for address in (M1, M2):
         lab.on(address, "systemctl start tripod")
     wait_for(lambda: "Too few voters have their data" in sh("tripod status", fails=True), "the status")
-    assert_contains(lab.on(M2, "systemctl show -P StatusText tripod"), "data/outdated-", "once the other members have a quorum")
+    wait_for(lambda: re.search("data/outdated-.*have a quorum", lab.on(M2, "systemctl show -P StatusText tripod")), "the status line")
     lab.on(M3, "systemctl stop tripod")
     for address in (M1, M2):
         run(lab, "systemctl stop", "mv ", "systemctl start", on=address)
