@@ -117,16 +117,12 @@ impl Supervisor {
                     self.report(State::WaitingToJoin { reason: error.to_string() });
                     let _ = tokio::time::timeout(JOIN_BACKOFF, self.fenced()).await;
                 }
-                Err(error @ StartError::CorruptIdentity { .. })
-                    if self.recovery.other_members().next().is_some() =>
+                // Raft may find out before the polls that a first start was not the first.
+                Err(error @ StartError::Failed(_))
+                    if self.recovery.state().stored.is_catching_up =>
                 {
-                    let journal = move |it: &Recovery| {
-                        it.update(|state| {
-                            repair::set_aside_damaged(state, &error, &*it.platform);
-                            Ok::<_, StartError>(())
-                        })
-                    };
-                    self.recovery.blocking(journal).await?;
+                    let found = tokio::time::timeout(self.recovery.poll_timeout(), self.fenced());
+                    found.await.map_err(|_| error)?;
                 }
                 Err(error) => return Err(error),
             }
@@ -209,6 +205,24 @@ impl Supervisor {
                 continue;
             }
             if state.stored.promise.is_fenced() {
+                let has_failed = matches!(state.summary, Some(Err(_)));
+                let now = tokio::time::Instant::now();
+                if recovery.needs_summary() || has_failed && now >= read_at {
+                    recovery.blocking(data::load_summary).await?;
+                    let backoff = (10 * now.elapsed()).clamp(READ_BACKOFF_MIN, READ_BACKOFF_MAX);
+                    read_at = tokio::time::Instant::now() + backoff;
+                }
+            }
+            if let Some(reason) = &rejoining {
+                *recovery.join_error.lock() = Some(reason.clone());
+                self.report(State::WaitingToJoin { reason: reason.clone() });
+                if logged_reason.replace(reason.clone()).as_ref() != Some(reason)
+                    || reminded.elapsed() >= REMINDER_INTERVAL
+                {
+                    reminded = tokio::time::Instant::now();
+                    tracing::warn!("{reason}");
+                }
+            } else if state.stored.promise.is_fenced() {
                 self.report(State::Fenced { epoch: state.stored.promise.fenced_epoch });
                 if !std::mem::replace(&mut has_logged_fence, true) {
                     tracing::warn!(
@@ -217,22 +231,6 @@ impl Supervisor {
                         "member is fenced by a promotion; keeping its data and not serving until \
                          'tripod center promote' or 'tripod center failback' includes it"
                     );
-                }
-                let has_failed = matches!(state.summary, Some(Err(_)));
-                let now = tokio::time::Instant::now();
-                if recovery.needs_summary() || has_failed && now >= read_at {
-                    recovery.blocking(data::load_summary).await?;
-                    let backoff = (10 * now.elapsed()).clamp(READ_BACKOFF_MIN, READ_BACKOFF_MAX);
-                    read_at = tokio::time::Instant::now() + backoff;
-                }
-            } else if let Some(reason) = rejoining {
-                *recovery.join_error.lock() = Some(reason.clone());
-                self.report(State::WaitingToJoin { reason: reason.clone() });
-                if logged_reason.replace(reason.clone()).as_ref() != Some(&reason)
-                    || reminded.elapsed() >= REMINDER_INTERVAL
-                {
-                    reminded = tokio::time::Instant::now();
-                    tracing::warn!("{reason}");
                 }
             } else if may_start {
                 return Ok(());
@@ -243,6 +241,7 @@ impl Supervisor {
                 recovery.blocking(data::check_history).await?;
                 continue;
             } else if has_polled_all && recovery.layout.get().remote_members > 0 {
+                *recovery.join_error.lock() = None;
                 self.report(State::WaitingForRemoteSite);
                 if reminded.elapsed() >= REMINDER_INTERVAL {
                     reminded = tokio::time::Instant::now();

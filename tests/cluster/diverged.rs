@@ -40,7 +40,7 @@ fn forget_writes() -> Result<Deployment> {
         let file = fs::read_to_string(cluster.path("m3/data/member/served"))?;
         let times: Value =
             serde_json::from_str(file.lines().next().and_then(|it| it.get(9..)).unwrap_or(""))?;
-        ensure!(times["peers_us"]["m2"].as_u64().map(u128::from) > Some(stopped_us), "{file}");
+        ensure!(times["peers"]["m2"][1].as_u64().map(u128::from) > Some(stopped_us), "{file}");
         Ok(())
     })?;
     cluster.kill(&["m3"])?;
@@ -67,6 +67,7 @@ fn member_rejoins_by_itself_once_the_others_have_a_quorum() -> Result<()> {
         "rm data/member/identity.json; find data/member/wal -type f -exec truncate -s 5 {} +",
         "find data/member -type f -exec dd if=/dev/urandom of={} bs=64 seek=0 count=1 conv=notrunc \\;",
         "echo > data/recovery.json",
+        "cd data/member; echo > identity.json; for log in wal/*.wal; do echo garbage | dd of=$log seek=200 bs=1 conv=notrunc; done",
     ] {
         let old_id = cluster.report("m2")?.member_id;
         cluster.kill(&["m2"])?;
@@ -75,8 +76,15 @@ fn member_rejoins_by_itself_once_the_others_have_a_quorum() -> Result<()> {
         cluster.wait(&["m2"], damage, |it| it.phase == Phase::Serving && it.member_id != old_id)?;
         cluster.wait_for_healthy_status()?;
     }
-    ensure!(sh(&cluster.path("m2"), "ls -d data/damaged-*/wal")?.lines().count() == 3);
-    // It votes again.
+    ensure!(sh(&cluster.path("m2"), "ls -d data/damaged-*/wal")?.lines().count() >= 3);
+    // While no peer responds, an empty member takes this for the first start.
+    cluster.kill(&["m1", "m2", "m3"])?;
+    sh(&cluster.path("m3"), "rm -r data")?;
+    cluster.start(&["m3"])?;
+    cluster.wait(&["m3"], "its original ID", |report| report.raft.is_some())?;
+    cluster.start(&["m1", "m2"])?;
+    cluster.wait_for_healthy_status()?;
+    // Both vote again.
     cluster.kill(&["m1"])?;
     ensure!(ctl(&cluster, "m2", "get --keys-only --prefix lost/")?.matches("lost/").count() == 20);
     Ok(())

@@ -32,7 +32,9 @@ pub enum Obstacle {
     )]
     RemoteSite,
     /// The member was removed, or is new.
-    #[error("the cluster has no member at its address; run 'tripod center apply'")]
+    #[error(
+        "the cluster has no member at its address; run 'tripod center apply', or 'failback' after a promotion"
+    )]
     NotListed,
 }
 
@@ -43,15 +45,24 @@ pub enum Obstacle {
 /// that Raft reports. The data of a fenced member is left to `promote` and `failback`.
 #[must_use]
 pub fn is_outdated(member: &MemberReport, peer: &MemberReport) -> bool {
-    matches!(member.phase, Phase::Waiting | Phase::Starting)
+    let Some((id, served_us)) = peer.saw_serving(&member.name) else { return false };
+    let is_replaced =
+        || peer.leader().is_some() && entries(member, peer).map(|entry| entry.id).eq([id]);
+    let is_older = match (member.has_data, member.served_us) {
+        // It was empty, and has taken its original ID while no peer responded.
+        (false, _) => id == member.member_id,
+        (true, 0) => false,
+        (true, own_us) => own_us < served_us && (id == member.member_id || is_replaced()),
+    };
+    is_older
+        && matches!(member.phase, Phase::Waiting | Phase::Starting)
         && member.cluster_id == peer.cluster_id
-        && (1..peer.saw_serving_us(&member.name)).contains(&member.served_us)
 }
 
 /// Returns whether `peer` knows that `member` has served, under any ID.
 #[must_use]
 pub fn has_served(member: &MemberReport, peer: &MemberReport) -> bool {
-    peer.saw_serving_us(&member.name) > 0 || lost_entry(member, peer).is_some()
+    peer.saw_serving(&member.name).is_some() || entries(member, peer).any(|it| !it.name.is_empty())
 }
 
 fn entries<'a>(
@@ -69,7 +80,11 @@ pub fn lost_entry<'a>(
     member: &MemberReport,
     peer: &'a MemberReport,
 ) -> Option<&'a MembershipEntry> {
-    entries(member, peer).find(|entry| member.member_id == 0 && !entry.name.is_empty())
+    // A voter has no name if it has missed a restore, for example.
+    let is_stuck = member.join_error.is_some() && member.phase != Phase::Starting;
+    let is_lost =
+        |entry: &&MembershipEntry| !entry.name.is_empty() || is_stuck && !entry.is_learner;
+    entries(member, peer).find(is_lost).filter(|_| member.member_id == 0)
 }
 
 /// Returns the ID that `leader` has for the empty `member`, once the old one is gone. It has never
@@ -167,19 +182,24 @@ mod tests {
 
     #[test]
     fn directory_is_outdated_only_if_a_peer_has_seen_a_later_one() {
-        let contact = PeerContact { name: "1".into(), served_us: 5, ..Default::default() };
-        let peer = MemberReport { peers: vec![contact], ..member(2) };
-        for (served_us, phase, cluster_id, want) in [
-            (4, Phase::Waiting, 0, true),
-            (5, Phase::Waiting, 0, false),
-            (0, Phase::Waiting, 0, false),
-            (4, Phase::Serving, 0, false),
-            (4, Phase::Fenced, 0, false),
-            (4, Phase::Starting, 9, false),
+        let contact = PeerContact { name: "1".into(), served: Some((1, 5)), ..Default::default() };
+        let peer = MemberReport { peers: vec![contact], ..leader(&[(1, "1", false)]) };
+        let old = MemberReport { served_us: 4, has_data: true, ..member(1) };
+        for (own, want) in [
+            (old.clone(), true),
+            (MemberReport { member_id: 8, ..old.clone() }, true),
+            (MemberReport { has_data: false, served_us: 0, ..old.clone() }, true),
+            (MemberReport { has_data: false, member_id: 8, ..old.clone() }, false),
+            (MemberReport { served_us: 5, ..old.clone() }, false),
+            (MemberReport { served_us: 0, ..old.clone() }, false),
+            (MemberReport { phase: Phase::Serving, ..old.clone() }, false),
+            (MemberReport { phase: Phase::Fenced, ..old.clone() }, false),
+            (MemberReport { cluster_id: 9, ..old.clone() }, false),
         ] {
-            let own = MemberReport { served_us, phase, cluster_id, ..member(1) };
             assert_eq!(is_outdated(&own, &peer), want, "{own:?}");
         }
+        let returning = MemberReport { raft: None, ..peer };
+        assert!(!is_outdated(&MemberReport { member_id: 8, ..old }, &returning), "its ID is newer");
     }
 
     #[test]

@@ -162,9 +162,9 @@ impl MemberReport {
         self.raft.as_ref().is_some_and(|raft| raft.slow_disks.contains(&self.member_id))
     }
 
-    /// Returns the [`PeerContact::served_us`] of member `name`, or 0.
-    pub(crate) fn saw_serving_us(&self, name: &str) -> u64 {
-        self.peers.iter().find(|peer| peer.name == name).map_or(0, |peer| peer.served_us)
+    /// Returns the [`PeerContact::served`] of member `name`.
+    pub(crate) fn saw_serving(&self, name: &str) -> Option<(u64, u64)> {
+        self.peers.iter().find(|peer| peer.name == name)?.served
     }
 
     /// Returns whether this member's last poll of member `name` succeeded.
@@ -262,8 +262,9 @@ pub struct PeerContact {
     pub round_trip_us: Option<u64>,
     /// The other member's [`MemberReport::has_just_started`] in that poll.
     pub had_just_started: bool,
-    /// Its [`MemberReport::served_us`] when it was last seen to serve, also by an earlier process.
-    pub served_us: u64,
+    /// Its member ID and [`MemberReport::served_us`] when it was last seen to serve, also by an earlier
+    /// process.
+    pub served: Option<(u64, u64)>,
 }
 
 /// A data directory that a member set aside when it rejoined.

@@ -6,13 +6,13 @@ use std::{
     sync::Arc,
 };
 
-use tripod_raft::{Error::LostLog, NewEpoch, Peer, StoppedLog};
+use tripod_raft::{NewEpoch, Peer, Platform, StoppedLog};
 use tripod_storage::{
     apply::StateMachine, command::Promote, disk::sync_ancestors, engine::DiskOptions,
 };
 
 use super::{
-    Recovery, Summary,
+    Recovery, Summary, repair,
     state::State,
     stored::{self, Transition},
 };
@@ -32,14 +32,15 @@ pub(super) fn cluster_id(decision: &Decision) -> u64 {
     member_id::restored_cluster_id(&voters, &tripod_storage::codec::encode(decision))
 }
 
-/// Reads the state at the start of the process. Also returns any damage that makes the member forget
-/// who it is or what it has promised. Raft repairs all other damage under the same ID.
-pub(super) fn load_state(config: &Config) -> Result<(State, Option<StartError>), StartError> {
+/// Reads the state at the start of the process. If damage has made the member forget who it is or what
+/// it has promised, journals that its directory is to be set aside. Raft repairs all other damage under the same ID.
+pub(super) fn load_state(config: &Config, platform: &dyn Platform) -> Result<State, StartError> {
     let (dir, mut state) = (config.data_dir.join(MEMBER_DIR), State::default());
     let load = |state: &mut State| {
-        state.stored = stored::read(config)?;
+        let stored = stored::read(config).map(|stored| state.stored = stored);
         identity::recover(config, &dir, Arc::new(tripod_raft::SystemPlatform))?;
-        identity::check_owner(config, &dir)?;
+        // Another member's directory is left alone, even if it is damaged.
+        identity::check_owner(config, &dir).and(stored)?;
         state.ids = identity::stored_ids(&dir)?;
         // The identity is written first.
         if state.ids.is_none() && state.stored.pending.is_none() && dir.join(store::DIR).is_dir() {
@@ -48,18 +49,23 @@ pub(super) fn load_state(config: &Config) -> Result<(State, Option<StartError>),
         }
         Ok(())
     };
-    let damage = match load(&mut state) {
-        Err(error @ (StartError::CorruptIdentity { .. } | StartError::Raft(LostLog(_)))) => {
-            Some(error)
-        }
-        Err(error) if stored::is_corrupt(&error) => Some(error),
-        result => result.map(|()| None)?,
+    let is_damage = |error: &StartError| match error {
+        StartError::Raft(tripod_raft::Error::Storage(error)) => error.is_corruption(),
+        error => matches!(error, StartError::CorruptIdentity { .. }) || stored::is_corrupt(error),
     };
+    let can_rejoin = config.center_members.len() > 1 && !config.force_new_cluster;
+    match load(&mut state) {
+        Err(error) if can_rejoin && is_damage(&error) => {
+            repair::set_aside_damaged(&mut state, &error, platform);
+            stored::write(config, &state.stored)?;
+        }
+        result => result?,
+    }
     if state.ids.is_none() && state.stored.pending.is_none() {
         // Without a member directory, the member belongs to no epoch.
         state.stored.promise.epoch = 0;
     }
-    Ok((state, damage))
+    Ok(state)
 }
 
 /// The log of the member directory or of an archive.

@@ -70,7 +70,8 @@ async fn poll_peer(recovery: Arc<Recovery>, name: String, mut client: RecoveryCl
         let is_left_out =
             |peer: &&_| recovery.node().is_some_and(|node| leads_without(peer, node.config()));
         let leader = report.as_ref().filter(is_left_out).cloned();
-        recovery.record_poll(&name, report.map(|report| (report, round_trip)));
+        recovery
+            .record_poll(&name, report.map(|report| (report, started + round_trip, round_trip)));
         if let Some((leader, node)) = leader.zip(recovery.node()) {
             node.stop_if_removed(leader.member_id, &leader.peer_urls).await;
         }

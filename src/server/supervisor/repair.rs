@@ -34,7 +34,9 @@ pub(super) async fn replace_lost_members(recovery: Arc<Recovery>) {
             let Some(at) = others.iter().position(|it| it.name == empty.name) else { continue };
             let empty = std::mem::replace(&mut others[at], local);
             let layout = recovery.layout.get();
-            if empty.member_id == 0 && repair::check(layout.sites(), &empty, &others).is_ok() {
+            if repair::lost_entry(&empty, &others[at]).is_some_and(|it| it.id == id)
+                && repair::check(layout.sites(), &empty, &others).is_ok()
+            {
                 let new = member_id::added_member_id(&empty.peer_urls, recovery.platform.random());
                 let result = node.replace(id, new).await;
                 let (old, new) = (format!("{id:x}"), format!("{new:x}"));
@@ -81,16 +83,17 @@ pub(super) async fn observe(
     {
         return Ok(());
     }
-    let peer = peer.name.clone();
+    let peer = peer.clone();
     let journal = move |recovery: &Recovery| {
-        recovery.update(|new| {
-            if new.ids == state.ids && new.phase != Phase::Serving && !new.stored.is_interrupted() {
+        recovery.served.reload();
+        recovery.update(|state| {
+            if !state.stored.is_interrupted() && repair::is_outdated(&recovery.report(), &peer) {
                 tracing::error!(
-                    peer,
+                    peer = peer.name,
                     "the data directory is an older copy, because a peer has seen this member serve \
                      later; setting it aside, to rejoin without it (docs/runbooks/diverged-member.md)"
                 );
-                set_aside(new, "outdated", &*recovery.platform);
+                set_aside(state, "outdated", &*recovery.platform);
             }
             Ok(())
         })

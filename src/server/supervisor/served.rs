@@ -1,7 +1,7 @@
 //! Records when this member and its peers last served, so that an older copy of a directory shows.
 //!
 //! A member reports a time only once its directory has it. A peer that has seen a later one than the
-//! directory has therefore proves that it went back. Each time is compared only with others from the
+//! directory has therefore proves that it went back. All those times are from the
 //! same member, so the clocks need not agree.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::FileExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread,
     time::Duration,
@@ -36,11 +36,15 @@ const INTERVAL: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Times {
     pub(super) own_us: u64,
-    /// By name.
-    pub(super) peers_us: BTreeMap<String, u64>,
+    /// The member ID and the time of each, by name.
+    pub(super) peers: BTreeMap<String, (u64, u64)>,
 }
 
 impl Times {
+    fn read(path: &Path) -> Self {
+        fs::read(path).ok().and_then(|bytes| Self::decode(&bytes)).unwrap_or_default()
+    }
+
     fn encode(&self) -> io::Result<String> {
         let json = serde_json::to_string(self)?;
         Ok(format!("{:08x} {json}\n", crc32c::crc32c(json.as_bytes())))
@@ -66,8 +70,9 @@ impl Served {
     pub(super) fn load(config: &Config) -> (Self, mpsc::Receiver<()>) {
         let (path, (wake, woken)) =
             (config.data_dir.join(MEMBER_DIR).join(FILE), mpsc::sync_channel(1));
-        let times = fs::read(&path).ok().and_then(|bytes| Times::decode(&bytes));
-        (Self { path, times: Mutex::new(times.unwrap_or_default()), wake }, woken)
+        let mut times = Times::read(&path);
+        times.peers.retain(|name, _| config.center_members.iter().any(|it| it.name == *name));
+        (Self { path, times: Mutex::new(times), wake }, woken)
     }
 
     /// Takes note of a `peer` in the same cluster.
@@ -75,11 +80,19 @@ impl Served {
         if peer.phase != Phase::Serving {
             return;
         }
-        let previous = self.times.lock().peers_us.insert(peer.name.clone(), peer.served_us);
+        let served = (peer.member_id, peer.served_us);
+        let previous = self.times.lock().peers.insert(peer.name.clone(), served);
         // Files are often copied while their member is stopped.
-        if peer.has_just_started && previous != Some(peer.served_us) {
+        if peer.has_just_started && previous != Some(served) {
             self.save_soon();
         }
+    }
+
+    /// Takes over a later time from the file. The previous process may have outlived this one's start.
+    pub(super) fn reload(&self) {
+        let own_us = Times::read(&self.path).own_us;
+        let mut times = self.times.lock();
+        times.own_us = times.own_us.max(own_us);
     }
 
     pub(super) fn save_soon(&self) {
@@ -131,7 +144,7 @@ mod tests {
 
     #[test]
     fn torn_file_proves_nothing() {
-        let times = Times { own_us: 19, peers_us: [("a".to_owned(), 7)].into() };
+        let times = Times { own_us: 19, peers: [("a".to_owned(), (1, 7))].into() };
         let line = times.encode().unwrap();
         assert_eq!(Times::decode(format!("{line}of a longer one\n").as_bytes()), Some(times));
         assert_eq!(Times::decode(line.replace(":19", ":10").as_bytes()), None);

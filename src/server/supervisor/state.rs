@@ -14,7 +14,6 @@ use tripod_storage::engine::Engine;
 use super::{
     Summary, data,
     disk::DiskState,
-    repair,
     served::{self, Served},
     stored::{Stored, Transition, write},
 };
@@ -125,12 +124,7 @@ impl Recovery {
         dependencies: &Dependencies,
     ) -> Result<Arc<Self>, StartError> {
         let (lifecycle, platform) = (dependencies.state.subscribe(), dependencies.platform.clone());
-        let (mut state, damage) = data::load_state(&config)?;
-        match damage {
-            Some(error) if config.center_members.len() < 2 => return Err(error),
-            Some(error) => repair::set_aside_damaged(&mut state, &error, &*platform),
-            None => {}
-        }
+        let state = data::load_state(&config, &*platform)?;
         let (served, woken) = Served::load(&config);
         let recovery = Arc::new(Self {
             certificates: Certificates::start(&config)?,
@@ -191,7 +185,7 @@ impl Recovery {
         self.layout.set(Layout::new(&config, self.state().stored.primary.site.as_deref()));
         for member in old.iter().filter(|member| !config.center_members.contains(member)) {
             self.peers.lock().remove(&member.name);
-            self.served.times.lock().peers_us.remove(&member.name);
+            self.served.times.lock().peers.remove(&member.name);
         }
     }
 
@@ -294,17 +288,19 @@ impl Recovery {
         members.into_iter().filter(|member| member.name != self.config.name)
     }
 
-    /// Records the report and round-trip time of a poll, or its failure.
-    pub(super) fn record_poll(&self, name: &str, result: Option<(MemberReport, Duration)>) {
+    /// Records the report of a poll, with its arrival time and round-trip time, or its failure.
+    pub(super) fn record_poll(
+        &self,
+        name: &str,
+        result: Option<(MemberReport, Instant, Duration)>,
+    ) {
         let mut peers = self.peers.lock();
         let polled = peers.entry(name.to_owned()).or_default();
         polled.is_reachable = result.is_some();
-        let is_running = result.as_ref().is_some_and(|(report, _)| report.raft.is_some());
+        let is_running = result.as_ref().is_some_and(|(report, ..)| report.raft.is_some());
         polled.running_since =
             is_running.then(|| polled.running_since.unwrap_or_else(Instant::now));
-        if let Some((report, round_trip)) = result {
-            polled.last = Some((report, Instant::now(), round_trip));
-        }
+        polled.last = result.or(polled.last.take());
     }
 
     pub(super) fn poll_timeout(&self) -> Duration {
@@ -461,7 +457,7 @@ impl Recovery {
             last_contact_ms: last.map(|(_, at, _)| number(at.elapsed().as_millis())),
             round_trip_us: last.map(|(.., round_trip)| number(round_trip.as_micros())),
             had_just_started: last.is_some_and(|(report, ..)| report.has_just_started),
-            served_us: self.served.times.lock().peers_us.get(&member.name).copied().unwrap_or(0),
+            served: self.served.times.lock().peers.get(&member.name).copied(),
         }
     }
 }

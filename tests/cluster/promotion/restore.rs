@@ -28,7 +28,11 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     fs::create_dir(sites.path("r3"))?;
     fs::copy(sites.path("old-r3/tripod.yaml"), sites.path("r3/tripod.yaml"))?;
     sites.run("backup restore --backup backup.db")?;
-    sites.start(&ALL)?;
+    // One voter misses the restore.
+    fs::remove_dir_all(sites.path("d1/data"))?;
+    sites.start(&["p1", "p2", "d2", "r1", "r2", "r3"])?;
+    sites.wait_phase(&["p1"], Phase::Serving)?;
+    sites.start(&["d1"])?;
     sites.wait_healthy()?;
     for name in ALL {
         let report = sites.report(name)?;

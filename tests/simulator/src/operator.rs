@@ -431,7 +431,9 @@ async fn replace_failed_members(
     let keeps_failing = |it: &member::Member| !it.is_enabled || it.failed_at > since + SECOND;
     for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
         let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
-        if member::with(id, |member| member.is_enabled) && !world::with(|world| world.has_damage) {
+        let may_fail =
+            world::with(|it| it.has_damage && !(it.repairs_itself && scenario().is_managed));
+        if member::with(id, |member| member.is_enabled) && !may_fail {
             violation(
                 "recovery",
                 format_args!("{name} does not start: {}", error.unwrap_or_default()),
@@ -444,7 +446,8 @@ async fn replace_failed_members(
         }
         let is_advised =
             error.is_some_and(|it| REPLACEMENT_ADVICE.iter().any(|how| it.contains(how)));
-        if scenario().is_managed && !(problem.contains(name) && is_advised) {
+        let may_help = !world::with(|world| world.repairs_itself);
+        if scenario().is_managed && !(problem.contains(name) && is_advised && may_help) {
             continue;
         }
         note(format_args!("replacing {name}"));

@@ -6,7 +6,7 @@ use tripod_test_support::random::Random;
 
 use crate::{
     clients,
-    director::{Faults, UNTIL_END},
+    director::{Faults, OUTAGES, UNTIL_END},
     faults::Kind,
     health::{self, Write},
     member, operator,
@@ -64,46 +64,61 @@ fn expect_self_repair(id: MachineId) {
 }
 
 async fn older_disk(id: MachineId, random: &mut Random) -> Disk {
-    // A copy from before a member has first served shows nothing.
-    os::sleep(SECOND).await;
     let mut copy: Disk = os::with(|kernel| kernel.machines[id].disk.clone());
     copy.lose_power(random);
     os::sleep(COPY_AGE).await;
     copy
 }
 
-/// Loses a member's directory, while other faults come and go.
+/// Loses a member's directory, and may then put a copy from before that back.
 async fn lose_directory(random: &mut Random) {
     let (id, kind) = (pick(member::wanted(), random), random.below(3));
     if voters().len() < 3 && scenario().is_voter(id) {
         return;
     }
-    let copy = if kind == 1 { Some(older_disk(id, random).await) } else { None };
-    let (old, dir) = (member::with(id, |it| it.serving), *random.pick(&["/data", "/data/member"]));
-    note(format_args!("{} is to be one of the {}", scenario().hosts[id].name, EFFECTS[kind]));
+    let (copy, dir) = (older_disk(id, random).await, *random.pick(&["/data", "/data/member"]));
+    let mut disk: Disk = os::with(|kernel| kernel.machines[id].disk.clone());
+    match kind {
+        0 => drop(disk.wipe(dir)),
+        1 => disk = copy.clone(),
+        _ => disk.garble(dir, random),
+    }
+    replace_disk(id, disk, EFFECTS[kind], random).await;
+    if random.chance(25) {
+        os::sleep(COPY_AGE).await;
+        replace_disk(id, copy, EFFECTS[1], random).await;
+    }
+}
+
+/// Checks that a member gets over `disk`, while other faults come and go.
+async fn replace_disk(id: MachineId, disk: Disk, figure: &'static str, random: &mut Random) {
+    let (name, mut faults) = (&scenario().hosts[id].name, Faults::default());
+    note(format_args!("{name} is to be one of the {figure}"));
     expect_self_repair(id);
     member::kill(id);
-    member::with(id, |member| member.serving = None);
-    os::with(|kernel| {
-        let disk = &mut kernel.machines[id].disk;
-        match (kind, copy) {
-            (_, Some(copy)) => *disk = copy,
-            (0, _) => drop(disk.wipe(dir)),
-            _ => disk.garble(dir, random),
-        }
-    });
-    // Otherwise it might reach none of the peers that know better.
-    os::sleep(if kind == 1 { SECOND } else { 0 }).await;
-    let mut faults = Faults::default();
+    let old = member::with(id, |member| member.serving.take());
+    os::with(|kernel| kernel.machines[id].disk = disk);
+    if figure == EFFECTS[1] {
+        // Otherwise it might reach none of the peers that know better.
+        os::sleep(SECOND).await;
+    } else if random.chance(30) {
+        faults.start(
+            *random.pick(&OUTAGES),
+            member::wanted() & !(1 << id),
+            5 * SECOND,
+            random.fork(),
+        );
+        os::sleep(5 * SECOND).await;
+    }
     planned::disturb(&mut faults, random).await;
     os::sleep(random.bits() % (5 * SECOND)).await;
     faults.end().await;
     operator::repair(random).await;
     let new = member::with(id, |member| member.serving);
     if new.zip(old).is_none_or(|(new, old)| new.member_id == old.member_id) {
-        violation("repair", format_args!("{} has kept its ID", scenario().hosts[id].name));
+        violation("repair", format_args!("{name} has kept its ID"));
     }
-    world::count(EFFECTS[kind]);
+    world::count(figure);
 }
 
 /// A voter forgets writes, and meets only voters that never had them. Together they are a majority.

@@ -107,6 +107,7 @@ regressions! {
     new_voter_serves_only_once_it_counts = 1_721_681,
     outdated_sole_remote_member_rejoins = 1_012_000_002,
     early_copy_of_a_directory_is_noticed = 1_012_000_029,
+    outdated_majority_is_reported_before_raft_runs = 1_000_610_101,
 }
 
 #[test]

@@ -218,7 +218,7 @@ def diverged_member(lab):
     wait_for(lambda: re.search("data/outdated-.*have a quorum", lab.on(M2, "systemctl show -P StatusText tripod")), "the status line")
     lab.on(M3, "systemctl stop tripod")
     for address in (M1, M2):
-        run(lab, "systemctl stop", "mv ", "systemctl start", on=address)
+        run(lab, "systemctl stop", "cd ", "systemctl start", on=address)
     wait_for(lambda: sh("tripod ctl put after 1"), "a quorum")
     lab.on(M3, "rm -r /var/lib/tripod/data/member; systemctl start tripod")
     healthy()
