@@ -241,7 +241,6 @@ impl Supervisor {
                 recovery.blocking(data::check_history).await?;
                 continue;
             } else if has_polled_all && recovery.layout.get().remote_members > 0 {
-                *recovery.join_error.lock() = None;
                 self.report(State::WaitingForRemoteSite);
                 if reminded.elapsed() >= REMINDER_INTERVAL {
                     reminded = tokio::time::Instant::now();

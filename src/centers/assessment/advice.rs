@@ -288,14 +288,21 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
 
 /// Returns the step for a cluster in which the voters that still have their data are no quorum.
 fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
-    let (lost, voters) = (lost_data(view), view.raft()?.members.iter().filter(|it| !it.is_learner));
-    let intact = voters.clone().filter(|entry| !lost.contains(&entry.name));
+    let (lost, learners) = (lost_data(view), view.observations.learners.iter().flatten());
+    let voters: Vec<&String> = match view.raft() {
+        Some(raft) => raft.members.iter().filter(|it| !it.is_learner).map(|it| &it.name).collect(),
+        None => {
+            let names = view.members.iter().map(|member| &member.name);
+            names.filter(|name| learners.clone().all(|it| it != *name)).collect()
+        }
+    };
+    let intact = voters.iter().filter(|name| !lost.contains(name));
     let reason = format!(
-        "Too few voters have their data for a quorum. Mount the disks of {} and restart them. The last \
-         resort is to restore a backup (docs/runbooks/restore.md).",
+        "Too few voters have their data for a quorum. Mount the disks of {} and restart them, or move back \
+         data that they have set aside (docs/runbooks/diverged-member.md). The last resort is to restore a backup.",
         lost.join(", ")
     );
-    (!lost.is_empty() && intact.count() < majority(voters.count()))
+    (!lost.is_empty() && intact.count() < majority(voters.len()))
         .then(|| step(reason, "lsblk --fs"))
 }
 

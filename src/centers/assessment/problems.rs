@@ -363,14 +363,14 @@ fn near_limits(view: &View<'_>) -> Vec<String> {
 }
 
 pub(super) fn lost_data(view: &View<'_>) -> Vec<String> {
-    let lost = view.reachable().filter(|(_, report)| report.join_error.is_some());
-    // Without a leader, a new member cannot join either.
-    let has_run = |name: &String| {
-        view.raft().iter().flat_map(|it| &it.members).any(|it| it.name == *name)
-            || view.reports().any(|report| report.saw_serving(name).is_some())
-    };
-    let names = lost.map(|(member, _)| member.name.clone());
-    names.filter(|name| view.leader.is_some() || has_run(name)).collect()
+    // Without a leader, a new member cannot join either. Only one that has run is listed by name.
+    let has_run =
+        |name: &String| view.raft().iter().flat_map(|it| &it.members).any(|it| it.name == *name);
+    let lost = view.reachable().filter(|(member, report)| {
+        report.has_lost_data
+            || report.join_error.is_some() && (view.leader.is_some() || has_run(&member.name))
+    });
+    lost.map(|(member, _)| member.name.clone()).collect()
 }
 
 fn unreadable(view: &View<'_>) -> Vec<String> {

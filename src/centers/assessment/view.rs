@@ -145,6 +145,7 @@ impl<'a> View<'a> {
         let has_one_site = self.observations.members.iter().all(|it| it.site == report.site);
         match report.phase {
             _ if self.is_foreign(report) => MemberState::Foreign,
+            _ if report.has_lost_data => MemberState::Starting,
             _ if report.is_fenced() => MemberState::Fenced,
             Phase::Fenced => MemberState::Fenced,
             // With one site, an empty member only waits for its first polls.

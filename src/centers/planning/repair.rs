@@ -16,7 +16,7 @@ pub enum Obstacle {
     /// The others cannot change the membership.
     #[error(
         "it rejoins once the other members have a quorum; start them or, if most have lost their \
-         data, restore a backup"
+         data, see docs/runbooks/diverged-member.md"
     )]
     NoQuorum,
     /// The leader's epoch may have ended.
@@ -81,9 +81,9 @@ pub fn lost_entry<'a>(
     peer: &'a MemberReport,
 ) -> Option<&'a MembershipEntry> {
     // A voter has no name if it has missed a restore, for example.
-    let is_stuck = member.join_error.is_some() && member.phase != Phase::Starting;
-    let is_lost =
-        |entry: &&MembershipEntry| !entry.name.is_empty() || is_stuck && !entry.is_learner;
+    let is_lost = |entry: &&MembershipEntry| {
+        !entry.name.is_empty() || member.has_lost_data && !entry.is_learner
+    };
     entries(member, peer).find(is_lost).filter(|_| member.member_id == 0)
 }
 

@@ -91,6 +91,8 @@ pub struct MemberReport {
     pub member_id: u64,
     /// Whether its data is readable, and it has served since that data was created.
     pub has_data: bool,
+    /// Whether it has no data, and knows that it needs a new ID.
+    pub has_lost_data: bool,
     /// When it last served from its directory, by its own clock in microseconds since 1970, or 0 if
     /// that is unknown.
     pub served_us: u64,

@@ -13,11 +13,15 @@ use tripod_storage::{
 
 use super::{
     Recovery, Summary, repair,
+    served::Served,
     state::State,
     stored::{self, Transition},
 };
 use crate::{
-    centers::recovery::{Decision, Voter},
+    centers::{
+        layout::Layout,
+        recovery::{Decision, Voter},
+    },
     client::Identity,
     config::{Config, member_id},
     server::{MEMBER_DIR, StartError, dirs, identity, startup::raft_config, store},
@@ -36,17 +40,41 @@ pub(super) fn cluster_id(decision: &Decision) -> u64 {
 /// it has promised, journals that its directory is to be set aside. Raft repairs all other damage under the same ID.
 pub(super) fn load_state(config: &Config, platform: &dyn Platform) -> Result<State, StartError> {
     let (dir, mut state) = (config.data_dir.join(MEMBER_DIR), State::default());
+    let wal_dir = config.separate_wal_dir().map_or_else(|| dir.join("wal"), Path::to_owned);
+    // A read error proves nothing.
+    let is_empty = |dir: &Path| match fs::read_dir(dir) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
     let load = |state: &mut State| {
         let stored = stored::read(config).map(|stored| state.stored = stored);
         identity::recover(config, &dir, Arc::new(tripod_raft::SystemPlatform))?;
         // Another member's directory is left alone, even if it is damaged.
-        identity::check_owner(config, &dir).and(stored)?;
-        state.ids = identity::stored_ids(&dir)?;
-        // The identity is written first.
-        if state.ids.is_none() && state.stored.pending.is_none() && dir.join(store::DIR).is_dir() {
-            let (path, detail) = (dir.join(identity::FILE), "it is missing".to_owned());
+        identity::check_owner(config, &dir)?;
+        match stored {
+            // Without a second site, there is nothing to promise.
+            Err(error)
+                if stored::is_corrupt(&error) && Layout::new(config, None).remote_members == 0 =>
+            {
+                tracing::warn!(error = super::api::describe(&error), "ignoring a corrupt file");
+                stored::write(config, &state.stored)?;
+            }
+            result => result?,
+        }
+        let ids = identity::stored_ids(&dir)?;
+        // The identity is written first, and a member serves only once its store is written.
+        let has_store = dir.join(store::DIR).is_dir();
+        let is_gutted =
+            || Served::exists(config) && is_empty(&dir.join(store::DIR)) && is_empty(&wal_dir);
+        let missing = match ids {
+            None => has_store.then_some("it is missing"),
+            Some(_) => is_gutted().then_some("the log and the store that belong to it are missing"),
+        };
+        if let Some(detail) = missing.filter(|_| state.stored.pending.is_none()) {
+            let (path, detail) = (dir.join(identity::FILE), detail.to_owned());
             return Err(StartError::CorruptIdentity { path, detail });
         }
+        state.ids = ids;
         Ok(())
     };
     let is_damage = |error: &StartError| match error {
@@ -141,8 +169,9 @@ pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
                 move_aside(&dir)?;
             }
             *recovery.served.times.lock() = Default::default();
+            let cause = format!("its unusable data is in {}", config.data_dir.join(dir).display());
             return recovery.update(|State { stored, ids, .. }| {
-                (*ids, stored.pending, stored.set_aside) = (None, None, Some(dir));
+                (*ids, stored.pending, stored.lost_data) = (None, None, Some(cause));
                 stored.promise.epoch = 0;
                 Ok(())
             });
@@ -169,7 +198,7 @@ pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
     };
     identity::write_joined(config, &member_dir, ids)?;
     recovery.update(|state| {
-        (state.ids, state.stored.pending, state.stored.set_aside) = (Some(ids), None, None);
+        (state.ids, state.stored.pending, state.stored.lost_data) = (Some(ids), None, None);
         let archives = &mut state.stored.archives;
         archives.extend(archive);
         archives.drain(..archives.len().saturating_sub(ARCHIVES_MAX));

@@ -109,9 +109,6 @@ fn must_rejoin(
     peers: &[MemberReport],
 ) -> Option<String> {
     let config = &recovery.config;
-    if let Some(dir) = recovery.state().stored.set_aside {
-        return Some(format!("its unusable data is in {}", config.data_dir.join(dir).display()));
-    }
     if peers.iter().any(|peer| repair::has_served(local, peer)) {
         return Some("its cluster has seen it run".to_owned());
     }
@@ -135,7 +132,21 @@ pub(super) async fn rejoin(recovery: &Arc<Recovery>) -> Option<String> {
         return None;
     }
     let (local, peers) = (recovery.report(), recovery.reachable_peers());
-    let cause = must_rejoin(recovery, &local, &peers)?;
+    let known = recovery.state().stored.lost_data;
+    let cause = known.clone().or_else(|| must_rejoin(recovery, &local, &recovery.known_peers()))?;
+    if known.is_none() {
+        // The peer that knows may be down at the next start.
+        let cause = Some(cause.clone());
+        let record = move |it: &Recovery| {
+            it.update(|state| {
+                state.stored.lost_data = cause;
+                Ok::<_, StartError>(())
+            })
+        };
+        if let Err(error) = recovery.blocking(record).await {
+            return Some(format!("this member has no data: {}", super::api::describe(&error)));
+        }
+    }
     let reason = |next: &str| Some(format!("this member has no data, and {cause}; {next}"));
     let leader = match repair::check(recovery.layout.get().sites(), &local, &peers) {
         Ok(leader) if recovery.has_polled_all() => leader,

@@ -75,6 +75,11 @@ impl Served {
         (Self { path, times: Mutex::new(times), wake }, woken)
     }
 
+    /// Returns whether the member directory has the file, and so has served.
+    pub(super) fn exists(config: &Config) -> bool {
+        config.data_dir.join(MEMBER_DIR).join(FILE).is_file()
+    }
+
     /// Takes note of a `peer` in the same cluster.
     pub(super) fn observe(&self, peer: &MemberReport) {
         if peer.phase != Phase::Serving {

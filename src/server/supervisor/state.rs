@@ -238,7 +238,7 @@ impl Recovery {
                 promise.epoch = promise.epoch.max(epoch);
                 promise.learn(epoch);
                 promise.decision.take_if(|decision| decision.epoch <= epoch);
-                (state.stored.is_catching_up, state.stored.set_aside) = (false, None);
+                (state.stored.is_catching_up, state.stored.lost_data) = (false, None);
             }
             Ok::<_, StartError>(())
         })?;
@@ -326,6 +326,11 @@ impl Recovery {
         self.peer_reports(|polled| polled.is_reachable && polled.last.iter().any(is_later))
     }
 
+    /// Returns the last report of each peer that has ever responded.
+    pub(super) fn known_peers(&self) -> Vec<MemberReport> {
+        self.peer_reports(|_| true)
+    }
+
     fn peer_reports(&self, include: impl Fn(&Polled) -> bool) -> Vec<MemberReport> {
         let peers = self.peers.lock();
         let included = peers.values().filter(|polled| include(polled));
@@ -336,13 +341,13 @@ impl Recovery {
         ClusterReport {
             primary_site: self.layout.get().primary_site.clone(),
             local: self.report(),
-            peers: self.peer_reports(|_| true),
+            peers: self.known_peers(),
         }
     }
 
     pub(super) fn report(&self) -> MemberReport {
         let State { stored, ids, phase, summary, .. } = self.state();
-        let Stored { promise, is_catching_up, pending, archives, restored_us, primary, .. } =
+        let Stored { promise, is_catching_up, pending, archives, restored_us, primary, lost_data } =
             stored;
         let (cluster_id, member_id) = match (&pending, ids.unwrap_or_default()) {
             (Some(Transition::Activate(decision)), (_, id)) => (data::cluster_id(decision), id),
@@ -385,6 +390,7 @@ impl Recovery {
             cluster_id,
             member_id,
             has_data: ids.is_some() && !is_catching_up && !matches!(summary, Some(Err(_))),
+            has_lost_data: lost_data.is_some() && member_id == 0,
             served_us,
             restored_us: Some(restored_us),
             epoch: promise.epoch,

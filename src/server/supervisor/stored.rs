@@ -32,9 +32,9 @@ pub(super) struct Stored {
     /// See [`MemberReport::restored_us`](crate::centers::recovery::MemberReport::restored_us).
     pub(super) restored_us: u64,
     pub(super) primary: Primary,
-    /// Where the member has moved its unusable data, until it has other data.
+    /// How the member knows that it has lost its data, until it has other data.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) set_aside: Option<String>,
+    pub(super) lost_data: Option<String>,
 }
 
 impl Stored {

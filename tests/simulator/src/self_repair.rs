@@ -17,13 +17,14 @@ use crate::{
 };
 
 /// The figures that a batch of these seeds must have.
-pub(crate) const EFFECTS: [&str; 6] = [
+pub(crate) const EFFECTS: [&str; 7] = [
     "empty members repaired",
     "outdated members repaired",
     "damaged members repaired",
     "forgotten writes protected",
     "forgotten promotions protected",
     "directories set aside",
+    "second clusters prevented",
 ];
 /// The age from which the peers must notice a copy of a directory.
 const COPY_AGE: Time = 10 * SECOND;
@@ -42,9 +43,10 @@ pub(crate) async fn run(random: &mut Random) {
     }
     for _ in 0..=random.below(2) {
         operator::repair(random).await;
-        match random.chance(25) {
-            true => forget_writes(random).await,
-            false => lose_directory(random).await,
+        match random.weighted(&[20, 15, 65]) {
+            0 => forget_writes(random).await,
+            1 => unmount_majority(random).await,
+            _ => lose_directory(random).await,
         }
     }
 }
@@ -81,6 +83,10 @@ async fn lose_directory(random: &mut Random) {
     match kind {
         0 => drop(disk.wipe(dir)),
         1 => disk = copy.clone(),
+        _ if random.chance(25) => {
+            disk.wipe("/data/member/wal");
+            disk.wipe("/data/member/store");
+        }
         _ => disk.garble(dir, random),
     }
     replace_disk(id, disk, EFFECTS[kind], random).await;
@@ -153,6 +159,43 @@ async fn forget_writes(random: &mut Random) {
     second.end().await;
     operator::repair(random).await;
     world::count(EFFECTS[3]);
+}
+
+/// All members but one start without their disks, which return later. That one fails meanwhile.
+async fn unmount_majority(random: &mut Random) {
+    let (intact, mut faults) = (1 << pick(member::wanted(), random), Faults::default());
+    let others = member::wanted() & !intact;
+    os::sleep(COPY_AGE).await;
+    note(format_args!("{} start without their disks", scenario().names(others)));
+    faults.start(Kind::PowerCut, member::wanted(), UNTIL_END, random.fork());
+    os::sleep(SECOND).await;
+    let disks: Vec<Disk> =
+        each(others).map(|id| os::with(|it| it.machines[id].disk.clone())).collect();
+    each(others).for_each(operator::move_data_aside);
+    each(others).for_each(|id| member::with(id, |member| member.holds += 1));
+    faults.end().await;
+    os::with(|kernel| each(others).for_each(|id| kernel.machines[id].is_on = true));
+    os::sleep(SECOND).await;
+    each(others).for_each(|id| member::with(id, |member| member.holds -= 1));
+    os::sleep(2 * SECOND).await;
+    faults.start(*random.pick(&OUTAGES), intact, UNTIL_END, random.fork());
+    faults.start(
+        Kind::Kill,
+        others & random.bits() as Machines | 1 << pick(others, random),
+        SECOND,
+        random.fork(),
+    );
+    os::sleep(WAIT).await;
+    if member::select(|member| member.serving.is_some()) & others != 0 {
+        violation("durability", "members without data have founded a second cluster");
+    }
+    for (id, disk) in each(others).zip(disks) {
+        member::kill(id);
+        os::with(|kernel| kernel.machines[id].disk = disk);
+    }
+    faults.end().await;
+    operator::repair(random).await;
+    world::count(EFFECTS[6]);
 }
 
 /// A remote member forgets a promotion, and then reaches only the primary site, which still runs.
