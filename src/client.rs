@@ -90,6 +90,8 @@ pub struct Limits {
     pub response_bytes_max: usize,
     /// Number of leases from which only administrators are granted more.
     pub leases_max: usize,
+    /// Maximum number of client connections. The front end enforces it.
+    pub connections_max: usize,
 }
 
 impl Default for Limits {
@@ -101,6 +103,7 @@ impl Default for Limits {
             max_delete_keys: 250_000,
             response_bytes_max: budget::BUDGET_BYTES,
             leases_max: usize::MAX,
+            connections_max: usize::MAX,
         }
     }
 }
@@ -192,7 +195,7 @@ impl Client {
             submitter,
             identity,
             limits,
-            usage: Arc::new(usage::Usage::new(limits.leases_max, dispatcher.watcher_bytes())),
+            usage: Arc::new(usage::Usage::new(limits, dispatcher.watcher_bytes())),
             dispatcher,
             leases,
             engine,

@@ -14,6 +14,7 @@ use rustix::process::{Resource, getrlimit};
 use tripod_raft::RaftNode;
 use tripod_storage::auth::AUTH_BYTES_MAX;
 
+use super::Limits;
 use crate::centers::recovery::USAGE_PERCENT_MAX;
 
 /// For how long a count of the file descriptors is reused. Linux before 6.2 must list them all.
@@ -22,7 +23,9 @@ const DESCRIPTORS_AGE_MAX: Duration = Duration::from_secs(4);
 /// The limits of one member. Unlike a client, it does not keep the member alive.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
-    leases_max: usize,
+    limits: Limits,
+    /// The open client connections.
+    pub(crate) connections: Arc<AtomicUsize>,
     /// The memory of all watchers, and its limit.
     watcher_bytes: (Arc<AtomicUsize>, usize),
     /// The percentage of the file descriptors in use, and when that was.
@@ -34,18 +37,22 @@ fn percent(used: usize, max: usize) -> u64 {
 }
 
 impl Usage {
-    pub(super) fn new(leases_max: usize, watcher_bytes: (Arc<AtomicUsize>, usize)) -> Self {
-        Self { leases_max, watcher_bytes, descriptors: Mutex::default() }
+    pub(super) fn new(limits: Limits, watcher_bytes: (Arc<AtomicUsize>, usize)) -> Self {
+        Self { limits, watcher_bytes, ..Self::default() }
     }
 
     /// Returns the label of each limit but the quota, and the percentage that is in use.
     /// Cost: O(users, grants and permissions).
-    pub(crate) fn percentages(&self, node: &RaftNode) -> [(&'static str, u64); 3] {
+    pub(crate) fn percentages(&self, node: &RaftNode) -> [(&'static str, u64); 4] {
         let (state, (watcher_bytes, watcher_bytes_max)) =
             (node.state().read(), &self.watcher_bytes);
         [
             ("auth_size", percent(state.auth_bytes(), AUTH_BYTES_MAX)),
-            ("lease_count", percent(state.leases_count(), self.leases_max)),
+            (
+                "connections",
+                percent(self.connections.load(Ordering::Relaxed), self.limits.connections_max),
+            ),
+            ("lease_count", percent(state.leases_count(), self.limits.leases_max)),
             ("watcher_memory", percent(watcher_bytes.load(Ordering::Relaxed), *watcher_bytes_max)),
         ]
     }

@@ -101,18 +101,22 @@ pub(super) fn bind_clients(
     };
     let limits = h2_limits(config);
     let reuse_port = config.socket_options.reuse_port;
-    let frontends = if config.orchestrator.listen.is_empty() { 1 } else { 2 };
-    let connections_max = Some(frontend::connections_max(frontends, config.memory_share(1)));
     let frontend = Frontend {
         listen,
         workers: Some(workers(config)),
         distribution,
         limits,
         reuse_port,
-        connections_max,
+        connections_max: Some(connections_max(config)),
         ..Frontend::default()
     };
     Ok(Some(frontend.bind()?))
+}
+
+/// Returns the limit on the connections to the client port.
+pub(super) fn connections_max(config: &Config) -> usize {
+    let frontends = if config.orchestrator.listen.is_empty() { 1 } else { 2 };
+    frontend::connections_max(frontends, config.memory_share(1))
 }
 
 /// Binds the client port of a member that is not serving. It refuses HTTP/2, so that gRPC load

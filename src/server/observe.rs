@@ -35,6 +35,7 @@ const READS_MAX: usize = 32;
 
 /// Creates the metrics source that a member's threads share.
 pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
+    let connections = Arc::clone(&client.usage().connections);
     MetricsSource {
         client,
         calls: CallMetrics::new(
@@ -42,7 +43,7 @@ pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
             config.metrics == MetricsLevel::Extensive,
         ),
         health: Arc::new(HealthCounts::default()),
-        connections: Arc::default(),
+        connections,
         backups: crate::backup::Monitor::default(),
         audit_log: Default::default(),
     }

@@ -121,6 +121,7 @@ impl StartingMember {
             max_delete_keys: config.max_delete_keys as usize,
             response_bytes_max: Limits::default().response_bytes_max.min(config.memory_share(8)),
             leases_max: config.memory_share(16) / LEASE_BYTES,
+            connections_max: super::clients::connections_max(config),
         };
         let submitter = node.submitter();
         let dispatcher = Dispatcher::new(node.clone(), config.memory_share(16));

@@ -93,6 +93,19 @@ fn connection_flood_does_not_block_other_clients() -> Result<()> {
         let response = target.cluster.members[0].http().get("/health")?;
         ensure!(response.status == 200, "{}", response.text());
     }
+    // A second source takes the member past 85 % of its limit.
+    for _ in remaining..450 {
+        open.push(connect_from(Ipv4Addr::new(127, 0, 0, 3), target.port())?);
+        open.last_mut().map(|stream| stream.write_all(&connection(&[]))).transpose()?;
+    }
+    let member = &target.cluster.members[0];
+    tripod_test_support::wait::eventually_blocking("a warning", CLOSE_TIMEOUT, || {
+        let mut status = std::process::Command::new(tripod_test_support::binary::tripod());
+        let output = status.args(["status", "--endpoints", &member.client_url()]).output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(!output.status.success() && text.contains("(connections at "), "{text}");
+        Ok(())
+    })?;
     drop(open);
     target.check_probe(probe, "connection flood")?;
     target.finish()
