@@ -67,7 +67,7 @@ fn member_rejoins_by_itself_once_the_others_have_a_quorum() -> Result<()> {
         "rm data/member/identity.json; find data/member/wal -type f -exec truncate -s 5 {} +",
         "find data/member -type f -exec dd if=/dev/urandom of={} bs=64 seek=0 count=1 conv=notrunc \\;",
         "rm -r data/member/wal data/member/store",
-        "cd data/member; echo > identity.json; for log in wal/*.wal; do echo garbage | dd of=$log seek=200 bs=1 conv=notrunc; done",
+        "cd data/member; echo > identity.json; for log in wal/*.wal; do dd if=/dev/urandom of=$log seek=1 bs=100 count=100 conv=notrunc; done",
     ] {
         let old_id = cluster.report("m2")?.member_id;
         cluster.kill(&["m2"])?;
@@ -76,7 +76,7 @@ fn member_rejoins_by_itself_once_the_others_have_a_quorum() -> Result<()> {
         cluster.wait(&["m2"], damage, |it| it.phase == Phase::Serving && it.member_id != old_id)?;
         cluster.wait_for_healthy_status()?;
     }
-    ensure!(sh(&cluster.path("m2"), "ls -d data/damaged-*")?.lines().count() >= 3);
+    ensure!(sh(&cluster.path("m2"), "ls -d data/damaged-*")?.lines().count() == 4);
     // While no peer responds, an empty member takes this for the first start.
     cluster.kill(&["m1", "m2", "m3"])?;
     sh(&cluster.path("m3"), "rm -r data")?;
