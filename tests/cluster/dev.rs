@@ -12,6 +12,7 @@ use tripod::{
 };
 use tripod_test_support::{
     client::Client,
+    cluster::{Cluster, Options},
     dev::{Dev, TIMEOUT},
     http::Http,
     process::run,
@@ -127,4 +128,15 @@ async fn default_command_runs_three_members_and_persists_data() -> Result<()> {
     let value = eventually("the data after a restart", TIMEOUT, || read(20_000)).await?;
     assert_eq!(value, b"kept");
     dev.stop()
+}
+
+/// Unlike the development cluster, `serve` keeps etcd's default.
+#[tokio::test]
+async fn serve_warns_unless_compaction_is_configured() -> Result<()> {
+    for (flag, warns) in [("--log-level=info", true), ("--auto-compaction-retention=0", false)] {
+        let cluster = Cluster::start(Options::candidate(1)?.flag(flag)).await?;
+        ensure!(cluster.members[0].log().contains("history is never compacted") == warns, "{flag}");
+        cluster.close()?;
+    }
+    Ok(())
 }

@@ -289,7 +289,10 @@ fn lose_site_and_promote(guide: &Guide) -> Result<()> {
         Ok(())
     })?;
     let started = Instant::now();
-    guide.run("tripod center promote remote")?;
+    let output = guide.run("tripod center promote remote")?;
+    let advice = output.lines().find(|line| line.contains("use-context")).context("no context")?;
+    guide.sh(&format!("cp $KUBECONFIG copy; export KUBECONFIG=copy; {advice}"))?;
+    eventually_blocking(advice, TIMEOUT, || guide.sh("kubectl --kubeconfig copy get nodes"))?;
     let pods = eventually_blocking("the application runs in the remote center", TIMEOUT, || {
         let pods = guide.pods("remote")?;
         ensure!(pods.len() == REPLICAS && centers(&pods) == "r", "{pods:?}");

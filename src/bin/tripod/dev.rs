@@ -300,6 +300,8 @@ mod tests {
         assert_eq!(kubernetes, if HAS_KUBERNETES { addresses } else { [""; 3] });
         for config in &configs {
             config.validate_bootstrap().unwrap();
+            assert!(config.effective_auto_compaction().is_some());
+            assert!(!config.corrupt_check_time.is_zero());
             assert_eq!(config.initial_cluster, configs[0].initial_cluster);
         }
     }
