@@ -93,10 +93,14 @@ impl Observed<'_> {
             self.primary().site.or_else(|| self.leader()?.0.installed.as_ref()?.primary_site());
         let had_sites =
             self.all().any(|it| Some(it.running_member().site) != primary && !it.is_empty());
-        if let Some(site) = primary.filter(|site| had_sites && site != self.layout.primary_site()) {
-            return Some(format!(
-                "{site} is the primary site; first run 'tripod center switchover'"
-            ));
+        let sites = self.layout.sites();
+        let has_sites = had_sites || sites.len() > 1;
+        if let Some(site) = primary.filter(|site| has_sites && site != self.layout.primary_site()) {
+            let remedy = match self.layout.centers().any(|center| center.site == site) {
+                true => "first run 'tripod center switchover'",
+                false => "keep that name in the manifest",
+            };
+            return Some(format!("{site} is the primary site; {remedy}"));
         }
         let voters = raft.members.iter().filter(|entry| !entry.is_learner).count();
         let (leader, _) = self.leader()?;

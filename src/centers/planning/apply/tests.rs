@@ -161,6 +161,10 @@ fn never_bootstraps_a_second_cluster() {
 #[test]
 fn refuses_what_would_harm_the_cluster() {
     let one = without(THREE, &["m2", "m3"]);
+    let two_sites = one
+        .replace("    members:", "    site: east\n    role: production\n    members:")
+        + "  - { name: far, site: west, role: remote-recovery, members: [{ name: r1, address: 10.81.3.1 }] }\n"
+        + "round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }\n";
     let swapped = EXAMPLE
         .replace("role: production", "role: local-recovery")
         .replace("remote-recovery", "production");
@@ -171,6 +175,7 @@ fn refuses_what_would_harm_the_cluster() {
         (&one, one.replace("81.1", "81.7"), "m1 is the only voter"),
         (THREE, THREE.to_owned() + "quota-backend-bytes: 2048", "would stop all writes"),
         (EXAMPLE, swapped, "switchover"),
+        (&one, two_sites, "main is the primary site; keep that name"),
     ] {
         let refusal = plan(running(old), &new);
         assert!(refusal.contains(want), "{refusal}");
