@@ -27,6 +27,12 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     sites.refuse("center render city.yaml --out tripod-centers", "was interrupted")?;
     fs::create_dir(sites.path("r3"))?;
     fs::copy(sites.path("old-r3/tripod.yaml"), sites.path("r3/tripod.yaml"))?;
+    // As after an interrupted `apply`.
+    let (path, text) =
+        (sites.path("p1/manifest.yaml"), fs::read_to_string(sites.path("manifest.yaml"))?);
+    fs::write(&path, text.replace("r3", "r4"))?;
+    sites.refuse("backup restore --backup backup.db", "has not finished")?;
+    fs::write(&path, text)?;
     sites.run("backup restore --backup backup.db")?;
     // One voter misses the restore.
     fs::remove_dir_all(sites.path("d1/data"))?;

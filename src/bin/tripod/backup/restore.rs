@@ -73,6 +73,7 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let dir = &args.dir;
     let (manifest, _) = read_deployment(dir)?;
     let _lock = lock(dir)?.context("another restore is running in this directory")?;
+    check_rendered(&manifest, dir)?;
     let backup = Box::pin(args.source.fetch(Some(dir))).await?;
     print_line(&format!("verified {} at revision {}", backup.name, backup.revision));
     warn_if_foreign(&backup, &manifest);
@@ -102,6 +103,20 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
         print_line(&format!("the previous data is in {}", aside.display()));
     }
     print_line(&instructions(&manifest, dir, args.move_aside));
+    Ok(())
+}
+
+/// An `apply` that has not finished leaves the members' files for other machines than the manifest has.
+fn check_rendered(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
+    let members = deploy::center_members(manifest);
+    let mut rendered = members.iter().map(|it| dir.join(&it.name).join(deploy::MANIFEST_FILE));
+    ensure!(
+        rendered.all(|path| Manifest::read(path)
+            .ok()
+            .is_none_or(|it| deploy::center_members(&it) == members)),
+        "a change of the members in {} has not finished; run 'tripod center render' with the manifest to restore",
+        dir.display()
+    );
     Ok(())
 }
 
