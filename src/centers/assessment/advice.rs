@@ -298,8 +298,8 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
     };
     let intact = voters.iter().filter(|name| !lost.contains(name));
     let reason = format!(
-        "Too few voters have their data for a quorum. Mount the disks of {} and restart them, or move back \
-         data that they have set aside (docs/runbooks/diverged-member.md). The last resort is to restore a backup.",
+        "Too few voters have their data for a quorum. Mount the disks of {} and restart them. Otherwise, \
+         restore a snapshot of an intact member, or a backup (docs/runbooks/restore.md).",
         lost.join(", ")
     );
     (!lost.is_empty() && intact.count() < majority(voters.len()))

@@ -16,7 +16,7 @@ pub enum Obstacle {
     /// The others cannot change the membership.
     #[error(
         "it rejoins once the other members have a quorum; start them or, if most have lost their \
-         data, see docs/runbooks/diverged-member.md"
+         data, see docs/runbooks/restore.md"
     )]
     NoQuorum,
     /// The leader's epoch may have ended.

@@ -39,14 +39,18 @@ pub(super) async fn replace_lost_members(recovery: Arc<Recovery>) {
             {
                 let new = member_id::added_member_id(&empty.peer_urls, recovery.platform.random());
                 let result = node.replace(id, new).await;
-                let (old, new) = (format!("{id:x}"), format!("{new:x}"));
-                tracing::warn!(
-                    name = empty.name,
-                    old,
-                    new,
-                    ?result,
-                    "a member has lost its data; giving it a new ID"
-                );
+                let (name, old, new) = (empty.name, format!("{id:x}"), format!("{new:x}"));
+                match result {
+                    Ok(()) => tracing::warn!(
+                        name,
+                        old,
+                        new,
+                        "gave a new ID to a member that has lost its data"
+                    ),
+                    Err(error) => {
+                        tracing::warn!(name, %error, "failed to give a member a new ID; retrying")
+                    }
+                }
             }
         }
     }

@@ -225,13 +225,16 @@ def diverged_member(lab):
 
 
 def restore(lab):
-    """The cluster returns to a backup, and `apply` then upgrades its binary."""
+    """Two lost disks cost no write, and `apply` then upgrades its binary."""
     lab.open("runbooks/restore.md")
-    sh(f"{deploy.ctl('snapshot save backup.db', M1)}; tripod ctl put lost 1")
+    for address in (M1, M2):
+        lab.on(address, "systemctl stop tripod; rm -r /var/lib/tripod/data; systemctl start tripod")
+    wait_for(lambda: "docs/runbooks/restore.md" in sh("tripod status", fails=True), "the advice")
+    sh(f"unset ETCDCTL_ENDPOINTS; {lab.guide('tripod snapshot save')}")
     sh("""printf '#!/bin/sh\\nexec /usr/bin/scp -O -F %s/ssh_config "$@"\\n' $PWD | install /dev/stdin bin/scp""")
     sh("\n".join(line for line in run(lab, "tripod backup restore").splitlines() if line.startswith("  ssh ")))
     wait_for(lambda: run(lab, "tripod center status"), "a healthy cluster", 120)
-    assert_equal(sh("tripod ctl get lost; tripod ctl get after --print-value-only"), "1\n")
+    assert_equal(sh("tripod ctl get after --print-value-only"), "1\n")
     assert_contains(sh(f"rm -r tripod-centers/*/data; echo >> bin/tripod; {APPLY}"), "done: restart m1 (the binary)")
     assert_contains(sh(APPLY), "Nothing to do")
     sh("kubectl -n shop rollout status deployment/web --timeout=120s")
