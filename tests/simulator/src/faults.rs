@@ -145,7 +145,12 @@ impl Fault {
             }
             Kind::Delay => {
                 let jitter = log_uniform(random, 10 * MILLISECOND, 1_500 * MILLISECOND);
-                let delay = *random.pick(&[LinkFaultKind::Delay(0, jitter), STEADY_DELAY]);
+                // The longer ones outlast link tests and transfers, as behind an overfull buffer.
+                let steady = match jitter > 300 * MILLISECOND {
+                    true => LinkFaultKind::Delay(jitter, 10 * MILLISECOND),
+                    false => STEADY_DELAY,
+                };
+                let delay = *random.pick(&[LinkFaultKind::Delay(0, jitter), steady]);
                 self.link(delay, end).await;
             }
             Kind::Loss => {
