@@ -43,6 +43,8 @@ struct Faults {
     blocked: BTreeSet<(NodeId, NodeId)>,
     /// Minimum and maximum delay per chunk.
     delay: (Duration, Duration),
+    /// The further delay of each chunk that these members receive.
+    inbound_delay: BTreeMap<NodeId, Duration>,
     /// Members whose connections break when they send a large message.
     fragile: BTreeSet<NodeId>,
 }
@@ -116,6 +118,11 @@ impl TestNetwork {
     /// Delays each chunk by a random time between `min` and `max`.
     pub fn set_delay(&self, min: Duration, max: Duration) {
         self.faults.send_modify(|faults| faults.delay = (min, max));
+    }
+
+    /// Delays each chunk that member `id` receives.
+    pub fn set_inbound_delay(&self, id: NodeId, delay: Duration) {
+        self.faults.send_modify(|faults| faults.inbound_delay.extend([(id, delay)]));
     }
 
     /// Returns the next number from an xorshift generator.
@@ -206,7 +213,8 @@ async fn pump(
         if len == PUMP_BYTES && current.fragile.contains(&direction.0) {
             break;
         }
-        let delay = network.delay(current.delay);
+        let delay = network.delay(current.delay)
+            + current.inbound_delay.get(&direction.1).copied().unwrap_or_default();
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

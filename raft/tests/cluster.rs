@@ -428,6 +428,18 @@ async fn high_latency_cluster_serves_after_idle_period() {
     cluster.shutdown().await;
 }
 
+/// Its lease lapses, so it accepts no writes. Nothing here transfers leadership, as when a member has
+/// used up its handovers.
+#[tokio::test]
+async fn leader_whose_heartbeats_are_answered_too_late_is_replaced() {
+    let cluster = Cluster::new(3, 33).await;
+    let old = cluster.leader().await;
+    cluster.network.set_inbound_delay(old, Duration::from_millis(360));
+    let other = cluster.node(old % 3 + 1);
+    eventually("another leader", || other.leader().filter(|id| *id != old)).await;
+    cluster.shutdown().await;
+}
+
 /// Simulates a log on a separate disk that keeps working.
 #[tokio::test]
 async fn leader_with_stalled_store_steps_down() {
