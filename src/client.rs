@@ -254,10 +254,6 @@ impl Client {
         self.leases.renewals()
     }
 
-    pub(crate) fn usage(&self) -> &Arc<usage::Usage> {
-        &self.usage
-    }
-
     pub(crate) fn submitter(&self) -> &Submitter {
         &self.submitter
     }

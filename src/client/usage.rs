@@ -79,6 +79,10 @@ impl Usage {
 }
 
 impl super::Client {
+    pub(crate) fn usage(&self) -> &Arc<Usage> {
+        &self.usage
+    }
+
     /// Returns [`Usage::near_limits`], and the quota if it is nearly full.
     pub(crate) fn near_limits(&self) -> Vec<(String, u64)> {
         let used = self.node.state().read().size_in_use_bytes().saturating_mul(100);

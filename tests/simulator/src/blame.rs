@@ -3,9 +3,10 @@
 use tripod::deployment::{Assessment, Problem, ProblemKind};
 
 use crate::{
+    director::is_minority,
     faults::Kind,
-    member,
-    os::{self, LinkFault, LinkFaultKind, MachineId, Machines},
+    member, operator,
+    os::{self, LinkFault, LinkFaultKind, MachineId, Machines, SECOND},
     scenario::{CENTERS, each},
     world::{self, scenario, violation},
 };
@@ -104,4 +105,22 @@ pub(crate) fn check(status: &Assessment, Truth { faulty, faults, first_leaders }
         }
         world::count("partitions reported");
     }
+}
+
+/// Checks that `status` gives the cause if half of the voters are refused for their empty disks.
+pub(crate) async fn check_lost_disks() {
+    let refused = member::select(|it| it.refused_at.is_some_and(|at| os::now() - at < 11 * SECOND));
+    if is_minority(refused) {
+        return;
+    }
+    let Assessment { problems, next, .. } = operator::status().await;
+    if problems.iter().all(|problem| problem.kind != ProblemKind::LostData)
+        || next.is_none_or(|next| next.reason.starts_with("Repair the network"))
+    {
+        violation(
+            "status",
+            format_args!("it misses that the quorum's disks are empty: {problems:?}"),
+        );
+    }
+    world::count("wiped majorities reported");
 }

@@ -8,8 +8,8 @@ use tripod::{
     Tls,
     centers::planning::deploy::{self, CA_FILE, PEER_PORT},
     deployment::{
-        Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _,
-        ProblemKind, Progress, Values,
+        Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _, Progress,
+        Values,
     },
     etcd::proto::etcdserverpb as pb,
 };
@@ -478,24 +478,6 @@ fn is_stopped_by_conflict() -> bool {
     !is_minority(member::select(|it| it.has_diverged || has_lost_quorum && refuses(it)))
 }
 
-/// Checks that `status` gives the cause if half of the voters are refused for their empty disks.
-async fn check_lost_disks() {
-    let refused = member::select(|it| it.refused_at.is_some_and(|at| os::now() - at < 11 * SECOND));
-    if is_minority(refused) {
-        return;
-    }
-    let Assessment { problems, next, .. } = status().await;
-    if problems.iter().all(|problem| problem.kind != ProblemKind::LostData)
-        || next.is_none_or(|next| next.reason.starts_with("Repair the network"))
-    {
-        violation(
-            "status",
-            format_args!("it misses that the quorum's disks are empty: {problems:?}"),
-        );
-    }
-    world::count("wiped majorities reported");
-}
-
 /// Returns once the cluster is healthy. All faults must have ended.
 pub(crate) async fn repair(random: &mut Random) {
     let (started, mut acted, mut last) = (os::now(), os::now(), String::new());
@@ -527,7 +509,7 @@ pub(crate) async fn repair(random: &mut Random) {
             continue;
         }
         if is_stopped_by_conflict() {
-            check_lost_disks().await;
+            crate::blame::check_lost_disks().await;
             world::count("runs ended by a reported conflict");
             safety::check(None);
             world::pass();
