@@ -50,9 +50,9 @@ pub fn is_outdated(member: &MemberReport, peer: &MemberReport) -> bool {
         || peer.leader().is_some() && entries(member, peer).map(|entry| entry.id).eq([id]);
     let is_older = match (member.has_data, member.served_us) {
         // It was empty, and has taken its original ID while no peer responded.
-        (false, _) => id == member.member_id,
+        (false, 0) => id == member.member_id,
         (true, 0) => false,
-        (true, own_us) => own_us < served_us && (id == member.member_id || is_replaced()),
+        (_, own_us) => own_us < served_us && (id == member.member_id || is_replaced()),
     };
     is_older
         && matches!(member.phase, Phase::Waiting | Phase::Starting)
@@ -190,6 +190,7 @@ mod tests {
             (MemberReport { member_id: 8, ..old.clone() }, true),
             (MemberReport { has_data: false, served_us: 0, ..old.clone() }, true),
             (MemberReport { has_data: false, member_id: 8, ..old.clone() }, false),
+            (MemberReport { has_data: false, served_us: 5, ..old.clone() }, false),
             (MemberReport { served_us: 5, ..old.clone() }, false),
             (MemberReport { served_us: 0, ..old.clone() }, false),
             (MemberReport { phase: Phase::Serving, ..old.clone() }, false),
