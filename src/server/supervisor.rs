@@ -198,9 +198,13 @@ impl Supervisor {
                 recovery.blocking(data::complete_pending).await?;
                 continue;
             }
-            // Before `rejoin`, which must see every poll that this has seen.
+            // Before `rejoin`, which must see every poll that these have seen.
             let may_start = !state.stored.promise.is_fenced() && self.may_start(has_polled_all);
-            let rejoining = repair::rejoin(recovery).await;
+            let founding = may_start.then(|| repair::first_start(recovery)).flatten();
+            let rejoining = repair::rejoin(recovery).await.or(founding);
+            if rejoining.is_none() && logged_reason.take().is_some() {
+                *recovery.join_error.lock() = None;
+            }
             if recovery.state() != state {
                 continue;
             }

@@ -77,10 +77,17 @@ fn member_rejoins_by_itself_once_the_others_have_a_quorum() -> Result<()> {
         cluster.wait_for_healthy_status()?;
     }
     ensure!(sh(&cluster.path("m2"), "ls -d data/damaged-*")?.lines().count() == 4);
-    // While no peer responds, an empty member takes this for the first start.
+    // An empty majority waits for the last member.
     cluster.kill(&["m1", "m2", "m3"])?;
-    sh(&cluster.path("m3"), "rm -r data")?;
-    cluster.start(&["m3"])?;
+    sh(cluster.root(), "cd tripod-centers; mv m2/data m2/unmounted; rm -r m3/data")?;
+    cluster.start(&["m2", "m3"])?;
+    cluster.wait(&["m2", "m3"], "its reason to wait", |report| {
+        report.join_error.as_ref().is_some_and(|it| it.contains("there is none; start m1, or"))
+    })?;
+    // One that is told to start takes its original ID, and must give it up again.
+    cluster.kill(&["m2"])?;
+    sh(&cluster.path("m2"), "mv -T unmounted data")?;
+    cluster.run("center start --without-remote")?;
     cluster.wait(&["m3"], "its original ID", |report| report.raft.is_some())?;
     cluster.start(&["m1", "m2"])?;
     cluster.wait_for_healthy_status()?;

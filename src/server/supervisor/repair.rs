@@ -129,6 +129,31 @@ fn must_rejoin(
     (has_left && !config.is_initial_learner()).then(|| "its cluster has removed it".to_owned())
 }
 
+/// If the member would found a cluster, returns the voters that it waits for. Any of them may be all
+/// that is left of an existing one.
+pub(super) fn first_start(recovery: &Recovery) -> Option<String> {
+    let (state, peers, config) =
+        (recovery.state(), recovery.known_peers(), recovery.reloaded.lock().clone());
+    if state.ids.is_some()
+        || state.start_without_remote
+        || config.initial_cluster_state == ClusterState::Existing
+        || peers.iter().any(|peer| peer.member_id != 0)
+    {
+        return None;
+    }
+    let mut silent: Vec<_> = recovery.other_members().map(|member| member.name).collect();
+    silent.retain(|name| {
+        config.initial_cluster.peer_urls(name).is_some() && peers.iter().all(|it| it.name != *name)
+    });
+    (!silent.is_empty()).then(|| {
+        format!(
+            "this member has no data, and starts a new cluster only once all voters have confirmed \
+             that there is none; start {}, or run 'tripod center start --without-remote'",
+            silent.join(", ")
+        )
+    })
+}
+
 /// If the member has lost its data, returns what it waits for. Journals that it joins once it has a
 /// new ID.
 pub(super) async fn rejoin(recovery: &Arc<Recovery>) -> Option<String> {

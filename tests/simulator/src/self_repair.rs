@@ -161,7 +161,7 @@ async fn forget_writes(random: &mut Random) {
     world::count(EFFECTS[3]);
 }
 
-/// All members but one start without their disks, which return later. That one fails meanwhile.
+/// All members but one start without their disks, which return later. That one fails before or after.
 async fn unmount_majority(random: &mut Random) {
     let (intact, mut faults) = (1 << pick(member::wanted(), random), Faults::default());
     let others = member::wanted() & !intact;
@@ -177,7 +177,7 @@ async fn unmount_majority(random: &mut Random) {
     os::with(|kernel| each(others).for_each(|id| kernel.machines[id].is_on = true));
     os::sleep(SECOND).await;
     each(others).for_each(|id| member::with(id, |member| member.holds -= 1));
-    os::sleep(2 * SECOND).await;
+    os::sleep(*random.pick(&[0, 2 * SECOND])).await;
     faults.start(*random.pick(&OUTAGES), intact, UNTIL_END, random.fork());
     faults.start(
         Kind::Kill,
