@@ -105,8 +105,9 @@ regressions! {
     member_joins_once_its_initial_cluster_is_corrected = 1_721_427,
     two_voters_do_not_split_the_vote = 1_721_587,
     new_voter_serves_only_once_it_counts = 1_721_681,
-    outdated_sole_remote_member_rejoins = 1_012_000_002,
-    early_copy_of_a_directory_is_noticed = 1_012_000_029,
+    sole_remote_member_repairs_itself = 1_012_000_002,
+    member_of_three_centers_repairs_itself = 1_012_000_029,
+    new_voter_with_an_early_log_admits_its_leader = 1_000_630_031,
     outdated_majority_is_reported_before_raft_runs = 1_000_610_101,
 }
 

@@ -34,7 +34,7 @@ impl PeerServer {
     }
 
     /// Returns the peer URLs of member `id`. If it is not known yet, returns those of all members
-    /// and, without a leader, the expected ones; or those of the initial cluster if there is no log.
+    /// and, without a leader, the expected ones; or those of the initial cluster until the log has this member.
     fn peer_urls_for(&self, id: NodeId) -> Vec<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -44,7 +44,8 @@ impl PeerServer {
         }
         let mut urls: Vec<_> =
             membership.nodes().flat_map(|(_, peer)| peer.peer_urls.clone()).collect();
-        if urls.is_empty() {
+        // The log of a joining member begins with members that may all be gone, and its vote may be needed.
+        if membership.get_node(&self.node_id).is_none() {
             urls.clone_from(&self.initial_peer_urls);
         }
         // A member that follows a leader is up to date, and an expected host may have been removed.
