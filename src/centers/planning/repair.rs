@@ -189,7 +189,7 @@ mod tests {
             (old.clone(), true),
             (MemberReport { member_id: 8, ..old.clone() }, true),
             (MemberReport { has_data: false, served_us: 0, ..old.clone() }, true),
-            (MemberReport { has_data: false, member_id: 8, ..old.clone() }, false),
+            (MemberReport { has_data: false, served_us: 0, member_id: 8, ..old.clone() }, false),
             (MemberReport { has_data: false, served_us: 5, ..old.clone() }, false),
             (MemberReport { served_us: 5, ..old.clone() }, false),
             (MemberReport { served_us: 0, ..old.clone() }, false),
