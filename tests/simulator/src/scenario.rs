@@ -54,7 +54,7 @@ pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) center: usize,
     pub(crate) address: Ipv4Addr,
-    pub(crate) is_learner: bool,
+    is_learner: bool,
     pub(crate) is_spare: bool,
 }
 

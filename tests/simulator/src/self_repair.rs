@@ -163,10 +163,7 @@ async fn forget_writes(random: &mut Random) {
 
 /// All members but one start without their disks, which return later. That one fails before or after.
 async fn unmount_majority(random: &mut Random) {
-    // A first start does not wait for the manifest's learners.
-    let founders: Vec<_> =
-        each(member::wanted()).filter(|id| !scenario().hosts[*id].is_learner).collect();
-    let (intact, mut faults) = (1 << random.pick(&founders), Faults::default());
+    let (intact, mut faults) = (1 << pick(member::wanted(), random), Faults::default());
     let others = member::wanted() & !intact;
     os::sleep(COPY_AGE).await;
     note(format_args!("{} start without their disks", scenario().names(others)));
