@@ -85,8 +85,8 @@ Section: database
 Priority: optional
 Description: etcd-compatible key-value store with a Kubernetes control plane
  One binary for the store's members, the node agent and the command-line tools.
- Installing or upgrading the package never starts or stops a service. Removing
- it stops them, and keeps the data.
+ Installing the package starts no service, and upgrading it restarts those that
+ run. Removing it stops them, and keeps the data.
 END
 compression=(-Zxz -z"$level")
 [ "$level" != 0 ] || compression=(-Znone)

@@ -85,11 +85,11 @@ if [ ! -x target/etcd-older/usr/bin/etcd ]; then
   dpkg-deb -x "$older"/etcd-server_*.deb "$older"
 fi
 
-log "sshd, for the machines that 'center apply' installs"
-if [ ! -x $tools/sshd/usr/sbin/sshd ]; then
+log "sshd and sudo, for the machines that 'center apply' installs"
+if [ ! -x $tools/sshd/usr/bin/sudo ]; then
   mkdir -p $tools/sshd
   # Likewise.
-  fetch() { (cd $tools/sshd && apt-get -qq -o APT::Sandbox::User=root download libwrap0 openssh-server); }
+  fetch() { (cd $tools/sshd && apt-get -qq -o APT::Sandbox::User=root download libwrap0 openssh-server sudo); }
   fetch 2>/dev/null || { retry apt update; retry fetch; }
   for package in "$tools"/sshd/*.deb; do dpkg-deb -x "$package" $tools/sshd; done
 fi

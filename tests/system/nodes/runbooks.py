@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Runs every command of the runbooks on machines that `tripod center apply` has installed, with real systemd. Requires root.
 
-It fails if a runbook has a command that it has not run. Two are left to other tests on that layout: deploy.py
-follows lost-directory.md, and upgrade.py and package.sh follow upgrade.md, which needs the previous release.
+It fails if a runbook has a command that it has not run. deploy.py follows lost-directory.md, on the same layout.
 
   tests/system/nodes/runbooks.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl
 """
@@ -41,7 +40,7 @@ def run(lab, *prefixes, on=None, **examples):
 
 
 EXAMPLES = {"retire": " retire", "revision": "1234", "s3": "https://s3.example.com", "etc": "/etc/tripod/", "key": '"$OLD_KEY"', "certs": "--dir certs",
-            "endpoints": "https://10.0.0.1:2379,https://10.0.0.2:2379"}
+            "voter": "http://10.0.0.1:2379", "package": "scripts/package.sh", "endpoints": "https://10.0.0.1:2379,https://10.0.0.2:2379"}
 
 
 def healthy():
@@ -238,12 +237,49 @@ def restore(lab):
     assert_contains(sh(f"rm -r tripod-centers/*/data; echo >> bin/tripod; {APPLY}"), "done: restart m1 (the binary)")
     assert_contains(sh(APPLY), "Nothing to do")
     sh("kubectl -n shop rollout status deployment/web --timeout=120s")
-    assert_equal(lab.unused, set())
 
 
-CHECKS = [backup, undo, quotas_and_limits, audit, encryption, certificates, kubernetes_certificates, diverged_member, restore]
+def upgrade(lab):
+    """A user with sudo installs an older build. It is upgraded, rolled back and upgraded, and the cluster version rises last."""
+    lab.open("runbooks/upgrade.md")
+    lab.power_off(*MACHINES)
+    sh(f"rm -r {' '.join(MACHINES)} tripod-centers; mv bin/tripod new")
+    lab.boot(*MACHINES)
+    for number, address in enumerate(MACHINES, 1):
+        sh(f"printf 'Host m{number}\\nHostName {address}\\n' >> ssh_config; cp /var/lib/dpkg/status {address}/root/opt")
+        lab.on(address, """mkdir -p /var/lib/dpkg; cp /opt/status /var/lib/dpkg; dpkg --install /opt/sshd/sudo_*.deb
+            useradd --password '*' deployer; chmod 644 /opt/key.pub
+            echo 'deployer ALL=NOPASSWD: ALL' > /etc/sudoers.d/deployer""")
+    # The previous release has no `apply`, so this build plays it, under a lower version. upgrade.py runs the real one.
+    version = sh("./new --version").split()[1].encode()
+    pathlib.Path("bin/tripod").write_bytes(pathlib.Path("new").read_bytes().replace(version, re.sub(rb"\d", b"0", version)))
+    sh(f"""chmod +x bin/tripod; sed 's/User root/User deployer/' ssh_config > deployer_config
+        cp {REPOSITORY}/examples/three-center/one-center.yaml city.yaml; echo 'cluster-version-max: 2' >> city.yaml
+        {APPLY} --ssh-config deployer_config; sed -i '$d' city.yaml; tripod ctl put kept 1""")
+
+    def step(*commands, outdated, version=2):
+        run(lab, "roll()", "next()", "roll_all()", *commands)
+        state = wait_for(lambda: (it := healthy()["upgrade"])["clusterVersion"] == version and it, "the cluster version")
+        assert_equal(len(state["outdated"]), outdated)
+
+    run(lab, "set -a", "tripod snapshot save", "cp -a")
+    sh("mv new bin/tripod")
+    step("tripod center status", "echo", "tripod center render", outdated=3)
+    step("name=", outdated=2)
+    step("name=", 'roll "$name" tripod-centers-previous', outdated=2)
+    step("roll_all", outdated=0)
+    step("sed", "tripod center render", "roll_all", outdated=0, version=int(re.search(r"format version (\d+)", sh("tripod --version"))[1]))
+    assert_contains(run(lab, "tripod center status --endpoints", voter=f"https://{M1}:2379"), "All members are up")
+    run(lab, "scripts/package.sh", "cd dist", package=f"{REPOSITORY}/scripts/package.sh --binary bin/tripod --compression 0")
+    sh(f"cp -r dist {M3}/root/root/")
+    run(lab, "dpkg", "tar", on=M3)
+    healthy()
+    assert_equal((sh("tripod ctl get kept --print-value-only"), lab.unused), ("1\n", set()))
+
+
+CHECKS = [backup, undo, quotas_and_limits, audit, encryption, certificates, kubernetes_certificates, diverged_member, restore, upgrade]
 
 if __name__ == "__main__":
-    pages = {path.stem for path in (REPOSITORY / "docs/runbooks").iterdir()} - {"lost-directory", "upgrade"}
+    pages = {path.stem for path in (REPOSITORY / "docs/runbooks").iterdir()} - {"lost-directory"}
     assert_equal(pages, set(re.findall(r'lab.open\("runbooks/(.*).md"\)', pathlib.Path(__file__).read_text())))
     deploy.main(CHECKS, CHECKS[:1], __doc__)
