@@ -129,8 +129,8 @@ fn must_rejoin(
     (has_left && !config.is_initial_learner()).then(|| "its cluster has removed it".to_owned())
 }
 
-/// If the member would found a cluster, returns the voters that it waits for. Any of them may be all
-/// that is left of an existing one.
+/// If the member would found a cluster, returns the members that it waits for. Any of them, even a
+/// learner, may be all that is left of an existing one.
 pub(super) fn first_start(recovery: &Recovery) -> Option<String> {
     let (state, peers, config) =
         (recovery.state(), recovery.known_peers(), recovery.reloaded.lock().clone());
@@ -142,12 +142,10 @@ pub(super) fn first_start(recovery: &Recovery) -> Option<String> {
         return None;
     }
     let mut silent: Vec<_> = recovery.other_members().map(|member| member.name).collect();
-    silent.retain(|name| {
-        config.initial_cluster.peer_urls(name).is_some() && peers.iter().all(|it| it.name != *name)
-    });
+    silent.retain(|name| peers.iter().all(|it| it.name != *name));
     (!silent.is_empty()).then(|| {
         format!(
-            "this member has no data, and starts a new cluster only once all voters have confirmed \
+            "this member has no data, and starts a new cluster only once all members have confirmed \
              that there is none; start {}, or run 'tripod center start --without-remote'",
             silent.join(", ")
         )

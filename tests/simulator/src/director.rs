@@ -142,7 +142,7 @@ async fn direct(seed: u64, mut random: Random) {
     let rounds = if scenario().is_storm { 0 } else { lasting.weighted(&[20, 60, 20]) };
     for remaining in (0..rounds).rev() {
         // A site that has just started needs the remote members, which may be the faulty ones.
-        // The first start of a manifest needs all voters.
+        // The first start of a manifest needs all members.
         if world::with(|world| world.needs_operator)
             || scenario().centers > 1
             || lasting.chance(50)
