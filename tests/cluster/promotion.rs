@@ -196,6 +196,21 @@ fn primary_site_waits_for_the_remote_site_after_a_cold_start() -> Result<()> {
 }
 
 #[test]
+fn empty_members_found_no_cluster_while_a_learner_is_down() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.ctl("p1", "put --durability site kept confirmed")?;
+    sites.kill(&ALL)?;
+    let empty = ["p1", "p2", "d1", "d2", "r1", "r2"];
+    for name in empty {
+        fs::remove_dir_all(sites.path(name).join("data"))?;
+    }
+    sites.start(&empty)?;
+    let waits_for_r3 = |it: &str| it.contains("start r3, or run");
+    sites
+        .wait(&empty, "the reason", |report| report.join_error.as_deref().is_some_and(waits_for_r3))
+}
+
+#[test]
 fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
     sites.ctl("p1", "put --durability site kept confirmed")?;
