@@ -12,6 +12,7 @@ import json
 import os
 import pathlib
 import shutil
+import signal
 import ssl
 import statistics
 import subprocess
@@ -25,6 +26,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 # The voters of examples/three-center/city.yaml. Its learners are left out: etcd 3.5 allows only one by default.
 MEMBERS = {"p1": "10.81.1.1", "p2": "10.81.1.2", "d1": "10.81.2.1", "d2": "10.81.2.2", "r1": "10.81.3.1"}
 PRIMARY_SITE = ["p1", "p2", "d1", "d2"]
+SECOND_CENTER = ["d1", "d2"]
 LEADER = "p1"
 MANIFEST = """\
 cluster: bench
@@ -168,6 +170,12 @@ def start(server, work, args):
         header = wait_for(lambda: cluster.call(LEADER, "kv/put", key="AA=="), "the first write")["header"]
         if (header.get("durability") == "SITE") != (server == "site"):
             raise Failure(f"{server}: a write has the wrong durability: {header}")
+        if args.center_down:
+            for name, pid in zip(MEMBERS, cluster.pids):
+                if server == "etcd" and name in SECOND_CENTER:
+                    os.kill(pid, signal.SIGSTOP)
+            if server != "etcd":
+                run(args.tripod, "center", "fail", "recovery", "--fault", "pause", "--dir", rendered)
         yield cluster
 
 
@@ -196,11 +204,12 @@ def etcd_command(etcd, name):
 def measure(cluster, protocol, clients, args):
     """Runs `tripod bench` once, checks its writes, and returns the figures."""
     before = cluster.header(LEADER)
+    running = [name for name in MEMBERS if not (args.center_down and name in SECOND_CENTER)]
     first_revision = int(before["revision"])
     command = [
         *(args.tripod, "bench", "--json", f"--protocol={protocol}", f"--clients={clients}"),
         *(f"--duration={args.duration}", f"--warmup={args.warmup}"),
-        "--endpoints=" + ",".join(f"https://{MEMBERS[name]}:{cluster.port}" for name in PRIMARY_SITE),
+        "--endpoints=" + ",".join(f"https://{MEMBERS[name]}:{cluster.port}" for name in PRIMARY_SITE if name in running),
         f"--cacert={cluster.certificates}/ca.pem",
         *(f"--cert={cluster.certificates}/member.pem", f"--key={cluster.certificates}/member-key.pem"),
     ]
@@ -220,7 +229,7 @@ def measure(cluster, protocol, clients, args):
     last_revision = int(cluster.call(LEADER, "kv/range", key="AA==")["header"]["revision"])
     if not 0 < summary["requests"] <= last_revision - first_revision:
         raise Failure(f"{summary['requests']} puts were acknowledged, and {last_revision - first_revision} were stored")
-    wait_for(lambda: all(cluster.revision(name) >= last_revision for name in MEMBERS), "all members to apply the puts")
+    wait_for(lambda: all(cluster.revision(name) >= last_revision for name in running), "all members to apply the puts")
     if cluster.header(LEADER)["raft_term"] != before["raft_term"]:
         raise Failure("there was an election during the measurement; the machine may be overloaded")
     puts = summary["per_second"] * seconds
@@ -290,6 +299,7 @@ def parse_arguments():
     add("--warmup", type=positive(float), default=0.5, help="seconds before each; default: %(default)s")
     add("--within-site-ms", type=positive(float), default=1, help="round trip to the second center; default: %(default)s")
     add("--between-sites-ms", type=positive(float), default=30, help="round trip to the third; default: %(default)s")
+    add("--center-down", action="store_true", help="suspend the second center, so that the quorum needs the third")
     add("--dir", type=pathlib.Path, default=ROOT / "target/bench-data", help="on the disk to measure; default: in target")
     add("--chart", type=pathlib.Path, help="write an SVG chart of latency over throughput to this file")
     args = parser.parse_args()

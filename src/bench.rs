@@ -8,13 +8,16 @@
 //! - [`load`] runs one closed-loop workload, with one request in flight per client;
 //! - [`verify`] reads back the data written by a run;
 //! - [`compare`] alternates between upstream etcd and a candidate;
+//! - [`large`] measures maintenance and recovery with a large store;
 //! - [`watch`] measures event delivery to many watchers;
 //! - [`orchestrator`] measures pod scheduling throughput.
 //!
 //! Password authentication is intentionally not supported.
 
 pub mod compare;
+pub mod large;
 pub mod load;
+mod members;
 pub mod orchestrator;
 pub mod output;
 pub mod plan;

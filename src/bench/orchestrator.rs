@@ -1,7 +1,7 @@
 //! Measures what a change costs the control plane, using Deployments on simulated nodes.
 //!
 //! A run fills the cluster, and then measures single changes to the full cluster: Services, node
-//! updates, standalone pods and pod churn. Each node has its own connection and pod watch, as an
+//! updates, standalone pods and pod churn. Last, a second member takes over. Each node has its own connection and pod watch, as an
 //! agent would. The member runs in a separate process so that its CPU time and memory can be
 //! measured independently. It shares the machine's cores with the benchmark.
 
@@ -19,6 +19,7 @@ use std::{
 
 use hyper::Method;
 use serde_json::Value;
+use tonic::transport::Channel;
 
 pub use self::report::{Cost, Report, Scaling};
 use self::{
@@ -28,9 +29,10 @@ use self::{
 };
 use super::{
     compare::server::{Cluster, Side, StartError, Supervisor, free_ports},
-    process,
+    members, process,
     progress::Progress,
 };
+use crate::etcd::proto::etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient};
 
 /// Polling interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -126,25 +128,49 @@ fn api_error(operation: &str) -> impl FnOnce(&dyn std::fmt::Display) -> Error {
 /// Fails if the member does not start, an API request fails, or a phase times out.
 pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report, Error> {
     let io = |source| StartError::Io { action: "prepare the run".to_owned(), source };
-    let port = free_ports(1).map_err(io)?.first().copied().unwrap_or_default();
-    let address = format!("127.0.0.1:{port}");
-    let args = [
-        binary.display().to_string(),
-        "serve".to_owned(),
-        format!("--orchestrator-listen={address}"),
-        format!("--sim-nodes={}", plan.nodes),
-        format!("--quota-backend-bytes={QUOTA_BYTES}"),
-    ];
-    let supervisor = Supervisor::new()?;
-    let member =
-        Cluster::start(&supervisor, &Side::candidate(&args)?, 1, None, &plan.dir, START_TIMEOUT)?;
+    let addresses = free_ports(2).map_err(io)?.into_iter().map(|port| format!("127.0.0.1:{port}"));
+    let addresses: Vec<String> = addresses.collect();
+    let side = Side::candidate(&[binary.display().to_string(), "serve".to_owned()])?;
+    let launch = |cluster: &mut Cluster, member: usize, timeout| {
+        let flags = [
+            format!("--orchestrator-listen={}", addresses[member]),
+            format!("--sim-nodes={}", plan.nodes),
+            format!("--quota-backend-bytes={QUOTA_BYTES}"),
+        ];
+        cluster
+            .launch(&side, member, member + 1, &flags)
+            .and_then(|()| cluster.wait_healthy(&side, timeout))
+    };
+    let mut cluster = Cluster::create(&Supervisor::new()?, &side, 2, None, &plan.dir)?;
+    launch(&mut cluster, 0, START_TIMEOUT)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io)?;
-    let pid = member.pids().first().copied().unwrap_or_default();
-    let store = member.endpoints().first().map_or("", String::as_str);
+    let (pid, store) = (cluster.pids()[0], &cluster.endpoints()[0].clone());
     runtime.block_on(async {
-        let client = ApiClient::open(address, &member.data_dir(0).join("kubernetes")).await?;
+        let open = async |cluster: &Cluster, member: usize| {
+            ApiClient::open(addresses[member].clone(), &cluster.data_dir(member).join("kubernetes"))
+                .await
+        };
+        let client = open(&cluster, 0).await?;
         let api = client.connect().await?;
-        Run { plan, progress, pid, store, client, api, pods: Arc::default() }.measure().await
+        let mut run = Run { plan, progress, pid, store, client, api, pods: Arc::default() };
+        let report = run.measure().await?;
+        let take_over = async {
+            let leader = members::channel(&cluster, 0, plan.timeout)?;
+            let id = members::add_learner(&cluster, leader.clone()).await?;
+            let timeout = plan.timeout.max(START_TIMEOUT);
+            // The health check has a runtime of its own.
+            let started =
+                std::thread::scope(|it| it.spawn(|| launch(&mut cluster, 1, timeout)).join());
+            started.map_err(|_| anyhow::anyhow!("the start has panicked"))??;
+            members::promote(leader.clone(), id, timeout).await?;
+            run.api = open(&cluster, 1).await?.connect().await?;
+            run.wait_for_object("/readyz").await?;
+            run.hand_over(leader, id).await
+        };
+        let takeover = take_over
+            .await
+            .map_err(|error| api_error("change the leader")(&format!("{error:#}")))?;
+        Ok(Report { takeover, ..report })
     })
 }
 
@@ -162,7 +188,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    async fn measure(mut self) -> Result<Report, Error> {
+    async fn measure(&mut self) -> Result<Report, Error> {
         let (plan, samples) = (self.plan, self.plan.samples());
         self.prepare().await?;
         let mut probes = Probes::default();
@@ -171,10 +197,10 @@ impl Run<'_> {
 
         let prober = Prober::start(&self.client, "fill");
         let (bound, running) = self.fill().await?;
-        prober.finish(&mut probes)?;
         // Otherwise, automatic compaction would charge this history to whichever phase runs then.
         client::compact(self.store).await?;
         tokio::time::sleep(COMPACTION_DELAY).await;
+        prober.finish(&mut probes)?;
         costs.push(self.cost("pod", plan.pods, &mut cpu).await?);
 
         self.add_services(samples).await?;
@@ -208,12 +234,23 @@ impl Run<'_> {
             pods: plan.pods,
             bound,
             running,
+            takeover: Duration::ZERO,
             costs,
             probes,
             watch_restarts: self.pods.watch_restarts(),
             memory: process::memory_usage(self.pid)
                 .map(|memory| (memory.resident_bytes, memory.peak_bytes)),
         })
+    }
+
+    /// Moves the leadership to member `id`, and returns the time until it has bound a new pod.
+    async fn hand_over(&mut self, leader: Channel, id: u64) -> anyhow::Result<Duration> {
+        let (started, bound) = (Instant::now(), self.pods.bound());
+        MaintenanceClient::new(leader).move_leader(MoveLeaderRequest { target_id: id }).await?;
+        let pod = objects::standalone_pod(self.plan.samples(), self.plan);
+        self.create(&format!("/api/v1/namespaces/{}/pods", objects::namespace(0)), &pod).await?;
+        self.wait(1, "pod bound by the new leader", |run| run.pods.bound() - bound).await?;
+        Ok(started.elapsed())
     }
 
     /// Labels and taints the nodes, starts their watches, and creates the namespaces.

@@ -122,3 +122,17 @@ fn fails_on_unreachable_endpoint() {
     let plan = json_plan(unused_address, StopCondition::Total(1));
     assert!(matches!(load::run(&plan, &mut ()), Err(load::LoadError::Connect { .. })));
 }
+
+#[test]
+fn large_benchmark_runs_every_step() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
+    let arguments = ["bench", "large", "--keys=20000", "--defragment", "--deadline=60", "--dir"];
+    let output = command.args(arguments).arg(dir.path()).output()?;
+    let table = String::from_utf8_lossy(&output.stdout);
+    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    for step in ["page", "compact", "defragment", "restart", "a new member", "backup", "restore"] {
+        anyhow::ensure!(table.lines().any(|line| line.starts_with(step)), "no {step} in {table}");
+    }
+    Ok(())
+}

@@ -219,6 +219,8 @@ pub(crate) struct Cluster {
     supervisor: Supervisor,
     dir: PathBuf,
     pids: Vec<u32>,
+    /// The client port of each member, followed by the peer ports.
+    ports: Vec<u16>,
     endpoints: Vec<String>,
     connectors: Option<TlsConnectors>,
 }
@@ -233,27 +235,70 @@ impl Cluster {
         parent: &Path,
         timeout: Duration,
     ) -> Result<Self, StartError> {
-        let ports = free_ports(members * 2).map_err(io_error("find free ports"))?;
+        let mut cluster = Self::create(supervisor, side, members, certificates, parent)?;
+        let (ports, tls) = (cluster.ports.clone(), certificates.map(Certificates::flags));
         let (client_ports, peer_ports) = ports.split_at(members);
+        for member in 0..members {
+            let tls = tls.as_deref().unwrap_or_default();
+            cluster.spawn(
+                side,
+                member,
+                &flags(&cluster.dir, member, client_ports, peer_ports, tls),
+            )?;
+        }
+        cluster.wait_healthy(side, timeout)?;
+        Ok(cluster)
+    }
+
+    /// Prepares the ports and the directory, without starting a member.
+    pub(crate) fn create(
+        supervisor: &Supervisor,
+        side: &Side,
+        members: usize,
+        certificates: Option<&Certificates>,
+        parent: &Path,
+    ) -> Result<Self, StartError> {
+        let ports = free_ports(members * 2).map_err(io_error("find free ports"))?;
         let dir = parent.join(format!("{}-{}", side.name, std::process::id()));
         // A killed run may have left stale data behind.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).map_err(io_error(format!("create {}", dir.display())))?;
         supervisor.add_dir(&dir);
-        let mut cluster = Self {
+        Ok(Self {
             supervisor: supervisor.clone(),
             dir,
             pids: vec![],
             connectors: certificates.map(|certificates| certificates.connectors.clone()),
-            endpoints: client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
-        };
-        for member in 0..members {
-            let tls = certificates.map(Certificates::flags).unwrap_or_default();
-            let flags = flags(&cluster.dir, member, client_ports, peer_ports, &tls);
-            cluster.spawn(side, member, &flags)?;
-        }
-        cluster.wait_healthy(side, timeout)?;
-        Ok(cluster)
+            endpoints: ports[..members].iter().map(|port| format!("127.0.0.1:{port}")).collect(),
+            ports,
+        })
+    }
+
+    /// Starts `member` of a plaintext cluster that has the first `members`. It replaces that member and
+    /// all later ones, and joins unless it is the first.
+    pub(crate) fn launch(
+        &mut self,
+        side: &Side,
+        member: usize,
+        members: usize,
+        more: &[String],
+    ) -> Result<(), StartError> {
+        let (client_ports, peer_ports) = self.ports.split_at(self.endpoints.len());
+        let mut flags = flags(&self.dir, member, client_ports, &peer_ports[..members], &[]);
+        flags
+            .iter_mut()
+            .filter(|flag| member > 0 && *flag == "new")
+            .for_each(|flag| *flag = "existing".into());
+        self.pids.drain(member..).for_each(|pid| self.supervisor.kill(pid));
+        self.spawn(side, member, &[&flags, more].concat())
+    }
+
+    pub(crate) fn kill(&self, member: usize) {
+        self.supervisor.kill(self.pids[member]);
+    }
+
+    pub(crate) fn peer_url(&self, member: usize) -> String {
+        format!("http://127.0.0.1:{}", self.ports[self.endpoints.len() + member])
     }
 
     fn spawn(&mut self, side: &Side, member: usize, flags: &[String]) -> Result<(), StartError> {
@@ -270,9 +315,10 @@ impl Cluster {
         Ok(())
     }
 
-    fn wait_healthy(&self, side: &Side, timeout: Duration) -> Result<(), StartError> {
+    /// Waits for the members that have been started.
+    pub(crate) fn wait_healthy(&self, side: &Side, timeout: Duration) -> Result<(), StartError> {
         let deadline = Instant::now() + timeout;
-        for (member, endpoint) in self.endpoints.iter().enumerate() {
+        for (member, endpoint) in self.endpoints.iter().enumerate().take(self.pids.len()) {
             while !is_healthy(endpoint, self.connectors.as_ref()) {
                 let exit_status = self.supervisor.exit_status(self.pids[member]);
                 if exit_status.is_none() && Instant::now() < deadline {

@@ -51,6 +51,8 @@ pub struct Report {
     pub bound: Duration,
     /// Time until all pods were running.
     pub running: Duration,
+    /// Time from the start of a leadership transfer until the new leader had bound a pod.
+    pub takeover: Duration,
     /// CPU time by kind of change.
     pub costs: Vec<Cost>,
     /// How often the server ended a node's watch.
@@ -85,7 +87,8 @@ impl Report {
         let mut text = format!(
             "{} pods on {} nodes\n\n{}\n\n{}\n\n\
              all bound after {:.2} s ({:.0} pods/s), all running after {:.2} s\n\
-             single-object API p99: {:.1} ms; node watches restarted: {}\n",
+             single-object API p99: {:.1} ms; node watches restarted: {}\n\
+             a new leader binds a pod after {:.2} s\n",
             self.pods,
             self.nodes,
             table::table(&["change", "count", "server CPU ms each"], &costs),
@@ -98,6 +101,7 @@ impl Report {
             self.running.as_secs_f64(),
             single.map(|all| percentile(all, 99)).fold(0.0, f64::max),
             self.watch_restarts,
+            self.takeover.as_secs_f64(),
         );
         if let Some((resident, peak)) = self.memory {
             let _ =
@@ -158,6 +162,7 @@ mod tests {
                 pods: 1,
                 bound: Duration::ZERO,
                 running: Duration::ZERO,
+                takeover: Duration::ZERO,
                 costs: ["pod", "Service"].into_iter().zip(costs).map(cost).collect(),
                 watch_restarts: 0,
                 memory: None,

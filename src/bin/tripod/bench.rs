@@ -1,5 +1,7 @@
 //! `tripod bench`: command-line interface of the benchmarks.
 
+mod large;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -34,6 +36,8 @@ pub(crate) struct BenchArgs {
 enum BenchCommand {
     /// Compare with upstream etcd in alternating runs on fresh clusters
     Compare(Box<CompareArgs>),
+    /// Load a large store, then page, compact, restart, add a member, back up and restore
+    Large(large::LargeArgs),
     /// Measure pod startup throughput on simulated nodes
     Orchestrator(OrchestratorArgs),
 }
@@ -408,6 +412,7 @@ fn duration_from_flag(name: &str, value: f64) -> anyhow::Result<Duration> {
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     match &args.command {
         Some(BenchCommand::Compare(args)) => run_compare(args),
+        Some(BenchCommand::Large(args)) => large::run(args),
         Some(BenchCommand::Orchestrator(args)) => run_orchestrator(args),
         None => run_load(&args.load),
     }
