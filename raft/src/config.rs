@@ -44,13 +44,11 @@ pub struct Config {
     pub pre_vote: bool,
     /// Number of log entries between attempts to purge the log.
     pub snapshot_count: u64,
-    /// Number of entries retained before the durable state, for slow followers.
+    /// Number of entries retained before the durable state, for slow followers. Fewer remain
+    /// if they exceed 2 to 16 segments, depending on the size of the store.
     pub snapshot_catchup_entries: u64,
     /// Maximum request size in bytes.
     pub request_bytes_max: usize,
-    /// Maximum number of Raft entries in flight. On the leader, forwarded proposals also wait for
-    /// them. Above 1, concurrent writes can exceed the quota.
-    pub batches_in_flight: usize,
     /// Bytes of recent log entries kept in memory for replication.
     pub log_cache_bytes: usize,
     /// Size of one segment file of the write-ahead log.
@@ -122,7 +120,6 @@ impl Config {
             snapshot_count: 10_000,
             snapshot_catchup_entries: 5_000,
             request_bytes_max: (3 << 19) + ENVELOPE_BYTES,
-            batches_in_flight: 1,
             log_cache_bytes: 4 << 20,
             wal_segment_bytes: 64 << 20,
             state: tripod_storage::apply::Options {
@@ -169,10 +166,8 @@ impl Config {
                 self.election_timeout_ms, ELECTION_TIMEOUT_MS_MAX
             ));
         }
-        if self.batches_in_flight == 0 || self.request_bytes_max == 0 {
-            return reject(
-                "batches in flight and request size limit must be greater than 0".into(),
-            );
+        if self.request_bytes_max == 0 {
+            return reject("the request size limit must be greater than 0".into());
         }
         if self.request_bytes_max > REQUEST_BYTES_LIMIT + ENVELOPE_BYTES {
             return reject(format!(

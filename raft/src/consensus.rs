@@ -362,7 +362,6 @@ fn spawn_tasks(
         routes: routes.clone(),
         timeout: config.request_timeout(),
         failover_grace: config.election_timeout() / 5,
-        in_flight_max: config.batches_in_flight,
         stall_threshold: config.election_timeout(),
         spin: config.spin,
         fatal: fatal.clone(),

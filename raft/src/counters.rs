@@ -43,6 +43,8 @@ pub(crate) struct Counters {
     pub(crate) peers: Peers,
     /// How long it took a quorum to answer this member's probes.
     pub(crate) quorum_round_trips: RecentTimes,
+    /// The round trip to the nearest of the distant voters that respond, or zero.
+    pub(crate) distance: Mutex<Duration>,
     /// While set, this member sends no heartbeats, entries, snapshots or vote requests.
     pub(crate) is_silent: AtomicBool,
     /// When it last gave up leadership because of its links.
@@ -111,6 +113,7 @@ impl Default for Counters {
             failed_reads: ZERO,
             peers: Peers::default(),
             quorum_round_trips: RecentTimes::default(),
+            distance: Mutex::default(),
             is_silent: false.into(),
             stepped_aside_at: Mutex::default(),
             abandoned_term: ZERO,

@@ -1,5 +1,6 @@
 //! The path of proposals and reads, from a front-end thread to their responses.
 
+mod pacing;
 pub(crate) mod proposer;
 pub(crate) mod queue;
 pub(crate) mod reads;

@@ -114,7 +114,6 @@ async fn follower_behind_purged_log_catches_up_by_snapshot() {
     let mut cluster = Cluster::with_config(3, 3, |config| {
         config.snapshot_count = 50;
         config.snapshot_catchup_entries = 10;
-        config.batches_in_flight = 1;
     })
     .await;
     let leader = cluster.leader().await;

@@ -118,7 +118,11 @@ async fn wait_confirmed(node: &RaftNode, index: u64) {
         let status = node.status();
         let leader_term = (status.leader == Some(status.node_id)).then_some(status.term);
         if leader_term != term {
-            (term, index) = (leader_term, index.max(status.last_log_index));
+            term = leader_term;
+            // Later entries may still be a whole round trip from the remote site.
+            if !node.has_entry(status.term, index) {
+                index = index.max(status.last_log_index);
+            }
         }
         let members = remote_ids();
         // The remote member list may change in an earlier entry or while waiting.

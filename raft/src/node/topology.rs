@@ -56,6 +56,11 @@ impl RaftNode {
         self.inner.members.change_locally(Change::Replace(old, new)).await
     }
 
+    /// Returns whether the log has an entry of `term` at `index`.
+    pub fn has_entry(&self, term: u64, index: u64) -> bool {
+        self.inner.log.term_at(index).is_ok_and(|found| found == Some(term))
+    }
+
     /// On the leader, waits until `needed` of `members` have persisted the log up to `index`.
     /// Returns `false` on timeout.
     pub async fn wait_replicated(

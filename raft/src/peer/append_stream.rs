@@ -31,13 +31,12 @@ use crate::{
     metrics::PeerMetrics,
     peer::{
         link::{LinkError, Pipeline, malformed},
+        probe::DISTANT_ROUND_TRIP,
         wire::{self, AppendRequest, transfer_time},
     },
     types::{LogId, NodeId, Payload, TypeConfig, Vote},
 };
 
-/// Minimum round-trip time at which requests are pipelined.
-const PIPELINE_RTT_MIN: Duration = Duration::from_millis(5);
 /// Entries that arrive within this time share a request.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// Maximum number of requests in flight. Multiplied by [`BATCH_DELAY`], it covers an
@@ -223,7 +222,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             let is_due = due <= Instant::now();
             let can_pipeline = !self.input_closed
                 && self.in_flight.len() < IN_FLIGHT_MAX
-                && round_trip >= PIPELINE_RTT_MIN
+                && round_trip >= DISTANT_ROUND_TRIP
                 && self.bytes_in_flight() < IN_FLIGHT_BYTES_MAX;
             let may_send = can_pipeline && (has_more || !is_due);
             let recheck_at = if is_due { Instant::now() + BATCH_DELAY } else { due };

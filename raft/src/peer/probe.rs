@@ -35,6 +35,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// no large entry.
 const LARGE_PROBE_BYTES: usize = 1_500;
 
+/// From this round-trip time, it pays not to wait for one response before sending the next request.
+pub(crate) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
+
 /// Probes until dropped.
 pub(crate) async fn run(
     shared: std::sync::Arc<SharedState>,
@@ -45,7 +48,7 @@ pub(crate) async fn run(
     let advertised_urls: Bytes = codec::encode(&advertised_urls).into();
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut spare_links = BTreeMap::new();
+    let (mut spare_links, mut shortest) = (BTreeMap::new(), BTreeMap::new());
     loop {
         tick.tick().await;
         let membership = raft.metrics().borrow_watched().membership_config.clone();
@@ -71,10 +74,19 @@ pub(crate) async fn run(
         });
         let (results, mut round_trips) = (join_all(probes).await, Vec::new());
         spare_links.clear();
+        let previous = std::mem::take(&mut shortest);
         for (id, round_trip, spare) in results {
-            round_trips.extend(round_trip.filter(|_| voters.contains(&id)));
+            if let Some(time) = round_trip.filter(|_| voters.contains(&id)) {
+                round_trips.push(time);
+                // A busy machine delays probes too, so the estimate rises only slowly.
+                let limit =
+                    previous.get(&id).map_or(time, |it| *it * 3 / 2 + DISTANT_ROUND_TRIP / 10);
+                shortest.insert(id, time.min(limit));
+            }
             spare_links.extend(spare.map(|link| (id, link)));
         }
+        let distant = shortest.values().copied().filter(|time| *time >= DISTANT_ROUND_TRIP);
+        *shared.counters.distance.lock() = distant.min().unwrap_or_default();
         round_trips.sort_unstable();
         if let Some(time) = round_trips.get(voters.len() / 2) {
             shared.counters.quorum_round_trips.record(*time);

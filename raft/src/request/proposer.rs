@@ -8,10 +8,11 @@
 //! - a leader that resumes from a stall never forwards the proposals that queued up meanwhile,
 //!   because their callers may have timed out and written newer values;
 //! - a forwarded batch is never forwarded again: a receiver that is not the leader rejects it;
-//! - every batch passes the leader's quota check, which counts the rest of its round.
+//! - every batch passes the leader's quota check, which counts the batches in flight.
 //!
 //! The leader works in rounds. While one is in flight, local and forwarded proposals accumulate for
-//! the next, and share one fsync and one message per follower.
+//! the next, and share one fsync and one message per follower. Rounds overlap only while they wait
+//! for a distant voter (see `pacing`).
 
 use std::{
     collections::VecDeque,
@@ -26,7 +27,7 @@ use std::{
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
 use parking_lot::RwLock;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 use tripod_storage::{
     Command,
     apply::{QuotaLedger, StateMachine},
@@ -45,6 +46,7 @@ use crate::{
         wire::{self, ForwardReply, kind},
     },
     request::{
+        pacing::Pacing,
         queue::{Chunk, Forwarded},
         responses::Delivery,
         route::{Route, Routes, until_leader_changes},
@@ -58,12 +60,19 @@ use crate::{
 /// fixed time, they stretch while this thread is busy with that backlog.
 const STALE_TICKS: u8 = 3;
 
-/// Maximum number of forwarded batches in flight: one in the leader's current round and one for the
-/// next.
+/// Number of batches that a follower may always have in flight: one in the leader's current round and
+/// one for the next.
 const FORWARDS_MAX: usize = 2;
 
 /// Attempts in flight.
 type Attempts = FuturesUnordered<BoxFuture<'static, AttemptOutcome>>;
+
+/// What the attempts in flight have used.
+#[derive(Default)]
+struct Flight {
+    ledger: QuotaLedger,
+    pacing: Pacing,
+}
 
 /// The outcome of one attempt.
 enum AttemptOutcome {
@@ -111,7 +120,6 @@ pub(crate) struct Proposer {
     pub(crate) timeout: Duration,
     /// Time allowed for a new leader to commit the batches that it inherited.
     pub(crate) failover_grace: Duration,
-    pub(crate) in_flight_max: usize,
     /// A longer gap between loop iterations counts as a stall. Equal to the election timeout.
     pub(crate) stall_threshold: Duration,
     /// See [`Config::spin`](crate::Config::spin).
@@ -130,7 +138,7 @@ impl Proposer {
         let mut retry: VecDeque<Attempt> = VecDeque::new();
         let mut route = Route::None;
         let mut sequence = 0;
-        let mut ledger = QuotaLedger::default();
+        let mut flight = Flight::default();
         let mut spin = Spin::new(self.spin);
         let (mut last_iteration, mut stale_ticks) = (Instant::now(), 0);
         let mut tick = tokio::time::interval(TICK);
@@ -153,13 +161,16 @@ impl Proposer {
                 }
             }
             let paused = self.paused.load(Ordering::SeqCst);
-            let limit = if route == Route::Local { self.in_flight_max } else { FORWARDS_MAX };
-            if in_flight.len() < limit {
-                // With a limit of one, which is the default, all admitted writes have been applied.
-                ledger = QuotaLedger::default();
-            }
-            let can_propose =
-                route != Route::None && !paused && retry.is_empty() && in_flight.len() < limit;
+            flight.ledger.keep_newest(in_flight.len());
+            flight.pacing.keep_newest(in_flight.len(), now);
+            let limit = if route == Route::Local { 1 } else { FORWARDS_MAX };
+            let next_round = match in_flight.len() < limit {
+                true => Some(now),
+                false => flight.pacing.next_round(*self.shared.counters.distance.lock(), now),
+            };
+            let next_round =
+                next_round.filter(|_| route != Route::None && !paused && retry.is_empty());
+            let can_propose = next_round.is_some_and(|at| at <= now);
             let queues = &self.shared.queues;
             tokio::select! {
                 biased;
@@ -171,7 +182,7 @@ impl Proposer {
                 Some(outcome) = orphaned.next() => self.finish(outcome, is_stale, &mut retry),
                 round = poll_fn(|context| queues.poll_round(context)), if can_propose => {
                     for forwarded in round.forwarded {
-                        in_flight.extend(self.append(forwarded, route, &mut ledger).await);
+                        in_flight.extend(self.append(forwarded, route, &mut flight).await);
                     }
                     if let Some(chunk) = round.chunk {
                         spin.round_started(chunk.dests.len(), Instant::now());
@@ -181,9 +192,10 @@ impl Proposer {
                             self.fail(attempt.sequence, &ProposeError::NoLeader);
                             continue;
                         }
-                        in_flight.extend(self.start(attempt, route, &mut retry, &mut ledger).await);
+                        in_flight.extend(self.start(attempt, route, &mut retry, &mut flight).await);
                     }
                 }
+                () = async { sleep_until(next_round.unwrap_or(now)).await }, if next_round > Some(now) => {}
                 changed = self.routes.changed() => {
                     if changed.is_err() {
                         return;
@@ -208,7 +220,7 @@ impl Proposer {
                         } else if is_held {
                             retry.push_back(attempt);
                         } else {
-                            let started = self.start(attempt, route, &mut retry, &mut ledger);
+                            let started = self.start(attempt, route, &mut retry, &mut flight);
                             in_flight.extend(started.await);
                         }
                     }
@@ -231,7 +243,8 @@ impl Proposer {
     }
 
     /// Returns the batch to append: `batch`, with a rejection in place of each write over the quota.
-    fn admit(&self, batch: &Batch, ledger: &mut QuotaLedger) -> Batch {
+    fn admit(&self, batch: &Batch, Flight { ledger, pacing }: &mut Flight) -> Batch {
+        pacing.start(Instant::now(), batch.bytes().len());
         batch.edited(|commands| {
             let is_over = self.state.read().admit(ledger, self.shared.node_id, commands);
             if is_over && commands.iter().any(|it| matches!(it, Command::OverQuota { .. })) {
@@ -247,7 +260,7 @@ impl Proposer {
         attempt: Attempt,
         route: Route,
         retry: &mut VecDeque<Attempt>,
-        ledger: &mut QuotaLedger,
+        flight: &mut Flight,
     ) -> Option<BoxFuture<'static, AttemptOutcome>> {
         match route {
             Route::None => {
@@ -257,7 +270,7 @@ impl Proposer {
             Route::Local => {
                 let proposed_at = Instant::now();
                 let (responder, result) = ProgressResponder::complete_only();
-                let batch = self.admit(&attempt.batch, ledger);
+                let batch = self.admit(&attempt.batch, flight);
                 let sent = self.raft.client_write_ff(batch, Some(responder)).await;
                 if let Err(error) = sent {
                     self.on_raft_stopped(&error.to_string());
@@ -276,6 +289,7 @@ impl Proposer {
                 }))
             }
             Route::Remote(leader) => {
+                flight.pacing.start(Instant::now(), attempt.batch.bytes().len());
                 self.shared.counters.forwarded.fetch_add(1, Ordering::Relaxed);
                 let link = self.network.shared(leader, Lane::Forward);
                 let routes = self.routes.clone();
@@ -299,7 +313,7 @@ impl Proposer {
         &self,
         forwarded: Forwarded,
         route: Route,
-        ledger: &mut QuotaLedger,
+        flight: &mut Flight,
     ) -> Option<BoxFuture<'static, AttemptOutcome>> {
         if route != Route::Local {
             reject(forwarded);
@@ -307,7 +321,7 @@ impl Proposer {
         }
         let proposed_at = Instant::now();
         let (responder, result) = ProgressResponder::complete_only();
-        let batch = self.admit(&forwarded.batch, ledger);
+        let batch = self.admit(&forwarded.batch, flight);
         if let Err(error) = self.raft.client_write_ff(batch, Some(responder)).await {
             // Dropping the reply sender signals to the peer that this member is stopping.
             self.on_raft_stopped(&error.to_string());

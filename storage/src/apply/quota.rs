@@ -4,7 +4,7 @@
 //! The size in use differs between members, because each prunes history at its own pace. Apply can
 //! therefore not depend on it. The leader decides before it appends, and the log holds the decision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
@@ -24,11 +24,23 @@ const LARGE_VALUE_BYTES: usize = 4 << 10;
 /// Writes that have a [`Quota`] leave this fraction of the database's quota to the others.
 const RESERVE_DIVISOR: u64 = 8;
 
-/// The space that admitted writes may take. Start a new ledger once they have all been applied.
+/// The space that the admitted batches may take, oldest first.
 #[derive(Debug, Default)]
-pub struct QuotaLedger {
-    /// Bytes of all data and of the v2 tree, including the admitted writes.
-    used: Option<(u64, u64)>,
+pub struct QuotaLedger(VecDeque<Charge>);
+
+impl QuotaLedger {
+    /// Forgets all but the newest `count` batches. The others must have been applied or discarded.
+    pub fn keep_newest(&mut self, count: usize) {
+        self.0.drain(..self.0.len().saturating_sub(count));
+    }
+}
+
+/// The space that one batch may take.
+#[derive(Debug, Default)]
+struct Charge {
+    bytes: u64,
+    /// The part of `bytes` for the v2 tree.
+    v2_bytes: u64,
     /// The largest value written to each key, which `ignore_value` can copy before it is applied.
     large_values: BTreeMap<Bytes, usize>,
 }
@@ -94,7 +106,7 @@ impl StateMachine {
         self.reaches_quota(used + used / (RESERVE_DIVISOR - 1))
     }
 
-    /// Charges `commands` to `ledger`, and replaces those that would reach the quota with
+    /// Charges the batch `commands` to `ledger`, and replaces those that would reach the quota with
     /// [`Command::OverQuota`] of `member_id`, or with [`Command::OverReserve`] if they
     /// [have a quota](Self::has_quota) of their own. Returns true if any was replaced. Does nothing
     /// below cluster version 3.
@@ -104,8 +116,10 @@ impl StateMachine {
         member_id: u64,
         commands: &mut [Command],
     ) -> bool {
-        let (mut used, mut v2_used) =
-            ledger.used.unwrap_or_else(|| (self.size_in_use_bytes(), self.v2.bytes()));
+        let before = self.size_in_use_bytes() + ledger.0.iter().map(|it| it.bytes).sum::<u64>();
+        let v2_before = self.v2.bytes() + ledger.0.iter().map(|it| it.v2_bytes).sum::<u64>();
+        let (mut used, mut v2_used) = (before, v2_before);
+        ledger.0.push_back(Charge::default());
         let mut is_changed = false;
         for command in commands {
             let (cost, is_v2) = self.cost_bytes(ledger, command);
@@ -129,7 +143,9 @@ impl StateMachine {
                 v2_used += if is_v2 { cost } else { 0 };
             }
         }
-        ledger.used = Some((used, v2_used));
+        if let Some(charge) = ledger.0.back_mut() {
+            (charge.bytes, charge.v2_bytes) = (used - before, v2_used - v2_before);
+        }
         is_changed
     }
 
@@ -165,15 +181,18 @@ impl StateMachine {
     /// Returns the size of the value that `put` copies, and remembers a large value that it carries.
     fn copied_bytes(&self, ledger: &mut QuotaLedger, put: &Put) -> u64 {
         if !put.ignore_value {
-            if put.value.len() > LARGE_VALUE_BYTES {
-                let largest = ledger.large_values.entry(put.key.clone()).or_default();
+            if put.value.len() > LARGE_VALUE_BYTES
+                && let Some(charge) = ledger.0.back_mut()
+            {
+                let largest = charge.large_values.entry(put.key.clone()).or_default();
                 *largest = put.value.len().max(*largest);
             }
             return 0;
         }
         // Apply reads the same value, and stops the member if that fails.
         let stored = self.version_at(&put.key, self.revision()).ok().flatten();
-        let admitted = ledger.large_values.get(&put.key).copied().unwrap_or(LARGE_VALUE_BYTES);
+        let admitted = ledger.0.iter().filter_map(|it| it.large_values.get(&put.key).copied());
+        let admitted = admitted.max().unwrap_or(LARGE_VALUE_BYTES);
         stored.map_or(0, |kv| kv.value.len()).max(admitted) as u64
     }
 }
