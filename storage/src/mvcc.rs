@@ -8,7 +8,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `index`, `key`, `hints` | the ordered key index, inline short keys, a hash cache of recently written keys |
+//! | `index`, `tree`, `keys`, `hints` | the key index, its B+ tree, packed keys, a hash cache of recently written keys |
 //! | `entry`, `older` | the revisions of a key and its cached newest value |
 //! | `range` | range requests with all etcd options |
 //! | `write` | puts and deletes, which update the index, history, leases and events |
@@ -24,10 +24,11 @@ mod counters;
 pub(crate) mod entry;
 mod hints;
 pub(crate) mod index;
-mod key;
+mod keys;
 mod older;
 pub(crate) mod range;
 pub mod response_size;
+mod tree;
 pub(crate) mod txn;
 pub mod validate;
 pub(crate) mod write;

@@ -4,8 +4,6 @@
 //! member that receives a request checks it before proposing it, so apply does not depend on the
 //! limit. The expiry of a lease cannot be rejected, so the put that would overfill the lease is.
 
-use std::ops::Bound;
-
 use super::StateMachine;
 use crate::{
     Rejected,
@@ -14,8 +12,7 @@ use crate::{
 };
 
 impl StateMachine {
-    /// Checks `command` against the current state. Cost: O(1) while the store has fewer than
-    /// `keys_max` keys, and otherwise a scan of each deleted range up to that many live keys.
+    /// Checks `command` against the current state. Cost: O(log keys) for each operation.
     ///
     /// # Errors
     /// [`Rejected::DeleteTooLarge`] if it, or either branch of a transaction, deletes more than
@@ -45,9 +42,8 @@ impl StateMachine {
 
     /// Returns what is left of `budget` after the keys of `delete`.
     fn spend(&self, delete: &DeleteRange, budget: usize) -> Result<usize, Rejected> {
-        let (start, end) = (Bound::Included(&delete.key[..]), RangeEnd::new(&delete.range_end));
-        let live = self.store.index.range(start, end).filter(|(_, entry)| entry.is_live());
-        let keys = live.take(budget.saturating_add(1)).count();
+        let keys =
+            self.store.index.count(&delete.key, RangeEnd::new(&delete.range_end), self.revision());
         budget.checked_sub(keys).ok_or(Rejected::DeleteTooLarge)
     }
 

@@ -19,7 +19,7 @@ use crate::{
     history::{Block, DeletionVector, History, next_rev},
     keys::{self, corrupt},
     lease::LeaseFeed,
-    mvcc::{FIRST_REVISION, Store, compact::PruneState, entry::Version},
+    mvcc::{FIRST_REVISION, RangeEnd, Store, compact::PruneState, entry::Version},
     types::Rev,
     v2::Tree,
     watch::EventRing,
@@ -128,7 +128,7 @@ impl StateMachine {
 
     fn attach_leases(&mut self) -> Result<(), Error> {
         let Store { index, leases, .. } = &mut self.store;
-        for (key, entry) in index.iter() {
+        for (key, entry) in index.live_range(&[], RangeEnd::Unbounded) {
             let lease = entry.newest.lease;
             if lease == 0 {
                 continue;

@@ -82,7 +82,9 @@ impl StateMachine {
 
     /// Serves a range request from the local state.
     ///
-    /// Cost: O(keys in range). Uncached values are read from the engine.
+    /// Cost: O(pairs returned), and O(log keys) for the count and for each key in the range that has
+    /// changed after the revision. Filters, and sorting by anything but the key, visit the whole
+    /// range. Uncached values are read from the engine.
     ///
     /// # Errors
     /// The outer [`Error`] is fatal. The inner error is [`Rejected::FutureRevision`],
@@ -184,10 +186,7 @@ impl StateMachine {
     /// in the index.
     #[must_use]
     pub fn prefix_bytes(&self, prefix: &[u8]) -> u64 {
-        let keys = self
-            .store
-            .index
-            .range(std::ops::Bound::Included(prefix), crate::mvcc::RangeEnd::Unbounded);
+        let keys = self.store.index.live_range(prefix, RangeEnd::Unbounded);
         let keys = keys.take_while(|(key, _)| key.starts_with(prefix));
         keys.filter_map(|(key, it)| Some(key.len() as u64 + u64::from(it.newest.value_len()?)))
             .sum()

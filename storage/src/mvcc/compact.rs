@@ -8,9 +8,7 @@
 //! below C unless it is a tombstone older than C. A tombstone at C is retained so that a watch from
 //! C sees the delete.
 
-use std::ops::Bound;
-
-use super::{Store, entry::KeyEntry};
+use super::{RangeEnd, Store};
 use crate::{
     Error, Rejected, Revision,
     command::Compact,
@@ -57,7 +55,7 @@ pub(crate) enum PruneStep {
     Idle,
     /// More keys remain in this pass.
     More,
-    /// The pass has visited the whole index.
+    /// The pass has reached the end of the index.
     PassDone,
 }
 
@@ -89,9 +87,7 @@ impl Store {
             || (self.next_pass_revision(pruned_revision, released_revision), Box::default());
         let (revision, from) = pruning.pass.take().unwrap_or_else(new_pass);
         let Self { index, history, .. } = self;
-        let next = index.retain_step(Bound::Included(&from), keys_max.max(1), |_, entry| {
-            entry.compact(revision, |rev| history.mark_dead(rev))
-        });
+        let next = index.prune_step(&from, keys_max.max(1), revision, |rev| history.mark_dead(rev));
         match next {
             Some(next) => {
                 pruning.pass = Some((revision, next));
@@ -104,8 +100,8 @@ impl Store {
         }
     }
 
-    /// Returns the target revision of the next pass. A pass writes its deletion vectors in one
-    /// batch, so a long history is split into several passes.
+    /// Returns the target revision of the next pass. Its deletion vectors stay in memory until
+    /// it has ended, so a long history is split into several passes.
     fn next_pass_revision(&self, pruned: Revision, released: Revision) -> Revision {
         let mut changes = 0;
         let unpruned = Rev { main: pruned, sub: u32::MAX }..Rev { main: released, sub: u32::MAX };
@@ -145,7 +141,7 @@ impl Store {
         let revision = if revision == 0 { self.revision } else { revision };
         // As in etcd, if no key is live at the revision, no change is skipped as scheduled for
         // compaction.
-        let has_live = self.index.iter().any(|(_, entry)| is_live_at(entry, revision));
+        let has_live = self.index.count(&[], RangeEnd::Unbounded, revision) > 0;
         let hash = crc32c::crc32c(bucket::KEY);
         let (from, scratch) = (Rev::default(), Vec::new());
         Ok(HashState { revision, compact_revision, has_live, from, hash, scratch })
@@ -212,10 +208,6 @@ impl HashState {
         put_change(&mut self.scratch, change);
         self.hash = crc32c::crc32c_append(self.hash, &self.scratch);
     }
-}
-
-fn is_live_at(entry: &KeyEntry, revision: Revision) -> bool {
-    entry.change_at(revision).is_some_and(|(_, tombstone)| !tombstone)
 }
 
 /// Returns true if at least three quarters of a block are dead, which makes it worth rewriting.

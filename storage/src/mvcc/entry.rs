@@ -1,6 +1,6 @@
 //! The index entry of a key: its newest version inline, plus the revisions of older versions.
 //!
-//! There is one entry in memory per key, so it is sized to fit an allocator size class.
+//! There is one entry in memory per key, so what most keys lack is behind a pointer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,12 +13,20 @@ use crate::{
     types::{PackedRev, Rev},
 };
 
+/// A value in memory.
+#[derive(Debug)]
+struct Cached {
+    /// The key and value in one allocation.
+    data: Bytes,
+    /// The CLOCK reference bit: set by reads and cleared by eviction.
+    referenced: AtomicBool,
+}
+
 /// The newest change of a key.
 #[derive(Debug, Default)]
 pub(crate) struct Version {
-    /// The key and value in one allocation. `None` for a tombstone, or if the value was evicted and
-    /// must be read from history.
-    pub(crate) data: Option<Bytes>,
+    /// `None` for a tombstone, or if the value must be read from history.
+    cached: Option<Box<Cached>>,
     /// The revision. The flag marks a tombstone.
     packed_rev: PackedRev,
     /// Known also after the value is evicted.
@@ -31,10 +39,44 @@ pub(crate) struct Version {
 impl Version {
     /// Creates the version for `change`, caching `data` if given.
     pub(crate) fn new(change: &ChangeRef<'_>, data: Option<Bytes>) -> Self {
+        let mut version = Self::uncached(change, change.value.len());
+        data.into_iter().for_each(|data| version.set_data(data));
+        version
+    }
+
+    /// Creates the version for a `change` whose value has `value_len` bytes.
+    pub(crate) fn uncached(change: &ChangeRef<'_>, value_len: usize) -> Self {
         let &ChangeRef { rev, tombstone, create_revision, version, lease, .. } = change;
         let packed_rev = PackedRev::new(rev, tombstone);
-        let value_len = u32::try_from(change.value.len()).unwrap_or(u32::MAX);
-        Self { data, packed_rev, value_len, create_revision, version, lease }
+        let value_len = u32::try_from(value_len).unwrap_or(u32::MAX);
+        Self { cached: None, packed_rev, value_len, create_revision, version, lease }
+    }
+
+    /// Returns the key followed by the value, if they are cached.
+    pub(crate) fn data(&self) -> Option<&Bytes> {
+        self.cached.as_ref().map(|cached| &cached.data)
+    }
+
+    pub(super) fn set_data(&mut self, data: Bytes) {
+        self.cached = Some(Box::new(Cached { data, referenced: AtomicBool::new(false) }));
+    }
+
+    pub(super) fn take_data(&mut self) -> Option<Bytes> {
+        self.cached.take().map(|cached| cached.data)
+    }
+
+    /// Sets the reference bit.
+    pub(super) fn touch(&self) {
+        if let Some(cached) =
+            self.cached.as_ref().filter(|it| !it.referenced.load(Ordering::Relaxed))
+        {
+            cached.referenced.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Clears the reference bit and returns its previous value.
+    pub(super) fn take_referenced(&mut self) -> bool {
+        self.cached.as_mut().is_some_and(|cached| std::mem::take(cached.referenced.get_mut()))
     }
 
     /// Returns the length of the value, or `None` for a tombstone.
@@ -52,12 +94,12 @@ impl Version {
 
     /// Returns the version as a [`KeyValue`], or `None` if the value is not cached.
     pub(crate) fn key_value(&self, key_len: usize) -> Option<KeyValue> {
-        self.data.as_ref().map(|data| self.with_data(data.clone(), key_len))
+        self.data().map(|data| self.with_data(data.clone(), key_len))
     }
 
     /// Converts the version to a [`KeyValue`], or `None` if the value is not cached.
     pub(crate) fn into_key_value(mut self, key_len: usize) -> Option<KeyValue> {
-        let data = self.data.take()?;
+        let data = self.take_data()?;
         Some(self.with_data(data, key_len))
     }
 
@@ -79,7 +121,7 @@ impl Version {
     }
 
     pub(crate) fn data_len(&self) -> u64 {
-        self.data.as_ref().map_or(0, |data| data.len() as u64)
+        self.data().map_or(0, |data| data.len() as u64)
     }
 }
 
@@ -98,45 +140,47 @@ pub(crate) enum Lookup<'a> {
 #[derive(Debug)]
 pub(crate) struct KeyEntry {
     pub(crate) newest: Version,
-    /// Changes before the newest.
-    older: OlderRevisions,
-    /// Length of the key at the start of `newest.data`.
-    key_len: u32,
-    /// The CLOCK reference bit: set by reads and cleared by eviction.
-    referenced: AtomicBool,
+    /// Changes before the newest. Never empty.
+    older: Option<Box<OlderRevisions>>,
 }
 
-// 112 bytes is an allocator size class. The next one is 128.
-const _: () = assert!(size_of::<KeyEntry>() <= 112);
+const _: () = assert!(size_of::<KeyEntry>() <= 56);
 
 impl KeyEntry {
     /// Creates an entry with a single version.
-    pub(crate) fn new(key: &[u8], newest: Version) -> Self {
-        let key_len = u32::try_from(key.len()).expect("key length is bounded by the request size");
-        Self {
-            newest,
-            older: OlderRevisions::default(),
-            key_len,
-            referenced: AtomicBool::new(false),
-        }
-    }
-
-    /// Returns true if this entry belongs to `key`. Always false if the newest value is not cached.
-    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
-        let data = self.newest.data.as_ref().and_then(|data| data.get(..self.key_len as usize));
-        data == Some(key)
+    pub(crate) fn new(newest: Version) -> Self {
+        Self { newest, older: None }
     }
 
     /// Reads one byte from each allocation that a write would touch, to prefetch it.
     pub(crate) fn prefetch(&self) -> u8 {
-        let data = self.newest.data.as_ref().and_then(|data| data.first());
-        data.unwrap_or(&0) ^ self.older.prefetch()
+        let data = self.newest.data().and_then(|data| data.first());
+        data.unwrap_or(&0) ^ self.older.as_ref().map_or(0, |older| older.prefetch())
     }
 
     /// Makes `version` the newest and returns the previous one.
     pub(crate) fn replace(&mut self, version: Version) -> Version {
-        self.older.push((self.newest.rev(), self.newest.is_tombstone()), version.rev());
+        let previous = (self.newest.rev(), self.newest.is_tombstone());
+        self.older.get_or_insert_default().push(previous, version.rev());
         std::mem::replace(&mut self.newest, version)
+    }
+
+    /// Returns whether some compaction would drop a change.
+    pub(super) fn is_prunable(&self) -> bool {
+        self.older.is_some() || !self.is_live()
+    }
+
+    /// Returns the lowest revision at which [`Self::compact`] drops a change, or [`Revision::MAX`].
+    pub(super) fn prunable_from(&self) -> Revision {
+        let newest = self.newest.rev();
+        let oldest = self.older.as_ref().and_then(|older| older.oldest(newest));
+        let alone = || ((newest, !self.is_live()), Rev { main: Revision::MAX, sub: 0 });
+        let ((rev, tombstone), next) = oldest.unwrap_or_else(alone);
+        if tombstone { next.main.min(rev.main.saturating_add(1)) } else { next.main }
+    }
+
+    fn older_at(&self, revision: Revision) -> Option<(Rev, bool)> {
+        self.older.as_ref()?.lookup(revision, self.newest.rev())
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -148,7 +192,7 @@ impl KeyEntry {
         if self.newest.packed_rev.main() <= revision {
             return if self.is_live() { Lookup::Newest(&self.newest) } else { Lookup::None };
         }
-        match self.older.lookup(revision, self.newest.rev()) {
+        match self.older_at(revision) {
             Some((rev, false)) => Lookup::Older(rev),
             _ => Lookup::None,
         }
@@ -159,7 +203,7 @@ impl KeyEntry {
         if self.newest.packed_rev.main() <= revision {
             return Some((self.newest.rev(), self.newest.is_tombstone()));
         }
-        self.older.lookup(revision, self.newest.rev())
+        self.older_at(revision)
     }
 
     /// Drops the changes compacted at `revision` and calls `on_drop` for each. Returns true if none
@@ -172,22 +216,14 @@ impl KeyEntry {
         let drop_tombstone = tombstone && retained.main < revision;
         let is_dropped = |rev: Rev| rev < retained || (drop_tombstone && rev == retained);
         let newest = self.newest.rev();
-        self.older.drop_oldest(newest, is_dropped, &mut on_drop);
+        self.older.take_if(|older| {
+            older.drop_oldest(newest, is_dropped, &mut on_drop);
+            older.is_empty()
+        });
         if is_dropped(newest) {
             on_drop(newest);
             return true;
         }
         false
-    }
-
-    pub(crate) fn touch(&self) {
-        if !self.referenced.load(Ordering::Relaxed) {
-            self.referenced.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Clears the reference bit and returns its previous value.
-    pub(crate) fn take_referenced(&mut self) -> bool {
-        std::mem::take(self.referenced.get_mut())
     }
 }

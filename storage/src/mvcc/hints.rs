@@ -1,11 +1,13 @@
-//! A direct-mapped cache from key hash to entry ID that avoids a B-tree lookup.
+//! A direct-mapped cache from key hash to a place in the tree, which avoids a search.
 //!
-//! A hint may be stale, so callers must verify the entry's key and fall back to the B-tree. Keys
+//! A hint may be stale, so callers must verify the key and fall back to the tree. Keys
 //! that map to the same slot evict each other.
 
 use std::hash::{BuildHasher, Hasher};
 
 use foldhash::fast::FixedState;
+
+use super::tree::Place;
 
 /// With two slots per key, about 80% of uniformly written keys keep their hint.
 const SLOTS_PER_KEY: usize = 2;
@@ -13,20 +15,23 @@ const SLOTS_PER_KEY: usize = 2;
 const SLOTS_MIN: usize = 1 << 6;
 const SLOTS_MAX: usize = 1 << 20;
 
-/// A lossy hash table of entry IDs.
+/// Bits of a hint for the position in the leaf.
+const POSITION_BITS: u32 = 7;
+
+/// A lossy hash table of places.
 #[derive(Debug)]
 pub(super) struct Hints(Box<[Hint]>);
 
 #[derive(Clone, Copy, Debug)]
 struct Hint {
     hash: u32,
-    /// Entry ID.
-    id: u32,
+    /// The leaf, followed by the position.
+    place: u32,
 }
 
 impl Hint {
-    /// An empty slot. No entry has this ID.
-    const NONE: Self = Self { hash: 0, id: u32::MAX };
+    /// An empty slot. No leaf has this position.
+    const NONE: Self = Self { hash: 0, place: u32::MAX };
 }
 
 impl Default for Hints {
@@ -36,16 +41,17 @@ impl Default for Hints {
 }
 
 impl Hints {
-    /// Returns the entry ID last stored for `hash`.
-    pub(super) fn get(&self, hash: u32) -> Option<usize> {
-        let hint = self.0.get(self.slot(hash))?;
-        (hint.hash == hash).then_some(hint.id as usize)
+    /// Returns the place last stored for `hash`.
+    pub(super) fn get(&self, hash: u32) -> Option<Place> {
+        let place = self.0.get(self.slot(hash)).filter(|hint| hint.hash == hash)?.place as usize;
+        Some((place >> POSITION_BITS, place % (1 << POSITION_BITS)))
     }
 
-    pub(super) fn set(&mut self, hash: u32, id: u32) {
+    pub(super) fn set(&mut self, hash: u32, (leaf, at): Place) {
         let slot = self.slot(hash);
         if let Some(hint) = self.0.get_mut(slot) {
-            *hint = Hint { hash, id };
+            let place = u32::try_from(leaf << POSITION_BITS | at).unwrap_or(Hint::NONE.place);
+            *hint = Hint { hash, place };
         }
     }
 

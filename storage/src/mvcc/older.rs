@@ -92,6 +92,18 @@ impl OlderRevisions {
         iter.find(|(rev, _)| rev.main <= revision)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.tail.is_empty() && self.runs.is_none()
+    }
+
+    /// Returns the oldest change, and the revision of the one after it.
+    pub(super) fn oldest(&self, newest: Rev) -> Option<(Change, Rev)> {
+        let tail = ChangeIter { records: &self.tail, next: newest };
+        let iter = self.runs().first().map_or(tail, Run::iter);
+        let mut next = iter.next;
+        iter.map(|change| (change, std::mem::replace(&mut next, change.0))).last()
+    }
+
     /// Drops the prefix of changes that satisfy `is_dropped`, calling `on_drop` in ascending order.
     /// `newest` is the key's current revision.
     pub(super) fn drop_oldest(

@@ -1,6 +1,6 @@
 //! Range requests, with all options of etcd's `RangeRequest`.
 
-use std::{cmp::Ordering, ops::Bound};
+use std::cmp::Ordering;
 
 use bytes::Bytes;
 
@@ -57,24 +57,18 @@ impl Store {
             Ok(read_revision) => read_revision,
             Err(rejected) => return Ok(Err(rejected)),
         };
-        let (start, end) = (Bound::Included(&range.key[..]), RangeEnd::new(&range.range_end));
+        let end = RangeEnd::new(&range.range_end);
         let mut response = RangeResponse { revision: current, ..RangeResponse::default() };
-        let fetch_limit = fetch_limit(range);
-
-        let mut hits = Vec::new();
-        let mut count = 0_usize;
-        for (key, entry) in self.index.range(start, end) {
-            let Some(hit) = hit(key, entry, read_revision) else { continue };
-            count += 1;
-            if !range.count_only && hits.len() < fetch_limit {
-                hits.push(hit);
-                entry.touch();
-            }
-        }
+        let (fetch_limit, is_reverse) = (fetch_limit(range), is_reversed(range));
+        let entries = self.index.range_at(&range.key, end, read_revision, is_reverse);
+        let hits = entries.filter_map(|(key, entry)| {
+            hit(key, entry, read_revision).inspect(|_| entry.newest.touch())
+        });
+        let hits: Vec<_> = hits.take(fetch_limit).collect();
+        let is_all = hits.len() < fetch_limit;
+        let count =
+            if is_all { hits.len() } else { self.index.count(&range.key, end, read_revision) };
         response.count = i64::try_from(count).unwrap_or(i64::MAX);
-        if range.count_only {
-            return Ok(Ok(response));
-        }
         self.select(range, hits, &mut response)?;
         Ok(Ok(response))
     }
@@ -149,7 +143,7 @@ impl Store {
         }
         let mut hits = Vec::new();
         let mut next = None;
-        for (key, entry) in self.index.range(Bound::Included(start), end) {
+        for (key, entry) in self.index.range_at(start, end, read_revision, false) {
             let Some(hit) = hit(key, entry, read_revision) else { continue };
             if hits.len() >= keys_max.max(1) {
                 next = Some(Bytes::copy_from_slice(key));
@@ -227,13 +221,21 @@ pub(super) fn hit<'a>(key: &'a [u8], entry: &'a KeyEntry, revision: Revision) ->
     }
 }
 
-/// Returns how many pairs to fetch in key order. Without a sort order or filters this is `limit +
-/// 1`, even if a sort target is set: etcd then sorts only those pairs.
+/// Returns how many pairs to fetch. Without a sort order or filters this is `limit + 1`, even if a
+/// sort target is set: etcd then sorts only those pairs.
 fn fetch_limit(range: &Range) -> usize {
-    if range.limit <= 0 || range.sort_order != ORDER_NONE || is_filtered(range) {
-        return usize::MAX;
+    let is_in_key_order = range.sort_order == ORDER_NONE || range.sort_target == TARGET_KEY;
+    if range.count_only {
+        0
+    } else if range.limit <= 0 || !is_in_key_order || is_filtered(range) {
+        usize::MAX
+    } else {
+        usize::try_from(range.limit).unwrap_or(usize::MAX).saturating_add(1)
     }
-    usize::try_from(range.limit).unwrap_or(usize::MAX).saturating_add(1)
+}
+
+fn is_reversed(range: &Range) -> bool {
+    (range.sort_order, range.sort_target) == (ORDER_DESCEND, TARGET_KEY)
 }
 
 pub(super) fn is_filtered(range: &Range) -> bool {

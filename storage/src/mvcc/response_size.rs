@@ -14,7 +14,7 @@
 //!
 //! A standalone put is not checked, because it returns at most one pair.
 
-use std::{borrow::Cow, ops::Bound};
+use std::borrow::Cow;
 
 use super::{
     RangeEnd, Store,
@@ -93,15 +93,15 @@ impl Store {
             return Ok(pairs.map(|kv| pair_bytes(kv.key.len() + kv.value.len())).sum());
         }
         let limit = usize::try_from(range.limit).ok().filter(|&limit| limit > 0);
-        let (start, end) = (Bound::Included(&range.key[..]), RangeEnd::new(&range.range_end));
-        let hits =
-            self.index.range(start, end).filter_map(|(key, entry)| hit(key, entry, revision));
+        let entries =
+            self.index.range_at(&range.key, RangeEnd::new(&range.range_end), revision, false);
+        let hits = entries.filter_map(|(key, entry)| hit(key, entry, revision));
         let mut bytes = 0;
         let mut uncached: Vec<Rev> = Vec::new();
         for hit in hits.take(limit.unwrap_or(usize::MAX)) {
             match hit {
                 Hit::Newest(key, _) if range.keys_only => bytes += pair_bytes(key.len()),
-                Hit::Newest(_, version) if version.data.is_some() => {
+                Hit::Newest(_, version) if version.data().is_some() => {
                     bytes += PAIR_BYTES + version.data_len();
                 }
                 Hit::Newest(_, version) => uncached.push(version.rev()),

@@ -8,7 +8,7 @@
 //! Source: etcd `KV.Txn`, <https://etcd.io/docs/latest/learning/api/#transaction>; measured on
 //! etcd 3.5.1.
 
-use std::{collections::BTreeSet, ops::Bound};
+use std::collections::BTreeSet;
 
 use super::{Outcome, RangeEnd, Store, entry::Version, write::Writer};
 use crate::{
@@ -78,9 +78,8 @@ impl Store {
     /// missing key.
     fn compare(&self, compare: &Compare) -> Result<bool, Error> {
         let mut has_keys = false;
-        let range =
-            self.index.range(Bound::Included(&compare.key[..]), RangeEnd::new(&compare.range_end));
-        for (key, entry) in range.filter(|(_, entry)| entry.is_live()) {
+        let range = self.index.live_range(&compare.key, RangeEnd::new(&compare.range_end));
+        for (key, entry) in range {
             has_keys = true;
             if !self.compare_version(compare, key.len(), &entry.newest)? {
                 return Ok(false);
@@ -108,7 +107,7 @@ impl Store {
             CompareTarget::Mod(operand) => current.rev().main.cmp(operand),
             CompareTarget::Lease(operand) => current.lease.cmp(operand),
             CompareTarget::Unknown => std::cmp::Ordering::Equal,
-            CompareTarget::Value(operand) => match &current.data {
+            CompareTarget::Value(operand) => match current.data() {
                 Some(data) => data[key_len..].cmp(operand),
                 None => self.history.get(current.rev())?.value.cmp(operand),
             },

@@ -65,7 +65,7 @@ impl<'a> Writer<'a> {
             }
             // Reuse the old buffer only if no listener needs it for `prev_kv`.
             let reusable =
-                current.as_mut().filter(|_| !has_listeners).and_then(|version| version.data.take());
+                current.as_mut().filter(|_| !has_listeners).and_then(|version| version.take_data());
             let current = current.as_deref();
             let value = match &old_kv {
                 Some(old_kv) if put.ignore_value => &old_kv.value,
@@ -135,9 +135,8 @@ impl<'a> Writer<'a> {
     ) -> Result<DeleteRangeResponse, Error> {
         self.counters.deletes += 1;
         let end = RangeEnd::new(&delete.range_end);
-        let start = std::ops::Bound::Included(&delete.key[..]);
         let store = &*self.store;
-        let live = || store.index.range(start, end).filter(|(_, entry)| entry.is_live());
+        let live = || store.index.live_range(&delete.key, end);
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {
             prev_kvs = store.resolve(live().map(|(key, entry)| (key, &entry.newest)))?;
