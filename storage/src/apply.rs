@@ -12,10 +12,12 @@
 mod delete_limit;
 mod flush;
 mod open;
+mod pin;
 mod promotion;
 mod quota;
 mod read;
 mod tables;
+mod warm;
 
 use std::sync::{
     Arc,
@@ -27,11 +29,13 @@ use bytes::Bytes;
 pub(crate) use self::open::{FORMAT, encode_last_applied};
 pub use self::{
     flush::Flush,
+    pin::Pin,
     promotion::{Promotion, REVISION_JUMP},
     quota::QuotaLedger,
     read::{HashKv, HistoryPage},
+    warm::ColdBlocks,
 };
-use self::{flush::Maintenance, tables::Tables};
+use self::{flush::Maintenance, pin::Pins, tables::Tables};
 use crate::{
     Error, LeaseId, Rejected,
     auth::{AccessRequest, Auth, AuthChange, Caller, LoginFeed},
@@ -40,6 +44,7 @@ use crate::{
     mvcc::{
         Outcome, Store, compact::PruneState, index::PREFETCH_KEYS_MAX, txn, validate, write::Writer,
     },
+    types::Rev,
     v2,
     version::{FORMAT_VERSION_MIN, LIMITS_VERSION, VERSION_MEMBER_ID},
 };
@@ -119,8 +124,9 @@ pub struct StateMachine {
     /// Whether authentication is enabled, readable without the lock.
     auth_enabled_flag: Arc<AtomicBool>,
     login_feed: LoginFeed,
-    /// Cloned by running exports and hashes to keep compacted history from being pruned.
-    pin: Arc<()>,
+    pins: Pins,
+    /// The changes whose values have not been read since the start.
+    cold: Option<std::ops::RangeInclusive<Rev>>,
 }
 
 impl StateMachine {

@@ -21,7 +21,29 @@ pub use self::{
     disk::{DiskEngine, DiskOptions},
     memory::MemoryEngine,
 };
-use crate::Error;
+use crate::{Error, keys};
+
+/// Page size for reading history.
+const BLOCKS_PER_SCAN: usize = 16;
+
+/// The bounds of a scan.
+pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// Calls `visit` with each row of `table`, in the pages that `scan` returns.
+pub(crate) fn for_each_row<T>(
+    table: u8,
+    scan: impl Fn(Bounds<'_>) -> Result<Vec<(Bytes, T)>, Error>,
+    mut visit: impl FnMut(&[u8], T) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let (mut from, end) = (vec![table], [table + 1]);
+    loop {
+        let rows = scan((Bound::Included(&from[..]), Bound::Excluded(&end[..])))?;
+        let Some((last, _)) = rows.last() else { return Ok(()) };
+        // Continue at the smallest key after the last one.
+        from = [&last[..], &[0]].concat();
+        rows.into_iter().try_for_each(|(key, row)| visit(&key, row))?;
+    }
+}
 
 /// Puts and deletes that are applied atomically. The last write to a key wins.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +62,29 @@ impl WriteBatch {
     pub fn delete(&mut self, key: impl Into<Vec<u8>>) {
         self.writes.push((key.into(), None));
     }
+}
+
+/// A history block, as [`Engine::visit_history`] finds it.
+#[derive(Debug)]
+pub enum Stored {
+    /// The whole block.
+    Value(Bytes),
+    /// The block's changes without their values.
+    Outline(Vec<u8>),
+}
+
+/// Receives the engine key and the contents of a history block.
+pub type HistoryVisitor<'a> = &'a mut dyn FnMut(&[u8], Stored) -> Result<(), Error>;
+
+/// The result of one [`Engine::scrub`] step.
+#[derive(Debug)]
+pub struct Scrubbed {
+    /// The position of the next step.
+    pub next: u64,
+    /// Bytes read.
+    pub bytes: u64,
+    /// [`Error::Corrupt`] if the engine will fail to open next time, or a failure to read.
+    pub error: Option<Error>,
 }
 
 /// An ordered map from byte keys to byte values, shared by one writer and many readers.
@@ -65,6 +110,22 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`Error::Engine`].
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error>;
+
+    /// Calls `visit` with each history block, in key order, without reading the blocks whose outlines
+    /// the engine has. The keys must not change meanwhile.
+    ///
+    /// # Errors
+    /// Returns any error of the engine or of `visit`.
+    fn visit_history(&self, visit: HistoryVisitor<'_>) -> Result<(), Error> {
+        let scan = |range: Bounds<'_>| self.scan(range, BLOCKS_PER_SCAN);
+        for_each_row(keys::HISTORY, scan, |key, value| visit(key, Stored::Value(value)))
+    }
+
+    /// Verifies the next few megabytes from `position`, which is 0 at first. Returns `None` at the end.
+    /// Blocks, but allows concurrent reads and writes.
+    fn scrub(&self, _position: u64) -> Option<Scrubbed> {
+        None
+    }
 
     /// Writes a batch atomically. It is visible immediately and durable after [`Engine::sync`].
     ///

@@ -10,6 +10,7 @@
 
 pub(crate) mod block;
 mod deletion_vector;
+mod outline;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +25,7 @@ use bytes::Bytes;
 pub(crate) use self::{
     block::{Block, Builder as BlockBuilder, ChangeRef},
     deletion_vector::{ALL_DEAD, DeletionVector},
+    outline::Outline,
 };
 use crate::{
     Error, KeyValue,
@@ -118,20 +120,33 @@ impl History {
         self.live_bytes -= self.builder.bytes();
         let Some(block) = self.builder.take() else { return };
         self.sealed_bytes += block.bytes().len() as u64;
-        self.register(&block, DeletionVector::default());
+        self.register(&block);
         self.sealed.push(Arc::new(block));
     }
 
     /// Registers a sealed or stored block and accounts for its live bytes.
-    pub(crate) fn register(&mut self, block: &Block, dead: DeletionVector) {
-        let info = BlockInfo {
-            count: u32::try_from(block.len()).unwrap_or(u32::MAX),
-            bytes: u32::try_from(block.bytes().len()).unwrap_or(u32::MAX),
-            dead,
-        };
+    pub(crate) fn register(&mut self, block: &Block) {
+        self.register_stored(
+            block.first(),
+            block.len(),
+            block.bytes().len(),
+            DeletionVector::default(),
+        );
+    }
+
+    /// Like [`Self::register`], for a block of `count` changes and `bytes` bytes that was not read.
+    pub(crate) fn register_stored(
+        &mut self,
+        first: Rev,
+        count: usize,
+        bytes: usize,
+        dead: DeletionVector,
+    ) {
+        let [count, bytes] = [count, bytes].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        let info = BlockInfo { count, bytes, dead };
         self.live_bytes += info.live_bytes();
         self.block_bytes += info.live_bytes_max();
-        self.blocks.insert(block.first(), info);
+        self.blocks.insert(first, info);
     }
 
     /// Unregisters a block that was removed from the engine.
@@ -157,14 +172,18 @@ impl History {
         self.dirty.contains(&first)
     }
 
+    pub(crate) fn dirty_blocks(&self) -> usize {
+        self.dirty.len()
+    }
+
     /// Returns the number of sealed blocks waiting for the next flush.
     pub(crate) fn pending_blocks(&self) -> usize {
         self.sealed.len() - self.flushing
     }
 
-    /// Returns the blocks whose deletion vectors have changed since the last call.
-    pub(crate) fn take_dirty(&mut self) -> BTreeSet<Rev> {
-        std::mem::take(&mut self.dirty)
+    /// Returns the oldest block whose deletion vector has changed since it was last returned.
+    pub(crate) fn take_dirty(&mut self) -> Option<Rev> {
+        self.dirty.pop_first()
     }
 
     /// Returns the bytes pushed and not yet taken by a flush.

@@ -15,6 +15,7 @@
 //! | `segments` | the entry index, four bytes per entry |
 //! | `read` | reads of entries and meta records |
 //! | `scan`, `recover` | recovery, which distinguishes torn writes from corruption |
+//! | `digest` | summaries of sealed segments, which recovery reads instead of them |
 //! | `watermark` | the last synced position, stored next to the log |
 //! | `pool` | preallocation and recycling of segment files |
 //!
@@ -26,6 +27,7 @@
 //! Overwriting zero-filled space lets fdatasync skip file system metadata, which takes about half
 //! as long as appending to a growing file.
 
+mod digest;
 mod fuzz;
 mod options;
 mod pool;
@@ -40,7 +42,7 @@ use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
-pub(crate) use self::pool::corrupt_segment;
+pub(crate) use self::{digest::Digest, pool::corrupt_segment};
 pub use self::{
     fuzz::fuzz_segment,
     options::{Preallocation, WalOptions},
@@ -84,10 +86,10 @@ pub struct Position {
     pub offset: u32,
 }
 
-/// A callback that receives the index, position and payload of each entry during recovery.
+/// A callback that receives the index, position, payload and length of each entry during recovery.
 ///
-/// It may also receive purged entries, and is not meant for logs that get truncated.
-pub type EntryVisitor<'a> = &'a mut dyn FnMut(u64, Position, &[u8]) -> Result<(), String>;
+/// If the segment has a digest, the payload is what that has kept of it. It may also receive purged entries, and is not meant for logs that get truncated.
+pub type EntryVisitor<'a> = &'a mut dyn FnMut(u64, Position, &[u8], usize) -> Result<(), String>;
 
 /// A log entry: an index and an opaque payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +142,7 @@ impl Wal {
     /// # Errors
     /// Same as [`Wal::open`].
     pub fn open_in(disk: Arc<dyn Disk>, options: WalOptions) -> Result<Self, Error> {
-        Self::open_with_visitor(disk, options, &mut |_, _, _| Ok(()))
+        Self::open_with_visitor(disk, options, &mut |_, _, _, _| Ok(()))
     }
 
     /// Like [`Wal::open_in`], but passes each entry to `visitor` in order, so that a caller that
@@ -341,6 +343,11 @@ impl Wal {
         self.check_not_failed()?;
         let released = self.pool.release_spare();
         self.record_failure(released)
+    }
+
+    /// Returns whether the log has neither failed nor been closed.
+    pub fn is_open(&self) -> bool {
+        self.failed.is_none()
     }
 
     /// Releases the directory lock. Unsynced data may be lost, and all later operations fail.

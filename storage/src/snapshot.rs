@@ -1,21 +1,29 @@
 //! Snapshot export and import, streamed in checksummed chunks so that memory use stays bounded.
 //!
 //! ```text
-//! chunk: kind u8 | sequence u32 | crc32c of kind, sequence, payload u32 | payload   (little
-//! endian) header (first): magic | format u8 | revision i64 | compact revision i64 | applied state
-//! rows (any number): count u32, then key length u32 | value length u32 | key | value trailer
-//! (last): rows u64 | bytes of keys and values u64 ``` The rows are engine rows (see `keys`):
-//! metadata tables first, then history blocks in order, excluding compacted changes.
+//! chunk            kind u8 | sequence u32 | crc32c of kind, sequence and payload u32 | payload
+//! header (first)   magic | format u8 | revision i64 | compact revision i64 | applied state
+//! or start         pruned revision i64 | first main i64 | first sub u32 | header
+//! rows             count u32 | for each: key length u32 | value length u32 | key | value
+//! or compressed    length u32 | rows in LZ4's block format
+//! trailer (last)   rows u64 | bytes of keys and values u64
+//! ```
+//! Integers are little-endian. The rows are engine rows (see `keys`): metadata tables first, then
+//! history blocks in order, without pruned changes. `start` and `compressed` need format version 5.
+//!
+//! A later snapshot can *continue* an interrupted one. It has all the metadata again, but only the
+//! history that is missing. See [`Export::resume`].
 
 mod export;
 mod fuzz;
 mod import;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::import::{mark_complete, mark_incomplete};
 pub use self::{export::Export, fuzz::fuzz_chunks, import::Importer};
-use crate::{Error, Revision, apply::LastApplied, keys::corrupt};
+use crate::{Error, Revision, apply::LastApplied, keys::corrupt, types::Rev};
 
 /// A chunk is closed once its payload reaches this many bytes.
 pub const CHUNK_BYTES_TARGET: usize = 1 << 20;
@@ -30,6 +38,11 @@ const FORMAT: u8 = 1;
 const HEADER: u8 = 1;
 const ROWS: u8 = 2;
 const TRAILER: u8 = 3;
+const START: u8 = 4;
+const COMPRESSED: u8 = 5;
+
+/// Larger payloads are not compressed, which bounds what a small chunk can allocate.
+const COMPRESSED_BYTES_MAX: usize = 16 << 20;
 
 const CRC_OFFSET: usize = 5;
 const PAYLOAD_OFFSET: usize = 9;
@@ -51,10 +64,7 @@ impl Header {
     /// # Errors
     /// [`Error::Corrupt`].
     pub fn from_chunk(chunk: &[u8]) -> Result<Self, Error> {
-        match decode_chunk(chunk, 0)? {
-            (HEADER, payload) => Self::decode(payload),
-            _ => Err(corrupt_snapshot("first chunk is not a header")),
-        }
+        Ok(decode_first(chunk)?.0)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -96,6 +106,94 @@ impl Header {
         };
         Ok(Self { revision, compact_revision, last_applied })
     }
+}
+
+/// What an interrupted import has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The log index of the snapshot that it last received history from.
+    index: u64,
+    /// The Raft metadata of that snapshot.
+    payload: Bytes,
+    pruned_revision: Revision,
+    /// The main and sub revision of the first change that it lacks.
+    from: (Revision, u32),
+}
+
+impl Progress {
+    /// Returns the position of the interrupted snapshot. Only the same history may continue it.
+    #[must_use]
+    pub fn last_applied(&self) -> LastApplied {
+        LastApplied { index: self.index, payload: self.payload.clone() }
+    }
+}
+
+/// Which part of the history a snapshot has.
+#[derive(Clone, Copy, Debug)]
+struct Start {
+    /// It lacks exactly the changes that a compaction at this revision drops.
+    pruned_revision: Revision,
+    from: Rev,
+}
+
+impl Start {
+    fn encode(self, header: &Header) -> Vec<u8> {
+        let Self { pruned_revision, from: Rev { main, sub } } = self;
+        [
+            &pruned_revision.to_le_bytes()[..],
+            &main.to_le_bytes(),
+            &sub.to_le_bytes(),
+            &header.encode(),
+        ]
+        .concat()
+    }
+
+    fn decode(payload: &[u8]) -> Option<(Self, &[u8])> {
+        let (pruned_revision, rest) = payload.split_first_chunk()?;
+        let (main, rest) = rest.split_first_chunk()?;
+        let (sub, rest) = rest.split_first_chunk()?;
+        let from = Rev { main: i64::from_le_bytes(*main), sub: u32::from_le_bytes(*sub) };
+        Some((Self { pruned_revision: i64::from_le_bytes(*pruned_revision), from }, rest))
+    }
+}
+
+fn decode_first(chunk: &[u8]) -> Result<(Header, Option<Start>), Error> {
+    match decode_chunk(chunk, 0)? {
+        (HEADER, payload) => Ok((Header::decode(payload)?, None)),
+        (START, payload) => {
+            let start =
+                Start::decode(payload).ok_or_else(|| corrupt_snapshot("truncated header"))?;
+            Ok((Header::decode(start.1)?, Some(start.0)))
+        }
+        _ => Err(corrupt_snapshot("first chunk is not a header")),
+    }
+}
+
+/// Returns whether the first chunk of a snapshot continues an interrupted import.
+#[must_use]
+pub fn is_continuation(chunk: &[u8]) -> bool {
+    decode_first(chunk).is_ok_and(|(_, start)| start.is_some_and(|it| it.from != Rev::default()))
+}
+
+/// Compresses an exported chunk, if that saves an eighth. The importer needs format version 5.
+#[must_use]
+pub fn compress(chunk: Vec<u8>) -> Vec<u8> {
+    let Some((&[ROWS, a, b, c, d, ..], rows)) = chunk.split_first_chunk::<PAYLOAD_OFFSET>() else {
+        return chunk;
+    };
+    let packed =
+        (rows.len() <= COMPRESSED_BYTES_MAX).then(|| lz4_flex::block::compress_prepend_size(rows));
+    match packed.filter(|packed| packed.len() <= rows.len() - rows.len() / 8) {
+        Some(packed) => encode_chunk(COMPRESSED, u32::from_le_bytes([a, b, c, d]), &packed),
+        None => chunk,
+    }
+}
+
+fn decompress(payload: &[u8]) -> Result<Vec<u8>, Error> {
+    let sized = lz4_flex::block::uncompressed_size(payload).ok();
+    let sized = sized.filter(|(bytes, _)| *bytes <= COMPRESSED_BYTES_MAX);
+    let rows = sized.and_then(|(bytes, packed)| lz4_flex::block::decompress(packed, bytes).ok());
+    rows.ok_or_else(|| corrupt_snapshot("a compressed chunk is malformed"))
 }
 
 fn encode_chunk(kind: u8, sequence: u32, payload: &[u8]) -> Vec<u8> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    StateMachine,
+    Pin, StateMachine,
     open::{FORMAT, encode_last_applied},
     tables::Rows,
 };
@@ -25,10 +25,13 @@ use crate::{
 
 /// Maximum number of blocks rewritten per flush. Bounds memory and time, because the engine holds
 /// all pages of a batch until it completes.
-const REWRITE_BLOCKS_MAX: usize = 32;
+const REWRITE_BLOCKS_MAX: usize = 64;
 /// Maximum number of blocks removed per flush, plus two for each block written, so that dead blocks
 /// cannot accumulate.
-const REMOVE_BLOCKS_MAX: usize = 64;
+const REMOVE_BLOCKS_MAX: usize = 512;
+/// Maximum number of deletion vectors per flush, likewise plus two for each block. They are encoded
+/// under the write lock.
+const VECTORS_MAX: usize = if cfg!(test) { 32 } else { 1024 };
 
 /// Engine cleanup that is pending after compaction.
 #[derive(Debug, Default)]
@@ -162,14 +165,18 @@ impl StateMachine {
         Some(Flush { index, blocks, rows, sources, removed, merged: Mutex::default() })
     }
 
-    /// Adds the deletion vectors of a finished pruning pass to `rows`. They must all go in one
-    /// batch, or dropping a tombstone could resurrect older versions of its key. Blocks are removed
-    /// or rewritten only afterward, a few per flush.
+    /// Adds some deletion vectors of a finished pruning pass to `rows`. The oldest go first, or a crash
+    /// could drop a tombstone but keep an older version of its key. Blocks are removed or rewritten
+    /// only afterward.
     fn write_deletion_vectors(&mut self, rows: &mut Rows) {
-        if !std::mem::take(&mut self.maintenance.pass_is_done) {
+        if !self.maintenance.pass_is_done {
             return;
         }
-        for first in self.store.history.take_dirty() {
+        for _ in 0..VECTORS_MAX + 2 * self.store.history.pending_blocks() {
+            let Some(first) = self.store.history.take_dirty() else {
+                self.maintenance.pass_is_done = false;
+                return;
+            };
             let Some(info) = self.store.history.blocks.get(&first) else { continue };
             // The block was already rewritten without its dead changes. An empty row would mark all
             // of it dead.
@@ -209,9 +216,6 @@ impl StateMachine {
 
     fn take_sparse(&mut self, stored_below: Rev) -> Vec<MergeSource> {
         let mut sources: Vec<MergeSource> = Vec::new();
-        if self.is_pinned() {
-            return sources;
-        }
         let history = &self.store.history;
         let blocks = &history.blocks;
         // Skip blocks whose deletion vectors are not stored yet: a tombstone must not be removed
@@ -245,7 +249,7 @@ impl StateMachine {
             }
         }
         for block in flush.merged.into_inner().unwrap_or_else(PoisonError::into_inner) {
-            history.register(&block, DeletionVector::default());
+            history.register(&block);
         }
         for rev in newly_dead {
             history.mark_dead(rev);
@@ -265,15 +269,13 @@ impl StateMachine {
         self.store.history.pending_bytes() + self.tables.dirty_bytes() + self.v2.dirty_bytes()
     }
 
-    /// Prunes the compacted history of up to `keys_max` keys and returns true if more remains. Does
-    /// nothing during an export or hash. Later flushes update the engine.
+    /// Prunes the compacted history of up to `keys_max` keys and returns true if more remains. A
+    /// compaction waits for the exports and hashes that began before it. Later flushes update the engine.
     ///
     /// # Errors
     /// Any [`Error`] is fatal.
     pub fn compact_step(&mut self, keys_max: usize) -> Result<bool, Error> {
-        if self.is_pinned() {
-            return Ok(false);
-        }
+        self.pruning.pinned_revision = self.pins.lowest();
         if !self.options.holds_history {
             self.release_history(Revision::MAX);
         }
@@ -317,12 +319,13 @@ impl StateMachine {
         }
     }
 
-    pub(crate) fn is_pinned_by(&self, pin: &Arc<()>) -> bool {
-        Arc::ptr_eq(&self.pin, pin)
+    pub(crate) fn is_pinned_by(&self, pin: &Pin) -> bool {
+        self.pins.contains(pin)
     }
 
-    fn is_pinned(&self) -> bool {
-        Arc::strong_count(&self.pin) > 1
+    /// Returns the highest revision to which any key has been pruned.
+    pub(crate) fn pruning_reached(&self) -> Revision {
+        self.pruning.reached()
     }
 
     /// Starts exporting a snapshot of the current state. See [`Export`].
@@ -343,22 +346,24 @@ impl StateMachine {
         rows.extend(self.store.index.quotas.rows());
         rows.extend(self.auth.rows());
         rows.extend(self.v2.rows());
-        Export::new(header, rows, Arc::clone(&self.pin))
+        Export::new(header, rows, self.pins.add(self.pruning.released_revision))
     }
 
     /// Starts exporting the current state as an etcd backend. See [`Backup`].
     pub fn backup(&mut self) -> Backup {
         self.store.history.seal();
         let (auth, quotas) = (self.auth.to_backend(), &self.store.index.quotas);
-        Backup::new(self, auth, &self.v2, quotas, Arc::clone(&self.pin))
+        Backup::new(self, auth, &self.v2, quotas, self.pins.add(self.store.compact_revision))
     }
 
-    /// Returns the number of history blocks waiting to be removed or rewritten, or 0 while an
-    /// export or hash pins them.
+    /// Returns the number of history blocks waiting to be removed or rewritten, or for their deletion
+    /// vectors to be written.
     #[must_use]
     pub fn pending_maintenance(&self) -> usize {
         let Maintenance { empty, sparse, pass_is_done, .. } = &self.maintenance;
-        if self.is_pinned() { 0 } else { empty.len() + sparse.len() + usize::from(*pass_is_done) }
+        let vectors = if *pass_is_done { 1 + self.store.history.dirty_blocks() } else { 0 };
+        // A vector may yet lead to a removal, and the total should fall with each flush.
+        empty.len() + sparse.len() + 2 * vectors
     }
 
     pub(crate) fn is_retained(&self, change: &ChangeRef<'_>, compact_revision: Revision) -> bool {
@@ -367,6 +372,11 @@ impl StateMachine {
 
     pub(crate) fn history_block(&self, from: Rev) -> Result<Option<Arc<Block>>, Error> {
         self.store.history.next_block(from)
+    }
+
+    /// Returns whether the stored block that starts at `first` has no dead change.
+    pub(crate) fn is_intact(&self, first: Rev) -> bool {
+        self.store.history.blocks.get(&first).is_some_and(|info| info.dead.len() == 0)
     }
 
     pub(crate) fn is_dead(&self, rev: Rev) -> bool {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    ops::Bound,
+    ops::{Bound, RangeInclusive},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -11,12 +11,12 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{LastApplied, Options, StateMachine, flush::Maintenance, tables::Tables};
+use super::{LastApplied, Options, StateMachine, flush::Maintenance, pin::Pins, tables::Tables};
 use crate::{
     Error, Revision,
     auth::{Auth, LoginFeed},
-    engine::Engine,
-    history::{Block, DeletionVector, History, next_rev},
+    engine::{self, Bounds, Engine, Stored},
+    history::{Block, DeletionVector, Outline},
     keys::{self, corrupt},
     lease::LeaseFeed,
     mvcc::{FIRST_REVISION, RangeEnd, Store, compact::PruneState, entry::Version},
@@ -28,15 +28,14 @@ use crate::{
 /// Version of the data layout in the engine. A new version must still read the previous one.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Page sizes for engine scans.
-const BLOCKS_PER_SCAN: usize = 16;
+/// Page size for engine scans.
 const ROWS_PER_SCAN: usize = 1024;
 
 impl StateMachine {
     /// Loads the state from `engine`, or creates a new state if the engine is empty.
     ///
     /// The result is the state as of the stored applied index; replay the log from there. Reads the
-    /// entire history once.
+    /// key of every retained change, but only the values that the engine has no outlines for.
     ///
     /// # Errors
     /// Returns [`Error::Corrupt`] if the stored data is inconsistent, or an engine error.
@@ -77,7 +76,7 @@ impl StateMachine {
         let last_applied =
             engine.get(keys::LAST_APPLIED_ROW)?.map(|row| decode_last_applied(&row)).transpose()?;
 
-        load_history(&mut store, &*engine, options.cache_bytes)?;
+        let cold = load_history(&mut store, &*engine, options.cache_bytes)?;
         store.index.quotas.compact(store.compact_revision);
         store.revision = store.revision.max(store.compact_revision).max(FIRST_REVISION);
         store.ring.set_floor(store.revision + 1);
@@ -94,7 +93,8 @@ impl StateMachine {
             pruning: PruneState::default(),
             maintenance: Maintenance::default(),
             lease_feed: LeaseFeed::default(),
-            pin: Arc::new(()),
+            pins: Pins::default(),
+            cold,
         };
         let block_starts: Vec<Rev> = machine.store.history.blocks.keys().copied().collect();
         for first in block_starts {
@@ -165,53 +165,66 @@ fn load_revision(engine: &dyn Engine, key: &[u8], name: &str) -> Result<Option<R
     Ok(Some(Revision::from_le_bytes(row)))
 }
 
-fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Result<(), Error> {
+/// Returns the changes whose values it has skipped.
+fn load_history(
+    store: &mut Store,
+    engine: &dyn Engine,
+    cache_bytes: u64,
+) -> Result<Option<RangeInclusive<Rev>>, Error> {
     let mut dead = BTreeMap::new();
     for_each_row(engine, keys::DELETION_VECTOR, |key, row| {
         dead.insert(keys::decode_rev_key(key)?, row.to_vec());
         Ok(())
     })?;
-    let mut from = Rev::default();
-    loop {
-        let blocks = History::load_page(engine, from, BLOCKS_PER_SCAN)?;
-        for block in &blocks {
-            let dead = match dead.remove(&block.first()) {
-                Some(row) => DeletionVector::decode(&row, block)?,
-                None => DeletionVector::default(),
-            };
-            load_block(store, block, &dead, cache_bytes)?;
-            store.history.register(block, dead);
+    let mut cold: Option<RangeInclusive<Rev>> = None;
+    engine.visit_history(&mut |key, stored| {
+        let first = keys::decode_rev_key(key)?;
+        let dead = dead.remove(&first);
+        let mut load = |outline: Option<Outline<'_>>| {
+            load_block(store, first, outline, dead.as_deref(), cache_bytes)
+        };
+        match stored {
+            Stored::Value(value) => load(Some(Block::decode(first, value)?.outline()?)),
+            Stored::Outline(outline) => {
+                cold = Some(cold.as_ref().map_or(first, |it| *it.start())..=first);
+                load(Outline::decode(&outline))
+            }
         }
-        let Some(last) = blocks.last() else { break };
-        from = next_rev(last.last());
-    }
+    })?;
     if let Some(first) = dead.keys().next() {
         let subject = format!("deletion vector {}.{}", first.main, first.sub);
         return Err(corrupt(subject, "history block not found"));
     }
-    Ok(())
+    Ok(cold)
 }
 
 fn load_block(
     store: &mut Store,
-    block: &Block,
-    dead: &DeletionVector,
+    first: Rev,
+    outline: Option<Outline<'_>>,
+    dead: Option<&[u8]>,
     cache_bytes: u64,
 ) -> Result<(), Error> {
-    let mut last = Rev::default();
-    for i in 0..block.len() {
-        let change = block.change_at(i)?;
+    let corrupt = |detail| corrupt(format!("history block {}.{}", first.main, first.sub), detail);
+    let Outline { block_bytes, changes } = outline.ok_or_else(|| corrupt("malformed outline"))?;
+    let dead = dead.map(|row| DeletionVector::decode(row, changes.iter().map(|(it, _)| it.rev)));
+    let (dead, mut last) = (dead.transpose()?.unwrap_or_default(), Rev::default());
+    for (change, value_len) in &changes {
         if change.rev.main < store.revision || change.rev <= last {
-            let subject = format!("history block {}.{}", block.first().main, block.first().sub);
-            return Err(corrupt(subject, "revisions are out of order"));
+            return Err(corrupt("revisions are out of order"));
         }
         (store.revision, last) = (change.rev.main, change.rev);
-        if !dead.contains(change.rev) {
-            let is_cached = !change.tombstone && store.index.cached_bytes < cache_bytes;
-            let data = is_cached.then(|| Bytes::from([change.key, change.value].concat()));
-            store.index.insert(change.key, Version::new(&change, data));
+        if dead.contains(change.rev) {
+            continue;
         }
+        let has_value = !change.tombstone && change.value.len() == *value_len;
+        let version = match has_value && store.index.cached_bytes < cache_bytes {
+            true => Version::new(change, Some([change.key, change.value].concat().into())),
+            false => Version::uncached(change, *value_len),
+        };
+        store.index.insert(change.key, version);
     }
+    store.history.register_stored(first, changes.len(), block_bytes, dead);
     Ok(())
 }
 
@@ -220,19 +233,8 @@ fn for_each_row(
     table: u8,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let end = [table + 1];
-    let mut from = vec![table];
-    loop {
-        let range = (Bound::Included(&from[..]), Bound::Excluded(&end[..]));
-        let rows = engine.scan(range, ROWS_PER_SCAN)?;
-        for (key, row) in &rows {
-            visit(key, row)?;
-        }
-        let Some((last, _)) = rows.last() else { return Ok(()) };
-        // Continue at the smallest key after the last one.
-        from = last.to_vec();
-        from.push(0);
-    }
+    let scan = |range: Bounds<'_>| engine.scan(range, ROWS_PER_SCAN);
+    engine::for_each_row(table, scan, |key, row| visit(key, &row))
 }
 
 /// Encodes the applied state for storage.

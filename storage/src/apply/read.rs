@@ -31,11 +31,11 @@ pub struct HistoryPage {
     pub next: Revision,
 }
 
-/// An in-progress hash of the keyspace. Compacted history is not pruned until it is dropped.
+/// An in-progress hash of the keyspace. Later compactions are not pruned until it is dropped.
 #[derive(Debug)]
 pub struct HashKv {
     state: HashState,
-    _pin: Arc<()>,
+    _pin: super::Pin,
 }
 
 impl HashKv {
@@ -167,7 +167,7 @@ impl StateMachine {
     /// [`Rejected::FutureRevision`], [`Rejected::Compacted`].
     pub fn begin_hash(&self, revision: Revision) -> Result<HashKv, Rejected> {
         let state = self.store.begin_hash(revision)?;
-        Ok(HashKv { state, _pin: Arc::clone(&self.pin) })
+        Ok(HashKv { state, _pin: self.pins.add(self.store.compact_revision) })
     }
 
     /// Returns the lease with this ID, if it exists.

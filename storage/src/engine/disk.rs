@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! DIR/<sequence>.wal    the log, one entry per batch unless it is too large (see `batch`)
+//! DIR/<sequence>.digest what startup needs of an older segment (see `digests`)
 //! DIR/index-*           the index, rebuilt at every startup
 //! ```
 //! Invariants:
-//! - the log is the source of truth. It is read once at startup to verify it and rebuild the index;
+//! - the log is the source of truth. Startup rebuilds the index from it, or from digests of it;
 //! - every value is checksummed when read;
 //! - the newest entry for a key wins. Entries are purged only from the front, and only when they
 //!   hold no live value, so a delete is never purged before the value it deleted;
@@ -16,20 +17,21 @@
 //! live pairs from the oldest entries to the end of the log.
 
 mod batch;
+mod digests;
 mod index;
 mod memory_index;
 mod replacement;
 mod replay;
+mod store;
 mod usage;
 mod writer;
 
 use std::{
     collections::BTreeMap,
-    io,
     ops::Bound,
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock,
+        Arc, Mutex, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -37,7 +39,7 @@ use std::{
 use bytes::Bytes;
 
 use self::{
-    batch::Change,
+    digests::{OutlineReader, RECENT_SEGMENTS},
     index::{Index, IndexUpdate, Indexes, Location, SledIndexes},
     memory_index::MemoryIndexes,
     replacement::DiskReplacement,
@@ -45,11 +47,14 @@ use self::{
     usage::LogUsage,
     writer::Writer,
 };
-use super::{Engine, Replacement, WriteBatch, is_empty_range};
+use super::{
+    Bounds, Engine, HistoryVisitor, Replacement, Scrubbed, Stored, WriteBatch, for_each_row,
+    is_empty_range,
+};
 use crate::{
     Error,
     disk::{DirDisk, Disk, DiskFile},
-    keys::corrupt,
+    keys::{HISTORY, corrupt},
     log::{ENTRY_BYTES_MAX, Position, Preallocation, Wal, WalOptions, corrupt_segment},
 };
 
@@ -70,6 +75,8 @@ const RELOCATE_STEP_BYTES: u64 = 1 << 20;
 const SYNC_BYTES: u64 = 64 << 20;
 /// Maximum number of attempts to read a value that is being relocated concurrently.
 const LOOKUPS_MAX: usize = 1000;
+/// Page size for reading the index.
+const LOCATIONS_PER_SCAN: usize = 1024;
 
 /// A log-structured [`Engine`] in a member's data directory, with sled as a disposable index.
 #[derive(Debug)]
@@ -132,9 +139,12 @@ impl Drop for KeySpace {
 /// State shared by all keyspaces.
 #[derive(Debug)]
 struct Store {
+    disk: Arc<dyn Disk>,
     dir: String,
     sizes: Sizes,
     indexes: Arc<dyn Indexes>,
+    /// Held while waiting for `writer`, so that a defragmentation cannot keep taking that back.
+    turn: Mutex<()>,
     writer: Mutex<Writer>,
     /// The log's segments, for readers.
     files: RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>,
@@ -145,7 +155,8 @@ struct Store {
 type Locations = BTreeMap<Vec<u8>, Location>;
 
 impl DiskEngine {
-    /// Opens the store in `dir`, creating it if needed. Reads the entire log once.
+    /// Opens the store in `dir`, creating it if needed. Reads and verifies the newest segments, and
+    /// the digests of the others. [`Engine::scrub`] verifies those.
     ///
     /// # Errors
     /// Returns [`Error::Corrupt`] with the file and offset of any corruption, [`Error::Io`] if the
@@ -188,9 +199,13 @@ impl DiskEngine {
             preallocation: Preallocation::Reserved,
         };
         let mut replay = Replay::default();
-        let log = Wal::open_with_visitor(disk, options, &mut |index, position, payload| {
-            replay.apply_entry(index, position, payload)
-        })?;
+        let log = Wal::open_with_visitor(
+            disk.clone(),
+            options,
+            &mut |index, position, payload, bytes| {
+                replay.apply_entry(index, position, payload, bytes)
+            },
+        )?;
         let generation = match log.meta(META_GENERATION) {
             None => 0,
             Some(bytes) => u64::from_le_bytes((&bytes[..]).try_into().map_err(|_| {
@@ -219,8 +234,12 @@ impl DiskEngine {
         keyspace.index.write(&locations)?;
         let keyspace = Arc::new(keyspace);
         let keyspaces = BTreeMap::from([(generation, keyspace.clone())]);
-        let writer = Writer { log, usage, keyspaces, next_generation };
+        let (first, last) = first_and_last(log.segments().map(|(it, _)| it)).unwrap_or_default();
+        let next_digest = last.saturating_sub(RECENT_SEGMENTS) + 1;
+        let writer = Writer { log, usage, keyspaces, next_generation, next_digest };
         let store = Store {
+            disk,
+            turn: Mutex::new(()),
             dir,
             sizes,
             indexes,
@@ -228,6 +247,8 @@ impl DiskEngine {
             bytes: AtomicU64::new(0),
             writer: Mutex::new(writer),
         };
+        // One that is left behind only takes space.
+        let _ = store.remove_digests(|sequence| sequence < first);
         store.purge_dead(&mut store.writer())?;
         Ok(Self { store: Arc::new(store), keyspace: RwLock::new(keyspace), is_active: true })
     }
@@ -281,7 +302,10 @@ impl DiskEngine {
             }
         }
         let detail = "value checksum mismatch";
-        Err(corrupt_segment(&self.store.dir, location.segment, u64::from(location.offset), detail))
+        let error =
+            corrupt_segment(&self.store.dir, location.segment, location.offset.into(), detail);
+        let is_replaced = self.keyspace().generation != keyspace.generation;
+        Err(if is_replaced { error } else { self.store.noting_corruption(error) })
     }
 }
 
@@ -304,176 +328,6 @@ fn pair_bytes(key: &[u8], value_len: u32) -> u64 {
 fn first_and_last(mut sequences: impl DoubleEndedIterator<Item = u64>) -> Option<(u64, u64)> {
     let first = sequences.next()?;
     Some((first, sequences.next_back().unwrap_or(first)))
-}
-
-impl Store {
-    // No update panics midway, so the state is consistent even if the lock is poisoned.
-    fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn corrupt(&self, detail: impl Into<String>) -> Error {
-        corrupt(format!("the store in {}", self.dir), detail)
-    }
-
-    /// Reads the value at `location`. Returns `None` if it is missing or fails its checksum.
-    fn read(&self, location: Location) -> Result<Option<Bytes>, Error> {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(file) = files.get(&location.segment).cloned() else { return Ok(None) };
-        drop(files);
-        let mut value = vec![0; location.len as usize];
-        match file.read_at(&mut value, u64::from(location.offset)) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-            read => read.map_err(|source| Error::Io {
-                action: format!(
-                    "read segment {:016x} of the store in {}",
-                    location.segment, self.dir
-                ),
-                source,
-            })?,
-        }
-        Ok((crc32c::crc32c(&value) == location.crc).then(|| value.into()))
-    }
-
-    /// Appends a batch to the log and updates the index. Keys in `changes` must be unique.
-    fn append(
-        &self,
-        writer: &mut Writer,
-        keyspace: &KeySpace,
-        changes: Vec<Change>,
-    ) -> Result<u64, Error> {
-        let mut previous = Vec::with_capacity(changes.len());
-        let mut effective = Vec::with_capacity(changes.len());
-        for change in changes {
-            let location = keyspace.index.get(&change.0)?;
-            // Skip deletes of keys that do not exist.
-            if location.is_some() || change.1.is_some() {
-                previous.push(location);
-                effective.push(change);
-            }
-        }
-        if effective.is_empty() {
-            return Ok(0);
-        }
-        // Nothing may be purged between the parts: until the last one, a restart needs the old values.
-        let mut locations = Vec::with_capacity(effective.len());
-        let before = writer.usage.bytes();
-        let Sizes { entry_bytes_max, part_bytes, .. } = self.sizes;
-        for (part, changes) in batch::split(&effective, entry_bytes_max, part_bytes) {
-            locations.extend(writer.append(part, keyspace.generation, changes)?);
-        }
-        let bytes = writer.usage.bytes() - before;
-        self.publish_files(writer);
-        let mut updates = Vec::with_capacity(effective.len());
-        for (((key, _), location), old) in effective.into_iter().zip(locations).zip(previous) {
-            if let Some(previous) = old {
-                writer.usage.remove_live(previous.entry, pair_bytes(&key, previous.len));
-            }
-            if let Some(location) = location {
-                writer.usage.add_live(location.entry, pair_bytes(&key, location.len));
-            }
-            updates.push((key, location));
-        }
-        keyspace.index.write(&updates)?;
-        self.bytes.store(writer.usage.bytes(), Ordering::Relaxed);
-        Ok(bytes)
-    }
-
-    /// Publishes the current set of segments to readers.
-    fn publish_files(&self, writer: &Writer) {
-        let is_current = {
-            // Sequence numbers are contiguous, so comparing the first and last is enough.
-            let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-            first_and_last(files.keys().copied())
-                == first_and_last(writer.log.segments().map(|(sequence, _)| sequence))
-        };
-        if !is_current {
-            *self.files.write().unwrap_or_else(PoisonError::into_inner) = writer.files();
-        }
-    }
-
-    /// Purges the leading entries that hold no live pairs.
-    fn purge_dead(&self, writer: &mut Writer) -> Result<(), Error> {
-        if let Some(last) = writer.usage.pop_dead() {
-            writer.log.purge_to(last, &[])?;
-            self.publish_files(writer);
-        }
-        self.bytes.store(writer.usage.bytes(), Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Re-appends the live pairs of the oldest entries, stopping after entry `last` or about
-    /// `bytes_max`. Returns the size of the entries processed.
-    fn relocate_oldest(
-        &self,
-        writer: &mut Writer,
-        last: u64,
-        bytes_max: u64,
-    ) -> Result<u64, Error> {
-        let Some((first, oldest)) = writer.usage.oldest() else { return Ok(0) };
-        let keyspace = writer.keyspaces.get(&oldest.generation).cloned();
-        let keyspace = keyspace.ok_or_else(|| self.corrupt("live entry belongs to no keyspace"))?;
-        let (mut index, mut bytes) = (first, 0);
-        let mut changes = BTreeMap::new();
-        while let Some(entry) = writer.usage.get(index)
-            && index <= last
-            && entry.generation == keyspace.generation
-            && (index == first || bytes + entry.bytes <= bytes_max)
-        {
-            let live = self.live_changes(writer, &keyspace, index)?;
-            if live.len() != entry.live_pairs as usize {
-                let (expected, actual) = (entry.live_pairs, live.len());
-                let detail = format!("entry {index} has {actual} live pairs, expected {expected}");
-                return Err(self.corrupt(detail));
-            }
-            changes.extend(live);
-            bytes += entry.bytes;
-            index += 1;
-        }
-        self.append(writer, &keyspace, changes.into_iter().collect())?;
-        self.purge_dead(writer)?;
-        Ok(bytes)
-    }
-
-    /// Returns the pairs of an entry that have not been overwritten or deleted.
-    fn live_changes(
-        &self,
-        writer: &Writer,
-        keyspace: &KeySpace,
-        index: u64,
-    ) -> Result<Vec<Change>, Error> {
-        let entries = writer.log.read(index, index + 1, 1)?;
-        let entry = entries.into_iter().next();
-        let payload =
-            entry.ok_or_else(|| self.corrupt(format!("entry {index} is missing")))?.payload;
-        let batch = batch::decode(&payload).map_err(|detail| self.corrupt(detail))?;
-        let mut live = Vec::new();
-        for (key, extent) in batch.changes {
-            let Some(extent) = extent else { continue };
-            if keyspace.index.get(key)?.is_some_and(|location| location.entry == index) {
-                let start = extent.offset as usize;
-                let value = payload.slice(start..start + extent.len as usize);
-                live.push((key.to_vec(), Some(value)));
-            }
-        }
-        Ok(live)
-    }
-
-    /// Discards all pairs of a generation.
-    fn discard(&self, writer: &mut Writer, generation: u64) -> Result<(), Error> {
-        writer.keyspaces.remove(&generation);
-        writer.usage.discard(generation);
-        self.purge_dead(writer)
-    }
-
-    /// Creates an empty keyspace with a new generation.
-    fn new_keyspace(&self, writer: &mut Writer) -> Result<Arc<KeySpace>, Error> {
-        let generation = writer.next_generation;
-        writer.next_generation += 1;
-        let keyspace = Arc::new(KeySpace::empty(generation, &self.indexes)?);
-        writer.keyspaces.insert(generation, keyspace.clone());
-        Ok(keyspace)
-    }
 }
 
 impl Engine for DiskEngine {
@@ -540,7 +394,30 @@ impl Engine for DiskEngine {
                 self.store.relocate_oldest(&mut writer, last, budget.min(RELOCATE_STEP_BYTES))?;
             budget = budget.saturating_sub(moved.max(1));
         }
+        let (first, last) =
+            first_and_last(writer.log.segments().map(|(it, _)| it)).unwrap_or_default();
+        let due = writer.next_digest.max(first)..last.saturating_sub(RECENT_SEGMENTS) + 1;
+        writer.next_digest = due.end;
+        drop(writer);
+        // The scrub reports any error when it gets there.
+        due.for_each(|sequence| drop(self.store.scrub(sequence)));
         Ok(())
+    }
+
+    fn visit_history(&self, visit: HistoryVisitor<'_>) -> Result<(), Error> {
+        let (keyspace, mut outlines) = (self.keyspace(), OutlineReader::new(&self.store));
+        let scan = |range: Bounds<'_>| keyspace.index.scan(range, LOCATIONS_PER_SCAN);
+        for_each_row(HISTORY, scan, |key, location| match outlines.get(location) {
+            Some(outline) => visit(key, Stored::Outline(outline)),
+            None => {
+                let value = self.read_value(&keyspace, key, location)?;
+                value.map_or(Ok(()), |value| visit(key, Stored::Value(value)))
+            }
+        })
+    }
+
+    fn scrub(&self, position: u64) -> Option<Scrubbed> {
+        self.store.scrub(position)
     }
 
     fn sync(&self) -> Result<(), Error> {

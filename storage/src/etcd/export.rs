@@ -1,9 +1,6 @@
 //! Exports a live state machine as an etcd backend.
 
-use std::{
-    io::{Seek, Write},
-    sync::Arc,
-};
+use std::io::{Seek, Write};
 
 use super::{
     AuthTables, Origin, bucket, extension,
@@ -11,7 +8,7 @@ use super::{
 };
 use crate::{
     Error, Revision,
-    apply::{LastApplied, LeaseInfo, StateMachine},
+    apply::{LastApplied, LeaseInfo, Pin, StateMachine},
     bbolt::{self, Writer},
     command::AlarmKind,
     history::{Block, next_rev},
@@ -59,7 +56,7 @@ pub struct Page {
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A point-in-time view of a state machine. It blocks pruning of compacted history, so finish or
+/// A point-in-time view of a state machine. It blocks pruning of later compactions, so finish or
 /// drop it promptly.
 #[derive(Debug)]
 pub struct Backup {
@@ -75,7 +72,7 @@ pub struct Backup {
     v2_index: u64,
     v2_nodes: Vec<ExportedNode>,
     from: Rev,
-    pin: Arc<()>,
+    pin: Pin,
 }
 
 impl Backup {
@@ -84,7 +81,7 @@ impl Backup {
         auth: AuthTables,
         v2: &Tree,
         quotas: &Quotas,
-        pin: Arc<()>,
+        pin: Pin,
     ) -> Self {
         Self {
             revision: machine.revision(),

@@ -1,6 +1,5 @@
 //! Deletion vectors: the changes that compaction has dropped but that are still stored in a block.
 
-use super::Block;
 use crate::{
     Error,
     keys::corrupt,
@@ -51,10 +50,9 @@ impl DeletionVector {
         out
     }
 
-    /// Decodes the stored deletion vector of `block`.
-    pub(crate) fn decode(bytes: &[u8], block: &Block) -> Result<Self, Error> {
+    /// Decodes the stored deletion vector of a block with the changes `revs`.
+    pub(crate) fn decode(bytes: &[u8], revs: impl Iterator<Item = Rev>) -> Result<Self, Error> {
         if bytes == ALL_DEAD {
-            let revs = (0..block.len()).filter_map(|i| block.rev(i));
             return Ok(Self { revs: revs.map(|rev| PackedRev::new(rev, false)).collect() });
         }
         let (entries, rest) = bytes.as_chunks::<ENTRY_BYTES>();

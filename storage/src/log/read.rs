@@ -24,6 +24,11 @@ impl Wal {
         self.contents.purged.clone()
     }
 
+    /// Returns the last index that is followed by at least `bytes` of entries.
+    pub fn index_before(&self, bytes: u64) -> Option<u64> {
+        self.contents.segments.index_before(bytes)
+    }
+
     /// Returns the current value of the meta record `kind`.
     pub fn meta(&self, kind: u8) -> Option<Bytes> {
         self.contents.meta.get(&kind).cloned()

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    EntryVisitor, Position, payload_offset,
+    Digest, EntryVisitor, Position, payload_offset,
     pool::{SegmentPool, corrupt_segment, segment_name},
     record::{Header, Kind, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES},
     scan::{Record, Scanner, Tail},
@@ -80,12 +80,16 @@ pub(super) fn recover(
     let (leftover, in_use) = sequences.split_at(from);
     let mut replay = Replay { dir: pool.disk().path(), ..Replay::default() };
     let mut end = None;
+    let digests = Digest::list(pool.disk()).map_err(|source| pool.error("list", source))?;
     for (position, &sequence) in in_use.iter().enumerate() {
         let is_last = position + 1 == in_use.len();
         let name = segment_name(sequence);
         let io_error = |source| Error::Io { action: format!("read log segment {name}"), source };
         let file = pool.disk().open(&name).map_err(io_error)?;
-        let tail = replay.replay_segment(sequence, &file, position == 0, visitor)?;
+        let has_digest = !is_last && digests.binary_search(&sequence).is_ok();
+        let digest = has_digest.then(|| Digest::load(pool.disk(), sequence, &*file)).flatten();
+        let tail =
+            replay.replay_segment(sequence, &file, digest.as_ref(), position == 0, visitor)?;
         let lost = watermark
             .is_some_and(|watermark| watermark.sequence == sequence && watermark.offset > tail.end);
         if tail.corrupt || lost || !(tail.sealed || is_last) {
@@ -151,11 +155,12 @@ fn repair_tail(file: &dyn DiskFile, tail: &Tail, synced: u32) -> std::io::Result
 }
 
 impl Replay {
-    /// Replays one segment and returns its tail.
+    /// Replays one segment, from its digest if it has one, and returns its tail.
     fn replay_segment(
         &mut self,
         sequence: u64,
         file: &Arc<dyn DiskFile>,
+        digest: Option<&Digest>,
         is_first: bool,
         visitor: EntryVisitor<'_>,
     ) -> Result<Tail, Error> {
@@ -175,7 +180,11 @@ impl Replay {
         self.contents.segments.add(Segment::new(Arc::clone(file), sequence, codec, bytes));
         self.synced = 0;
         let mut records = 0_u64;
-        while let Some(record) = scanner.next().map_err(io_error)? {
+        let mut digested = digest.map(Digest::records);
+        while let Some(record) = match &mut digested {
+            Some(digested) => digested.next(),
+            None => scanner.next().map_err(io_error)?,
+        } {
             let offset = u64::from(record.offset);
             if (record.header.kind == Kind::Base) != (records == 0) {
                 return Err(corrupt(offset, "missing or misplaced base record".to_owned()));
@@ -184,7 +193,7 @@ impl Replay {
             if record.header.kind == Kind::Entry {
                 let position =
                     Position { segment: sequence, offset: payload_offset(record.offset) };
-                visitor(record.header.index, position, record.payload)
+                visitor(record.header.index, position, record.payload, record.header.len as usize)
                     .map_err(|detail| corrupt(offset, detail))?;
             }
             self.synced = self.synced.max(record.header.synced);
@@ -261,5 +270,5 @@ impl Replay {
 
 /// Validates a single segment as if it were the first of a log, without modifying it.
 pub(super) fn check_segment(sequence: u64, file: &Arc<dyn DiskFile>) -> Result<(), Error> {
-    Replay::default().replay_segment(sequence, file, true, &mut |_, _, _| Ok(())).map(drop)
+    Replay::default().replay_segment(sequence, file, None, true, &mut |_, _, _, _| Ok(())).map(drop)
 }

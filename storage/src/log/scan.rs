@@ -70,6 +70,7 @@ pub(super) struct Tail {
 #[derive(Debug)]
 pub(super) struct Scanner<'a> {
     window: Window<'a>,
+    header: [u8; HEADER_USED_BYTES],
     codec: RecordCodec,
     sequence: u64,
     offset: u64,
@@ -82,18 +83,21 @@ impl<'a> Scanner<'a> {
         if file_bytes < SEGMENT_HEADER_BYTES || file_bytes > u64::from(u32::MAX) {
             return Ok(Err(format!("invalid segment size of {file_bytes} bytes")));
         }
-        let mut window = Window { file, file_bytes, bytes: Vec::new(), start: 0 };
+        let window = Window { file, file_bytes, bytes: Vec::new(), start: 0 };
         let mut header = [0; HEADER_USED_BYTES];
-        if let Some(bytes) = window.get(0, HEADER_USED_BYTES)? {
-            header.copy_from_slice(bytes);
-        }
+        file.read_at(&mut header, 0)?;
         let offset = SEGMENT_HEADER_BYTES;
         Ok(decode_segment_header(&header, file_bytes).map(|(sequence, codec)| Self {
             window,
+            header,
             codec,
             sequence,
             offset,
         }))
+    }
+
+    pub(super) fn header(&self) -> &[u8] {
+        &self.header
     }
 
     pub(super) fn sequence(&self) -> u64 {

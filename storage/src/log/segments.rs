@@ -137,6 +137,20 @@ impl Segments {
         released
     }
 
+    /// Returns the last index that is followed by at least `bytes` of entries.
+    pub(super) fn index_before(&self, mut bytes: u64) -> Option<u64> {
+        for segment in self.list.iter().rev() {
+            let Some(&start) = segment.offsets.first() else { continue };
+            let follows = |offset: &u32| u64::from(segment.entries_end - offset) >= bytes;
+            if let Some(at) = segment.offsets.partition_point(follows).checked_sub(1) {
+                let index = (segment.first + at as u64).checked_sub(1);
+                return index.filter(|index| self.bounds.is_some_and(|(first, _)| first <= *index));
+            }
+            bytes -= u64::from(segment.entries_end - start);
+        }
+        None
+    }
+
     /// Returns the entries of `index..to` that are in the same segment as `index`, limited to about
     /// `max_bytes` but at least one entry.
     pub(super) fn run(&self, index: u64, to: u64, max_bytes: usize) -> Option<Run<'_>> {
@@ -227,6 +241,12 @@ mod tests {
         segments.push(100, 9000, 9100);
         assert_eq!(segments.bounds(), Some((100, 100)));
         assert_eq!(segments.run(100, 101, 1).unwrap().offsets, [9000]);
+    }
+
+    #[test]
+    fn finds_the_index_before_a_number_of_bytes() {
+        let indexes = [1, 100, 101, 500, 1100, 1101].map(|bytes| sample().index_before(bytes));
+        assert_eq!(indexes, [Some(15), Some(15), Some(14), Some(11), Some(5), None]);
     }
 
     #[test]

@@ -32,12 +32,23 @@ pub(crate) struct PruneState {
     pub(crate) pruned_revision: Revision,
     /// Revision up to which it is to be pruned. At most the compact revision.
     pub(crate) released_revision: Revision,
+    /// Revision at which readers make it stop for now. No pass is beyond it.
+    pub(crate) pinned_revision: Option<Revision>,
 }
 
 impl PruneState {
     /// Returns true if a pass is in progress or due.
     pub(crate) fn is_behind(&self) -> bool {
-        self.pass.is_some() || self.pruned_revision < self.released_revision
+        self.pass.is_some() || self.pruned_revision < self.goal()
+    }
+
+    fn goal(&self) -> Revision {
+        self.released_revision.min(self.pinned_revision.unwrap_or(Revision::MAX))
+    }
+
+    /// Returns the highest revision to which any key has been pruned.
+    pub(crate) fn reached(&self) -> Revision {
+        self.pass.as_ref().map_or(self.pruned_revision, |(revision, _)| *revision)
     }
 
     /// Starts a single pass all the way, for callers that do not flush between passes.
@@ -82,9 +93,8 @@ impl Store {
         if !pruning.is_behind() {
             return PruneStep::Idle;
         }
-        let PruneState { pruned_revision, released_revision, .. } = *pruning;
-        let new_pass =
-            || (self.next_pass_revision(pruned_revision, released_revision), Box::default());
+        let (pruned, goal) = (pruning.pruned_revision, pruning.goal());
+        let new_pass = || (self.next_pass_revision(pruned, goal), Box::default());
         let (revision, from) = pruning.pass.take().unwrap_or_else(new_pass);
         let Self { index, history, .. } = self;
         let next = index.prune_step(&from, keys_max.max(1), revision, |rev| history.mark_dead(rev));

@@ -1,20 +1,24 @@
 //! Snapshot export.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
 
-use super::{CHUNK_BYTES_TARGET, HEADER, Header, ROWS, TRAILER, encode_chunk};
+use bytes::Bytes;
+
+use super::{
+    CHUNK_BYTES_TARGET, HEADER, Header, Progress, ROWS, START, Start, TRAILER, encode_chunk,
+};
 use crate::{
     Error,
-    apply::StateMachine,
+    apply::{Pin, StateMachine},
     history::{Block, BlockBuilder, next_rev},
     keys::{HISTORY, rev_key},
     types::Rev,
 };
 
 /// Key and value of an engine row.
-type Row = (Vec<u8>, Vec<u8>);
+type Row = (Vec<u8>, Bytes);
 
-/// A point-in-time view of a state machine. It blocks pruning of compacted history, so finish or
+/// A point-in-time view of a state machine. It blocks pruning of later compactions, so finish or
 /// drop it promptly.
 #[derive(Debug)]
 pub struct Export {
@@ -26,19 +30,28 @@ pub struct Export {
     rows_written: u64,
     bytes_written: u64,
     done: bool,
-    pin: Arc<()>,
+    is_resumable: bool,
+    /// The size at which a chunk is closed.
+    pub(crate) chunk_bytes: usize,
+    pin: Pin,
 }
 
 impl Export {
-    pub(crate) fn new(header: Header, rows: impl IntoIterator<Item = Row>, pin: Arc<()>) -> Self {
+    pub(crate) fn new(
+        header: Header,
+        rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
+        pin: Pin,
+    ) -> Self {
         Self {
             header,
-            rows: rows.into_iter().collect(),
+            rows: rows.into_iter().map(|(key, row)| (key, row.into())).collect(),
             from: Rev::default(),
             sequence: 0,
             rows_written: 0,
             bytes_written: 0,
             done: false,
+            is_resumable: false,
+            chunk_bytes: CHUNK_BYTES_TARGET,
             pin,
         }
     }
@@ -55,6 +68,33 @@ impl Export {
         machine.is_pinned_by(&self.pin)
     }
 
+    /// Makes the snapshot resumable, which needs format version 5, and continues the import with this
+    /// `progress` if possible. Returns whether it does. Call it before the first chunk, and only with
+    /// the progress of the same history.
+    ///
+    /// It is impossible if a compaction since then may have dropped a tombstone that the importer needs.
+    /// Keep [`Export::pin`] for a while to prevent that.
+    pub fn resume(&mut self, machine: &StateMachine, progress: Option<&Progress>) -> bool {
+        self.is_resumable = true;
+        let Some(&Progress { index, pruned_revision, from: (main, sub), .. }) = progress else {
+            return false;
+        };
+        let revision = pruned_revision.max(main);
+        let can_continue = machine.pruning_reached() <= revision
+            && self.header.last_applied.as_ref().is_some_and(|applied| index <= applied.index);
+        if can_continue {
+            self.pin.lower(revision);
+            self.from = Rev { main, sub };
+        }
+        can_continue
+    }
+
+    /// Returns what keeps the history of this snapshot from being pruned.
+    #[must_use]
+    pub fn pin(&self) -> Pin {
+        self.pin.clone()
+    }
+
     /// Returns the next chunk of about [`CHUNK_BYTES_TARGET`] bytes, or `None` at the end.
     /// `machine` must be the one that started the export, and may change between calls.
     ///
@@ -65,13 +105,17 @@ impl Export {
             return Ok(None);
         }
         if self.sequence == 0 {
-            return Ok(Some(self.finish_chunk(HEADER, &self.header.encode())));
+            let start = Start { pruned_revision: self.pin.revision(), from: self.from };
+            return Ok(Some(match self.is_resumable {
+                true => self.finish_chunk(START, &start.encode(&self.header)),
+                false => self.finish_chunk(HEADER, &self.header.encode()),
+            }));
         }
         let mut payload = vec![0; 4];
         let mut count = 0_u32;
-        while payload.len() < CHUNK_BYTES_TARGET {
+        while count == 0 || payload.len() < self.chunk_bytes {
             let Some((key, value)) = self.next_row(machine)? else { break };
-            for part in [&key, &value] {
+            for part in [&key[..], &value[..]] {
                 let len = u32::try_from(part.len()).unwrap_or(u32::MAX);
                 payload.extend_from_slice(&len.to_le_bytes());
             }
@@ -108,23 +152,34 @@ impl Export {
             }
             let from = std::mem::replace(&mut self.from, next_rev(block.last()));
             if let Some(block) = self.trim_block(machine, &block, from)? {
-                return Ok(Some((rev_key(HISTORY, block.first()), block.bytes().to_vec())));
+                return Ok(Some((rev_key(HISTORY, block.first()), block.bytes().clone())));
             }
         }
     }
 
     /// Copies `block`, omitting changes that are already exported, newer than the snapshot, or
-    /// dead.
+    /// pruned by the time that pruning has reached the pin.
     fn trim_block(
         &self,
         machine: &StateMachine,
         block: &Block,
         from: Rev,
     ) -> Result<Option<Block>, Error> {
+        let (pinned, revision) = (self.pin.revision(), self.header.revision);
+        let is_pruned = machine.pruned_revision() >= pinned || block.first().main > pinned;
+        if is_pruned
+            && from <= block.first()
+            && block.last().main <= revision
+            && machine.is_intact(block.first())
+        {
+            return Ok(Some(block.clone()));
+        }
         let mut builder = BlockBuilder::default();
         for i in block.position(from)..block.len() {
             let change = block.change_at(i)?;
-            if change.rev.main <= self.header.revision && !machine.is_dead(change.rev) {
+            let is_kept =
+                !machine.is_dead(change.rev) && (is_pruned || machine.is_retained(&change, pinned));
+            if change.rev.main <= revision && is_kept {
                 builder.push(change);
             }
         }

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use super::{HEADER, Header, ROWS, TRAILER, corrupt_snapshot, decode_chunk};
+use super::{
+    COMPRESSED, HEADER, Header, Progress, ROWS, START, Start, TRAILER, corrupt_snapshot,
+    decode_chunk, decode_first, decompress,
+};
 use crate::{
     Error,
     apply::{FORMAT, LastApplied, encode_last_applied},
     engine::{Engine, WriteBatch},
-    history::Block,
+    history::{Block, next_rev},
     keys,
+    types::Rev,
 };
 
 /// Fills an engine from a snapshot. Until [`Importer::finish`] the engine is marked as
@@ -17,6 +21,10 @@ use crate::{
 pub struct Importer {
     engine: Arc<dyn Engine>,
     header: Option<Header>,
+    /// What is still missing, if the snapshot is resumable.
+    start: Option<Start>,
+    /// The keys of the rows that a continuation replaces.
+    metadata: Vec<Vec<u8>>,
     sequence: u32,
     rows: u64,
     bytes: u64,
@@ -32,7 +40,17 @@ impl Importer {
         // A crash leaves the old data, an empty engine, or the incomplete marker.
         engine.clear()?;
         mark_incomplete(&*engine)?;
-        Ok(Self { engine, header: None, sequence: 0, rows: 0, bytes: 0, complete: false })
+        let (header, start, metadata) = (None, None, Vec::new());
+        Ok(Self {
+            engine,
+            header,
+            start,
+            metadata,
+            sequence: 0,
+            rows: 0,
+            bytes: 0,
+            complete: false,
+        })
     }
 
     /// Returns the snapshot's header, once the first chunk has been imported.
@@ -41,18 +59,48 @@ impl Importer {
         self.header.as_ref()
     }
 
-    /// Imports the next chunk.
+    /// Returns what another export needs to continue this import, if one can.
+    #[must_use]
+    pub fn progress(&self) -> Option<Progress> {
+        let start = self.start.filter(|start| start.from != Rev::default())?;
+        let LastApplied { index, payload } = self.header.as_ref()?.last_applied.clone()?;
+        let (pruned_revision, from) = (start.pruned_revision, (start.from.main, start.from.sub));
+        Some(Progress { index, payload, pruned_revision, from })
+    }
+
+    fn begin(&mut self, chunk: &[u8]) -> Result<(), Error> {
+        let (header, start) = decode_first(chunk)?;
+        let from = start.map(|start| start.from).filter(|from| *from != Rev::default());
+        let is_valid = match from {
+            Some(from) => self.start.is_some_and(|start| start.from == from),
+            None => self.header.is_none(),
+        };
+        if !is_valid {
+            return Err(corrupt_snapshot("a header does not match the chunks before it"));
+        }
+        self.engine.write(WriteBatch {
+            writes: self.metadata.drain(..).map(|key| (key, None)).collect(),
+        })?;
+        (self.header, self.start) = (Some(header), start);
+        (self.sequence, self.rows, self.bytes, self.complete) = (1, 0, 0, false);
+        Ok(())
+    }
+
+    /// Imports the next chunk, or the first of a continuation.
     ///
     /// # Errors
     /// Returns [`Error::Corrupt`] if the chunk is invalid or out of sequence, or an engine error.
     /// The import must then be restarted.
     pub fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
+        if matches!(chunk.first(), Some(&(HEADER | START))) {
+            return self.begin(chunk);
+        }
         if self.complete {
             return Err(corrupt_snapshot("unexpected chunk after the trailer"));
         }
         let (kind, payload) = decode_chunk(chunk, self.sequence)?;
         match (kind, self.header.is_some()) {
-            (HEADER, false) => self.header = Some(Header::decode(payload)?),
+            (COMPRESSED, true) => self.write_rows(&decompress(payload)?)?,
             (ROWS, true) => self.write_rows(payload)?,
             (TRAILER, true) => {
                 let totals = [self.rows.to_le_bytes(), self.bytes.to_le_bytes()].concat();
@@ -76,10 +124,11 @@ impl Importer {
         let mut batch = WriteBatch::default();
         let rows = decode_rows(payload).ok_or_else(|| corrupt_snapshot("a row is malformed"))?;
         for (key, value) in rows {
+            let value = bytes::Bytes::copy_from_slice(value);
             match key.first() {
                 Some(&keys::HISTORY) => {
-                    let first = keys::decode_rev_key(key)?;
-                    Block::decode(first, bytes::Bytes::copy_from_slice(value))?;
+                    let block = Block::decode(keys::decode_rev_key(key)?, value.clone())?;
+                    self.start.iter_mut().for_each(|start| start.from = next_rev(block.last()));
                 }
                 Some(
                     &(keys::LEASE
@@ -101,9 +150,10 @@ impl Importer {
                 .contains(&key) => {}
                 _ => return Err(corrupt_snapshot("row has an unknown table prefix")),
             }
+            self.metadata.extend((key[0] != keys::HISTORY).then(|| key.to_vec()));
             self.rows += 1;
             self.bytes += (key.len() + value.len()) as u64;
-            batch.put(key, value.to_vec());
+            batch.put(key, value);
         }
         self.engine.write(batch)
     }

@@ -208,6 +208,44 @@ proptest! {
         prop_assert_eq!(restored.hash_kv(0).unwrap(), want_hash);
         model.check(&restored);
     }
+
+    /// Each export is interrupted while the member goes on, and the next continues it if it can.
+    #[test]
+    fn resumed_snapshot_restores_the_last_state(
+        rounds in prop::collection::vec(
+            (prop::collection::vec((any_command(), any_step()), 0..25), 0..12_usize, any::<bool>()),
+            2..6,
+        ),
+    ) {
+        let (mut member, mut model) = (Member::new(), Model::new());
+        let engine = Arc::new(MemoryEngine::default());
+        let (mut importer, mut pin) = (Importer::new(engine.clone()).unwrap(), None);
+        let last = rounds.len() - 1;
+        for (round, (commands, chunks, keeps_pin)) in rounds.into_iter().enumerate() {
+            let is_pinned = pin.is_some();
+            for (command, step) in commands {
+                model.apply(&command);
+                member.apply(command);
+                member.step(if is_pinned && matches!(step, Step::Crash) { Step::Nothing } else { step });
+            }
+            let (mut export, progress) = (member.machine.export(), importer.progress());
+            export.chunk_bytes = 1;
+            if !export.resume(&member.machine, progress.as_ref()) {
+                prop_assert!(progress.is_none() || !is_pinned, "the pin must allow it");
+                importer = Importer::new(engine.clone()).unwrap();
+            }
+            for _ in 0..if round == last { usize::MAX } else { 1 + 2 * chunks } {
+                let Some(chunk) = export.next_chunk(&member.machine).unwrap() else { break };
+                importer.add_chunk(&crate::snapshot::compress(chunk)).unwrap();
+                member.step(Step::Prune(1));
+            }
+            pin = keeps_pin.then(|| export.pin());
+        }
+        importer.finish().unwrap();
+        let restored = StateMachine::open(engine, small_options()).unwrap();
+        prop_assert_eq!(restored.hash_kv(0).unwrap(), member.machine.hash_kv(0).unwrap());
+        model.check(&restored);
+    }
 }
 
 fn model_revision(model: &Model, _: &Header) -> Revision {
@@ -235,10 +273,11 @@ fn incremental_hash_ignores_concurrent_changes() {
         machine.delete(&format!("k{}", steps % 40), "");
         let revision = machine.revision() - 5;
         machine.apply_ok(Command::Compact(Compact { revision }));
-        assert!(!machine.compact_step(1000).unwrap(), "pruning is paused during a hash");
+        while machine.compact_step(1000).unwrap() {}
+        assert_eq!(machine.pruned_revision(), 1000, "only later compactions wait for the hash");
         machine.flush(&*engine);
     };
-    assert_eq!((got, steps), (want, 29));
+    assert_eq!((got, steps), (want, 24));
     drop(hash);
     while machine.compact_step(1000).unwrap() {}
     assert_eq!(machine.keys_count(), 40 - 23, "deletes below the compact revision are gone");
@@ -308,6 +347,18 @@ fn long_workload_survives_reopen_on_disk() {
     });
 }
 
+/// Segments this small make nearly the whole store load from digests.
+#[test]
+fn long_workload_survives_reopen_from_digests() {
+    let dir = TempDir::new().unwrap();
+    let options = crate::engine::DiskOptions { segment_bytes: 16 << 10, has_memory_index: true };
+    let open = || Arc::new(DiskEngine::open_with(dir.path(), options).unwrap());
+    run_long_workload(open(), |engine| {
+        drop(engine);
+        open()
+    });
+}
+
 #[test]
 fn merging_leaves_few_blocks_and_no_stale_rows() {
     let engine = Arc::new(MemoryEngine::default());
@@ -320,7 +371,7 @@ fn merging_leaves_few_blocks_and_no_stale_rows() {
     assert!(machine.store.history.blocks.len() >= 78);
     machine.apply_ok(Command::Compact(Compact { revision: 20_001 }));
     while machine.compact_step(100).unwrap() {}
-    for _ in 0..4 {
+    while machine.pending_maintenance() > 0 {
         machine.flush(&*engine);
     }
     assert_eq!(machine.get(&all()).count, 401);

@@ -70,6 +70,9 @@ pub(super) struct Batch<'a> {
     pub(super) generation: u64,
     /// Unique keys, with the extents of their new values.
     pub(super) changes: Vec<(&'a [u8], Option<Extent>)>,
+    pub(super) header_bytes: usize,
+    /// Size of the header and the values.
+    bytes: usize,
 }
 
 /// Returns the encoded header and the extent of each value. The values must follow the header in
@@ -107,12 +110,13 @@ pub(super) fn encode(
     Some((header, extents))
 }
 
-/// Decodes a batch from the payload of a log entry.
-pub(super) fn decode(payload: &[u8]) -> Result<Batch<'_>, String> {
-    parse(payload).ok_or_else(|| "malformed write batch".to_owned())
+/// Decodes the batch of a log entry of `bytes` bytes. `payload` need only have the header.
+pub(super) fn decode(payload: &[u8], bytes: usize) -> Result<Batch<'_>, String> {
+    let batch = decode_header(payload).filter(|batch| batch.bytes == bytes);
+    batch.ok_or_else(|| "malformed write batch".to_owned())
 }
 
-fn parse(payload: &[u8]) -> Option<Batch<'_>> {
+pub(super) fn decode_header(payload: &[u8]) -> Option<Batch<'_>> {
     let (&format, mut rest) = payload.split_first()?;
     let parts = [Part::Whole, Part::First, Part::Middle, Part::Last];
     let part = parts.into_iter().find(|&part| part as u8 == format)?;
@@ -135,15 +139,12 @@ fn parse(payload: &[u8]) -> Option<Batch<'_>> {
             .push((key, Some(Extent { offset: values_len, len, crc: u32::from_le_bytes(*crc) })));
         values_len = values_len.checked_add(len)?;
     }
-    if rest.len() != values_len as usize {
-        return None;
-    }
     let start = u32::try_from(payload.len() - rest.len()).ok()?;
-    start.checked_add(values_len)?;
+    let bytes = start.checked_add(values_len)? as usize;
     for extent in changes.iter_mut().filter_map(|(_, extent)| extent.as_mut()) {
         extent.offset += start;
     }
-    Some(Batch { part, generation, changes })
+    Some(Batch { part, generation, changes, header_bytes: start as usize, bytes })
 }
 
 #[cfg(test)]
@@ -161,7 +162,7 @@ mod tests {
         let (header, extents) = encode(Part::Whole, 9, &changes).unwrap();
         let values = changes.iter().flat_map(|(_, value)| value.iter().flatten().copied());
         let payload: Vec<u8> = header.into_iter().chain(values).collect();
-        let batch = decode(&payload).unwrap();
+        let batch = decode(&payload, payload.len()).unwrap();
         assert_eq!(batch.generation, 9);
         for (((key, value), (decoded, extent)), expected) in
             changes.iter().zip(&batch.changes).zip(extents)
@@ -173,10 +174,10 @@ mod tests {
             assert_eq!(extent.map(|extent| extent.crc), value.as_deref().map(crc32c::crc32c));
         }
         for end in 0..payload.len() {
-            assert!(decode(&payload[..end]).is_err(), "truncated at {end}");
+            assert!(decode(&payload[..end], end).is_err(), "truncated at {end}");
         }
         let longer = [&payload[..], b"x"].concat();
-        assert!(decode(&longer).is_err());
+        assert!(decode(&longer, longer.len()).is_err());
     }
 
     #[test]

@@ -26,13 +26,14 @@ impl Replay {
         index: u64,
         position: Position,
         payload: &[u8],
+        bytes: usize,
     ) -> Result<(), String> {
-        let batch = batch::decode(payload)?;
+        let batch = batch::decode(payload, bytes)?;
         let usage = self.usage.get_or_insert_with(|| LogUsage::starting_at(index));
         if usage.next_index() != index {
             return Err(format!("found entry {index}, expected {}", usage.next_index()));
         }
-        usage.push(batch.generation, payload.len() as u64);
+        usage.push(batch.generation, bytes as u64);
         let locations = self.keyspaces.entry(batch.generation).or_default();
         if matches!(batch.part, Part::Whole | Part::First) {
             // A crash interrupted the previous batch if anything is left of it.

@@ -18,6 +18,8 @@ pub(super) struct Writer {
     /// The active and staged keyspaces, by generation.
     pub(super) keyspaces: BTreeMap<u64, Arc<KeySpace>>,
     pub(super) next_generation: u64,
+    /// The first segment that has not been old enough for a digest yet.
+    pub(super) next_digest: u64,
 }
 
 impl Writer {
